@@ -80,4 +80,4 @@ def _text(value: object) -> object:
         return value
     if isinstance(value, tuple):
         return [_text(each) for each in value]
-    return value.name if hasattr(value, "name") else without_secrets(str(value))
+    return without_secrets(str(value if isinstance(value, Path) else getattr(value, "name", value)))

@@ -7,9 +7,10 @@ from rich.table import Table
 
 from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import make_console, print_json
-from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.acts import RECORDS_NAME
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime import iam_keys
+from azimuth.cluster.runtime.iam import IamKey
 
 
 @click.group("iam")
@@ -56,9 +57,10 @@ def create_key(region: str, users: tuple[str, ...], directory: Path, as_json: bo
         azimuth iam key create --user app
         eval "$(azimuth iam key create)"        # for AWS' libraries
     """
-    home = Launcher(directory).config_path.parent
     name, key = iam_keys.make(region, users)
-    iam_keys.save(home, {**iam_keys.load(home), name: key})
+    with iam_keys.changing(directory) as keys:
+        keys[name] = key
+        _tell_clusters(directory, name, key)
     if as_json:
         print_json(
             {"access_key_id": name, "secret_access_key": key.secret, "region": region, "users": list(users)}
@@ -79,7 +81,7 @@ def list_keys(directory: Path, as_json: bool) -> None:
     Example:
         azimuth iam key list
     """
-    keys = iam_keys.load(Launcher(directory).config_path.parent)
+    keys = iam_keys.load(directory)
     if as_json:
         rows = [
             {"access_key_id": name, "region": key.region, "users": list(key.users)}
@@ -104,12 +106,19 @@ def delete_key(key: str, directory: Path, as_json: bool) -> None:
     Example:
         azimuth iam key delete AKIAIOSFODNN7EXAMPLE
     """
-    home = Launcher(directory).config_path.parent
-    keys = iam_keys.load(home)
-    if keys.pop(key, None) is None:
-        raise ConfigError(f"no access key {key}; `azimuth iam key list` shows them")
-    iam_keys.save(home, keys)
+    with iam_keys.changing(directory) as keys:
+        if keys.pop(key, None) is None:
+            raise ConfigError(f"no access key {key}; `azimuth iam key list` shows them")
+        _tell_clusters(directory, key, None)
     if as_json:
         print_json({"access_key_id": key})
     else:
         click.echo(f"{key} is deleted")
+
+
+def _tell_clusters(directory: Path, name: str, key: IamKey | None) -> None:
+    """If the directory is that of `azimuth serve`."""
+    if (directory / RECORDS_NAME).is_file():
+        from azimuth.cluster.service.access import pass_key_on
+
+        pass_key_on(directory, name, key)

@@ -1,6 +1,7 @@
 """`azimuth logs`: what one node reports, and the slow, engine and audit log of the whole cluster."""
 
 import json
+import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -168,7 +169,7 @@ class Sent:
         return {}
 
     def save(self) -> None:
-        new = self._path.with_suffix(".new")
+        new = self._path.with_suffix(f".{os.getpid()}.new")  # another one may send to another place
         new.write_text(json.dumps({**self._all(), self._place: self.positions}), encoding="utf-8")
         new.replace(self._path)
 

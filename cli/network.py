@@ -1,24 +1,26 @@
 """`azimuth network`: from where clients may connect."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 import click
 
 from azimuth.cli.options import dir_option, json_option
-from azimuth.cli.output import print_json
+from azimuth.cli.output import print_json, progress
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.config import save
-from azimuth.cluster.runtime.network import checked_network, sorted_networks
+from azimuth.cluster.runtime.network import checked_network, sorted_networks, without_network
+
+Networks = tuple[str, ...]
 
 
 @click.group("network")
 def network_group() -> None:
     """Say from where clients may connect.
 
-    Without a rule, everybody may who can reach a node: with `azimuth up` only this machine, which always may.
-    The networks stand in cluster.toml. Nodes take changes over within some seconds, and disconnect whoever
+    Without a rule, everybody may who can reach a node: with `azimuth up` only loopback, which always may.
+    The networks stand in cluster.toml. Nodes take changes over within a second, and disconnect whoever
     may not be there any more. With nodes on several hosts, copy the file to all of them.
 
     \b
@@ -28,9 +30,12 @@ def network_group() -> None:
     """
 
 
-def _change(directory: Path, allow: tuple[str, ...] | None, *, as_json: bool) -> None:
+def _change(directory: Path, change: Callable[[Networks], Networks], *, as_json: bool) -> None:
     launcher = Launcher(directory)
-    save(replace(launcher.config, network_allow=allow), launcher.config_path)
+    _ = launcher.config  # or say that there is no cluster
+    with progress("changing") as say, launcher.locked(say):
+        allow = change(launcher.config.network_allow or ())
+        launcher.change(replace(launcher.config, network_allow=allow))
     _show(allow, as_json=as_json)
 
 
@@ -40,7 +45,7 @@ def _show(allow: tuple[str, ...] | None, *, as_json: bool) -> None:
     elif allow is None:
         click.echo("no rule: whoever can reach a node may connect")
     else:
-        click.echo("\n".join(("this machine", *allow)))
+        click.echo("\n".join(("loopback", *allow)))
 
 
 @network_group.command("allow")
@@ -56,8 +61,7 @@ def network_allow(networks: tuple[str, ...], directory: Path, as_json: bool) -> 
         azimuth network allow 0.0.0.0/0 ::/0     # everybody
     """
     added = [checked_network(network) for network in networks]
-    allowed = Launcher(directory).config.network_allow or ()
-    _change(directory, sorted_networks([*allowed, *added]), as_json=as_json)
+    _change(directory, lambda allowed: sorted_networks([*allowed, *added]), as_json=as_json)
 
 
 @network_group.command("deny")
@@ -65,18 +69,24 @@ def network_allow(networks: tuple[str, ...], directory: Path, as_json: bool) -> 
 @dir_option
 @json_option
 def network_deny(networks: tuple[str, ...], directory: Path, as_json: bool) -> None:
-    """Remove networks from those that are allowed. After the last one only this machine may connect.
+    """Take networks, or parts of them, out of what is allowed. After the last only loopback may connect.
 
     \b
     Examples:
         azimuth network deny 10.0.0.0/16
     """
-    allowed = Launcher(directory).config.network_allow or ()
-    denied = [checked_network(network) for network in networks]
-    if missing := [network for network in denied if network not in allowed]:
-        known = ", ".join(allowed) or "none"
-        raise ConfigError(f"{missing[0]} is not among the allowed networks ({known})")
-    _change(directory, tuple(network for network in allowed if network not in denied), as_json=as_json)
+
+    def without(allowed: Networks) -> Networks:
+        left = allowed
+        for network in map(checked_network, networks):
+            if without_network(allowed, network) == allowed:
+                raise ConfigError(
+                    f"{network} is not among the allowed networks ({', '.join(allowed) or 'none'})"
+                )
+            left = without_network(left, network)
+        return left
+
+    _change(directory, without, as_json=as_json)
 
 
 @network_group.command("list")

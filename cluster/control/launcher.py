@@ -38,7 +38,7 @@ from azimuth.cluster.control.ports import check_ports_free, once_released
 from azimuth.cluster.control.progress import Progress as Progress
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime import nursery
+from azimuth.cluster.runtime import iam_keys, nursery
 from azimuth.cluster.runtime.config import check_survives_a_zone
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.processes import (
@@ -381,6 +381,7 @@ class Launcher(ClusterDirectory):
         with self.locked():
             assert not self.running(), "wipe of a running cluster"
             shutil.rmtree(self.directory / "nodes", ignore_errors=True)
+            (self.directory / iam_keys.NAME).unlink(missing_ok=True)
             # cluster.toml after the data: an interrupted wipe leaves a directory that is still recognised.
             for name in (STATE_NAME, "state.tmp", CONFIG_NAME, RESTORING_NAME, *LOG_NAMES, LOCK_NAME):
                 (self.directory / name).unlink(missing_ok=True)

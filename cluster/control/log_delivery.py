@@ -13,6 +13,7 @@ from logging.handlers import RotatingFileHandler, SysLogHandler
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from azimuth.cluster.az.topology import PORT_MAX
 from azimuth.cluster.control.aws import NotSent, aws_client, told
 from azimuth.cluster.control.logs import Line
 from azimuth.cluster.errors import ConfigError
@@ -21,6 +22,7 @@ FILES_KEPT: Final = 5
 EVENTS_MAX, EVENTS_BYTES_MAX, EVENT_BYTES = 10_000, 1_000_000, 26  # CloudWatch's, of a request
 AGE_MAX_MS: Final = 23 * 3_600_000
 SYSLOG_PORT: Final = 514
+_LIKE_A_SERVICE: Final = re.compile(r"(syslog|cloudwatch)(:|$)|\w+://")  # nobody means a file of that name
 _SYSLOG: Final = re.compile(r"syslog(?:://([^/:]+|\[[^]]+\])(?::(\d+))?)?")
 
 
@@ -31,10 +33,14 @@ class Destination(Protocol):
 
 def destination(text: str, *, cluster: str, file_mb: int, endpoint_url: str | None) -> Destination:
     """`text` as the user gives it: PATH, syslog, syslog://HOST[:PORT], cloudwatch:GROUP. ConfigError."""
-    if text.startswith("cloudwatch:"):
+    if text.startswith("cloudwatch:") and text != "cloudwatch:":
         return _CloudWatchLogs(text.removeprefix("cloudwatch:"), cluster, endpoint_url)
+    match = _SYSLOG.fullmatch(text)
+    is_mistyped = int(match[2] or 0) > PORT_MAX if match else _LIKE_A_SERVICE.match(text)
+    if is_mistyped:
+        raise ConfigError(f"--to {text}: must be a path, syslog, syslog://HOST:PORT or cloudwatch:GROUP")
     try:
-        if (match := _SYSLOG.fullmatch(text)) is not None:
+        if match is not None:
             address = (match[1].strip("[]"), int(match[2] or SYSLOG_PORT)) if match[1] else "/dev/log"
             return _Handler(_Syslog(address, SysLogHandler.LOG_DAEMON), text)
         return _Handler(_File(Path(text).expanduser(), file_mb << 20), text)

@@ -54,8 +54,7 @@ class ClusterLogs:
         self, launcher: Launcher, log: str, nodes: Sequence[NodeId], positions: dict[str, str]
     ) -> Iterator[bytes]:
         if log == "audit" and self._nodes is None:
-            data, positions[HERE] = read_after(launcher.directory / AUDIT_NAME, positions.get(HERE, ""))
-            yield data
+            yield from _pieces(launcher.directory / AUDIT_NAME, positions, HERE)
         left = list(nodes)
         with launcher.admin(even_in_vain=True) as admin:
             while left:  # a node gives a piece at a time
@@ -94,11 +93,18 @@ class ServiceLogs:
         """What is new, the oldest first."""
         positions, found = self.positions.setdefault("audit", {}), list[Line]()
         for name in (AUDIT_NAME, REFUSED_NAME):
-            data = b"-"
-            while data:  # a piece at a time
-                data, positions[name] = read_after(self._root / name, positions.get(name, ""))
+            for data in _pieces(self._root / name, positions, name):
                 found += [{"log": "audit", **line} for line in _parsed(data)]
         return sorted(found, key=lambda line: str(line.get("timestamp")))
+
+
+def _pieces(path: Path, positions: dict[str, str], name: str) -> Iterator[bytes]:
+    """All that a file has behind the position of this name."""
+    while True:
+        data, positions[name] = read_after(path, positions.get(name, ""))
+        if not data:
+            return
+        yield data
 
 
 def _parsed(data: bytes) -> Iterator[Line]:

@@ -114,6 +114,9 @@ class Door:
                 tls = Tls(self._context())
                 async with asyncio.timeout(TLS_HANDSHAKE_S):
                     await tls.shake_hands(connection)
+                if not self._admits(host):  # the rules have changed meanwhile
+                    connection.close()
+                    return
                 make = partial(_behind, tls, self._make_protocol)
             if self._adopt is not None:
                 self._adopt(connection, f"{host}:{port}", tls)

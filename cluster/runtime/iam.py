@@ -56,7 +56,8 @@ def _verifies(token: str, user: str, cluster: str, keys: Mapping[str, IamKey], n
     )
     scope = f"{date}/{region}/{service}/{terminator}"
     expected = signature(key.secret, scope, at, _canonical(host, pairs))
-    return hmac.compare_digest(expected, fields[_SIGNATURE]) and is_meant
+    # As bytes: texts can be compared only if they are ASCII.
+    return hmac.compare_digest(expected.encode(), fields[_SIGNATURE].encode()) and is_meant
 
 
 def _canonical(host: str, pairs: list[tuple[str, str]]) -> str:

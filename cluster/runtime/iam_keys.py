@@ -4,10 +4,13 @@ Whoever checks a signature needs the key itself, so this is not in the cluster's
 has hashes. With nodes on several hosts the file goes to all of them, as certificates do.
 """
 
+import fcntl
 import json
 import os
+import re
 import secrets
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -54,14 +57,34 @@ def save(directory: Path, keys: Mapping[str, IamKey]) -> None:
         raise ConfigError(f"{path}: cannot be written: {(error.strerror or '').lower()}") from None
 
 
+@contextmanager
+def changing(directory: Path) -> Iterator[dict[str, IamKey]]:
+    """The keys, which are saved as the block leaves them. One at a time, or a deleted key could come back."""
+    try:
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    except OSError as error:
+        raise ConfigError(f"{directory}: {(error.strerror or '').lower()}") from None
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        before = load(directory)
+        keys = dict(before)
+        yield keys
+        if keys != before:
+            save(directory, keys)
+    finally:
+        os.close(descriptor)
+
+
 def make(region: str, users: tuple[str, ...]) -> tuple[str, IamKey]:
-    """A new key, in the shape that AWS' tools expect."""
+    """A new key, in the shape that AWS' tools expect. ConfigError."""
+    if not re.fullmatch(r"[a-z0-9-]{1,63}", region):
+        raise ConfigError(f"{region[:80]!r} is no region; us-east-1 is one")
     name = "AZIA" + "".join(secrets.choice(_LETTERS) for _ in range(16))
     return name, IamKey(secrets.token_urlsafe(30), region, users)
 
 
 class KeyFile:
-    """For a node: reads the file again when it has changed."""
+    """Reads the file again when it has changed."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -69,6 +92,13 @@ class KeyFile:
         self._keys: dict[str, IamKey] = {}
 
     def keys(self) -> dict[str, IamKey]:
+        """For a node, which must outlive a file that is being copied to its host: then no token is right."""
+        try:
+            return self.read()
+        except (ConfigError, OSError):
+            return {}
+
+    def read(self) -> dict[str, IamKey]:
         """ConfigError if it cannot be read now."""
         try:
             found = os.stat(self._directory / NAME)

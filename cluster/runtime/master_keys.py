@@ -61,6 +61,11 @@ def checked_provider(text: str) -> str:
     kind, colon, rest = text.partition(":")
     if kind not in KINDS or not colon or not rest.strip():
         raise ConfigError(f"{text!r} is no key provider: it must be file:PATH, kms:KEY or command:PROGRAM")
+    if kind == "command":
+        try:
+            shlex.split(rest)
+        except ValueError as error:
+            raise ConfigError(f"{text!r} is no key provider: {str(error).lower()}") from None
     return text
 
 

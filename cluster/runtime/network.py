@@ -1,10 +1,11 @@
 """Who may open a client's connection: `[network] allow` in cluster.toml, as networks in CIDR notation.
 
-This machine always may. Without the key the address that a node listens on decides alone.
+Loopback always may. Without the key the address that a node listens on decides alone.
 """
 
 import ipaddress
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 from azimuth.cluster.errors import ConfigError
 
@@ -25,6 +26,18 @@ def sorted_networks(networks: Iterable[str]) -> tuple[str, ...]:
     narrow = ipaddress.collapse_addresses(each for each in parsed if isinstance(each, ipaddress.IPv4Network))
     wide = ipaddress.collapse_addresses(each for each in parsed if isinstance(each, ipaddress.IPv6Network))
     return (*map(str, narrow), *map(str, wide))
+
+
+def without_network(networks: Sequence[str], denied: str) -> tuple[str, ...]:
+    """What is left of them. It may be a part of one: neighbours were joined when they were allowed."""
+    gone: Any = ipaddress.ip_network(denied)  # of either version
+    left: list[Network] = []
+    for network in map(ipaddress.ip_network, networks):
+        if not network.overlaps(gone):
+            left.append(network)
+        elif network.supernet_of(gone):
+            left += network.address_exclude(gone)
+    return sorted_networks(map(str, left))
 
 
 class Admitted:

@@ -6,12 +6,17 @@ a record of its own (cluster/shard/access.py), which this brings in line. Users 
 """
 
 from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from azimuth.cluster.control.access_change import change_access, read_access
+from azimuth.cluster.control.acts import RECORDS_NAME
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime import iam_keys
+from azimuth.cluster.runtime.iam import IamKey
+from azimuth.cluster.service.records import Records
 from azimuth.cluster.shard.access import OPEN_ACCESS
 
 if TYPE_CHECKING:
@@ -44,6 +49,17 @@ def apply_acl(service: "Service", launcher: Launcher, acl: str, gone: Iterable[s
 
 def _let_tokens_in(service: "Service", launcher: Launcher) -> None:
     """Who may sign requests to us may sign tokens for our clusters."""
-    keys = iam_keys.load(service.root)
-    if keys:
-        iam_keys.save(launcher.directory, {**iam_keys.load(launcher.directory), **keys})
+    with iam_keys.changing(service.root) as ours, iam_keys.changing(launcher.directory) as theirs:
+        theirs.update(ours)
+
+
+def pass_key_on(root: Path, name: str, key: IamKey | None) -> None:
+    """The service in `root` has a new access key, or with None has it no more: so have its clusters."""
+    with closing(Records(root / RECORDS_NAME)) as records:
+        clusters = [each for each in records.clusters() if Launcher(each.directory).exists()]
+    for cluster in clusters:
+        with iam_keys.changing(cluster.directory) as keys:
+            if key is None:
+                keys.pop(name, None)
+            elif cluster.details.get("ACLName", OPEN_ACCESS) != OPEN_ACCESS:
+                keys[name] = key

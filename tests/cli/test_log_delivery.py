@@ -49,6 +49,14 @@ def test_what_cannot_be_written_to_is_said_in_one_line(tmp_path: Path) -> None:
         place(str(tmp_path / "missing" / "out.jsonl"))
 
 
+@pytest.mark.parametrize(
+    "text", ["cloudwatch", "cloudwatch:", "syslog:514", "syslog://127.0.0.1:99999", "s3://a"]
+)
+def test_a_mistyped_place_is_no_file(text: str) -> None:
+    with pytest.raises(ConfigError, match="must be a path, syslog"):
+        place(text)
+
+
 @pytest.fixture
 def amazon(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     from moto.server import ThreadedMotoServer

@@ -1,6 +1,8 @@
 """Tokens as AWS' own signer makes them."""
 
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import pytest
 from botocore.credentials import Credentials
@@ -8,6 +10,8 @@ from botocore.hooks import HierarchicalEmitter
 from botocore.model import ServiceId
 from botocore.signers import RequestSigner
 
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime import iam_keys
 from azimuth.cluster.runtime.iam import IamKey, verifies
 
 KEYS = {"AKID": IamKey("secret", "eu-west-1"), "AKONLY": IamKey("other", "eu-west-1", ("app",))}
@@ -70,8 +74,30 @@ def test_a_key_logs_in_only_its_users_and_nonsense_nobody() -> None:
         "",
         "shop/?",
         good[:-1],
+        good + "ä",
+        good + "%FF",
         good + "&User=admin",
         good.replace("connect", "Connect"),
         "\0" * 99,
     ):
         assert not verified(nonsense)
+
+
+def test_a_file_of_keys_that_is_half_copied_lets_nobody_in_and_ends_no_node(tmp_path: Path) -> None:
+    file = iam_keys.KeyFile(tmp_path)
+    (tmp_path / iam_keys.NAME).write_text('{"AKID": {"sec')
+    assert file.keys() == {}
+    with pytest.raises(ConfigError, match="not a file of access keys"):
+        file.read()
+    iam_keys.save(tmp_path, KEYS)
+    assert file.keys() == KEYS
+
+
+def test_keys_that_are_made_at_once_are_all_kept(tmp_path: Path) -> None:
+    def add(name: str) -> None:
+        with iam_keys.changing(tmp_path) as keys:
+            keys[name] = KEYS["AKID"]
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(add, "abcdefgh"))
+    assert sorted(iam_keys.load(tmp_path)) == list("abcdefgh")

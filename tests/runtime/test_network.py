@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.network import Admitted, checked_network, sorted_networks
+from azimuth.cluster.runtime.network import Admitted, checked_network, sorted_networks, without_network
 
 
 def test_networks_are_taken_as_people_write_them() -> None:
@@ -22,3 +22,11 @@ def test_only_who_is_named_may_connect_and_this_machine() -> None:
     )
     assert "192.0.2.1" in Admitted(None)
     assert "192.0.2.1" not in Admitted(())
+
+
+def test_what_was_allowed_can_be_denied_although_it_was_joined_with_its_neighbour() -> None:
+    allowed = sorted_networks(["10.0.0.0/24", "10.0.1.0/24", "2001:db8::/32"])
+    assert without_network(allowed, "10.0.1.0/24") == ("10.0.0.0/24", "2001:db8::/32")
+    assert without_network(allowed, "0.0.0.0/0") == ("2001:db8::/32",)
+    left = Admitted(without_network(allowed, "10.0.0.7/32"))
+    assert [f"10.0.0.{last}" in left for last in (6, 7, 8)] == [True, False, True]

@@ -8,10 +8,13 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
+from click.testing import CliRunner
 
+from azimuth.cli.iam import key_group
 from azimuth.cluster.control.launcher import NODE_COMMAND
 from azimuth.cluster.control.up import UpOptions, down
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.runtime import iam_keys
 from azimuth.cluster.service.records import ClusterRecord, Records
 from azimuth.cluster.service.registry import NameTaken, Service, running_clusters
 from azimuth.cluster.service.work import WORK, Task, Work
@@ -142,3 +145,20 @@ def test_running_clusters_are_found_by_their_nodes(
     assert running_clusters() == [directory]
     monkeypatch.setattr(psutil, "process_iter", lambda: [Process(*node, user=-1)])
     assert running_clusters() == []
+
+
+def test_access_keys_of_the_service_come_and_go_in_its_clusters(
+    idle_service: Service, lay: Callable[..., Path], root: Path
+) -> None:
+    def keys(*words: str) -> None:
+        assert CliRunner().invoke(key_group, [*words, "--dir", str(root)]).exit_code == 0
+
+    shop, other = (idle_service.adopt(lay(root / name)) for name in ("shop", "other"))
+    idle_service.records.set_details("shop", ACLName="team")
+    keys("create")
+    keys("create")
+    gone, kept = iam_keys.load(root)
+    keys("delete", gone)
+    assert [list(iam_keys.load(each.directory)) for each in (shop, other)] == [[kept], []]
+    down(shop.launcher(), wipe=True)
+    assert not shop.directory.exists()  # else `azimuth up` would refuse it

@@ -41,7 +41,7 @@ def routes(service: Service, *, needs_keys: bool = False) -> list[BaseRoute]:
         identity = {"x-amzn-requestid": secrets.token_hex(16)}
         try:
             body = await read_body(request)
-            known = keys.keys()
+            known = keys.read()
             if needs_keys and not known:
                 raise Fault(
                     "AccessDeniedException",
