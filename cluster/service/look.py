@@ -122,7 +122,8 @@ class Look:
 
     def _read_events(self) -> list[Event]:
         launcher = self.launcher()
-        return read_history(launcher, ask=bool(launcher.running()) or _is_supervised(launcher))
+        is_here = all(launcher.node_directory(node).exists() for node in launcher.node_ids())
+        return read_history(launcher, ask=not is_here)
 
     def _read_acl(self) -> str:
         access = read_access(self.launcher())

@@ -297,15 +297,20 @@ class Service:
 
     def _on_over(self, job: Job, trouble: str) -> None:
         """The cluster is available again, unless more is to be done: then its status is that of the next."""
-        if job.cluster == SNAPSHOTS:
-            return
-        waiting = [each.work for each in self.records.jobs(job.cluster, unfinished=True, last=-1)]
-        status = "create-failed" if trouble and job.work == "create" else "available"
-        if waiting:
-            status = WORK["delete" if "delete" in waiting else waiting[0]].status
-        self.records.set_status(job.cluster, status, trouble)
         title = WORK[job.work].title
         message = f"{title} failed: {trouble}" if trouble else f"{title} completed"
+        if job.cluster == SNAPSHOTS:  # the API knows no events of snapshots, only of their clusters
+            source = self.records.thing("snapshot", job.arguments["source"]) or {}
+            name = source.get("configuration", {}).get("Name", job.arguments["source"])
+            self.records.add_event("cluster", name, message)
+            return
+        jobs = self.records.jobs(job.cluster, last=-1)
+        waiting = [each.work for each in jobs if not each.is_over]
+        failed = next((each for each in jobs if (each.work, each.state) == ("create", "failed")), None)
+        status = "create-failed" if failed else "available"
+        if waiting:
+            status = WORK["delete" if "delete" in waiting else waiting[0]].status
+        self.records.set_status(job.cluster, status, failed.said if failed else trouble)
         self.records.add_event("cluster", job.cluster, message)
 
 
@@ -373,12 +378,10 @@ def _take_lock(path: Path) -> int:
 
 def _token(path: Path) -> str:
     """The same after a restart, so that an open page goes on."""
-    try:
-        return path.read_text(encoding="ascii").strip()
-    except FileNotFoundError:
-        token = secrets.token_urlsafe(32)
-        with open(
-            path, "x", encoding="ascii", opener=lambda name, flags: os.open(name, flags, 0o600)
-        ) as file:
+    with open(path, "a+", encoding="ascii", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        file.seek(0)
+        token = file.read().strip()
+        if not token:  # also if we were killed before it was written: everybody has an empty one
+            token = secrets.token_urlsafe(32)
             file.write(token)
-        return token
+    return token

@@ -69,7 +69,7 @@ def options_of(told: Mapping[str, Any]) -> UpOptions:
 
 
 def create(task: Task) -> None:
-    """`options` as of `azimuth up`; `snapshot` to begin with; `acl` and `parameters` to have in force."""
+    """`options` as of `azimuth up`; `snapshot` to begin with; `acl`, `parameters`, `days`: as below."""
     launcher, service = task.launcher(), task.service
     options = options_of(task.arguments["options"])
     if launcher.exists() and launcher.half_restored:  # we were killed meanwhile
@@ -86,6 +86,8 @@ def create(task: Task) -> None:
             restore_set(store, snapshot, launcher, options, task.report)
         else:
             up(launcher, options, task.say)
+    if task.arguments.get("days"):
+        set_retention(task)
     if task.arguments.get("parameters"):
         set_parameters(task)
     if task.arguments.get("acl"):
@@ -268,6 +270,10 @@ def copy_snapshot(task: Task) -> None:
     """`source` as `snapshot`, in the same place or in the store `to`; `encryption`: with a key of its own."""
     store = open_repository(str(task.service.snapshots))
     target = open_repository(task.arguments["to"]) if task.arguments.get("to") else store
+    source = load_set(store, task.arguments["source"])
+    wanted = task.arguments["snapshot"], source.cluster_id, source.created_ms
+    if any((each.name, each.cluster_id, each.created_ms) == wanted for each in list_sets(target).sets):
+        return  # we were killed before it was written down
     copy_set(
         store,
         task.arguments["source"],

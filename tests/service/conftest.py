@@ -1,9 +1,11 @@
 """The service on a free port, in this process, and AWS' own client for it."""
 
+import asyncio
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +13,7 @@ import boto3
 import pytest
 import uvicorn
 from botocore.config import Config
+from starlette.applications import Starlette
 
 from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.control.launcher import Launcher
@@ -25,21 +28,40 @@ from azimuth.cluster.types import Az
 CREDENTIALS = {"aws_access_key_id": "any", "aws_secret_access_key": "any", "region_name": "eu-west-1"}
 
 
+class _Server(uvicorn.Server):
+    """Ends at once. uvicorn itself sleeps twice, which would be most of the time of most tests here."""
+
+    def __init__(self, app: Starlette) -> None:
+        super().__init__(uvicorn.Config(app, log_level="warning", lifespan="off"))
+        self.over: Future[None] = Future()
+
+    async def main_loop(self) -> None:
+        await asyncio.wrap_future(self.over)
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        for server in self.servers:
+            server.close()
+        for connection in list(self.server_state.connections):
+            connection.transport.abort()
+        await asyncio.gather(*self.server_state.tasks)
+
+
 @contextmanager
-def serving(service: Service, **entry: Any) -> Iterator[str]:
+def listening(app: Starlette) -> Iterator[str]:
     """Its URL."""
-    listener = socket.create_server(("127.0.0.1", 0))
-    app = make_app(service, Entry(service.token, **entry))
-    server = uvicorn.Server(
-        uvicorn.Config(app, log_level="warning", lifespan="off", timeout_graceful_shutdown=1)
-    )
-    thread = threading.Thread(target=server.run, kwargs={"sockets": [listener]}, daemon=True)
-    thread.start()
-    try:
-        yield f"http://127.0.0.1:{listener.getsockname()[1]}"
-    finally:
-        server.should_exit = True
-        thread.join()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        server, url = _Server(app), f"http://127.0.0.1:{listener.getsockname()[1]}"
+        thread = threading.Thread(target=server.run, kwargs={"sockets": [listener]}, daemon=True)
+        thread.start()
+        try:
+            yield url
+        finally:
+            server.over.set_result(None)
+            thread.join()
+
+
+def serving(service: Service, **entry: Any) -> AbstractContextManager[str]:
+    return listening(make_app(service, Entry(service.token, **entry)))
 
 
 def client_of(url: str, **credentials: str) -> Any:

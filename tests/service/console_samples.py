@@ -5,8 +5,6 @@
 
 import asyncio
 import json
-import socket
-import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -14,7 +12,6 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-import uvicorn
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
@@ -22,6 +19,7 @@ from starlette.routing import Route
 
 from azimuth.cluster.service.console.routes import PageFiles
 from azimuth.cluster.service.console.watch import zones_of
+from tests.service.conftest import listening
 
 AZS = ("az-a", "az-b", "az-c")
 SLOTS = ("0-5460", "5461-10922", "10923-16383")
@@ -160,18 +158,9 @@ def serve_samples(samples: Samples) -> Iterator[Samples]:
             Route("/console/{rest:path}", answer, methods=["GET", "POST"]),
         ]
     )
-    listener = socket.create_server(("127.0.0.1", 0))
-    server = uvicorn.Server(
-        uvicorn.Config(app, log_level="warning", lifespan="off", timeout_graceful_shutdown=1)
-    )
-    thread = threading.Thread(target=server.run, kwargs={"sockets": [listener]}, daemon=True)
-    thread.start()
-    samples.url = f"http://127.0.0.1:{listener.getsockname()[1]}/"
-    try:
+    with listening(app) as url:
+        samples.url = f"{url}/"
         yield samples
-    finally:
-        server.should_exit = True
-        thread.join(10)
 
 
 def tables() -> dict[str, Any]:

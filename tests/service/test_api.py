@@ -15,7 +15,8 @@ from botocore.model import Shape
 
 from azimuth.cluster.runtime import iam_keys
 from azimuth.cluster.service.api.call import OPERATIONS
-from azimuth.cluster.service.api.model import pages, service_model
+from azimuth.cluster.service.api.endpoint import page_of
+from azimuth.cluster.service.api.model import at, pages, service_model
 from azimuth.cluster.service.registry import Service
 from tests.service.conftest import client_of, serving
 from tests.service.test_guards import SIGNED
@@ -112,6 +113,8 @@ def test_a_cluster_is_created_once_and_by_its_name_in_small_letters(client: Any)
         ({"NumReplicasPerShard": 6}, "InvalidParameterValueException"),
         ({"SnapshotRetentionLimit": 36}, "InvalidParameterValueException"),
         ({"SnapshotWindow": "soon"}, "InvalidParameterValueException"),
+        ({"MaintenanceWindow": "03:00-04:00"}, "InvalidParameterValueException"),
+        ({"Port": 70_000}, "InvalidParameterValueException"),
         ({"ACLName": "nobody"}, "ACLNotFoundFault"),
         ({"ACLName": "not a name"}, "InvalidParameterValueException"),
         ({"ParameterGroupName": "nobody"}, "ParameterGroupNotFoundFault"),
@@ -149,7 +152,11 @@ def test_users_and_lists_of_them(client: Any, idle_service: Service) -> None:
     made = client.create_user(UserName="app", **user)["User"]
     assert (made["AccessString"], made["Authentication"]["PasswordCount"]) == ("on ~app:* +@all", 1)
     assert fault(client.create_user, UserName="app", **user) == "UserAlreadyExistsFault"
-    for wrong in ({"AccessString": "~* >secret"}, {"AuthenticationMode": {"Passwords": ["short"]}}):
+    for wrong in (
+        {"AccessString": "~* >secret"},
+        {"AccessString": "on ~* +@raed"},
+        {"AuthenticationMode": {"Passwords": ["short"]}},
+    ):
         code = fault(client.create_user, UserName="b", **{**user, **wrong})
         assert code == "InvalidParameterValueException"
     assert fault(client.create_acl, ACLName="team", UserNames=["nobody"]) == "UserNotFoundFault"
@@ -206,6 +213,19 @@ def test_events_are_of_the_last_hour_unless_one_asks_for_more(client: Any) -> No
     assert client.describe_events(SourceType="cluster")["Events"] == []
 
 
+def test_events_are_found_by_a_name_that_begins_like_another(client: Any) -> None:
+    for name in ("shop", "shop-test"):
+        client.create_cluster(ClusterName=name, **NEW)
+    told = client.describe_events(SourceName="Shop-Test", Duration=10**15)["Events"]
+    assert [event["SourceName"] for event in told] == ["shop-test"]
+
+
+def test_no_event_is_missed_when_old_ones_go_between_two_pages() -> None:
+    events = [{"Date": at(ms), "Message": str(place)} for place, ms in enumerate((0, 1000, 1000, 1001))]
+    token = page_of({"Events": events}, "Events", {"MaxResults": 2})["NextToken"]
+    assert page_of({"Events": events[1:]}, "Events", {"NextToken": token}) == {"Events": events[2:]}
+
+
 def test_once_there_are_keys_signatures_count(idle_service: Service) -> None:
     name, key = iam_keys.make("eu-west-1", ())
     iam_keys.save(idle_service.root, {name: key})
@@ -215,6 +235,8 @@ def test_once_there_are_keys_signatures_count(idle_service: Service) -> None:
         wrong = client_of(url, aws_access_key_id=name, aws_secret_access_key="wrong")
         assert fault(wrong.describe_clusters) == "InvalidSignatureException"
         assert fault(client_of(url).describe_clusters) == "UnrecognizedClientException"
+        (idle_service.root / iam_keys.NAME).write_text("{")  # which is not the same as no keys
+        assert fault(client_of(url).describe_clusters) == "ServiceUnavailableException"
 
 
 def test_a_full_disk_is_told_and_changes_nothing(client: Any, idle_service: Service) -> None:

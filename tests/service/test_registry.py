@@ -3,6 +3,7 @@
 import os
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -17,7 +18,7 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime import iam_keys
 from azimuth.cluster.service.records import ClusterRecord, Records
 from azimuth.cluster.service.registry import NameTaken, Service, running_clusters
-from azimuth.cluster.service.work import WORK, Task, Work
+from azimuth.cluster.service.work import SNAPSHOTS, WORK, Task, Work
 from tests.waiting import DEADLINE_S, wait_until
 
 
@@ -162,3 +163,25 @@ def test_access_keys_of_the_service_come_and_go_in_its_clusters(
     assert [list(iam_keys.load(each.directory)) for each in (shop, other)] == [[kept], []]
     down(shop.launcher(), wipe=True)
     assert not shop.directory.exists()  # else `azimuth up` would refuse it
+
+
+def test_a_cluster_that_was_not_made_stays_so_whatever_else_is_done(root: Path) -> None:
+    with closing(Service(root)) as service:
+        service.create("shop", UpOptions(), snapshot="nobody")
+        service.jobs.wait(service.begin("shop", "parameters", {"parameters": {}}), DEADLINE_S)
+        (shop,) = service.clusters()
+        assert shop.status == "create-failed" and "nobody" in shop.record.trouble
+
+
+def test_a_copy_that_fails_leaves_an_event(root: Path) -> None:
+    with closing(Service(root)) as service:
+        service.jobs.wait(service.begin(SNAPSHOTS, "copy", {"source": "a", "snapshot": "b"}), DEADLINE_S)
+        assert service.records.events()[-1].message.startswith("Copy of a snapshot failed")
+
+
+def test_the_token_stays_and_is_never_empty(root: Path) -> None:
+    (root / "token").touch()
+    with closing(Service(root)) as first:
+        assert first.token
+    with closing(Service(root)) as second:
+        assert second.token == first.token

@@ -13,6 +13,7 @@ import pytest
 from botocore.exceptions import ClientError
 from redis.exceptions import NoPermissionError
 
+from azimuth.cluster.control.launcher import Launcher
 from tests.service.conftest import client_of
 from tests.service.running import db_of, described, served
 from tests.waiting import wait_until
@@ -105,6 +106,7 @@ def test_terraforms_provider_applies_changes_and_destroys(root: Path) -> None:
             "Description": "Managed by Terraform",
             "NodeType": "db.t4g.small",
             "ParameterGroupName": "mine",
+            "SnapshotWindow": "22:30-23:30",
             "SubnetGroupName": "net",
             "TLSEnabled": True,
         }
@@ -113,7 +115,7 @@ def test_terraforms_provider_applies_changes_and_destroys(root: Path) -> None:
             NumShards=1,
             NumReplicasPerShard=0,
             SnapshotRetentionLimit=7,
-            EngineVersion="7.2",
+            EngineVersion="7.1",
             Tags=TAGS,
             **wanted,
         )
@@ -124,6 +126,7 @@ def test_terraforms_provider_applies_changes_and_destroys(root: Path) -> None:
             ("available", 1)
         ]
         assert provider.tags(cluster["ARN"]) == TAGS
+        assert Launcher(root / "clusters" / "shop").config.snapshots.daily_at == "22:30"
         authority = str(root / "tls" / "ca.crt")
         db = db_of(cluster, username="app", password=PASSWORD, ssl=True, ssl_ca_certs=authority)
         assert db.info("memory")["maxmemory_policy"] == "allkeys-lru"
@@ -132,7 +135,7 @@ def test_terraforms_provider_applies_changes_and_destroys(root: Path) -> None:
         # changes: one call with all of them, then the states of cluster and parameter group
         client.update_cluster(ClusterName="shop", ParameterGroupName="default.memorydb-valkey7",
                               SnapshotRetentionLimit=0, SnapshotWindow="05:00-06:00",
-                              ReplicaConfiguration={"ReplicaCount": 1}, EngineVersion="7.3")  # fmt: skip
+                              ReplicaConfiguration={"ReplicaCount": 1}, Engine="valkey")  # fmt: skip
         cluster = provider.wait_cluster()
         assert cluster["ParameterGroupStatus"] == "in-sync"
         assert (cluster["SnapshotRetentionLimit"], cluster["SnapshotWindow"]) == (0, "05:00-06:00")

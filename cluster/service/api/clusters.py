@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
-from azimuth.cluster.az.topology import REPLICAS_MAX, SHARDS_MAX
+from azimuth.cluster.az.topology import PEER_PORT_OFFSET, PORT_MAX, REPLICAS_MAX, SHARDS_MAX
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.overview import owned_slots
 from azimuth.cluster.control.up import HOST, UpOptions
@@ -30,6 +30,7 @@ from azimuth.cluster.service.registry import Cluster, NameTaken, check_name
 from azimuth.cluster.shard.access import OPEN_ACCESS
 
 NODES_MAX: Final = 90  # of a cluster: the service's own quota, and more than a laptop likes
+PORTS: Final = range(1024, PORT_MAX - PEER_PORT_OFFSET)
 NODE_TYPES: Final = tuple(
     f"db.{family}.{size}"
     for family, sizes in (
@@ -42,7 +43,11 @@ NODE_TYPES: Final = tuple(
 DEFAULT_NODE_TYPE: Final = "db.t4g.small"  # of clusters that were made elsewhere
 SNAPSHOT_WINDOW: Final = "03:00-04:00"
 MAINTENANCE_WINDOW: Final = "sun:23:00-mon:01:30"
-_WINDOW: Final = re.compile(r"([01]\d|2[0-3]):[0-5]\d-([01]\d|2[0-3]):[0-5]\d")
+_TIME: Final = r"([01][0-9]|2[0-3]):[0-5][0-9]"
+_WINDOWS: Final = {  # one of its ends, and an example
+    "SnapshotWindow": (_TIME, SNAPSHOT_WINDOW),
+    "MaintenanceWindow": (f"(sun|mon|tue|wed|thu|fri|sat):{_TIME}", MAINTENANCE_WINDOW),
+}
 # Members of a request that are kept as they are, and told again.
 _KEPT: Final = (
     "Description", "NodeType", "MaintenanceWindow", "SnsTopicArn", "SnapshotWindow", "KmsKeyId",
@@ -130,7 +135,7 @@ def _from_directory(cluster: Cluster, launcher: Launcher, *, shards: bool) -> An
 def _endpoint(launcher: Launcher) -> Answer:
     """Of a node that runs, so that clients can begin while a zone is down."""
     full = [node for node in launcher.topology.nodes if not (node.journal_only or node.joining)]
-    running = launcher.state().nodes
+    running = launcher.running().keys() - launcher.paused()
     node = next((node for node in full if node.id in running), full[0])
     return {"Address": node.host, "Port": node.port}
 
@@ -210,17 +215,20 @@ def create_cluster(call: Call) -> Answer:
         "SnapshotRetentionLimit": options.retention_days,
     }
     try:
-        cluster = call.service.create(
-            call["ClusterName"],
-            options,
-            details,
-            snapshot=snapshot,
-            parameters=parameter_values(call, group) if group else {},
-            acl=acl if acl != OPEN_ACCESS else None,
-        )
+        with call.service.records.changing():
+            cluster = call.service.create(
+                call["ClusterName"],
+                options,
+                details,
+                snapshot=snapshot,
+                parameters=parameter_values(call, group) if group else {},
+                acl=acl if acl != OPEN_ACCESS else None,
+                days=options.retention_days,
+                daily_at=call.get("SnapshotWindow", SNAPSHOT_WINDOW)[:5],
+            )
+            call.service.records.put_thing("tags", f"cluster/{cluster.name}", tags)
     except NameTaken:
         raise Fault("ClusterAlreadyExistsFault", f"Cluster {call['ClusterName']} already exists.") from None
-    call.service.records.put_thing("tags", f"cluster/{cluster.name}", tags)
     return {"Cluster": described(call, cluster)}
 
 
@@ -238,6 +246,8 @@ def _check_new(call: Call) -> None:
         raise bad_combination("DataTiering: the engine keeps all data in memory.")
     if call.service.host and not call.get("TLSEnabled", True):
         raise bad_combination("TLSEnabled: other machines reach the clusters of this service.")
+    if "Port" in call.parameters and call["Port"] not in PORTS:
+        raise bad_value(f"Port: {call['Port']} must be between {PORTS[0]} and {PORTS[-1]}.")
     if call.get("SnapshotName"):
         found_snapshot(call, call["SnapshotName"])
     _check_size(call.get("NumShards", 1), call.get("NumReplicasPerShard", 1))
@@ -267,9 +277,9 @@ def check_settings(call: Call) -> None:
         raise bad_value(f"NodeType: {node_type[:80]!r} is none; db.r7g.large is one.")
     if not 0 <= days <= RETENTION_DAYS_MAX:
         raise bad_value(f"SnapshotRetentionLimit: {days} must be between 0 and {RETENTION_DAYS_MAX}.")
-    window = call.get("SnapshotWindow")
-    if window is not None and not _WINDOW.fullmatch(window):
-        raise bad_value(f"SnapshotWindow: {window[:80]!r} must be like {SNAPSHOT_WINDOW}.")
+    for name, (end, example) in _WINDOWS.items():
+        if not re.fullmatch(f"{end}-{end}", call.get(name, example), re.IGNORECASE):
+            raise bad_value(f"{name}: {call[name][:80]!r} must be like {example}.")
 
 
 def found_acl(call: Call, *, tls: bool | None = None, host: str | None = None) -> str:
@@ -338,7 +348,9 @@ def _wanted_work(call: Call, cluster: Cluster, details: dict[str, Any]) -> list[
     topology = cluster.look.launcher().topology
     if "Engine" in call.parameters or "EngineVersion" in call.parameters:
         old = engine_of(*details.get("engine", DEFAULT_ENGINE))
-        new = engine_of(call.get("Engine", old.engine), call.get("EngineVersion", old.version))
+        new = engine_of(call.get("Engine"), call.get("EngineVersion"))
+        if new.engine == old.engine and "EngineVersion" not in call.parameters:
+            new = old
         if new.rank < old.rank:
             raise bad_combination(f"An engine cannot go back from {old.version} to {new.version}.")
         details["engine"] = (new.engine, new.version)

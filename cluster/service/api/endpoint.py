@@ -4,6 +4,7 @@ import base64
 import json
 import logging
 import secrets
+from bisect import bisect_left, bisect_right
 from collections.abc import Mapping
 from contextlib import nullcontext
 from typing import Any, Final
@@ -102,28 +103,30 @@ def perform(service: Service, wire: Wire, name: str, body: bytes, signed: Signed
 
 
 def page_of(told: Answer, result: str, parameters: Mapping[str, Any]) -> Answer:
-    """The wanted part of a list. Things with a name are found again by it, whatever came or went."""
+    """The wanted part of a list. The place is found again by name or date, whatever came or went."""
     size = parameters.get("MaxResults", PAGE_MAX)
     if size < 1:
         raise bad_value("MaxResults: must be positive.")
-    rows, begin = told[result], 0
-    token = parameters.get("NextToken")
-    if token:
-        begin = _place(rows, token)
-    page, rest = rows[begin : begin + min(size, PAGE_MAX)], rows[begin + min(size, PAGE_MAX) :]
-    marker = [begin + len(page), page[-1].get("Name", "")] if rest else None
-    told = {**told, result: page}
-    if marker is not None:
-        told["NextToken"] = base64.urlsafe_b64encode(json.dumps(marker).encode()).decode()
+    marks = [_mark(row) for row in told[result]]
+    begin = _place(marks, parameters["NextToken"]) if parameters.get("NextToken") else 0
+    end = begin + min(size, PAGE_MAX)
+    told = {**told, result: told[result][begin:end]}
+    if end < len(marks):
+        last = marks[end - 1]
+        token = json.dumps([end - bisect_left(marks, last), last])
+        told["NextToken"] = base64.urlsafe_b64encode(token.encode()).decode()
     return told
 
 
-def _place(rows: list[Answer], token: str) -> int:
+def _mark(row: Answer) -> str:
+    """By what its list is sorted."""
+    return str(row["Date"].isoformat(timespec="microseconds") if "Date" in row else row.get("Name", ""))
+
+
+def _place(marks: list[str], token: str) -> int:
+    """A token has the last mark that was told, and how many rows with it were."""
     try:
-        place, name = json.loads(base64.urlsafe_b64decode(token))
-        place, name = int(place), str(name)
-    except (ValueError, TypeError):
+        count, last = json.loads(base64.urlsafe_b64decode(token))
+        return min(bisect_left(marks, last) + max(0, int(count)), bisect_right(marks, last))
+    except (ValueError, TypeError, OverflowError):
         raise bad_value("NextToken: it is none of ours.") from None
-    if not name or not all("Name" in row for row in rows):
-        return max(0, place)
-    return next((index for index, row in enumerate(rows) if row["Name"] > name), len(rows))

@@ -38,6 +38,7 @@ FAMILIES: Final = tuple(dict.fromkeys(each.family for each in ENGINES))
 
 def engine_of(engine: str | None, version: str | None) -> Engine:
     """What a request means: without a version the newest of this engine. Raises Fault."""
+    engine = engine and engine.lower()
     fitting = [
         each
         for each in ENGINES

@@ -15,17 +15,16 @@ from azimuth.cluster.service.api.model import at, checked_tags, tags_of
 from azimuth.cluster.service.api.snapshots import find as find_snapshot
 
 EVENTS_LAST: Final = timedelta(hours=1)
-EVENTS_MAX_AGE: Final = timedelta(days=14)
+EVENTS_MINUTES_MAX: Final = 14 * 24 * 60
 
 
 # -- events ------------------------------------------------------------------------------------------------
 
 
-def _events(call: Call) -> Iterator[Answer]:
+def _events(call: Call, name: str | None) -> Iterator[Answer]:
     """What we did, and what the nodes of all clusters have seen."""
     for event in call.service.records.events():
         yield _event(event.source, event.kind, event.message, at(event.at_ms))
-    name = call.get("SourceName")
     for cluster in call.service.clusters():
         if name in (None, cluster.name) or str(name).startswith(f"{cluster.name}-"):
             try:
@@ -49,25 +48,21 @@ def describe_events(call: Call) -> Answer:
     now = at(time.time_ns() // 1_000_000)
     if minutes is not None and (begin or minutes <= 0):
         raise bad_combination("Give a positive Duration, or StartTime.")
-    last = EVENTS_LAST if minutes is None else min(EVENTS_MAX_AGE, timedelta(minutes=minutes))
+    last = EVENTS_LAST if minutes is None else timedelta(minutes=min(minutes, EVENTS_MINUTES_MAX))
     begin = begin or (end or now) - last
     end = end or now
     if begin > end:
         raise bad_combination("StartTime is after EndTime.")
-    name, kind = call.get("SourceName"), call.get("SourceType") or ("node" if _is_node(call) else None)
+    name, kind = call.get("SourceName", "").lower() or None, call.get("SourceType")
     found = [
         event
-        for event in _events(call)
+        for event in _events(call, name)
         if begin <= event["Date"] <= end
-        and name in (None, event["SourceName"])
-        and (kind == event["SourceType"] or (kind is None and event["SourceType"] != "node"))
+        and name in (None, event["SourceName"].lower())
+        and kind in (None, event["SourceType"])
+        and (name or kind or event["SourceType"] != "node")  # their cluster has them, too
     ]
     return {"Events": sorted(found, key=lambda event: event["Date"])}
-
-
-def _is_node(call: Call) -> bool:
-    name = call.get("SourceName")
-    return name is not None and any(name.startswith(f"{each.name}-") for each in call.service.clusters())
 
 
 # -- tags --------------------------------------------------------------------------------------------------

@@ -13,7 +13,6 @@ from azimuth.cluster.service.kms_keys import key_of, provider_for_key
 from azimuth.cluster.service.registry import Cluster
 from azimuth.cluster.service.work import SNAPSHOTS, replica_count
 
-NAME_CHARS_MAX: Final = 255
 _CONFIGURATION: Final = (
     "Description", "NodeType", "MaintenanceWindow", "SnapshotWindow", "SubnetGroupName", "ParameterGroupName",
 )  # fmt: skip
@@ -28,15 +27,20 @@ def _stored(call: Call) -> dict[str, SnapshotSet]:
 def _under_way(call: Call) -> set[str]:
     jobs = call.service.records.jobs(unfinished=True, last=-1)
     return {str(job.arguments["snapshot"]) for job in jobs if job.work in ("snapshot", "copy", "delete")
-            and job.arguments.get("snapshot")}  # fmt: skip
+            and job.arguments.get("snapshot") and not job.arguments.get("to")}  # fmt: skip
 
 
 def snapshots(call: Call, *, detail: bool = False) -> list[Answer]:
     """By name. One that failed is gone, and an event says why."""
-    stored, under_way = _stored(call), _under_way(call)
-    recorded = call.service.records.things("snapshot")
-    names = sorted(stored.keys() | (recorded.keys() & under_way))
-    return [_answer(call, name, stored.get(name), recorded.get(name, {}), detail=detail) for name in names]
+    under_way = _under_way(call)  # first, or one that is completed just now would be in neither
+    stored, recorded = _stored(call), call.service.records.things("snapshot")
+    return [
+        # Who has waited for it goes on with its cluster, which is available only when the work is over.
+        _answer(
+            call, name, None if name in under_way else stored[name], recorded.get(name, {}), detail=detail
+        )
+        for name in sorted(stored.keys() | under_way)
+    ]
 
 
 def find(call: Call, name: str) -> Answer:
@@ -78,13 +82,13 @@ def _answer(
     }
 
 
-def check_free(call: Call, name: str) -> None:
+def check_free(call: Call, name: str, *, is_here: bool = True) -> None:
     """Raises Fault."""
     try:
         check_name(name)
     except ConfigError as error:
         raise bad_value(str(error)) from None
-    if name in _stored(call) or name in _under_way(call):
+    if is_here and (name in _under_way(call) or name in _stored(call)):
         raise Fault("SnapshotAlreadyExistsFault", f"Snapshot {name} already exists.")
 
 
@@ -126,7 +130,7 @@ def create_snapshot(call: Call) -> Answer:
         check_free(call, name)
         remember(call, cluster, name)
         begin_alone(call, cluster, "snapshot", {"snapshot": name, "encryption": encryption})
-    return {"Snapshot": find(call, name)}
+        return {"Snapshot": find(call, name)}
 
 
 @operation("CopySnapshot", "real")
@@ -137,15 +141,16 @@ def copy_snapshot(call: Call) -> Answer:
     with call.service.records.changing():
         if find(call, source)["Status"] != "available":
             raise Fault("InvalidSnapshotStateFault", f"Snapshot {source} is not available.")
-        check_free(call, name)
+        check_free(call, name, is_here=not bucket)
         record = call.service.records.thing("snapshot", source) or {}
-        key_id = call.get("KmsKeyId") or record.get("KmsKeyId")
-        call.service.records.put_thing("snapshot", name, {**record, "KmsKeyId": key_id})
-        call.service.records.put_thing("tags", f"snapshot/{name}", tags_of(call.parameters))
+        record["KmsKeyId"] = call.get("KmsKeyId") or record.get("KmsKeyId")
+        if not bucket:
+            call.service.records.put_thing("snapshot", name, record)
+            call.service.records.put_thing("tags", f"snapshot/{name}", tags_of(call.parameters))
         to = f"s3://{bucket}" if bucket else None
         wanted = {"source": source, "snapshot": name, "to": to, "encryption": encryption}
         call.service.begin(SNAPSHOTS, "copy", wanted)
-    return {"Snapshot": find(call, name)}
+    return {"Snapshot": _answer(call, name, None, record, detail=False)}
 
 
 @operation("DeleteSnapshot", "real")

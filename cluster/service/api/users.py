@@ -1,10 +1,18 @@
 """Users and ACLs. They belong to all clusters; those whose ACL changes are told (access.py)."""
 
 import hashlib
+import tempfile
 from collections.abc import Iterable
+from functools import lru_cache
+from pathlib import Path
 from typing import Any, Final
 
+import redis
+
+from azimuth.cluster.control.snapshots.data_files import DataFile
+from azimuth.cluster.control.snapshots.scratch import loaded
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.valkey_binary import find_engine
 from azimuth.cluster.service.api.call import Answer, Call, operation
 from azimuth.cluster.service.api.faults import Fault, bad_combination, bad_value
 from azimuth.cluster.service.api.things import add_thing, drop_thing
@@ -97,11 +105,19 @@ def _passwords(mode: dict[str, Any]) -> list[str]:
     return [hashlib.sha256(each.encode()).hexdigest() for each in passwords]
 
 
+@lru_cache(100)
 def _access(text: str) -> str:
+    """An engine without data is asked now. Those of a cluster would refuse it when nobody listens."""
     try:
-        return checked_access(text)
-    except ConfigError as error:
+        access = checked_access(text)
+        with (
+            tempfile.TemporaryDirectory() as empty,
+            loaded(find_engine(None), DataFile(Path(empty) / "none.rdb"), "no data") as engine,
+        ):
+            engine.client.execute_command("ACL", "SETUSER", "probe", *access.split())
+    except (ConfigError, redis.ResponseError) as error:
         raise bad_value(f"AccessString: {error}") from None
+    return access
 
 
 def _checked_name(name: str, what: str) -> str:
@@ -128,10 +144,10 @@ def create_user(call: Call) -> Answer:
 @operation("UpdateUser", "real")
 def update_user(call: Call) -> Answer:
     name = call["UserName"].lower()
+    said = call.get("AccessString")
+    rights = {} if said is None else {"said": said, "access": _access(said)}
     with call.service.records.changing():
-        user = found_user(call, name)
-        if "AccessString" in call.parameters:
-            user |= {"said": call["AccessString"], "access": _access(call["AccessString"])}
+        user = found_user(call, name) | rights
         if "AuthenticationMode" in call.parameters:
             user["passwords"] = _passwords(call["AuthenticationMode"])
         call.service.records.put_thing("user", name, user)
