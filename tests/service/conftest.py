@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -70,8 +71,12 @@ def client_of(url: str, **credentials: str) -> Any:
 
 
 @pytest.fixture
-def root() -> Iterator[Path]:
-    """Short, for engines have sockets there."""
+def root(request: pytest.FixtureRequest) -> Iterator[Path]:
+    """Short, for engines have sockets there. Where nodes run, a process sees to it that none stays."""
+    if request.node.get_closest_marker("e2e") is None:
+        with tempfile.TemporaryDirectory() as name:
+            yield Path(name)
+        return
     with TemporaryClusters() as temporary:
         yield temporary.directory
 

@@ -127,10 +127,25 @@ def test_twenty_clusters_and_a_thousand_events_are_all_there(browser: Browser) -
         expect(page.locator("#clusters li")).to_have_count(20)
 
 
-@pytest.mark.parametrize("width", [400, 900, 1600])
-def test_nothing_sticks_out_at_any_width(browser: Browser, width: int) -> None:
-    with serve_samples(Samples()) as samples, opened(browser, samples.url, width) as page:
+def test_address_and_keys_lead_where_they_say(browser: Browser) -> None:
+    clusters = [{**listed("shop"), "trouble": "its last snapshot failed"}, listed("sessions")]
+    with serve_samples(Samples(clusters=clusters)) as samples, opened(browser, f"{samples.url}#%") as page:
+        expect(page.locator("#clusters small")).to_have_text(["9 nodes", "9 nodes"])
+        page.get_by_role("link", name="sessions").click()
+        page.get_by_role("link", name="Skip").press("Enter")
+        expect(page.locator("main")).to_be_focused()
+        assert page.url.endswith("#sessions")
+        page.go_back()
+        expect(page.locator("h1")).to_have_text("shop")
+        page.keyboard.type("nx")
+        expect(page.get_by_label("Name")).to_have_value("x")
+
+
+def test_nothing_sticks_out_at_any_width(browser: Browser) -> None:
+    with serve_samples(Samples()) as samples, opened(browser, samples.url) as page:
         for tab in ("Snapshots", "Users", "Scenarios", "Cost"):
             page.get_by_role("tab", name=tab).click()
             expect(page.locator("#table table").first).to_be_visible()
-            assert page.locator("html").evaluate("element => element.scrollWidth") <= width, tab
+            for width in (400, 900, 1600):
+                page.set_viewport_size({"width": width, "height": 1000})
+                assert page.locator("html").evaluate("element => element.scrollWidth") <= width, tab

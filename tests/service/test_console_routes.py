@@ -65,6 +65,8 @@ def test_clusters_are_listed_without_asking_a_node(idle_service: Service, lay: L
     [
         (f"{SHOP}/work", {"work": "rm -rf"}, 409, "there is no work 'rm -rf'"),
         (f"{SHOP}/work", ["balance"], 409, "the request is no JSON object"),
+        (f"{SHOP}/work", {"work": "shards", "count": -1}, 409, "count: must be a number from 1 to 100"),
+        (f"{SHOP}/work", {"work": "move"}, 409, "move: needs first"),
         (f"{SHOP}/fault", {"what": "kill"}, 409, "cannot 'kill' that"),
         (f"{SHOP}/fault", {"what": "kill", "az": "az-z"}, 409, "no availability zone 'az-z'"),
         (f"{SHOP}/fault", {"what": "melt", "az": "az-a"}, 409, "cannot 'melt' that"),

@@ -5,9 +5,8 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import IO, Any
 
 import pytest
@@ -18,10 +17,10 @@ from azimuth.cluster.service.console.proof import KEYS
 from tests.waiting import DEADLINE_S, wait_until
 
 
-@pytest.fixture(params=[pytest.param("one server", marks=pytest.mark.nightly), "a cluster"])
-def valkey(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Any]:
+@pytest.fixture(scope="module", params=[pytest.param("one server", marks=pytest.mark.nightly), "a cluster"])
+def server(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Any]:
     """A stock server, which nobody protects from us."""
-    port, bus = free_port(), free_port()
+    port, bus, tmp_path = free_port(), free_port(), tmp_path_factory.mktemp("valkey")
     alone = ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(tmp_path)]
     cluster = ["--cluster-enabled", "yes", "--cluster-port", str(bus), "--cluster-announce-ip", "127.0.0.1"]
     is_cluster = request.param == "a cluster"
@@ -41,6 +40,13 @@ def valkey(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Any]:
         server.wait()
 
 
+@pytest.fixture
+def valkey(server: Any) -> Any:
+    server.execute_command("ACL SETUSER", "default", "on", "nopass")
+    server.flushall()
+    return server
+
+
 def free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as free:
         return int(free.getsockname()[1])
@@ -53,11 +59,11 @@ def answers(client: Any) -> bool:
         return False
 
 
-def job_for(valkey: Any, **options: str) -> str:
+def job_for(valkey: Any, pause_ms: int = 5, **options: str) -> str:
     port = valkey.connection_pool.connection_kwargs["port"]
     is_plain = not valkey.info("cluster")["cluster_enabled"]
     job = {
-        "run": "test", "stem": KEYS, "worker": 0, "plain": is_plain, "options": options, "pause_ms": 5,
+        "run": "test", "stem": KEYS, "worker": 0, "plain": is_plain, "options": options, "pause_ms": pause_ms,
         "addresses": [["127.0.0.1", port]], "shards": {"0001": [[0, 16_383]]},
     }  # fmt: skip
     return json.dumps(job) + "\n"
@@ -82,12 +88,15 @@ def tell(prover: IO[str], job: str) -> None:
     prover.flush()
 
 
-def until(reports: Iterator[dict[str, Any]], name: str) -> dict[str, Any]:
+def until(
+    reports: Iterator[dict[str, Any]], name: str, meanwhile: Callable[[], object] = bool
+) -> dict[str, Any]:
     """The first report in which this is not 0."""
     deadline = time.monotonic() + DEADLINE_S
     for report in reports:
         if report[name]:
             return report
+        meanwhile()
         assert time.monotonic() < deadline, f"no {name} in {report}"
     raise AssertionError("it ended")
 
@@ -97,14 +106,13 @@ def test_everything_is_found_and_removed_again(valkey: Any) -> None:
         report = until(reports, "checked")
         assert (report["lost"], report["duplicated"], report["ghosts"]) == (0, 0, 0)
         assert report["latency_ms"][0] > 0
-        assert valkey.dbsize() > 0
+        wait_until(lambda: valkey.dbsize() > 0, "there is something to remove")
     assert valkey.keys() == []
 
 
 def test_a_write_that_disappears_is_lost(valkey: Any) -> None:
     with proving(valkey) as (reports, _):
-        wait_until(lambda: delete_one(valkey), "there is a key to delete")
-        report = until(reports, "lost")
+        report = until(reports, "lost", lambda: delete_one(valkey))
         assert "azimuth-proof" in report["findings"][0]
 
 
@@ -115,8 +123,7 @@ def delete_one(valkey: Any) -> bool:
 
 def test_a_write_that_counts_twice_is_seen(valkey: Any) -> None:
     with proving(valkey) as (reports, _):
-        wait_until(lambda: repeat_one(valkey), "there is a list")
-        assert until(reports, "duplicated")["lost"] == 0
+        assert until(reports, "duplicated", lambda: repeat_one(valkey))["lost"] == 0
 
 
 def repeat_one(valkey: Any) -> bool:
@@ -125,7 +132,21 @@ def repeat_one(valkey: Any) -> bool:
     return key is not None and bool(valkey.eval(REPEAT, 1, key))
 
 
-REPEAT = "redis.call('RPUSH', KEYS[1], redis.call('LINDEX', KEYS[1], -1)) return 1"
+REPEAT = "return redis.call('RPUSHX', KEYS[1], redis.call('LINDEX', KEYS[1], -1) or '')"
+
+
+def test_a_rest_is_no_gap_and_ends_when_it_is_told_to(valkey: Any) -> None:
+    with proving(valkey) as (reports, prover):
+        until(reports, "acked")
+
+        def now() -> dict[str, Any]:
+            tell(prover, job_for(valkey, pause_ms=3_600_000))
+            return next(reports)
+
+        wait_until(lambda: [now()["gaps_ms"] for _ in range(50)] == [{"0001": 0}] * 50, "it rests")
+        before = now()["acked"]
+        tell(prover, job_for(valkey))
+        wait_until(lambda: next(reports)["acked"] > before + 1, "it writes again")
 
 
 def test_where_there_are_users_it_says_so_and_logs_in(valkey: Any) -> None:

@@ -1,14 +1,19 @@
 """What the console makes of a cluster's state and history."""
 
 import json
+import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.service.console import watch
 from azimuth.cluster.service.console.watch import History, Rates, zones_of
+from azimuth.cluster.service.registry import Service
 from azimuth.cluster.types import NodeId
 from tests.service.console_samples import cluster
 
@@ -62,3 +67,26 @@ def test_only_new_events_are_told(root: Path, lay: Lay) -> None:
     assert history.new(launcher) == []
     happen("2026-01-01T00:00:09+00:00")
     assert [event.at for event in history.new(launcher)] == ["2026-01-01T00:00:09+00:00"]
+
+
+def test_an_untouched_page_rests_until_something_happens(
+    idle_service: Service, lay: Lay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 1000.0, time=time.time)
+    monkeypatch.setattr(watch, "time", clock)
+    shop = idle_service.adopt(lay(idle_service.root / "shop"))
+    watched = watch.Watch(idle_service, "shop")
+
+    def looks_in(seconds: int) -> int:
+        before = len(watched._looks)
+        for _ in range(seconds):
+            clock.monotonic = partial(float, clock.monotonic() + 1)
+            watched._turn()
+        return len(watched._looks) - before
+
+    assert (looks_in(62), looks_in(60)) == (62, 6)
+    watched.look_now()
+    assert (looks_in(61), looks_in(9)) == (61, 0)
+    shop.launcher().isolate("az-b", cut=True)
+    assert looks_in(3) == 3
+    watched._forget()

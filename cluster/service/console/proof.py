@@ -23,7 +23,9 @@ SUMS: Final = ("acked", "in_doubt", "refused", "checked", "lost", "duplicated", 
 Report = dict[str, Any]
 
 
-def job_for(launcher: Launcher, shards: Mapping[str, list[str]], login: Mapping[str, str]) -> dict[str, Any]:
+def job_for(
+    launcher: Launcher, shards: Mapping[str, list[str]], login: Mapping[str, str], pause_ms: int
+) -> dict[str, Any]:
     """What the process is told. `shards`: the slots that each has, as `overview` says them. `login`: with
     what the client connects, if the cluster has users."""
     config = launcher.config
@@ -33,7 +35,7 @@ def job_for(launcher: Launcher, shards: Mapping[str, list[str]], login: Mapping[
         "stem": KEYS,
         "addresses": [[node.host, node.port] for node in config.topology.nodes if not node.journal_only],
         "shards": {shard: [_ends(run) for run in runs] for shard, runs in shards.items() if runs},
-        "pause_ms": PAUSE_MS,
+        "pause_ms": pause_ms,
         "plain": config.plain,
         "options": {**login, **(tls if config.tls else {})},
     }

@@ -5,10 +5,10 @@ those of the demo (cluster/live/demo_worker.py), and so is the judge (cluster/li
 acknowledged write that is not there counts as lost, an effect that is there twice as applied twice.
 
 The job is a line of JSON on its standard input, as in demo_worker.py; a later line replaces it, when shards
-have come or slots have moved. It works until the input closes, and then removes its keys. Twice a second it
-prints a line with what `Tally.report` returns.
+have come or slots have moved. It works until the input closes, and then removes its keys. Twice a second, but
+not more often than it writes, it prints a line with what `Tally.report` returns.
 
-Each shard has two threads. One writes, in rounds of ROUND_S with keys of their own. The other reads each
+Each shard has two threads. One writes, in rounds with keys of their own. The other reads each
 round back when it is over, judges it, and removes its keys; it waits for a shard that does not serve, while
 the writer goes on trying. A write in doubt may take effect late, so the keys of such a round are removed once
 more, later.
@@ -36,7 +36,8 @@ from azimuth.cluster.live.demo_worker import ShardWriter
 from azimuth.cluster.live.record import percentile
 
 REPORT_S: Final = 0.5
-ROUND_S: Final = 3.0
+ROUND_PAUSES: Final = 120  # how long a round is
+ROUND_MAX_S: Final = 60.0
 CLIENT_TIMEOUT_S: Final = 1.0
 FAILED_PAUSE_S: Final = 0.01
 LONG_S: Final = 5.0  # without an acknowledged write; from then on it is tried less often
@@ -99,6 +100,11 @@ class Tally:
             if gap_us >= self._least_us():
                 self._note_gap(Gap(shard, gap_us // 1000, time.time()))
             self._usual_us.append(gap_us)
+
+    def expect(self, shard: str, at_us: int) -> None:
+        """Its next write is not due before: a long pause of ours is no gap."""
+        with self.lock:
+            self._acked_at_us[shard] = at_us
 
     def _least_us(self) -> int:
         """From which length on a gap is one."""
@@ -235,6 +241,7 @@ class ShardProof:
         self._shard = shard
         self._tally = tally
         self._stop = threading.Event()
+        self._news = threading.Event()
         self._give_up = threading.Event()
         self._rounds: queue.SimpleQueue[Round | None] = queue.SimpleQueue()
         self._threads = [
@@ -244,8 +251,14 @@ class ShardProof:
         for thread in self._threads:
             thread.start()
 
+    def use(self, job: dict[str, Any]) -> None:
+        if job != self.job:
+            self.job = job
+            self._news.set()
+
     def stop(self) -> None:
         self._stop.set()
+        self._news.set()
 
     def join(self, until: float) -> None:
         for thread in self._threads:
@@ -259,21 +272,35 @@ class ShardProof:
             number += 1
             this = Round(self.job, self._shard, number, self._tally)
             client.use(self.job)
-            end, turn = time.monotonic() + ROUND_S, 0
-            while time.monotonic() < end and not self._stop.is_set():
+            begun, turn = time.monotonic(), 0
+            while time.monotonic() - begun < self._round_s() and not self._stop.is_set():
                 good = self._step(client, this, turn)
                 turn += 1
                 if good:
+                    self._pause()
                     acked_at = time.monotonic()
-                is_long = time.monotonic() - acked_at > LONG_S
-                if is_long:
+                elif time.monotonic() - acked_at > LONG_S:
                     client.close()  # to hear why: it may have to log in by now
-                failed_s = LONG_PAUSE_S if is_long else FAILED_PAUSE_S
-                self._stop.wait(self.job["pause_ms"] / 1000 if good else failed_s)
+                    self._stop.wait(LONG_PAUSE_S)
+                else:
+                    self._stop.wait(FAILED_PAUSE_S)
             if this.ops:
                 self._rounds.put(this)
         self._rounds.put(None)
         client.close()
+
+    def _round_s(self) -> float:
+        return min(ROUND_MAX_S, ROUND_PAUSES * float(self.job["pause_ms"]) / 1000)
+
+    def _pause(self) -> None:
+        pause_ms = self.job["pause_ms"]
+        if pause_ms < GAP_MS_LEAST:
+            self._stop.wait(pause_ms / 1000)
+            return
+        self._tally.expect(self._shard, now_us() + 1000 * pause_ms)
+        self._news.wait(pause_ms / 1000)
+        self._news.clear()
+        self._tally.expect(self._shard, now_us())
 
     def _step(self, client: Client, this: Round, turn: int) -> bool:
         try:
@@ -361,14 +388,14 @@ def work(lines: "queue.SimpleQueue[str]") -> None:
         while True:
             for shard in sorted(job["shards"]):
                 if shard in proofs:
-                    proofs[shard].job = job
+                    proofs[shard].use(job)
                 else:
                     proofs[shard] = ShardProof(job, shard, tally)
             for shard in sorted(set(proofs) - set(job["shards"])):
                 proofs.pop(shard).stop()
             print(json.dumps(tally.report(sorted(proofs))), flush=True)
             with contextlib.suppress(queue.Empty):
-                line = lines.get(timeout=REPORT_S)
+                line = lines.get(timeout=max(REPORT_S, job["pause_ms"] / 1000))
                 if not line:
                     break
                 job = json.loads(line)

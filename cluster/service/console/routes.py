@@ -20,6 +20,7 @@ from starlette.responses import HTMLResponse, JSONResponse, Response, StreamingR
 from starlette.routing import BaseRoute, Route
 
 from azimuth import __version__
+from azimuth.cluster.az.topology import REPLICAS_MAX
 from azimuth.cluster.control.acts import act, on_behalf
 from azimuth.cluster.control.up import NEW_KEY_FILE, UpOptions
 from azimuth.cluster.errors import AzimuthError, ConfigError
@@ -34,8 +35,9 @@ from azimuth.cluster.service.console.details import (
     users,
 )
 from azimuth.cluster.service.console.scenarios import Scenarios
-from azimuth.cluster.service.console.watch import Watch
+from azimuth.cluster.service.console.watch import Watch, nodes_of
 from azimuth.cluster.service.registry import Cluster, Service
+from azimuth.cluster.types import SLOT_COUNT
 
 FILES: Final = Path(__file__).parent / "static"
 LIBRARY: Final = FILES / "uplot"  # draws the charts; as its makers publish it
@@ -208,8 +210,7 @@ class Console:
         body = await body_of(request)
         options = UpOptions(
             shards=number(body, "shards", 1, SHARDS_MAX),
-            replicas=number(body, "replicas", 0, 5),
-            azs=tuple(str(az) for az in body["azs"]) if body.get("azs") else None,
+            replicas=number(body, "replicas", 0, REPLICAS_MAX),
             tls=True if body.get("tls") else None,
             encrypt=NEW_KEY_FILE if body.get("encrypt") else None,
         )
@@ -236,8 +237,7 @@ class Console:
         """Long work: answered at once, and told by the stream."""
         name, body = request.path_params["cluster"], await body_of(request)
         work, arguments = str(body.pop("work", "")), body
-        if work not in OFFERED:
-            raise ConfigError(f"there is no work {work[:20]!r}")
+        check_work(work, arguments)
         job = await self._act(request, work, body, lambda: self._service.begin(name, work, arguments))
         self.watch(name).look_now()
         return JSONResponse({"job": job})
@@ -253,29 +253,37 @@ class Console:
 
 
 TABLES: Final = {"users": users, "cost": cost}
-# Work of cluster/service/work.py that the page has a button for.
-OFFERED: Final = frozenset(
-    {
-        "balance",
-        "delete",
-        "drain",
-        "failover",
-        "move",
-        "replicas",
-        "shards",
-        "snapshot",
-        "start",
-        "stop",
-        "undrain",
-    }
-)
+# Work of cluster/service/work.py that the page has a button for, and what it cannot do without.
+OFFERED: Final[dict[str, dict[str, range | type[str]]]] = {
+    "balance": {},
+    "delete": {},
+    "drain": {"az": str},
+    "failover": {"shard": str},
+    "move": {"first": range(SLOT_COUNT), "last": range(SLOT_COUNT), "to": str},
+    "replicas": {"count": range(REPLICAS_MAX + 1)},
+    "shards": {"count": range(1, SHARDS_MAX + 1)},
+    "snapshot": {"snapshot": str},
+    "start": {},
+    "stop": {},
+    "undrain": {"az": str},
+}
+
+
+def check_work(work: str, arguments: Body) -> None:
+    """ConfigError."""
+    if work not in OFFERED:
+        raise ConfigError(f"there is no work {work[:20]!r}")
+    for name, kind in OFFERED[work].items():
+        if not isinstance(arguments.get(name), int if isinstance(kind, range) else kind):
+            raise ConfigError(f"{work}: needs {name}")
+        if isinstance(kind, range):
+            number(arguments, name, kind[0], kind[-1])
 
 
 def listed(cluster: Cluster) -> Body:
+    status, trouble = cluster.record.status, cluster.record.trouble
     row: Body = {
         "name": cluster.name,
-        "status": cluster.status,
-        "trouble": cluster.record.trouble,
         "directory": str(cluster.directory),
         "nodes": 0,
         "running": 0,
@@ -283,15 +291,13 @@ def listed(cluster: Cluster) -> Body:
     }
     try:
         launcher = cluster.look.launcher()
-        topology = launcher.topology
-        row |= {
-            "nodes": len(topology.nodes),
-            "running": len(launcher.running()),
-            "shards": len(topology.shards),
-        }
+        topology, running = launcher.topology, len(launcher.running())
+        if not running and (status := cluster.status) == "available":  # under a supervisor
+            running = sum(node["alive"] for node in nodes_of(cluster.overview()))
+        row |= {"nodes": len(topology.nodes), "running": running, "shards": len(topology.shards)}
     except AzimuthError as error:
-        row["trouble"] = row["trouble"] or ("" if cluster.status == "creating" else str(error))
-    return row
+        trouble = trouble or ("" if status == "creating" else str(error))
+    return {**row, "status": status, "trouble": trouble}
 
 
 async def body_of(request: Request) -> Body:
@@ -303,7 +309,7 @@ async def body_of(request: Request) -> Body:
             raise ConfigError("that is too much")
     try:
         body = json.loads(data or b"{}")
-    except ValueError:
+    except (ValueError, RecursionError):
         body = None
     if not isinstance(body, dict):
         raise ConfigError("the request is no JSON object")

@@ -1,8 +1,11 @@
 """What open pages see of one cluster. While no page is open, nobody asks its nodes anything.
 
-One thread looks once a second, more often while something is being done and less if nobody does anything, and
-hands what has changed to all pages. A page that comes is first told everything, the last minutes included. An
-update is a dict with some of:
+One thread looks once a second, more often while something is being done, and hands what has changed to all
+pages. After a minute in which nobody has touched a page and nothing has happened, it rests: nodes are asked,
+and the proof writes, only every few seconds. Files and processes are still looked at, which costs a node
+nothing, and whatever happens there ends the rest.
+
+A page that comes is first told everything, the last minutes included. An update is a dict with some of:
 
     cluster   as `azimuth status --json`, with `zones`; nodes have `ops` (a second) and `memory` (bytes)
     looks     [{"at", "ops"}]: commands of all clients a second
@@ -11,6 +14,7 @@ update is a dict with some of:
     proof     its counts (prover.py), and whether it is `on`
     events    [{"at", "event", "shard", "node", "message"}]
     jobs      long work, the newest last
+    resting   whether it rests
     trouble   why the cluster cannot be looked at
 """
 
@@ -32,15 +36,16 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.event_file import read_events
 from azimuth.cluster.runtime.tls import AUTHORITY
 from azimuth.cluster.runtime.valkey_binary import parse_info
-from azimuth.cluster.service.console.proof import Proof, job_for
+from azimuth.cluster.service.console.proof import PAUSE_MS, Proof, job_for
 from azimuth.cluster.service.registry import NoSuchCluster, Service
 from azimuth.cluster.types import NodeId
 
 LOOK_S: Final = 1.0
 BUSY_LOOK_S: Final = 0.4  # something is being done, or is not as it should be
-IDLE_LOOK_S: Final = 3.0  # no client does anything, nor does the proof
+AWAKE_S: Final = 60.0
+RESTING_S: Final = 10.0  # between two looks, and between two writes of the proof
 RATE_S: Final = 3.0
-MEMORY_S: Final = 5.0
+MEMORY_LOOKS: Final = 5  # engines are asked at one of so many
 REMOTE_EVENTS_S: Final = 10.0
 LINGER_S: Final = 8.0  # a page that is loaded again finds everything as it was
 SAMPLES: Final = 600
@@ -64,8 +69,9 @@ class Viewer:
             self._loop.call_soon_threadsafe(self._put, text)
 
     def _put(self, text: str | None) -> None:
-        if self._queue.qsize() < BEHIND_MAX:
-            self._queue.put_nowait(text)
+        """A page that is too far behind is hung up on. It comes again, and is told everything."""
+        if self._queue.qsize() <= BEHIND_MAX:
+            self._queue.put_nowait(text if self._queue.qsize() < BEHIND_MAX else None)
 
     async def next(self, timeout_s: float) -> str | None:
         """Raises TimeoutError."""
@@ -150,7 +156,10 @@ class Watch:
         self._admin: AdminClient | None = None
         self._rates = Rates()
         self._memory: dict[NodeId, int] = {}
-        self._memory_at = 0.0
+        self._looks_made = 0
+        self._looked_at = 0.0
+        self._stirred_at = 0.0
+        self._signs: object = None
 
     # -- pages ---------------------------------------------------------------------------------------------
 
@@ -163,10 +172,10 @@ class Watch:
                 viewer.give(None)
                 return viewer
             self._viewers.add(viewer)
+            self.look_now()
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name=f"watch {self._name}", daemon=True)
                 self._thread.start()
-        self._wake.set()
         return viewer
 
     def leave(self, viewer: Viewer) -> None:
@@ -176,6 +185,7 @@ class Watch:
 
     def look_now(self) -> None:
         """Something was done: don't wait for the next turn."""
+        self._stirred_at = time.monotonic()
         self._wake.set()
 
     def end(self) -> None:
@@ -228,33 +238,41 @@ class Watch:
 
     def _turn(self) -> float:
         """Returns after how many seconds to look again."""
-        pause_s = LOOK_S
         try:
-            jobs = [as_job(job) for job in self._service.records.jobs(self._name, last=JOBS)]
-            if any(job["state"] in ("waiting", "running") for job in jobs):
-                pause_s = BUSY_LOOK_S
-            self._publish(jobs=jobs)
-            cluster = self._look()
-            self._publish(trouble="")
-            if cluster["verdict"] != "ok":
-                return BUSY_LOOK_S
-            is_idle = not self.proof_on and not any(node["ops"] for node in nodes_of(cluster))
-            return IDLE_LOOK_S if is_idle and pause_s == LOOK_S else pause_s
+            return BUSY_LOOK_S if self._keep_up() else LOOK_S
         except NoSuchCluster:
             self.end()
-            return pause_s
         except AzimuthError as error:
             self._forget()
             self._publish(cluster=None, trouble=str(error))
-            return pause_s
         except Exception as error:  # the page says it, and goes on
             log.exception("cannot look at %s", self._name)
             self._forget()
             self._publish(trouble=f"this is a bug: {type(error).__name__}: {error}")
-            return pause_s
+        return LOOK_S
 
-    def _look(self) -> Update:
+    def _keep_up(self) -> bool:
+        """Returns whether things are changing."""
+        jobs = self._service.records.jobs(self._name, last=JOBS)
+        self._publish(jobs=[as_job(job) for job in jobs])
         launcher = self._current()
+        events = self._history.new(launcher)
+        self._publish(events=[event.as_json() for event in events])
+        work, now = {job.work for job in jobs if not job.is_over}, time.monotonic()
+        signs = launcher.running(), launcher.paused(), launcher.state().isolated
+        if work or events or signs != self._signs:
+            self._stirred_at, self._signs = now, signs
+        rests = now - self._stirred_at > AWAKE_S
+        if rests and self._now.get("resting") and now - self._looked_at < RESTING_S:
+            return False
+        self._looked_at = now
+        cluster = self._look(launcher)
+        if "create" not in work and not launcher.half_restored:  # a restore checks that nothing else is there
+            self._prove(launcher, cluster, round(1000 * RESTING_S) if rests else PAUSE_MS)
+        self._publish(resting=rests)
+        return not rests and (bool(work) or cluster["verdict"] != "ok")
+
+    def _look(self, launcher: Launcher) -> Update:
         if self._admin is None:
             self._admin = launcher.admin()
         seen = look(launcher, self._admin)
@@ -262,10 +280,8 @@ class Watch:
         cluster = describe(launcher, seen)
         self._add_figures(cluster, seen, now)
         cluster["authority"] = authority_of(launcher)
-        events = [event.as_json() for event in self._history.new(launcher)]
         ops = round(sum(node["ops"] or 0 for node in nodes_of(cluster)), 1)
-        self._publish(cluster=cluster, looks=[{"at": now, "ops": ops}], events=events)
-        self._prove(launcher, cluster)
+        self._publish(cluster=cluster, looks=[{"at": now, "ops": ops}], trouble="")
         return cluster
 
     def _current(self) -> Launcher:
@@ -288,8 +304,8 @@ class Watch:
 
     def _add_figures(self, cluster: Update, seen: Seen, now: float) -> None:
         assert self._admin is not None
-        if now - self._memory_at > MEMORY_S:
-            self._memory_at = now
+        self._looks_made += 1
+        if self._looks_made % MEMORY_LOOKS == 2:  # the first look is what a page waits for
             told = self._admin.engine_reports(sorted(seen.answers))
             self._memory = {
                 node: int(parse_info(reply.info).get("used_memory", 0))
@@ -305,13 +321,13 @@ class Watch:
 
     # -- the proof -----------------------------------------------------------------------------------------
 
-    def _prove(self, launcher: Launcher, cluster: Mapping[str, Any]) -> None:
+    def _prove(self, launcher: Launcher, cluster: Mapping[str, Any], pause_ms: int) -> None:
         if not self.proof_on:
             self._proof.stop()
             self._publish(proof={**(self._now.get("proof") or {}), "on": False})
         elif any(shard["primary"] for shard in cluster["shards"]):
             slots = {shard["id"]: shard["slots"] for shard in cluster["shards"]}
-            self._proof.run(job_for(launcher, slots, self.login))
+            self._proof.run(job_for(launcher, slots, self.login, pause_ms))
 
     def _on_proof(self, report: Update) -> None:
         keys = ("latency_ms", "gaps_ms", "gap_ms_least")

@@ -66,7 +66,7 @@ export class Actions {
   }
 
   shardItems(shard, cluster) {
-    const replicas = shard.nodes.filter((node) => node.role !== "journal").length - 1;
+    const replicas = shard.nodes.filter((node) => node.address).length - 1;
     const others = cluster.shards.filter((each) => each.id !== shard.id);
     const change = (to) => () => this.work("replicas", { shard: shard.id, count: to });
     return [

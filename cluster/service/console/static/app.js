@@ -1,5 +1,5 @@
 // The page: which clusters there are, and the one that is looked at.
-import { get, post, Stream } from "./api.js";
+import { at, get, post, Stream } from "./api.js";
 import { Actions } from "./actions.js";
 import { ask, openMenu } from "./ask.js";
 import { byId, duration, glyph, h, mark, plural, say, short } from "./dom.js";
@@ -9,13 +9,14 @@ import { forgetPlots, LinePlot, SPAN_S } from "./plot.js";
 import { ProofPanel } from "./proof.js";
 import { Tables } from "./tables.js";
 
-const LIST_MS = 5_000;
+const LIST_MS = 5_000, STIR_MS = 20_000;
 const VERDICTS = { ok: "up", degraded: "partly", down: "down" };
 
 class View {
   constructor(name) {
     this.name = name;
     this.now = {};
+    this.stirredAt = Date.now();
     this.series = { looks: [], writes: [], events: [] };
     this.act = new Actions(name);
     this.map = new ClusterMap(this.act);
@@ -24,7 +25,7 @@ class View {
     this.throughput = new LinePlot({ title: "Throughput", lines: [{ name: "ops/s" }], format: (value) => short(value), least: 10 });
     this.latency = new LinePlot({
       title: "Write latency", lines: [{ name: "p50" }, { name: "p95" }, { name: "p99" }], log: [0.1, 1000],
-      format: (value, isTick) => (isTick ? (value < 1 ? `${value} ms` : value < 1000 ? `${value} ms` : "1 s") : duration(value)),
+      format: (value, isTick) => (isTick ? (value < 1000 ? `${value} ms` : "1 s") : duration(value)),
     });
     this.tables = new Tables(name, this.act);
     this.build();
@@ -61,7 +62,15 @@ class View {
     if (update.jobs) this.feed.showJobs(update.jobs);
     if (update.events?.length) this.feed.addEvents(update.events);
     if ("trouble" in update || "cluster" in update) this.showCluster();
-    this.showFigures();
+    // Updates come in bursts, and a page that nobody sees gets no frame.
+    this.frame ??= requestAnimationFrame(() => { this.frame = null; this.showFigures(); });
+  }
+
+  /** Somebody is there, so the service is not to rest. */
+  stir() {
+    if (Date.now() - this.stirredAt < STIR_MS) return;
+    this.stirredAt = Date.now();
+    post(at(this.name, "proof")).catch(() => { /* the stream says when the service is gone */ });
   }
 
   showCluster() {
@@ -90,12 +99,13 @@ class View {
     const since = (now - SPAN_S) * 1000;
     const marks = events.slice(-200).filter((event) => MARKED[event.event] && Date.parse(event.at) > since)
       .map((event) => ({ at: Date.parse(event.at) / 1000, kind: MARKED[event.event], text: event.message }));
-    if (cluster) this.proof.show(this.now.proof, writes, cluster.shards.map((shard) => shard.id), now);
+    if (cluster) this.proof.show(this.now, writes, cluster.shards.map((shard) => shard.id), now);
     this.throughput.show(looks.map((row) => ({ at: row.at, values: [row.ops] })), marks, now);
-    this.latency.show(writes.map((row) => ({ at: row.at, values: row.latency_ms })), marks, now);
+    this.latency.show(writes.filter((row) => row.latency_ms[0] !== null).map((row) => ({ at: row.at, values: row.latency_ms })), marks, now);
   }
 
   close() {
+    cancelAnimationFrame(this.frame);
     this.stream.close();
     this.tables.close();
     forgetPlots();
@@ -110,26 +120,32 @@ function showLink(state) {
   say(link, { live: "Live", lost: "No answer from azimuth serve. Trying again …", none: "" }[state]);
 }
 
+const addressOf = (name) => `#${encodeURIComponent(name)}`;
+
 function open(name) {
+  history.replaceState(null, "", addressOf(name));
   if (view?.name === name) return;
   view?.close();
   showLink("none");
   view = new View(name);
-  if (decodeURIComponent(location.hash.slice(1)) !== name) history.pushState(null, "", `#${encodeURIComponent(name)}`);
 }
 
 // -- the list of clusters --------------------------------------------------------------------------------------
 
 let clusters = [];
 const stateOf = (each) => {
+  if (each.status === "stopped") return ["paused", "stopped"];
   if (each.status !== "available") return [each.status === "create-failed" ? "down" : "catching-up", each.status.replace("-", " ")];
-  if (each.trouble) return ["down", "not readable"];
-  if (!each.running) return ["paused", "stopped"];
+  if (!each.nodes) return ["down", "not readable"];
   return each.running < each.nodes ? ["partly", `${each.running} of ${each.nodes} nodes`] : ["up", plural(each.nodes, "node")];
 };
 
 async function list() {
   try { clusters = (await get("/console/clusters")).clusters; } catch { return; }
+  showList();
+}
+
+function showList() {
   const shape = JSON.stringify([clusters.map((each) => [each.name, ...stateOf(each)]), view?.name]);
   if (list.shape === shape) return;
   list.shape = shape;
@@ -137,17 +153,18 @@ async function list() {
   byId("clusters").replaceChildren(...clusters.map((each) => {
     const [sign, words] = stateOf(each);
     return h("li", {}, h("a", {
-      href: `#${encodeURIComponent(each.name)}`, "aria-current": each.name === view?.name ? "page" : null, "data-state": sign,
+      href: addressOf(each.name), "aria-current": each.name === view?.name ? "page" : null, "data-state": sign,
     }, glyph(sign), h("span", {}, each.name), h("small", {}, words)));
   }));
   if (focused) byId("clusters").querySelector(`a[href="${CSS.escape(focused)}"]`)?.focus();
 }
 
 function choose() {
-  const wanted = decodeURIComponent(location.hash.slice(1));
-  const name = clusters.some((each) => each.name === wanted) ? wanted : clusters[0]?.name;
+  const name = (clusters.find((each) => addressOf(each.name) === location.hash) ?? clusters[0])?.name;
   if (name) open(name);
-  else {
+  else if (!document.querySelector(".welcome")) {
+    showLink("none");
+    document.title = "Azimuth";
     view?.close();
     view = null;
     byId("feed").replaceChildren();
@@ -155,7 +172,7 @@ function choose() {
       h("p", {}, "A cluster of three zones starts on this machine in a few seconds. Then kill a zone, and see what clients notice."),
       h("button", { type: "button", class: "solid", onclick: newCluster }, "New cluster")));
   }
-  list();
+  showList();
 }
 
 async function newCluster() {
@@ -174,8 +191,8 @@ async function newCluster() {
   });
   if (!made) return;
   await list();
-  open(made.name.toLowerCase());
-  list();
+  location.hash = addressOf(made.name.toLowerCase());
+  choose();
 }
 
 // -- the head of the page --------------------------------------------------------------------------------------
@@ -192,11 +209,11 @@ byId("theme").addEventListener("click", () => {
 });
 byId("new-cluster").addEventListener("click", newCluster);
 byId("clusters-button").addEventListener("click", () => openMenu(byId("clusters-button"), [
-  ...clusters.map((each) => ({ label: each.name, hint: stateOf(each)[1], run: () => open(each.name) })), null, { label: "New cluster …", run: newCluster },
+  ...clusters.map((each) => ({ label: each.name, hint: stateOf(each)[1], run: () => { location.hash = addressOf(each.name); } })), null, { label: "New cluster …", run: newCluster },
 ]));
 
 const KEYS = [["1 … 9", "go to a zone's button: Enter kills it, or starts it again"], ["p", "pause or resume the proof"], ["c", "the cluster's menu"], ["n", "new cluster"], ["← →", "on a chart: what was then"], ["?", "these keys"]];
-const showKeys = () => ask({ title: "Keys", yes: "Close", text: h("dl", { class: "details" }, ...KEYS.map(([key, text]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, text)])) });
+const showKeys = () => ask({ title: "Keys", yes: "Close", no: null, text: h("dl", { class: "details" }, ...KEYS.map(([key, text]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, text)])) });
 byId("keys").addEventListener("click", showKeys);
 document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, select, textarea, dialog, [popover]")) return;
@@ -205,7 +222,12 @@ document.addEventListener("keydown", (event) => {
   else if (event.key === "c") view?.menu.click();
   else if (event.key === "n") newCluster();
   else if (event.key === "?") showKeys();
+  else return;
+  event.preventDefault(); // or the letter would be typed into the dialog that it has opened
 });
+// In the address, "#main" would be a cluster's name.
+document.querySelector(".skip").addEventListener("click", (event) => { event.preventDefault(); byId("main").focus(); });
+for (const kind of ["pointermove", "pointerdown", "keydown", "wheel"]) addEventListener(kind, () => view?.stir(), { passive: true });
 
 addEventListener("hashchange", choose);
 showTheme();

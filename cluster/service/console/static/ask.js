@@ -34,8 +34,8 @@ export function openMenu(button, items, head = null) {
   buttons()[0]?.focus();
 }
 
-/** A dialog with fields. Resolves to their values by name, or null if it was left. `check` may return what is wrong. */
-export function ask({ title, text, fields = [], yes, danger = false, send = null }) {
+/** A dialog with fields. Resolves to their values by name, or null if it was left. `send` may throw what is wrong. */
+export function ask({ title, text, fields = [], yes, no = "Cancel", danger = false, send = null }) {
   return new Promise((resolve) => {
     let result = null;
     const trouble = h("p", { class: "trouble", role: "alert" });
@@ -45,7 +45,7 @@ export function ask({ title, text, fields = [], yes, danger = false, send = null
       ...[text ?? []].flat().map((each) => (typeof each === "string" ? h("p", {}, each) : each)),
       ...fields.map(field),
       trouble,
-      h("div", { class: "choices" }, h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), submit));
+      h("div", { class: "choices" }, no && h("button", { type: "button", onclick: () => dialog.close() }, no), submit));
     const dialog = h("dialog", { "aria-label": title }, form);
     form.addEventListener("submit", async (event) => {
       event.preventDefault();

@@ -1,9 +1,10 @@
 // What is being done, and what has happened.
 import { clock, day, duration, glyph, h, mark, plural, say } from "./dom.js";
 
-const EVENTS_MAX = 1000, AT_ONCE = 50, LATER_MS = 300; // first what is in sight
+const EVENTS_MAX = 1000, AT_ONCE = 30, PIECE = 250, LATER_MS = 100; // first what is in sight
 const SIGNS = {
-  node_lost: "down", zone_lost: "down", snapshot_failed: "down", slots_not_moved: "down", node_stopped: "paused",
+  node_lost: "down", zone_lost: "down", snapshot_failed: "down", slots_not_moved: "down", replacement_failed: "down",
+  replacement_needed: "partly", replacement_begun: "catching-up", node_stopped: "paused",
   failover_started: "catching-up", node_recovering: "catching-up", failover_completed: "primary",
 };
 export const MARKED = { zone_lost: "bad", failover_completed: "note", zone_found: "good" };
@@ -73,13 +74,19 @@ export class Feed {
   /** `events` come the oldest first; the page has the newest on top. */
   addEvents(events) {
     const rows = events.slice(-EVENTS_MAX).reverse();
-    this.events.prepend(...rows.splice(0, AT_ONCE).map(buildEvent));
-    while (this.events.childElementCount + this.older.length > EVENTS_MAX) if (!this.older.pop()) this.events.lastChild.remove();
-    if (rows.length) {
-      this.older = rows; // there are so many only in the first update
-      setTimeout(() => this.events.append(...this.older.splice(0).map(buildEvent)), LATER_MS);
+    if (!this.events.childElementCount) {
+      this.older = rows.splice(AT_ONCE);
+      setTimeout(() => this.addOlder(), LATER_MS);
     }
+    this.events.prepend(...rows.map(buildEvent));
+    while (this.events.childElementCount + this.older.length > EVENTS_MAX) if (!this.older.pop()) this.events.lastChild.remove();
     this.showTotal();
+  }
+
+  /** In pieces, between which the page answers. */
+  addOlder() {
+    this.events.append(...this.older.splice(0, PIECE).map(buildEvent));
+    if (this.older.length) setTimeout(() => this.addOlder());
   }
 
   showTotal() {

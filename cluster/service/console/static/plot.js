@@ -4,7 +4,7 @@ import { h, mark, say } from "./dom.js";
 import uPlot from "./uplot/uPlot.esm.js";
 
 export const SPAN_S = 120;
-const BREAK_S = 5; // no line leads across a longer silence
+const BREAK_S = 15; // no line leads across a longer silence
 const AXIS = 46, TIMES = 24;
 /** Whoever points at a moment reads it in every chart. */
 const group = uPlot.sync("time");

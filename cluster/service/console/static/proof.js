@@ -31,7 +31,7 @@ export class ProofPanel {
       this.findings, this.strip.element, this.note);
   }
 
-  show(proof, writes, shards, now) {
+  show({ proof, resting }, writes, shards, now) {
     this.strip.show(writes, shards, now);
     this.isOn = proof?.on !== false;
     say(this.toggle, this.isOn ? "Pause" : "Go on");
@@ -46,7 +46,9 @@ export class ProofPanel {
     say(this.gapNote, gap ? `shard ${gap.shard}, ${clock(gap.ended_at * 1000)}` : " ");
     this.judge(proof);
     const doubt = proof.in_doubt ? ` ${plural(proof.in_doubt, "write")} got no answer, so either outcome is right.` : "";
-    say(this.note, this.isOn ? `A stock client writes to every shard about 30 times a second and removes its keys again.${doubt}` : "Paused: no gap is seen now.");
+    const pace = resting ? "Resting: a stock client writes to every shard once in 10 seconds, until you touch the page or something happens."
+      : "A stock client writes to every shard about 30 times a second and removes its keys again.";
+    say(this.note, this.isOn ? pace + doubt : "Paused: no gap is seen now.");
     mark(this.findings, "hidden", !proof.findings.length);
     if (this.findings.childElementCount !== proof.findings.length) this.findings.replaceChildren(...proof.findings.map((text) => h("li", {}, text)));
   }

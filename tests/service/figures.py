@@ -1,0 +1,115 @@
+"""The figures of docs/console.md: `python -m tests.service.figures`, on a quiet Linux. Takes 100 seconds.
+
+The service has 20 clusters. The first one runs, with three nodes, and has 1,000 events.
+"""
+
+import json
+import sys
+import time
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+from statistics import median
+from unittest.mock import patch
+
+from playwright.sync_api import Browser, Page, expect
+
+from azimuth.cluster.control.cluster_directory import STATE_NAME, State
+from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.up import UpOptions
+from azimuth.cluster.live.temporary import TemporaryClusters, make_anywhere
+from azimuth.cluster.runtime.processes import family
+from azimuth.cluster.service.console import watch
+from azimuth.cluster.service.registry import Service
+from tests.service.browser import chromium
+from tests.service.conftest import serving
+
+# When each was first painted, in milliseconds since the address was entered.
+STOPWATCH = """
+window.times = new Promise((done) => {
+  const wanted = { "20 clusters": "#clusters li:nth-child(20)", "events in sight": ".events li",
+                   "nodes": ".node", "1,000th event": ".events li:nth-child(1000)" }, found = {};
+  (function look() {
+    for (const [name, where] of Object.entries(wanted))
+      if (document.querySelector(where)) setTimeout(() => { found[name] ??= performance.now(); });
+    if (Object.keys(found).length < 4) requestAnimationFrame(look); else done(found);
+  })();
+});
+"""
+
+
+def fill(service: Service) -> Launcher:
+    running = Launcher(service.root / "busy")
+    make_anywhere(running, UpOptions(shards=1))
+    node = running.node_ids()[0]
+    with open(running.node_directory(node) / "events.jsonl", "a", encoding="utf-8") as file:
+        for minutes in range(1_000):
+            at = datetime.fromtimestamp(time.time() - 60 * minutes, UTC).isoformat()
+            line = {"timestamp": at, "event": "snapshot_taken", "node": node, "shard": "0001"}
+            print(json.dumps(line), file=file)
+    service.adopt(running.directory)
+    for number in range(19):
+        stopped = Launcher(service.root / f"shop-{number}")
+        stopped.create(running.config)
+        State().write(stopped.directory / STATE_NAME)
+        service.adopt(stopped.directory)
+    return running
+
+
+def load(browser: Browser, url: str) -> Page:
+    """Says how long it takes."""
+    page = browser.new_page(viewport={"width": 1600, "height": 1000})
+    page.add_init_script(STOPWATCH)
+    loads = []
+    for _ in range(6):
+        page.goto("about:blank")
+        time.sleep(1)
+        page.goto(url)
+        loads.append(page.evaluate("window.times"))
+    for name, first in loads[0].items():
+        print(
+            f"{name}: {median(each[name] for each in loads[1:]):.0f} ms, the very first time {first:.0f} ms"
+        )
+    return page
+
+
+def measure(what: str, launcher: Launcher, seconds: float) -> None:
+    nodes = launcher.running().values()
+    tasks = [Path(f"/proc/{member.pid}/task") for node in nodes for member in family(node)]
+
+    def used_ns() -> int:
+        return sum(int(file.read_text().split()[0]) for each in tasks for file in each.glob("*/schedstat"))
+
+    before = used_ns()
+    time.sleep(seconds)
+    print(
+        f"{what}: {(used_ns() - before) / 1e7 / seconds / len(nodes):.2f} % of a core a node, with its engine"
+    )
+
+
+def main(seconds: float) -> None:
+    print(f"slowness of this machine: {slowness():.1f}")
+    with (
+        TemporaryClusters() as temporary,
+        closing(Service(temporary.directory)) as service,
+        serving(service) as url,
+        chromium() as browser,
+    ):
+        running = fill(service)
+        time.sleep(3)
+        measure("no console", running, seconds)
+        page = load(browser, url)
+        measure("console in use", running, seconds / 4)
+        with patch.object(watch, "AWAKE_S", 1):
+            expect(page.get_by_text("Resting")).to_be_visible()
+            time.sleep(3)
+            measure("idle console", running, seconds)
+        service.take_leave()
+        page.close()
+        time.sleep(3)
+        measure("no console again", running, seconds)
+
+
+if __name__ == "__main__":
+    main(float(sys.argv[1]) if sys.argv[1:] else 20)
