@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import ConfigError, NotLeader
 from azimuth.cluster.shard.members import members_of, newcomer_like
+from azimuth.cluster.shard.replica import Serving
 from azimuth.cluster.sim.process import Ending, Machine
 from azimuth.cluster.types import Az, ShardId
 
@@ -40,6 +41,14 @@ def plan_spares(topology: Topology, azs: tuple[Az, ...]) -> list[NodeSpec]:
                     newcomer_like(gone, used - 1, host=gone.host, port=port, peer_port=port + 10_000)
                 )
     return spares
+
+
+def can_serve(machine: Machine) -> bool:
+    """As the command line asks it. To wait until it is `settled` would be too much: only a primary ends a
+    move of slots, and the newcomer may be the only one that can become it."""
+    node = machine.node
+    roles = (Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL)
+    return node is not None and node.replica.serving in roles  # type: ignore[attr-defined]  # an Azimuth node's
 
 
 class Replacement:
@@ -85,10 +94,8 @@ class Replacement:
         if self.over or machine.node is None:
             return
         try:
-            comes = self._comes.node
-            can_serve = comes is not None and comes.settled
             change = machine.node.inner.change_members  # type: ignore[attr-defined]  # an Azimuth node's
-            waits_for = change(self._comes.spec, self.goes.id, can_serve=can_serve)
+            waits_for = change(self._comes.spec, self.goes.id, can_serve=can_serve(self._comes))
         except (NotLeader, ValueError):
             return
         if not waits_for:

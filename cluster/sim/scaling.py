@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Literal
 from azimuth.cluster.az.replicas import Place, plan_replicas
 from azimuth.cluster.az.topology import voters_needed
 from azimuth.cluster.errors import NotLeader
+from azimuth.cluster.sim.members import can_serve
 from azimuth.cluster.sim.process import Ending, Machine
 from azimuth.cluster.types import ShardId
 
@@ -83,11 +84,10 @@ class Scaling:
     def _ask(self, machine: Machine, comes: Machine | None, goes: Machine | None) -> None:
         if machine.node is None or not self._changes or self._changes[0] != (comes, goes):
             return
-        can_serve = comes is None or (comes.node is not None and comes.node.settled)
         change = machine.node.inner.change_members  # type: ignore[attr-defined]  # an Azimuth node's
         spec, gone = comes and comes.spec, goes and goes.id
         try:
-            waits_for = change(spec, gone, can_serve=can_serve)
+            waits_for = change(spec, gone, can_serve=comes is None or can_serve(comes))
         except (NotLeader, ValueError):
             return
         if not waits_for:
