@@ -1,106 +1,76 @@
-"""An import that fails takes back what it wrote, and nothing that anybody else did. The cluster is a
-dictionary."""
+"""An import that fails takes back what it wrote, and nothing that anybody else did. The cluster is a stock
+server."""
 
-from collections.abc import Iterator, Sequence
+import os
+import signal
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import redis
 
 from azimuth.cluster.control.snapshots import restore
+from azimuth.cluster.control.snapshots.data_files import DataFile
+from azimuth.cluster.control.snapshots.scratch import loaded
+from azimuth.cluster.control.snapshots.shard_link import ShardSilent
 from azimuth.cluster.errors import AzimuthError
-from tests.snapshots.conftest import fake_launcher
+from azimuth.cluster.runtime.valkey_binary import find_engine
+from tests.snapshots.conftest import Valkey, fake_launcher
+from tests.snapshots.test_large import Link
 
-KEYS = [b"k%d" % number for number in range(6)]
-ROOMY = 1 << 40
-BATCHES = [KEYS[:4], KEYS[4:]]
-
-
-class Cluster(dict[bytes, bytes]):
-    """All shards."""
-
-    def link(self, *arguments: object, **more: object) -> "Cluster":
-        return self
-
-    def close(self) -> None: ...
-
-    def run(
-        self, commands: Sequence[tuple[Any, ...]], doubtful: set[int] | None = None, *, raw: bool = False
-    ) -> list[Any]:
-        return [self.execute(*words) for words in commands]
-
-    def execute(self, name: str, *words: Any) -> Any:
-        match name:
-            case "DBSIZE":
-                return len(self)
-            case "DUMP":
-                return self.get(words[0])
-            case "UNLINK":
-                return int(self.pop(words[0], None) is not None)
-            case "RESTORE" if words[0] in self:
-                return redis.exceptions.ResponseError("BUSYKEY Target key name already exists.")
-            case "RESTORE":
-                self[words[0]] = words[2]
-                return b"OK"
-        return []
+Commands = Sequence[tuple[Any, ...]]
+WRITES = ("MSETNX", "RESTORE")
 
 
-class File:
-    """What is imported. `others` write as soon as it has been seen that the cluster is empty."""
-
-    def __init__(self, cluster: Cluster, others: dict[bytes, bytes], *, dies: bool) -> None:
-        self._cluster, self._others, self.dies = cluster, others, dies
-        self.large: dict[bytes, int] = {}
-
-    def key_count(self) -> int:
-        return len(KEYS)
-
-    def other_databases(self) -> list[int]:
-        return []
-
-    def functions(self) -> dict[str, bytes]:
-        self._cluster.update(self._others)
-        return {}
-
-    def same_value(self, key: bytes, payload: bytes) -> bool:
-        return payload == b"from the file"
-
-
-def items_of(file: File, command_bytes_max: int) -> Iterator[tuple[list[restore.Item], int]]:
-    for number, batch in enumerate(BATCHES):
-        if file.dies and number == 1:
-            raise redis.exceptions.ConnectionError("Connection closed by server.")
-        yield [restore.Item(key, 0, b"from the file") for key in batch], 0
-
-
+@pytest.mark.parametrize("expires_ms", [None, 60_000_000], ids=["many to a command", "one by one"])
 @pytest.mark.parametrize(
-    ("others", "dies", "free", "why"),
-    [
-        ({b"k2": b"acked", b"k3": b"acked", b"k5": b"acked"}, False, [ROOMY, ROOMY], "is there already"),
-        ({b"other": b"acked"}, True, [ROOMY], "Connection closed"),
-        ({b"other": b"acked"}, False, [ROOMY, 100 << 20], "disk is too full"),
-    ],
-    ids=["somebody else writes", "the engine that has loaded the file dies", "the disk fills_up"],
+    "why", ["'{k}77' is there already", "is gone", "disk is too full", "has another value", "is silent"]
 )
 def test_what_others_have_written_stays_and_nothing_else(
-    others: dict[bytes, bytes],
-    dies: bool,
-    free: list[int],
     why: str,
+    expires_ms: int | None,
+    valkey: Callable[..., Valkey],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    cluster = Cluster()
-    monkeypatch.setattr("azimuth.cluster.control.snapshots.target.ShardLink", cluster.link)
-    monkeypatch.setattr(restore, "batches_of_items", items_of)
-    launcher = fake_launcher(tmp_path, tmp_path)
-    monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=free.pop(0)))
-    file: Any = File(cluster, others, dies=dies)
+    source, cluster = valkey("source"), valkey("target").client
+    for number in range(200):
+        source.client.set(f"{{k}}{number}", number, px=expires_ms)
+    source.client.save()
+    other = b"{k}77" if "already" in why else b"other"
+
+    class Faulty(Link):
+        def run(
+            self, commands: Commands, doubtful: set[int] | None = None, *, raw: bool = False
+        ) -> list[Any]:
+            if not commands or commands[0][0] not in WRITES:
+                return super().run(commands, doubtful)
+            name, *words = commands[0]
+            if why == "has another value":
+                self._times = 2  # the answer is not lost
+                words[1 if name == "MSETNX" else 2] = cluster.dump(other)
+            replies = super().run([(name, *words), *commands[1:]], doubtful)
+            if why == "is silent":
+                raise ShardSilent(why)
+            return replies
+
+    def after_a_batch(*said: object) -> None:
+        target.wait()
+        if why == "is gone":
+            os.kill(scratch.client.info()["process_id"], signal.SIGKILL)
+        elif why == "disk is too full":
+            monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=100 << 20))
+
+    monkeypatch.setattr(
+        "azimuth.cluster.control.snapshots.target.ShardLink", lambda *_, **__: Faulty(cluster)
+    )
+    monkeypatch.setattr(restore, "BATCH_KEYS", 50)
+    monkeypatch.setattr(restore.Target, "check_empty", lambda self: cluster.set(other, "acked"))
     with (
-        pytest.raises((AzimuthError, redis.exceptions.RedisError), match=why),
-        restore.Target(launcher) as target,
+        pytest.raises(AzimuthError, match=why),
+        loaded(find_engine(None), DataFile(source.directory / "dump.rdb"), "it") as scratch,
+        restore.Target(fake_launcher(tmp_path, tmp_path)) as target,
     ):
-        restore._import_into(file, target, "dump.rdb", restore.Restored(), lambda *said: None)
-    assert cluster == others
+        restore._import_into(scratch, target, "it", restore.Restored(), after_a_batch)
+    assert (cluster.keys("*"), cluster.get(other)) == ([other], b"acked")

@@ -4,6 +4,7 @@ A file is loaded into a short-lived engine. Its keys are taken with SCAN, DUMP a
 the slot's primary with RESTORE … ABSTTL, an ordinary write that is committed like any other. So the number of
 shards may be another one. What is too large for one command goes in parts (large.py). Libraries of functions
 go to every shard. All of that goes in large batches: a command by itself would take longer than its work.
+For that reason short strings that never expire go many to a command, with MSETNX and MGET.
 
 1. Before anything is written: the file is that of its manifest (SHA-256), the engine loads it, its digest is
    the manifest's, and the cluster is empty.
@@ -13,10 +14,12 @@ go to every shard. All of that goes in large batches: a command by itself would 
 """
 
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 import redis
 
@@ -36,13 +39,13 @@ from azimuth.cluster.control.snapshots.sets import (
     fetched,
     load_set,
 )
-from azimuth.cluster.control.snapshots.shard_link import KEY, Login
+from azimuth.cluster.control.snapshots.shard_link import Login
 from azimuth.cluster.control.snapshots.target import (
     BATCH_BYTES,
     BATCH_KEYS,
-    RECENT_KEYS,
     RESTORE_BYTES,
     STATUS_TIMEOUT_S,
+    STRING_BYTES,
     Item,
     RestoreFailed,
     Target,
@@ -55,8 +58,10 @@ from azimuth.cluster.raft.sealing import FileKeys
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.processes import uninterrupted
 from azimuth.cluster.runtime.valkey_binary import find_engine
+from azimuth.cluster.shard.slots import key_slot
 
 DUMP_SIZE = "return #(redis.call('DUMP', KEYS[1]) or '')"
+SLOT_STRIDE = 256
 
 
 @dataclass(slots=True)
@@ -76,46 +81,56 @@ class Restored:
 # -- reading -----------------------------------------------------------------------------------------------
 
 
+class Batch(NamedTuple):
+    strings: dict[bytes, bytes]  # short ones that never expire; those of a slot stand together
+    items: list[Item]  # all others
+    expired: int
+
+
 def batches_of_keys(scratch: Scratch) -> Iterator[list[bytes]]:
-    """Every key at least once; a key may come again while the engine's table is being resized."""
-    cursor = 0
-    while True:
-        cursor, keys = scratch.client.scan(cursor, count=BATCH_KEYS)
-        if keys:
-            yield keys
-        if cursor == 0:
-            return
+    """Every key once, slot after slot. Slots that follow each other lie far apart: all shards have work."""
+    slots: defaultdict[int, list[bytes]] = defaultdict(list)
+    for key in scratch.client.scan_iter(count=BATCH_KEYS):
+        slots[key_slot(key)].append(key)
+    keys: list[bytes] = []
+    for slot in sorted(slots, key=lambda slot: (slot % SLOT_STRIDE, slot)):
+        keys += dict.fromkeys(slots.pop(slot))  # SCAN may give one twice
+    for begin in range(0, len(keys), BATCH_KEYS):
+        yield keys[begin : begin + BATCH_KEYS]
 
 
-def batches_of_items(scratch: Scratch, command_bytes_max: int) -> Iterator[tuple[list[Item], int]]:
-    """Items of some keys, about BATCH_BYTES, and how many of those keys have expired. `scratch` is told of
-    the keys that no single command can carry; its digest is another one afterwards."""
+def batches(scratch: Scratch, command_bytes_max: int) -> Iterator[Batch]:
+    """Of about BATCH_BYTES. `scratch` is told of the keys that no single command can carry; its digest is
+    another one afterwards."""
     expires = scratch.any_expires()
     for keys in batches_of_keys(scratch):
         for some in _portions(scratch, keys, command_bytes_max - RESTORE_BYTES):
-            times = scratch.ask(some, b"PEXPIRETIME", KEY) if expires else [-1] * len(some)
-            payloads = scratch.ask(some, b"DUMP", KEY)
-            triples = zip(some, times, payloads, strict=True)
-            items = [Item(key, max(expire, 0), payload) for key, expire, payload in triples if payload]
-            yield items, len(some) - len(items)
+            times = scratch.expiries(some) if expires else [-1] * len(some)
+            strings: dict[bytes, bytes] = {}
+            others: dict[bytes, int] = {}
+            for key, expire_ms, value in zip(some, times, scratch.strings(some), strict=True):
+                if value is not None and expire_ms < 0 and len(key) + len(value) <= STRING_BYTES:
+                    strings[key] = value
+                else:
+                    others[key] = max(expire_ms, 0)
+            dumps = zip(others.items(), scratch.dumps(list(others)), strict=True)
+            items = [Item(key, expire_ms, payload) for (key, expire_ms), payload in dumps if payload]
+            yield Batch(strings, items, len(others) - len(items))
 
 
 def _portions(scratch: Scratch, keys: list[bytes], most: int) -> Iterator[list[bytes]]:
     """What goes in a batch. No dump takes twice the memory of its key."""
-    sizes = scratch.ask(keys, b"MEMORY", b"USAGE", KEY, b"SAMPLES", b"0")
-    known = [size or 0 for size in sizes]
-    if sum(known) <= BATCH_BYTES and 2 * max(known) <= most - max(map(len, keys)) and not scratch.large:
+    sizes = scratch.sizes(keys)
+    if sum(sizes) <= BATCH_BYTES and 2 * max(sizes) <= most - max(map(len, keys)):
         yield keys  # nearly always
         return
     some: list[bytes] = []
     total = 0
     for key, size in zip(keys, sizes, strict=True):
-        if key in scratch.large:
-            continue
         if size and 2 * size > most - len(key) and _is_large(scratch, key, most):
             continue
         some.append(key)
-        total += size or 0
+        total += size
         if total > BATCH_BYTES:
             yield some
             some, total = [], 0
@@ -141,18 +156,11 @@ def copy_data(scratch: Scratch, target: Target, label: str, done: Restored, repo
     begin = time.monotonic()
     total, count = scratch.key_count(), 0
     target.scratch = scratch
-    recent, before = set[bytes](), set[bytes]()
-    for items, expired in batches_of_items(scratch, target.config.limits.command_bytes_max):
-        # A key that comes twice does so within a resize of the engine's table: soon after itself.
-        fresh = [item for item in items if item.key not in recent and item.key not in before]
-        recent.update([item.key for item in items])
-        if len(recent) > RECENT_KEYS:
-            recent, before = set(), recent
-        target.write(fresh)
-        done.keys += len(fresh)
-        done.bytes += sum(len(item.key) + len(item.payload) for item in fresh)
+    for strings, items, expired in batches(scratch, target.config.limits.command_bytes_max):
+        done.bytes += target.write_strings(strings) + target.write(items)
+        done.keys += len(strings) + len(items)
         done.expired += expired
-        count += len(items) + expired
+        count += len(strings) + len(items) + expired
         report(f"writing {label}", count, total)
     target.wait()
     for key, expire_ms in sorted(scratch.large.items()):

@@ -21,7 +21,7 @@ import redis
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.repository import write_all
 from azimuth.cluster.control.snapshots.sets import Report, no_report
-from azimuth.cluster.control.snapshots.shard_link import exchange, for_each, has_errors
+from azimuth.cluster.control.snapshots.shard_link import Words, ask_raw
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.runtime.valkey_binary import GUARD, SOCKET_PATH_BYTES_MAX, guarded, last_words
@@ -53,15 +53,34 @@ class Scratch:
         # Keys that no single command can carry, and when they expire (ms since 1970, or 0). Here they stay.
         self.large: dict[bytes, int] = {}
 
-    def ask(self, keys: Sequence[bytes], *words: bytes) -> list[Any]:
-        """A read of each key, `KEY` in its words; by one thread."""
+    def sizes(self, keys: Sequence[bytes]) -> list[int]:
+        """The memory that each takes."""
+        return self._each(keys, "redis.call('MEMORY', 'USAGE', key, 'SAMPLES', '0') or 0")
+
+    def expiries(self, keys: Sequence[bytes]) -> list[int]:
+        """In ms since 1970; below 0: never."""
+        return self._each(keys, "redis.call('PEXPIRETIME', key)")
+
+    def dumps(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        return self._each(keys, "redis.call('DUMP', key)")
+
+    def strings(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """None for those of other types."""
+        return self._ask(("MGET", *keys))
+
+    def _each(self, keys: Sequence[bytes], expression: str) -> list[Any]:
+        script = f"local all = {{}} for n, key in ipairs(KEYS) do all[n] = {expression} end return all"
+        return self._ask(("EVAL", script, len(keys), *keys))
+
+    def _ask(self, words: Words) -> list[Any]:
+        """By one thread."""
         if self._raw is None:
             door, database = self._door, self._database
             self._raw = _make_client(unix_socket_path=door, db=database, single_connection_client=True)
-        replies = exchange(self._raw, for_each(keys, *words), len(keys))
-        if has_errors(replies):
-            raise next(reply for reply in replies if isinstance(reply, Exception))
-        return replies
+        (reply,) = ask_raw(self._raw, [words])
+        if isinstance(reply, Exception):
+            raise reply
+        return list(reply)
 
     def digest(self) -> str:
         """40 hex digits over all that is in the file, as those of a manifest: what has expired since counts,
@@ -153,7 +172,7 @@ def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) 
             scratch = Scratch(door)
             _wait_loaded(process, scratch, log, label, report)
             yield scratch
-        except redis.exceptions.ConnectionError as error:
+        except (redis.exceptions.ConnectionError, ConnectionResetError) as error:
             raise EngineError(f"{label}: the engine that had loaded it is gone ({error})") from None
         finally:
             if process.stdin is not None:

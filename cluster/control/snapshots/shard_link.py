@@ -1,8 +1,8 @@
 """A connection to one shard's primary that follows it: for a restore, which must outlive a failover.
 
 Every command that goes this way may be sent again: reads and FUNCTION LOAD REPLACE do the same twice, and
-a RESTORE that was executed says BUSYKEY the second time. So an answer that is in doubt is simply asked for
-again.
+a RESTORE that was executed says BUSYKEY the second time, an MSETNX 0. So an answer that is in doubt is simply
+asked for again.
 """
 
 import re
@@ -25,7 +25,6 @@ RECEIVE_BYTES: Final = 1 << 20
 _AGAIN: Final = re.compile(r"^(INDOUBT|CLUSTERDOWN|TRYAGAIN|LOADING|MASTERDOWN|READONLY)\b")
 _make_client: Any = redis.Redis  # only half annotated
 
-KEY: Final = b"\0KEY"
 Words = tuple[bytes | str | int, ...]
 
 
@@ -157,20 +156,8 @@ def _ask(client: Any, commands: Sequence[Words]) -> list[Any]:
 def ask_raw(client: Any, commands: Sequence[Words]) -> list[Any]:
     """Past all that a client does for each command besides sending it. It has a single connection."""
     packed = [hiredis.pack_command(words) for words in commands]  # type: ignore[arg-type]  # its stub knows one-tuples only
-    return exchange(client, b"".join(packed), len(packed))
-
-
-def for_each(keys: Sequence[bytes], *words: bytes) -> bytes:
-    """One command for each key, which takes the place of the word `KEY`."""
-    packed = hiredis.pack_command(words)  # type: ignore[arg-type]  # likewise
-    before, after = packed.split(b"$%d\r\n%b\r\n" % (len(KEY), KEY))
-    return b"".join([b"%b$%d\r\n%b\r\n%b" % (before, len(key), key, after) for key in keys])
-
-
-def exchange(client: Any, commands: bytes, count: int) -> list[Any]:
-    """So many packed ones, and their replies, errors among them."""
-    connection = client.connection
-    connection.send_packed_command([commands])
+    connection, count = client.connection, len(commands)
+    connection.send_packed_command([b"".join(packed)])
     # A call for each reply would take longer than all the rest. Nothing waits in the connection's own reader.
     reader, link = hiredis.Reader(replyError=connection._parser.parse_error), connection._sock
     answers: list[Any] = []

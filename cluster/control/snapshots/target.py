@@ -7,6 +7,7 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, NamedTuple
 
@@ -26,7 +27,9 @@ from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 
 BATCH_KEYS: Final = 4096  # a shard takes them in one go: each go waits for a commit
 BATCH_BYTES: Final = 1 << 20
-RECENT_KEYS: Final = 64 * BATCH_KEYS
+# One command of so many strings, each so long with its key, still takes a node's fast path (cluster/native).
+STRINGS_TOGETHER: Final = 31
+STRING_BYTES: Final = 2000
 STATUS_TIMEOUT_S: Final = 3.0
 IN_FLIGHT: Final = 4  # batches a shard
 RESTORE_BYTES: Final = 128  # what a RESTORE takes besides key and payload
@@ -40,6 +43,13 @@ class Item(NamedTuple):
     key: bytes
     expire_ms: int  # since 1970; 0: never
     payload: bytes
+
+
+class Strings(NamedTuple):
+    """Of one slot. All of them are written, or none."""
+
+    keys: list[bytes]
+    values: list[bytes]
 
 
 def printable(key: bytes) -> str:
@@ -62,6 +72,7 @@ class Given:
         self.passing: Counter[ShardId] = Counter()  # the others
         self.written: defaultdict[ShardId, list[bytes]] = defaultdict(list)  # keys: by us alone
         self.unsettled: defaultdict[ShardId, list[Item]] = defaultdict(list)  # perhaps by us
+        self.unsettled_strings: defaultdict[ShardId, list[Strings]] = defaultdict(list)
         # Large ones by the name under which each was built. Once it is gone, the key is by us.
         self.built: defaultdict[ShardId, dict[bytes, bytes]] = defaultdict(dict)
 
@@ -158,17 +169,74 @@ class Target:
                     f"shard {shard} does not hold the libraries of functions that it was given"
                 )
 
-    def write(self, items: Sequence[Item]) -> None:
-        """And read back, when it is committed. Raises RestoreFailed, ShardSilent: perhaps of an earlier call.
-        And ConfigError: see room.py."""
-        self.room.check(sum(len(item.payload) for item in items))
+    def write_strings(self, strings: dict[bytes, bytes]) -> int:
+        """As `write`, of keys that never expire. It is fast if those of a slot stand together."""
+        size = sum(map(len, strings)) + sum(map(len, strings.values()))
+        self.room.check(size)
+        if self._undoes:
+            self.room.note_written(strings)
+        parts: defaultdict[ShardId, list[Strings]] = defaultdict(list)
+        values = iter(strings.values())
+        for slot, of_slot in itertools.groupby(strings, key_slot):
+            shard = self._shard_of[slot]
+            while keys := list(itertools.islice(of_slot, STRINGS_TOGETHER)):  # it goes on
+                parts[shard].append(Strings(keys, list(itertools.islice(values, len(keys)))))
+                self.given.permanent[shard] += len(keys)
+        for shard, part in parts.items():
+            self._submit(shard, partial(self._write_strings, shard, part))
+        return size
+
+    def _write_strings(self, shard: ShardId, part: Sequence[Strings]) -> None:
+        commands: list[Words] = [("MSETNX", *itertools.chain(*zip(*some, strict=True))) for some in part]
+        commands += [("MGET", *some.keys) for some in part]
+        doubtful: set[int] = set()
+        try:
+            replies = self._links[shard].run(commands, doubtful, raw=True)
+        except ShardSilent:
+            self.given.unsettled_strings[shard] += part
+            raise
+        for place, some in enumerate(part):  # all of them, before anything is raised
+            if replies[place] == 1:
+                self.given.written[shard] += some.keys
+            elif place in doubtful:
+                self.given.unsettled_strings[shard].append(some)
+        for some, taken, there in zip(part, replies, replies[len(part) :], strict=False):
+            if isinstance(taken, redis.exceptions.ResponseError):
+                raise RestoreFailed(f"key {printable(some.keys[0])} was refused: {taken}")
+            if there != some.values:
+                self._check_strings(shard, some, taken=taken == 1)
+
+    def _check_strings(self, shard: ShardId, some: Strings, *, taken: bool) -> None:
+        """They were not read back. Perhaps only not yet, when their MSETNX had to be sent again."""
+        wrong = sorted({*some.keys} - {*self._equal_strings(shard, some)})
+        if not wrong:
+            return
+        if taken:
+            raise RestoreFailed(
+                f"key {printable(wrong[0])} was written, and is not there or has another value"
+            )
+        found = self._links[shard].run([("EXISTS", key) for key in wrong])
+        key = wrong[found.index(1) if 1 in found else 0]
+        raise RestoreFailed(f"key {printable(key)} is there already: somebody else writes, too")
+
+    def _equal_strings(self, shard: ShardId, some: Strings) -> list[bytes]:
+        """The keys that have the value that we want to write."""
+        found = self._links[shard].run([("GET", key) for key in some.keys])
+        return [key for key, value, there in zip(*some, found, strict=True) if there == value]
+
+    def write(self, items: Sequence[Item]) -> int:
+        """And read back, when it is committed. Returns their bytes. Raises RestoreFailed, ShardSilent:
+        perhaps of an earlier call. And ConfigError: see room.py."""
+        size = sum(len(item.key) + len(item.payload) for item in items)
+        self.room.check(size)
         if self._undoes:
             self.room.note_written(item.key for item in items)
         for shard, part in self._by_shard(items).items():
             passing = sum(item.expire_ms > 0 for item in part)
             self.given.passing[shard] += passing
             self.given.permanent[shard] += len(part) - passing
-            self._submit(shard, lambda shard=shard, part=part: self._write_part(shard, part))
+            self._submit(shard, partial(self._write_part, shard, part))
+        return size
 
     def _write_part(self, shard: ShardId, part: Sequence[Item]) -> None:
         commands: list[Words] = [
@@ -200,7 +268,7 @@ class Target:
                 trouble = trouble or f"key {printable(item.key)} was refused: {reply}"
             elif not self._holds(shard, item):
                 trouble = trouble or f"key {printable(item.key)} is there already: somebody else writes, too"
-            elif place in doubtful:  # else SCAN gave it twice
+            elif place in doubtful:  # else somebody else has written the same
                 self.given.written[shard].append(item.key)
         if trouble:
             raise RestoreFailed(trouble)
@@ -269,6 +337,8 @@ class Target:
             if link.run([("EXISTS", name)]) == [0]:
                 written.append(key)
         written += [item.key for item in self.given.unsettled[shard] if self._holds(shard, item)]
+        for some in self.given.unsettled_strings[shard]:
+            written += self._equal_strings(shard, some)
         for begin in range(0, len(written), BATCH_KEYS):
             for reply in link.run([("UNLINK", key) for key in written[begin : begin + BATCH_KEYS]]):
                 if isinstance(reply, redis.exceptions.ResponseError):
