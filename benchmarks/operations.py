@@ -1,0 +1,86 @@
+"""What an operator's commands cost, on real nodes. It needs a quiet machine.
+
+    python benchmarks/operations.py gaps [ROUNDS [SHARDS]]   write gaps of planned steps
+    python benchmarks/operations.py restore [KEYS]           a restore beside pipelined writes, as those of P4
+
+The gap of a step is the longest time between two acknowledgements, from the command's start to its end, for a
+client that writes one key without a pause.
+"""
+
+import json
+import subprocess
+import sys
+import time
+from collections import defaultdict
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.live.bench.failover import GapProbe
+from azimuth.cluster.live.bench.generator import Load
+from azimuth.cluster.live.bench.ours import our_cluster
+from azimuth.cluster.shard.shard_map import ShardMap
+from azimuth.cluster.shard.slots import key_slot
+
+
+def azimuth(directory: Path, *words: str) -> Any:
+    argv = [sys.executable, "-P", "-m", "azimuth.cli.main", *words, "--dir", str(directory), "--json"]
+    return json.loads(subprocess.run(argv, stdout=subprocess.PIPE, check=True).stdout)
+
+
+def gap_ms(directory: Path, *words: str) -> float:
+    launcher = Launcher(directory)
+    nodes = [node for node in map(launcher.node, launcher.running()) if not node.journal_only]
+    probe = GapProbe(nodes, nodes[0])
+    probe.start()
+    try:
+        probe.wait_acked_after(0)
+        azimuth(directory, *words)
+        probe.wait_acked_after(time.monotonic_ns())
+    finally:
+        probe.stop()
+    return probe.longest_gap_ms(0)
+
+
+def gaps(rounds: int = 2, shards: int = 1) -> None:
+    found: defaultdict[str, list[float]] = defaultdict(list)
+    with our_cluster(shards) as ours:
+        ours.wait_caught_up()
+        topology = ours.launcher.topology
+        shard = ShardMap(topology).owner(key_slot(b"gap"))
+        steps = [
+            *((f"replica {what}", shard) for what in ("add", "add", "remove", "remove", "remove", "add")),
+            ("failover", shard),
+            *((f"az {what}", az) for az in topology.azs for what in ("drain", "undrain")),
+            ("upgrade", "--all"),
+        ]
+        for command, what in steps * rounds:
+            found[command].append(gap_ms(ours.launcher.directory, *command.split(), what))
+    for command, some in found.items():
+        print(f"{command:15}", *(f"{gap:.0f}" for gap in some), "ms")
+    every = [gap for some in found.values() for gap in some]
+    print(f"{len(every)} steps: median {median(every):.0f} ms, longest {max(every):.0f} ms")
+
+
+def restore(keys: int = 1_000_000) -> None:
+    with TemporaryDirectory() as store:
+        with our_cluster(3) as ours:
+            load = Load(ours.primary().port, key_count=keys, pipeline=16)
+            print(f"pipelined SETs: {ours.run(load).ops_per_s:,.0f} a second")
+            ours.fill(load)
+            azimuth(ours.launcher.directory, "snapshot", "create", "all", "--store", store)
+        with our_cluster(3) as ours:
+            done = azimuth(ours.launcher.directory, "snapshot", "restore", "all", "--store", store)
+    print(f"restore: {done['keys'] / done['seconds']:,.0f} keys a second, {done['seconds']:.1f} s")
+
+
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case ["gaps", *numbers]:
+            gaps(*map(int, numbers))
+        case ["restore", *numbers]:
+            restore(*map(int, numbers))
+        case _:
+            sys.exit(__doc__)
