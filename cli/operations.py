@@ -14,6 +14,7 @@ from azimuth.cli.options import complete, complete_shard, dir_option, json_optio
 from azimuth.cli.output import print_json, progress
 from azimuth.cluster.control.failover import FailedOver, fail_over
 from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.up import counted
 
 FOLLOW_INTERVAL_S = 0.5
 SETTLED = timedelta(seconds=1)
@@ -205,29 +206,32 @@ def replica_command(name: str, by: Literal[1, -1], text: str) -> None:
     def command(
         shard: str | None, every: bool, zone: str | None, dry_run: bool, directory: Path, as_json: bool
     ) -> None:
-        from azimuth.cluster.control.replicas import change_replicas, plan_change
+        from azimuth.cluster.control.replicas import change_each, plan_change
 
         if (shard is None) != every:
             raise click.UsageError("name a shard, or give --all")
         launcher = Launcher(directory)
         shards = [shard] if shard else [each.id for each in launcher.topology.shards]
-        changes = []
+        changes: list[dict[str, Any]] = []
         came: list[dict[str, Any]]
-        for each in shards:
-            if dry_run:
+        if dry_run:
+            for each in shards:
                 plan = plan_change(launcher, each, by, zone)
                 came = [{"node": None, "az": p.az, "journal_only": p.journal_only} for p in plan.comes]
-                gone, extra = plan.goes, {}
-            else:
-                with progress(f"shard {each}") as say:
-                    done = change_replicas(launcher, each, by, zone, say)
-                came = [{"node": n.id, "az": n.az, "journal_only": n.journal_only} for n in done.came]
-                gone, extra = done.gone, {"replicas": done.replicas, "seconds": round(done.seconds, 3)}
-            changes.append({"shard": each, "came": came, "gone": [node.id for node in gone], **extra})
-            if not as_json:
-                say_replicas(changes[-1], dry_run=dry_run)
+                changes.append({"shard": each, "came": came, "gone": [node.id for node in plan.goes]})
+        else:
+            with progress("changing replicas") as say:
+                for done in change_each(launcher, shards, by, zone, say):
+                    came = [{"node": n.id, "az": n.az, "journal_only": n.journal_only} for n in done.came]
+                    now = {"replicas": done.replicas, "seconds": round(done.seconds, 3)}
+                    changes.append(
+                        {"shard": done.shard, "came": came, "gone": [n.id for n in done.gone], **now}
+                    )
         if as_json:
             print_json({"done": not dry_run, "shards": changes})
+            return
+        for change in changes:
+            say_replicas(change, dry_run=dry_run)
 
 
 def say_replicas(change: dict[str, Any], *, dry_run: bool) -> None:
@@ -237,8 +241,8 @@ def say_replicas(change: dict[str, Any], *, dry_run: bool) -> None:
     ]
     words = [f"{'would come' if dry_run else 'came'}: {', '.join(came)}"] if came else []
     words += [f"{'would go' if dry_run else 'gone'}: {', '.join(change['gone'])}"] if change["gone"] else []
-    has = "" if dry_run else f" has {change['replicas']} replicas"
-    click.echo(f"shard {change['shard']}{has}; {'; '.join(words)}")
+    has = "" if dry_run else f" has {counted(change['replicas'], 'replica')}"
+    click.echo("; ".join([f"shard {change['shard']}{has}", *words]))
 
 
 replica_command(

@@ -72,6 +72,17 @@ def plan_replicas(
     return Plan(tuple(comes), (*going, *journals, *waiting))
 
 
+def check_plan(nodes: Sequence[NodeSpec], plan: Plan) -> None:
+    """ConfigError if the shard would stop with one zone afterwards: a zone that was asked for can do that."""
+    stay = [node for node in nodes if not node.joining and node not in plan.goes]
+    members: list[NodeSpec | Place] = [*stay, *plan.comes]
+    ((az, voters),) = Counter(member.az for member in members).most_common(1)
+    if 2 * voters > len(members):
+        raise ConfigError(
+            f"shard {nodes[0].shard} would not survive the loss of {az}: choose another zone with --az"
+        )
+
+
 def _replica_to_remove(
     engines: Sequence[NodeSpec], load: Counter[Az], primary: NodeId, az: Az | None
 ) -> NodeSpec:

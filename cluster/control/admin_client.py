@@ -184,15 +184,16 @@ class AdminClient:
     def change_members(
         self,
         node: NodeId,
-        comes: NodeSpec | None,
-        goes: NodeId | None,
+        comes: Sequence[NodeSpec],
+        goes: Sequence[NodeId],
         *,
         can_serve: bool,
         timeout_s: float = 5.0,
     ) -> admin_pb2.ChangeMembersReply:
-        """Let a shard's leader go on to take `comes` in place of `goes`. Raises Unreachable."""
+        """Let a shard's leader go on to take `comes` in place of `goes`; one of version 0.1 only the first
+        of each. Raises Unreachable."""
         request = admin_pb2.ChangeMembersRequest(
-            comes=members_of([comes]).encode() if comes else b"", goes=goes or "", can_serve=can_serve
+            comes=members_of(comes).encode() if comes else b"", goes=goes[::-1], can_serve=can_serve
         )
         reply: admin_pb2.ChangeMembersReply = self._ask(
             node, lambda stub: stub.ChangeMembers, request, timeout_s

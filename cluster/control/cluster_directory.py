@@ -1,11 +1,13 @@
 """What a cluster on this machine is on the disk, and who may change it. Its processes: launcher.py.
 
     DIR/cluster.toml         the cluster's description, written by `create`, and when members or shards change
-    DIR/state.json           which process each node is (pid and birth mark), which AZs are isolated
+    DIR/state.json           which process each node is (pid and birth mark), which AZs are isolated, and what
+                             an interrupted command has to know when it is given again
     DIR/lock                 held (flock) by whichever command is changing something
     DIR/nodes/<id>/          the node's data, and node.log with its JSON lines; `new` (opening.py) marks those
                              of a new cluster, and is there before cluster.toml is
     DIR/audit.jsonl          which commands have changed the cluster (acts.py)
+    DIR/events.jsonl         what nodes had seen that were removed since (events.py)
     DIR/logs-sent.json       how far which log has been sent where (cli/logs.py)
     DIR/restoring            a restore is filling it, or was killed before everything was there
     DIR/snapshots/           user snapshots, unless they are kept elsewhere; a wipe leaves them
@@ -28,9 +30,10 @@ from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, TLS_NAME, ClusterConfig, load, save
-from azimuth.cluster.runtime.event_file import AUDIT_NAME
+from azimuth.cluster.runtime.event_file import AUDIT_NAME, BYTES_MAX, read_events
+from azimuth.cluster.runtime.event_file import NAME as EVENTS_NAME
 from azimuth.cluster.runtime.files import make_directories
-from azimuth.cluster.runtime.line_file import old_of
+from azimuth.cluster.runtime.line_file import LineFile, old_of
 from azimuth.cluster.runtime.markers import NEW_NAME, mark
 from azimuth.cluster.runtime.process_setup import LOG_NAME
 from azimuth.cluster.runtime.processes import ProcessRef
@@ -42,7 +45,13 @@ STATE_NAME = "state.json"
 LOCK_NAME = "lock"
 RESTORING_NAME = "restoring"
 SENT_NAME = "logs-sent.json"
-LOG_NAMES = (AUDIT_NAME, old_of(Path(AUDIT_NAME)).name, SENT_NAME)
+LOG_NAMES = (
+    AUDIT_NAME,
+    old_of(Path(AUDIT_NAME)).name,
+    EVENTS_NAME,
+    old_of(Path(EVENTS_NAME)).name,
+    SENT_NAME,
+)
 
 LOCK_TIMEOUT_S = 90.0
 POLL_S = 0.05
@@ -58,6 +67,8 @@ class State:
 
     nodes: dict[NodeId, ProcessRef] = field(default_factory=dict)
     isolated: list[Az] = field(default_factory=list)  # AZs whose links to all others are cut
+    # By command: what it found when it began, of each node or shard that it is to change.
+    begun: dict[str, dict[str, int]] = field(default_factory=dict)
 
     @classmethod
     def read(cls, path: Path) -> "State":
@@ -68,7 +79,7 @@ class State:
                 NodeId(node): ProcessRef(int(ref["pid"]), str(ref["born"]))
                 for node, ref in raw["nodes"].items()
             }
-            return cls(nodes, [Az(az) for az in raw["isolated"]])
+            return cls(nodes, [Az(az) for az in raw["isolated"]], dict(raw.get("begun", {})))
         except (OSError, ValueError, KeyError, TypeError, AttributeError):
             return cls()
 
@@ -77,6 +88,7 @@ class State:
         raw = {
             "nodes": {node: {"pid": ref.pid, "born": ref.born} for node, ref in sorted(self.nodes.items())},
             "isolated": sorted(self.isolated),
+            **({"begun": self.begun} if self.begun else {}),
         }
         temporary = path.with_suffix(".tmp")
         try:
@@ -280,6 +292,24 @@ class ClusterDirectory:
     def _write_state(self, state: State) -> None:
         assert self._lock_depth > 0
         state.write(self.directory / STATE_NAME)
+
+    def note_begun(self, command: str, found: dict[str, int]) -> None:
+        """See `State.begun`; with nothing found it is over. It takes the place of commands with the same
+        first word: who gives another one has changed their mind."""
+        with self.locked():
+            state, kind = self.state(), command.split()[0]
+            state.begun = {other: it for other, it in state.begun.items() if other.split()[0] != kind}
+            if found:
+                state.begun[command] = found
+            self._write_state(state)
+
+    def delete_node(self, node: NodeId) -> None:
+        """Its files. What it has seen stays a part of the cluster's history."""
+        if seen := read_events(self.node_directory(node)):
+            kept = LineFile(self.directory / EVENTS_NAME, 4 * BYTES_MAX)
+            kept.add(seen.decode(errors="replace").rstrip("\n"))
+            kept.sync()
+        shutil.rmtree(self.node_directory(node), ignore_errors=True)
 
     # -- describing ------------------------------------------------------------------------------------------
 

@@ -48,6 +48,7 @@ def read_history(launcher: Launcher, *, ask: bool = True) -> list[Event]:
         with launcher.admin() as admin:
             told = admin.events(nodes)
     found = [told[node] if node in told else read_events(launcher.node_directory(node)) for node in nodes]
+    found.append(read_events(launcher.directory))  # of those that were removed
     return tell((line for data in found for line in parsed(data)), launcher.topology)
 
 

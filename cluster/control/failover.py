@@ -48,6 +48,7 @@ def fail_over(
         raise LaunchError(f"shard {shard} has no primary now; `azimuth status` says why")
     if old == to:
         return FailedOver(shard, old, old, 0.0)
+    check_has_successor(launcher, shard, [old, *avoid])
     new = _wait_ready(launcher, admin, old, NodeId(to) if to else None, avoid, on_progress)
     begin, deadline = 0.0, time.monotonic() + TAKE_OVER_S * slowness()
     on_progress(f"shard {shard}: {old} hands over to {new}")
@@ -72,6 +73,16 @@ def check_shard(launcher: Launcher, shard_id: str) -> ShardId:
     return ShardId(shard_id)
 
 
+def check_has_successor(launcher: Launcher, shard: ShardId, gone: Collection[NodeId]) -> None:
+    """LaunchError if nobody but these could ever serve the shard."""
+    able = [node.id for node in launcher.topology.shard(shard).nodes if not node.journal_only]
+    if all(node in gone for node in able):
+        raise LaunchError(
+            f"shard {shard} has no replica that could serve in place of {', '.join(able)}: "
+            f"run `azimuth replica add {shard}` first"
+        )
+
+
 def _check_target(launcher: Launcher, shard: ShardId, to: str) -> None:
     able = [n.id for n in launcher.topology.shard(shard).nodes if not (n.journal_only or n.joining)]
     if to not in able:
@@ -90,7 +101,8 @@ def _wait_ready(
     """Who shall lead: it serves, and has applied what was committed when we began. While it has not, writes
     would wait for it."""
     shard = launcher.topology.shard(launcher.node(old).shard)
-    able = [to] if to else [node.id for node in shard.nodes if node.id != old and node.id not in avoid]
+    engines = [node.id for node in shard.nodes if not (node.journal_only or node.joining)]
+    able = [to] if to else [node for node in engines if node != old and node not in avoid]
     committed, deadline = None, time.monotonic() + READY_S * slowness()
     while True:
         answers = admin.statuses([old, *able])

@@ -18,15 +18,15 @@ With `--host` somebody else starts the newcomer, there, under a supervisor, and 
 or delete, what a supervisor runs.
 """
 
-import shutil
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from azimuth.cluster.az.topology import PEER_PORT_OFFSET, PORT_MAX, NodeSpec, ShardSpec
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.overview import SERVING_ROLES
 from azimuth.cluster.control.ports import is_here, port_is_free
 from azimuth.cluster.control.progress import Part
 from azimuth.cluster.control.slot_change import find_primary
@@ -70,7 +70,7 @@ def replace_node(
             launcher.apply_isolation()
     # This may take long, and need somebody to start a node or heal a zone: the cluster is not locked.
     with launcher.admin() as admin:
-        change_members(launcher, admin, gone.shard, comes, gone.id, on_progress, ours=host is None)
+        change_members(launcher, admin, gone.shard, [comes], [gone.id], on_progress, ours=host is None)
         let_clients_go(admin, gone)
     with launcher.locked(on_progress):
         write_down(launcher, gone.shard, (comes, gone))
@@ -117,7 +117,7 @@ def write_down(launcher: Launcher, shard: ShardId, *changes: tuple[NodeSpec | No
     )
     for node in gone:
         if node not in lives:
-            shutil.rmtree(launcher.node_directory(node), ignore_errors=True)
+            launcher.delete_node(node)
 
 
 def undo_replacement(launcher: Launcher, node_id: str, on_progress: Progress) -> NodeId:
@@ -133,7 +133,7 @@ def undo_replacement(launcher: Launcher, node_id: str, on_progress: Progress) ->
             _take_back(launcher, admin, stays, coming, on_progress)
         launcher.kill([coming.id])
         launcher.change_nodes(shard.id, [node for node in shard.nodes if node is not coming])
-        shutil.rmtree(launcher.node_directory(coming.id), ignore_errors=True)
+        launcher.delete_node(coming.id)
     return coming.id
 
 
@@ -147,7 +147,7 @@ def _take_back(
         if primary is None:
             break
         with suppress(Unreachable):
-            reply = admin.change_members(primary, stays, coming.id, can_serve=False)
+            reply = admin.change_members(primary, [stays], [coming.id], can_serve=False)
             if reply.reason:
                 raise ConfigError(
                     f"{coming.id} has replaced it already: run the command again without --undo"
@@ -212,34 +212,31 @@ def change_members(
     launcher: Launcher,
     admin: AdminClient,
     shard: ShardId,
-    comes: NodeSpec | None,
-    goes: NodeId | None,
+    comes: Sequence[NodeSpec],
+    goes: Sequence[NodeId],
     on_progress: Progress,
     *,
     ours: bool = True,
-    only_begin: bool = False,
 ) -> None:
-    """Returns when it is committed; with `only_begin` when `comes` gets the data. `ours`: we have started it,
-    and see when it ends."""
+    """Returns when it is committed. `ours`: we have started those that come, and see when one ends."""
     members = [node.id for node in launcher.topology.shard(shard).nodes]
     waits_for, last_heard = "a leader", time.monotonic()
     while True:
-        if ours and comes is not None and comes.id not in launcher.running():
-            raise LaunchError(
-                f"node {comes.id} ended: {launcher.last_words(comes.id)} (mend it and repeat, or --undo)"
-            )
+        for new in comes:
+            if ours and new.id not in launcher.running():
+                raise LaunchError(
+                    f"node {new.id} ended: {launcher.last_words(new.id)} (mend it and repeat, or --undo)"
+                )
         answers = admin.statuses(members)
-        newcomer = answers.get(comes.id) if comes else None
-        can_serve = newcomer is not None and newcomer.serving in ("replica", "journal", "primary")
+        newcomer = answers.get(comes[0].id) if comes else None
+        can_serve = all(new.id in answers and answers[new.id].serving in SERVING_ROLES for new in comes)
         if newcomer is not None and newcomer.engine_trouble:
             waits_for = f"the engine of {newcomer.node}: {newcomer.engine_trouble}"
         for node, answer in answers.items():
             if answer.raft_role != "leader":
                 continue
-            if only_begin and comes is not None and comes.id in [*answer.voters, *answer.learners]:
-                return
             try:
-                reply = admin.change_members(node, comes, goes, can_serve=can_serve and not only_begin)
+                reply = admin.change_members(node, comes, goes, can_serve=can_serve)
             except Unreachable:
                 continue
             if not reply.accepted:

@@ -1,21 +1,22 @@
 """`azimuth replica add` and `remove`, while clients work. cluster/az/replicas.py says what has to come and
 go.
 
-Who comes copies the data first, and votes last. So there is hardly a moment with an even number of voters, in
+Who comes copies the data first, and votes last. All come and go in one change, so there is no moment in
 which the loss of a zone could stop the shard. After an interruption the same command finishes what was begun:
-the shard's own log says how far that is.
+the shard's own log says how far that is, and a note of the numbers at the beginning which shards are done.
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import zip_longest
 from typing import Literal
 
-from azimuth.cluster.az.replicas import Place, Plan, plan_replicas
-from azimuth.cluster.az.topology import NodeSpec, ShardSpec
+from azimuth.cluster.az.replicas import Place, Plan, check_plan, plan_replicas
+from azimuth.cluster.az.topology import NodeSpec, ShardSpec, voters_needed
 from azimuth.cluster.control.failover import check_shard
 from azimuth.cluster.control.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.progress import within
 from azimuth.cluster.control.replacing import change_members, let_clients_go, newcomer, write_down
 from azimuth.cluster.control.slot_change import find_primary
 from azimuth.cluster.errors import ConfigError
@@ -29,6 +30,35 @@ class Changed:
     came: tuple[NodeSpec, ...]
     gone: tuple[NodeSpec, ...]
     seconds: float
+
+
+def change_each(
+    launcher: Launcher, shard_ids: Sequence[str], by: Literal[1, -1], az: str | None, on_progress: Progress
+) -> Iterator[Changed]:
+    """`change_replicas` for each, but not for those that the same command had changed when it was
+    interrupted."""
+    shards = [check_shard(launcher, shard) for shard in shard_ids]
+    command = " ".join(["replica", "add" if by > 0 else "remove", *shards])
+    begun = launcher.state().begun.get(command)
+    if begun is None:
+        for shard in shards:  # what is refused, is refused before anything has changed
+            plan_change(launcher, shard, by, az)
+        begun = {shard: _replicas(launcher, shard) for shard in shards}
+        launcher.note_begun(command, begun)
+    for number, shard in enumerate(shards):
+        _ask_primary(launcher, shard)
+        nodes, replicas = launcher.topology.shard(shard).nodes, _replicas(launcher, shard)
+        is_settled = len(nodes) == voters_needed(replicas + 1) and not any(node.joining for node in nodes)
+        if is_settled and replicas == begun[shard] + by:
+            yield Changed(shard, replicas, (), (), 0.0)
+        else:
+            say = within(on_progress, f"shard {shard}", number, len(shards))
+            yield change_replicas(launcher, shard, by, az, say)
+    launcher.note_begun(command, {})
+
+
+def _replicas(launcher: Launcher, shard: ShardId) -> int:
+    return sum(not (node.journal_only or node.joining) for node in launcher.topology.shard(shard).nodes) - 1
 
 
 def change_replicas(
@@ -46,19 +76,15 @@ def change_replicas(
             launcher.apply_isolation()
     # This may take long: the cluster is not locked.
     with launcher.admin() as admin:
-        if len(comes) > 1:
-            for node in sorted(comes, key=lambda node: node.id):
-                change_members(launcher, admin, shard, node, None, on_progress, only_begin=True)
-        changes = list(zip_longest(comes, plan.goes))
-        for came, gone in changes:
-            goes = None if gone is None else gone.id
-            change_members(launcher, admin, shard, came, goes, on_progress)
-            if gone is not None:
-                let_clients_go(admin, gone)
+        comes.sort(key=lambda node: node.id)
+        changes, goes = list(zip_longest(comes, plan.goes)), [node.id for node in plan.goes]
+        for done in range(len(changes)):  # the first does it all, unless the leader is of version 0.1
+            change_members(launcher, admin, shard, comes[done:], goes[done:], on_progress)
+        for gone in plan.goes:
+            let_clients_go(admin, gone)
         with launcher.locked(on_progress):
             write_down(launcher, shard, *changes)
-    engines = [node for node in launcher.topology.shard(shard).nodes if not node.journal_only]
-    return Changed(shard, len(engines) - 1, tuple(comes), plan.goes, time.monotonic() - begin)
+    return Changed(shard, _replicas(launcher, shard), tuple(comes), plan.goes, time.monotonic() - begin)
 
 
 def plan_change(launcher: Launcher, shard_id: str, by: Literal[1, -1], az: str | None) -> Plan:
@@ -68,6 +94,16 @@ def plan_change(launcher: Launcher, shard_id: str, by: Literal[1, -1], az: str |
     shard = check_shard(launcher, shard_id)
     if az is not None:
         launcher.nodes_of_az(az)
+    primary = _ask_primary(launcher, shard)
+    nodes, azs = launcher.topology.shard(shard).nodes, launcher.topology.azs
+    plan = plan_replicas(nodes, azs, by, primary=primary, az=None if az is None else Az(az))
+    if not launcher.config.allow_unsafe_placement:
+        check_plan(nodes, plan)
+    return plan
+
+
+def _ask_primary(launcher: Launcher, shard: ShardId) -> NodeId:
+    """Who it is. Afterwards the description has the members that it has."""
     with launcher.locked(), launcher.admin() as admin:
         primary = find_primary(admin, launcher, shard)
         if primary is None:
@@ -75,9 +111,7 @@ def plan_change(launcher: Launcher, shard_id: str, by: Literal[1, -1], az: str |
         said = admin.statuses([primary]).get(primary)
         if said is not None and said.voters:
             _catch_up(launcher, launcher.topology.shard(shard), [NodeId(node) for node in said.voters])
-        nodes = launcher.topology.shard(shard).nodes
-    azs = launcher.topology.azs
-    return plan_replicas(nodes, azs, by, primary=primary, az=None if az is None else Az(az))
+    return primary
 
 
 def _catch_up(launcher: Launcher, shard: ShardSpec, voters: Sequence[NodeId]) -> None:

@@ -13,7 +13,6 @@ Ids are not used again while a node lives that has known them, or a log names th
 shard's terms for the new one's, or give it slots that the old one had.
 """
 
-import shutil
 import time
 from dataclasses import dataclass, replace
 
@@ -164,7 +163,7 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> li
         ]
         launcher.change_shards(left)
         for node in nodes:
-            shutil.rmtree(launcher.node_directory(node), ignore_errors=True)
+            launcher.delete_node(node)
     return nodes
 
 

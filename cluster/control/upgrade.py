@@ -2,7 +2,8 @@
 
 Replicas first, so that a primary hands over to one that is new already: an older engine could not apply what
 a newer one writes, and would stop (cluster/shard/engine_series.py). What a node runs, it says itself. So an
-interrupted upgrade goes on with those that are left, and one that is over finds nothing to do.
+interrupted upgrade goes on with those that are left, and one that is over finds nothing to do. Where that
+does not tell (`--all`, another file of the same engine), the processes that are to end are noted beforehand.
 
 There is no way back: logs and snapshots of a newer version may have what an older one cannot read.
 """
@@ -14,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from azimuth import __version__
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.engine_trial import try_engine
-from azimuth.cluster.control.failover import FailedOver
+from azimuth.cluster.control.failover import FailedOver, check_has_successor
 from azimuth.cluster.control.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.overview import ask
 from azimuth.cluster.control.progress import within
@@ -25,6 +26,8 @@ from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey_binary import check_engine, find_engine
 from azimuth.cluster.shard.engine_series import can_apply, series_of
 from azimuth.cluster.types import NodeId
+
+COMMAND = "upgrade"
 
 
 @dataclass(slots=True)
@@ -46,17 +49,28 @@ def upgrade(launcher: Launcher, engine: str | None, on_progress: Progress, *, ev
         done = Upgraded(__version__, check_engine(path))
         with launcher.admin() as admin:
             answers = ask(launcher.topology, admin, launcher.node_ids())
-            if silent := [node for node in launcher.node_ids() if node not in answers]:
+            begun = launcher.state().begun.get(COMMAND, {})
+            silent = [node for node in launcher.node_ids() if node not in answers]
+            if missing := [node for node in silent if node not in begun]:
                 raise LaunchError(
-                    f"{', '.join(silent)} must answer first: `azimuth up` starts what is missing"
+                    f"{', '.join(missing)} must answer first: `azimuth up` starts what is missing"
                 )
             check_no_step_back(answers.values(), done.version, done.engine)
             try_engine(path)
-            if engine is not None and str(path) != launcher.config.engine_path:
+            pids = {node: process.pid for node, process in launcher.running().items()}
+            left = [node for node in pids if begun.get(node) == pids[node]]
+            is_other_engine = engine is not None and str(path) != launcher.config.engine_path
+            everybody = is_other_engine or (everybody and not left and not silent)
+            due = [node for node, it in answers.items() if everybody or node in left or is_old(it, done)]
+            for node in due:
+                check_has_successor(launcher, launcher.node(node).shard, [node])
+            launcher.note_begun(COMMAND, {node: pids.get(node, 0) for node in [*silent, *due]})
+            if is_other_engine:
                 launcher.change(replace(launcher.config, engine_path=str(path)))
-                everybody = True
-            due = [node for node, it in answers.items() if everybody or is_old(it, done)]
+            if silent:
+                _start_anew(launcher, admin, silent, done, on_progress)
             restart_each(launcher, admin, due, answers, done, on_progress)
+            launcher.note_begun(COMMAND, {})
     return done
 
 
@@ -83,11 +97,17 @@ def _restart(
     shard = launcher.node(node).shard
     stands_without(launcher, admin, shard, [node], on_progress)
     leave(launcher, admin, [node], done.moved, on_progress)
-    launcher.stop([node])
-    launcher.start([node])
-    await_serving(launcher, [node], on_progress)
-    await_caught_up(launcher, admin, [node], on_progress)
-    done.restarted.append(node)
+    _start_anew(launcher, admin, [node], done, on_progress)
+
+
+def _start_anew(
+    launcher: Launcher, admin: AdminClient, nodes: Sequence[NodeId], done: Upgraded, on_progress: Progress
+) -> None:
+    launcher.stop(nodes)
+    launcher.start(nodes)
+    await_serving(launcher, nodes, on_progress)
+    await_caught_up(launcher, admin, nodes, on_progress)
+    done.restarted += nodes
 
 
 def is_old(answer: admin_pb2.StatusReply, wanted: Upgraded) -> bool:

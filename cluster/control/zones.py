@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from azimuth.cluster.az.balance import better_place
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.failover import FailedOver, fail_over
+from azimuth.cluster.control.failover import FailedOver, check_has_successor, fail_over
 from azimuth.cluster.control.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.overview import SERVING_ROLES, ask, collect, has_caught_up
 from azimuth.cluster.control.progress import Part, within
@@ -84,6 +84,7 @@ def stands_without(
 ) -> None:
     """Waits until a majority of the shard's voters, and an engine that has everything, are elsewhere.
     LaunchError names who is missing."""
+    check_has_successor(launcher, shard_id, gone)
     voters = [node for node in launcher.topology.shard(shard_id).nodes if not node.joining]
     others = [node for node in voters if node.id not in gone]
     committed, deadline = 0, time.monotonic() + STAND_S * slowness()

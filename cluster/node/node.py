@@ -480,10 +480,12 @@ class Node(NodeContext):
             self.clients.dismiss_all()
             self.host.call_later(FAREWELL_US, self.clients.disconnect_all)  # sent on by now
 
-    def change_members(self, comes: NodeSpec | None, goes: NodeId | None, *, can_serve: bool = True) -> str:
+    def change_members(
+        self, comes: Sequence[NodeSpec], goes: Sequence[NodeId], *, can_serve: bool = True
+    ) -> str:
         """Take the next step towards a shard with `comes` and without `goes`. Returns what it waits for, in
-        words; "" once it is so. To be asked again until then, of whoever leads. `can_serve`: so says `comes`
-        of itself. NotLeader; ConfigError, ValueError if it cannot be."""
+        words; "" once it is so. To be asked again until then, of whoever leads. `can_serve`: so say `comes`
+        of themselves. NotLeader; ConfigError, ValueError if it cannot be."""
         raft = self.raft
         if not raft.is_leader:
             raise NotLeader(f"{self.node_id} does not lead shard {self.shard.id}")
@@ -491,14 +493,14 @@ class Node(NodeContext):
             raft.membership,
             self.roster.members(raft.membership),
             decided=raft.membership_index <= raft.commit_index,
-            is_ready=can_serve and comes is not None and raft.has_caught_up(comes.id),
+            is_ready=can_serve and all(raft.has_caught_up(node.id) for node in comes),
             comes=comes,
             goes=goes,
         )
         if step.wanted is not None:
-            if comes is not None and comes.id not in raft.membership.members:
+            if new := [node for node in comes if node.id not in raft.membership.members]:
                 # Raises if it contradicts what there is.
-                self.topology.with_nodes(self.shard.id, [*self.shard.nodes, comes])
+                self.topology.with_nodes(self.shard.id, [*self.shard.nodes, *new])
             raft.change_membership(step.wanted)
             self.touch()
         return step.waits_for

@@ -303,8 +303,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     ) -> admin_pb2.ChangeMembersReply:
         await self._admit(context)
         try:
-            comes = next(iter(decode_nodes(request.comes).nodes), None)
-            goes = NodeId(request.goes) if request.goes else None
+            comes, goes = decode_nodes(request.comes).nodes, [NodeId(node) for node in request.goes]
             waits_for = self._process.node.change_members(comes, goes, can_serve=request.can_serve)
         except NotLeader:
             return admin_pb2.ChangeMembersReply()

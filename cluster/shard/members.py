@@ -11,6 +11,9 @@ A **version** is the index of the log entry that the record comes from: it only 
     newcomer learns ──> has caught up ──> both majorities count ──> the newcomer's counts alone, the other is
     out
 
+Several come and go in one such change. One after the other, three members would become five by way of four,
+of which some zone has half.
+
 It says what is next from what the log says now, and remembers nothing. So whoever asks may ask again at any
 time, of any leader, and a change that was interrupted goes on where it was.
 
@@ -18,7 +21,7 @@ Ids are never used again (regression 17): a node that comes back after years, wi
 on its disk, must not be taken for its successor. `numbers_used` is the highest that any member ever had.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -127,29 +130,30 @@ def next_step(
     *,
     decided: bool,
     is_ready: bool,
-    comes: NodeSpec | None,
-    goes: NodeId | None,
+    comes: Sequence[NodeSpec],
+    goes: Collection[NodeId],
 ) -> Step:
     """`membership` and `members`: the newest in the leader's log; `decided`: that is committed.
-    `is_ready`: `comes` has caught up, and could serve. ConfigError if it cannot be."""
-    if comes is not None and comes.id not in membership.members:
-        _check_newcomer(members, comes)
-    if goes is not None and comes is None and membership.voters == {goes}:
-        raise ConfigError(f"{goes} is the last member of its shard")
+    `is_ready`: all of `comes` have caught up, and could serve. ConfigError if it cannot be."""
+    came, gone = frozenset(node.id for node in comes), frozenset(goes)
+    new = [node for node in comes if node.id not in membership.members]
+    names = ", ".join(sorted(came))
+    for node in new:
+        _check_newcomer(members, node, len(new))
+    if not came and membership.voters <= gone:
+        raise ConfigError(f"{max(membership.voters)} is the last member of its shard")
     if not decided or membership.outgoing:
         return Step(waits_for="the members to agree")
-    if comes is not None and comes.id not in membership.members:
-        known = members_of([*members.nodes, comes], members.numbers_used)
-        learners = membership.learners | {comes.id}
-        return Step(replace(membership, learners=learners, details=known.encode()), f"{comes.id} to begin")
-    if comes is not None and comes.id in membership.learners and not is_ready:
-        return Step(waits_for=f"{comes.id} to catch up")
-    if comes is not None and comes.id in membership.voters and goes in membership.voters:
+    if new:
+        known = members_of([*members.nodes, *new], members.numbers_used)
+        learners = membership.learners | {node.id for node in new}
+        return Step(replace(membership, learners=learners, details=known.encode()), f"{names} to begin")
+    if came & membership.learners and not is_ready:
+        return Step(waits_for=f"{names} to catch up")
+    if came & membership.voters and gone & membership.voters:
         raise ConfigError(
-            f"{comes.id} has taken the place of another node: finish that first, with the same command again"
+            f"{names} has taken the place of another node: finish that first, with the same command again"
         )
-    came = frozenset() if comes is None else frozenset({comes.id})
-    gone = frozenset() if goes is None else frozenset({goes})
     wanted = replace(
         membership, voters=(membership.voters | came) - gone, learners=membership.learners - came - gone
     )
@@ -160,11 +164,11 @@ def next_step(
     return Step(replace(wanted, details=details), "the members to agree")
 
 
-def _check_newcomer(members: Members, comes: NodeSpec) -> None:
+def _check_newcomer(members: Members, comes: NodeSpec, coming: int) -> None:
     if number_of(comes.id) <= members.numbers_used:
         free = f"{comes.shard}-{members.numbers_used + 1:03}"
         raise ConfigError(f"{comes.id} was a member before, and ids are not used again: take {free}")
-    if len(members.nodes) >= MEMBERS_MAX:
+    if len(members.nodes) + coming > MEMBERS_MAX:
         raise ConfigError(
             f"shard {comes.shard} has {len(members.nodes)} members, which is the most it can have"
         )

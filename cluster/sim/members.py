@@ -95,7 +95,7 @@ class Replacement:
             return
         try:
             change = machine.node.inner.change_members  # type: ignore[attr-defined]  # an Azimuth node's
-            waits_for = change(self._comes.spec, self.goes.id, can_serve=can_serve(self._comes))
+            waits_for = change([self._comes.spec], [self.goes.id], can_serve=can_serve(self._comes))
         except (NotLeader, ValueError):
             return
         if not waits_for:

@@ -4,9 +4,8 @@ What has to come and go says the same rule, cluster/az/replicas.py. The machines
 which zone they are in, and whether they have an engine, is known when they are needed.
 """
 
-from collections import deque
 from dataclasses import replace
-from itertools import zip_longest
+from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from azimuth.cluster.az.replicas import Place, plan_replicas
@@ -39,19 +38,19 @@ class Scaling:
         self._shard = shard
         self.replicas = replicas
         self.over = False
-        self._changes: deque[tuple[Machine | None, Machine | None]] = deque()  # who comes, and who goes
+        self._comes: list[Machine] = []
+        self._goes: list[Machine] = []
         self._work()
 
     def _work(self) -> None:
         sim = self._sim
-        self.over = sim.hostile_for_good or not (self._changes or self._plan())
+        self.over = sim.hostile_for_good or not (self._comes or self._goes or self._plan())
         if self.over:
             return
-        comes, goes = self._changes[0] if self._changes else (None, None)
         for machine in sim.machines_in_order:
             process = machine.process
-            if self._changes and machine.shard == self._shard and process is not None:
-                process.guarded(lambda machine=machine: self._ask(machine, comes, goes))  # type: ignore[misc]
+            if machine.shard == self._shard and process is not None:
+                process.guarded(lambda machine=machine: self._ask(machine))  # type: ignore[misc]
         sim.world.after(ASK_US, self._work)
 
     def _plan(self) -> bool:
@@ -64,8 +63,8 @@ class Scaling:
         if primary is not None:
             change: Literal[1, -1] = 1 if self.replicas >= engines else -1
             plan = plan_replicas(nodes, sim.topology.azs, change, primary=primary.id)
-            comes = [self._newcomer(place) for place in plan.comes]
-            self._changes.extend(zip_longest(comes, [sim.machines[node.id] for node in plan.goes]))
+            self._comes = [self._newcomer(place) for place in plan.comes]
+            self._goes = [sim.machines[node.id] for node in plan.goes]
         return True
 
     def _newcomer(self, place: Place) -> Machine:
@@ -81,31 +80,29 @@ class Scaling:
         machine.boot()
         return machine
 
-    def _ask(self, machine: Machine, comes: Machine | None, goes: Machine | None) -> None:
-        if machine.node is None or not self._changes or self._changes[0] != (comes, goes):
+    def _ask(self, machine: Machine) -> None:
+        if machine.node is None or not (self._comes or self._goes):
             return
         change = machine.node.inner.change_members  # type: ignore[attr-defined]  # an Azimuth node's
-        spec, gone = comes and comes.spec, goes and goes.id
+        came, gone = [comes.spec for comes in self._comes], [goes.id for goes in self._goes]
         try:
-            waits_for = change(spec, gone, can_serve=comes is None or can_serve(comes))
+            waits_for = change(came, gone, can_serve=all(map(can_serve, self._comes)))
         except (NotLeader, ValueError):
             return
         if not waits_for:
-            self._changes.popleft()
-            self._write_down(comes, goes)
+            self._write_down()
 
-    def _write_down(self, comes: Machine | None, goes: Machine | None) -> None:
-        sim = self._sim
-        came = [] if comes is None else [comes.spec]
-        nodes = [node for node in sim.topology.shard(self._shard).nodes if goes is None or node.id != goes.id]
-        before = sim.topology
-        sim.topology = sim.topology.with_nodes(self._shard, [*nodes, *came])
-        if comes is not None:
+    def _write_down(self) -> None:
+        sim, before = self._sim, self._sim.topology
+        stay = [node for node in before.shard(self._shard).nodes if sim.machines[node.id] not in self._goes]
+        sim.topology = before.with_nodes(self._shard, [*stay, *(comes.spec for comes in self._comes)])
+        for comes in self._comes:
             comes.description = None
-        if goes is not None:
+        for goes in self._goes:
             goes.description = before
             sim.discharge(goes)
-            sim.world.after(STOPPED_AFTER_US, lambda: self._stop(goes))
+            sim.world.after(STOPPED_AFTER_US, partial(self._stop, goes))
+        self._comes, self._goes = [], []
 
     def _stop(self, machine: Machine) -> None:
         machine.wanted = False

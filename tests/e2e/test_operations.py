@@ -4,12 +4,14 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 
-from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.launcher import Launcher, Progress
+from azimuth.cluster.control.upgrade import upgrade
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
+from azimuth.cluster.types import NodeId
 from tests.e2e.running import RunningCluster
 from tests.e2e.working import Worker, azimuth, said
 from tests.waiting import wait_until
@@ -66,9 +68,19 @@ def test_replicas_come_and_go_and_a_zone_can_always_be_lost(cluster: AzimuthClus
 
     with Worker(cluster.client()) as worker:
         assert change("add") == (3, 5)
+        for what, az in (("add", "az-a"), ("remove", "az-c")):
+            assert (
+                "not survive the loss of az-a" in azimuth(cluster, "replica", what, "0001", "--az", az).stderr
+            )
+        happened = azimuth(cluster, "events").stdout.splitlines()
         assert [change("remove") for _ in range(3)] == [(2, 3), (1, 3), (0, 3)]
+        assert {*happened} < {*azimuth(cluster, "events").stdout.splitlines()}, (
+            "nodes took their events along"
+        )
         refused = azimuth(cluster, "replica", "remove", "0001")
         assert refused.returncode == 1 and "no replica" in refused.stderr
+        for words in (("failover", "0001"), ("upgrade", "--all")):
+            assert "`azimuth replica add 0001` first" in azimuth(cluster, *words).stderr
         assert change("add") == (1, 3)
     launcher = Launcher(cluster.directory)
     engine = next(node for node in launcher.topology.nodes if not node.journal_only)
@@ -78,15 +90,50 @@ def test_replicas_come_and_go_and_a_zone_can_always_be_lost(cluster: AzimuthClus
         worker.check(client)
 
 
+def interrupt(cluster: AzimuthCluster, when: Callable[[], bool], *words: str) -> None:
+    argv = [sys.executable, "-P", "-m", "azimuth.cli.main", *words, "--dir", str(cluster.directory)]
+    with subprocess.Popen(argv, stderr=subprocess.DEVNULL) as command:
+        wait_until(when, "it is in the middle")
+        command.kill()
+
+
 def test_an_interrupted_addition_is_finished_and_not_made_twice(cluster: AzimuthCluster) -> None:
-    launcher = Launcher(cluster.directory)
-    argv = [sys.executable, "-P", "-m", "azimuth.cli.main", "replica", "add", "0001"]
-    first = subprocess.Popen([*argv, "--dir", str(cluster.directory)], stderr=subprocess.DEVNULL)
-    wait_until(lambda: "joining" in launcher.config_path.read_text(encoding="utf-8"), "somebody is to come")
-    first.kill()
-    first.wait()
-    (done,) = said(azimuth(cluster, "replica", "add", "0001"))["shards"]
-    assert (done["replicas"], len(Launcher(cluster.directory).node_ids())) == (3, 5)
+    said(azimuth(cluster, "shard", "add"))
+    words = ("replica", "add", "--all")
+    interrupt(cluster, lambda: "0002-004" in Launcher(cluster.directory).node_ids(), *words)
+    assert [done["replicas"] for done in said(azimuth(cluster, *words))["shards"]] == [3, 3]
+    assert len(Launcher(cluster.directory).node_ids()) == 10
+    assert [done["replicas"] for done in said(azimuth(cluster, *words))["shards"]] == [4, 4]
+
+
+def test_an_interrupted_upgrade_starts_what_it_had_stopped_and_goes_on(cluster: AzimuthCluster) -> None:
+    started: list[NodeId] = []
+
+    class Interrupted(Launcher):
+        def start(self, nodes: Sequence[NodeId], on_progress: Progress | None = None) -> list[NodeId]:
+            if started:
+                raise KeyboardInterrupt
+            started.extend(nodes)
+            return super().start(nodes)
+
+    with pytest.raises(KeyboardInterrupt):
+        upgrade(Interrupted(cluster.directory), None, lambda text: None, everybody=True)
+    rest = said(azimuth(cluster, "upgrade", "--all"))["restarted"]
+    assert sorted([*started, *rest]) == ["0001-001", "0001-002", "0001-003"]
+    assert said(azimuth(cluster, "upgrade"))["restarted"] == []
+
+
+def test_the_only_engine_of_a_shard_is_replaced_when_it_is_lost(cluster: AzimuthCluster) -> None:
+    with Worker(cluster.client()) as worker:
+        for _ in range(2):
+            said(azimuth(cluster, "replica", "remove", "0001"))
+        worker.go_on()
+    lost = said(azimuth(cluster, "status"))["shards"][0]["primary"]
+    said(azimuth(cluster, "node", "kill", lost))
+    said(azimuth(cluster, "node", "replace", lost))
+    said(azimuth(cluster, "status", "--wait"))
+    with RunningCluster(Launcher(cluster.directory)).client() as client:
+        worker.check(client)
 
 
 def test_every_node_is_restarted_without_an_error(cluster: AzimuthCluster) -> None:

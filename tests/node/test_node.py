@@ -577,6 +577,6 @@ def test_who_has_left_its_shard_is_told_at_once() -> None:
     world = World()
     primary = world.primary()
     gone = next(member for member in world.members.values() if member is not primary)
-    world.run_until(lambda: not primary.node.change_members(None, gone.id))
+    world.run_until(lambda: not primary.node.change_members([], [gone.id]))
     world.run(10_000)
     assert gone.node.roster.was_removed

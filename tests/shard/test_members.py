@@ -37,7 +37,14 @@ def step(
     goes: NodeId | None = THREE,
 ) -> Step:
     members = members or members_of(NODES)
-    return next_step(membership, members, decided=decided, is_ready=is_ready, comes=comes, goes=goes)
+    return next_step(
+        membership,
+        members,
+        decided=decided,
+        is_ready=is_ready,
+        comes=[comes] if comes else [],
+        goes=[goes] if goes else [],
+    )
 
 
 def test_a_newcomer_takes_a_place_step_by_step() -> None:

@@ -648,4 +648,20 @@ MUTANTS: tuple[Mutant, ...] = (
         sweep=False,
         reason="it costs time and no promise",
     ),
+    Mutant(
+        41,
+        "cluster/az/replicas.py",
+        "        where = min(azs, key=lambda az: (load[az], azs.index(az)))",
+        "        where = azs[0]",
+        "members that only keep the log come to any zone",
+        sweep=False,
+        reason="the number of replicas stays as it is in a run",
+    ),
+    Mutant(
+        41,
+        REPLICA,
+        "        if can_apply(self._series, series):",
+        "        if True:",
+        "an older engine is fed what a newer one wrote",
+    ),
 )

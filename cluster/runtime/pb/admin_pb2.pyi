@@ -185,9 +185,9 @@ class ChangeMembersRequest(_message.Message):
     GOES_FIELD_NUMBER: _ClassVar[int]
     CAN_SERVE_FIELD_NUMBER: _ClassVar[int]
     comes: bytes
-    goes: str
+    goes: _containers.RepeatedScalarFieldContainer[str]
     can_serve: bool
-    def __init__(self, comes: _Optional[bytes] = ..., goes: _Optional[str] = ..., can_serve: _Optional[bool] = ...) -> None: ...
+    def __init__(self, comes: _Optional[bytes] = ..., goes: _Optional[_Iterable[str]] = ..., can_serve: _Optional[bool] = ...) -> None: ...
 
 class ChangeMembersReply(_message.Message):
     __slots__ = ("accepted", "reason", "waits_for")

@@ -8,7 +8,7 @@
 | reads | 20 to 22 | whole nodes |
 | engine | 23, 24, 28 to 30 | whole nodes |
 | operations | 25, 26, 33, 34 | whole nodes |
-| members | 16 to 18, 27, 39 | whole nodes |
+| members | 16 to 18, 27, 39, 41 | whole nodes |
 | slots | 35 to 37 | whole nodes of two shards |
 | sealing | 38 | the encrypted journal on a disk in memory |
 | returning | 40 | whole nodes |

@@ -8,8 +8,9 @@ from azimuth.cluster.raft import Membership
 from azimuth.cluster.sim.history import Result
 from azimuth.cluster.sim.members import Replacement
 from azimuth.cluster.sim.process import Machine
+from azimuth.cluster.sim.scaling import SPARES, scale
 from azimuth.cluster.types import NodeId
-from tests.sim.regressions.stage import MS, SECOND, Stage
+from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 from tests.sim.regressions.table import Regression
 
 
@@ -191,6 +192,50 @@ def scenario_39_node_that_stays_away() -> list[str]:
     return stage.play(script)
 
 
+def _any_number_of_replicas() -> list[str]:
+    stage = Stage("list", spare_azs=("az-a",) * SPARES)
+
+    def is_over() -> bool:
+        for primary in stage.sim.primaries_of(SHARD):
+            assert len(stage.raft(primary).membership.voters) % 2, "some zone has half of the voters"
+        return stage.sim.scalings[SHARD].over
+
+    def script() -> None:
+        for replicas in (3, 1):
+            scale(stage.sim, SHARD, replicas)
+            stage.until(is_over, f"{replicas} replicas")
+            for az in stage.sim.config.azs:
+                stage.settle()
+                zone = [machine for machine in stage.others() if machine.az == az]
+                stage.kill(*zone)
+                stage.acked(stage.rpush(stage.primary()))
+                stage.start(*zone)
+
+    return stage.play(script)
+
+
+def _older_engine() -> list[str]:
+    stage = Stage("list")
+
+    def script() -> None:
+        stage.acked(stage.rpush())
+        stage.settle()
+        old = stage.primary()
+        stage.sim.faults.change_engine(stage.others(old))
+        stage.settle()
+        stage.kill(old)
+        stage.acked(stage.rpush(stage.primary(but=old)))
+        stage.start(old)
+        stage.go(SECOND)
+        stage.expect(bool(stage.replica(old).outdated), "an older engine was fed what a newer one wrote")
+
+    return stage.play(script)
+
+
+def scenario_41_maintenance() -> list[str]:
+    return _any_number_of_replicas() + _older_engine()
+
+
 REGRESSIONS = (
     Regression(
         16,
@@ -221,5 +266,11 @@ REGRESSIONS = (
         "node-that-stays-away",
         "It is replaced, one at a time in a shard, and never when its zone as a whole is away.",
         scenario_39_node_that_stays_away,
+    ),
+    Regression(
+        41,
+        "maintenance",
+        "A shard survives a zone with any number of replicas; an older engine applies no newer stream.",
+        scenario_41_maintenance,
     ),
 )
