@@ -1,13 +1,16 @@
 """What an operator's commands cost, on real nodes. It needs a quiet machine.
 
     python benchmarks/operations.py gaps [ROUNDS [SHARDS]]   write gaps of planned steps
-    python benchmarks/operations.py restore [KEYS]           a restore beside pipelined writes, as those of P4
+    python benchmarks/operations.py restore [KEYS]           a restore beside pipelined SETs of its keys
 
 The gap of a step is the longest time between two acknowledgements, from the command's start to its end, for a
 client that writes one key without a pause.
 """
 
 import json
+import os
+import selectors
+import socket
 import subprocess
 import sys
 import time
@@ -19,10 +22,13 @@ from typing import Any
 
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.live.bench.failover import GapProbe
-from azimuth.cluster.live.bench.generator import Load
-from azimuth.cluster.live.bench.ours import our_cluster
+from azimuth.cluster.live.bench.generator import encode, key_name
+from azimuth.cluster.live.bench.ours import OurCluster, our_cluster
 from azimuth.cluster.shard.shard_map import ShardMap
 from azimuth.cluster.shard.slots import key_slot
+
+CONNECTIONS, PIPELINE, VALUE_BYTES = 17, 16, 100  # to each of three shards: the load of P4
+OK = b"+OK\r\n"
 
 
 def azimuth(directory: Path, *words: str) -> Any:
@@ -64,12 +70,39 @@ def gaps(rounds: int = 2, shards: int = 1) -> None:
     print(f"{len(every)} steps: median {median(every):.0f} ms, longest {max(every):.0f} ms")
 
 
+def fill_s(ours: OurCluster, keys: int) -> float:
+    """How long it takes to SET so many. The commands are made beforehand."""
+    owners, left = ShardMap(ours.launcher.topology), defaultdict[str, list[bytes]](list)
+    for key in map(key_name, range(keys)):
+        left[owners.owner(key_slot(key))].append(encode(b"SET", key, os.urandom(VALUE_BYTES)))
+    waiting, awaited = selectors.DefaultSelector(), dict[Any, bytes]()
+
+    def send(link: Any, commands: list[bytes]) -> None:
+        awaited[link] = OK * min(PIPELINE, len(commands))
+        link.sendall(b"".join(commands[-PIPELINE:]))
+        del commands[-PIPELINE:]
+
+    primaries, begin = [ours.primary(shard) for shard in left], time.monotonic()
+    for primary in primaries * CONNECTIONS:
+        link: Any = socket.create_connection((primary.host, primary.port))
+        waiting.register(link, selectors.EVENT_READ, left[primary.shard])
+        send(link, left[primary.shard])
+    while any(awaited.values()):
+        for ready, _ in waiting.select():
+            link = ready.fileobj
+            heard = link.recv(4096)
+            if not heard or not awaited[link].startswith(heard):
+                sys.exit(f"a SET failed, try again on a quieter machine: {heard[:100]!r}")
+            awaited[link] = awaited[link][len(heard) :]
+            if not awaited[link]:
+                send(link, ready.data)
+    return time.monotonic() - begin
+
+
 def restore(keys: int = 1_000_000) -> None:
     with TemporaryDirectory() as store:
         with our_cluster(3) as ours:
-            load = Load(ours.primary().port, key_count=keys, pipeline=16)
-            print(f"pipelined SETs: {ours.run(load).ops_per_s:,.0f} a second")
-            ours.fill(load)
+            print(f"pipelined SETs: {keys / fill_s(ours, keys):,.0f} keys a second")
             azimuth(ours.launcher.directory, "snapshot", "create", "all", "--store", store)
         with our_cluster(3) as ours:
             done = azimuth(ours.launcher.directory, "snapshot", "restore", "all", "--store", store)

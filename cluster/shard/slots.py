@@ -25,6 +25,7 @@ __all__ = [
     "check_coverage",
     "even_slot_ranges",
     "key_slot",
+    "key_slots",
     "parse_slot_range",
     "ranges_of",
     "tag_prefix",
@@ -39,6 +40,13 @@ def key_slot(key: bytes) -> Slot:
         if closing > opening + 1:
             key = key[opening + 1 : closing]
     return Slot(_crc(key, 0) & _MASK)
+
+
+def key_slots(keys: Sequence[bytes]) -> Sequence[int]:
+    """The slot of each; several times faster where none has a tag."""
+    if b"{" in b"".join(keys):
+        return [key_slot(key) for key in keys]
+    return [_crc(key, 0) & _MASK for key in keys]
 
 
 def tag_prefix(key: bytes) -> bytes:

@@ -20,7 +20,7 @@ from tests.snapshots.conftest import Valkey, fake_launcher
 from tests.snapshots.test_large import Link
 
 Commands = Sequence[tuple[Any, ...]]
-WRITES = ("MSETNX", "RESTORE")
+WRITES = ("MSETNX", b"RESTORE")
 
 
 @pytest.mark.parametrize("expires_ms", [None, 60_000_000], ids=["many to a command", "one by one"])

@@ -58,10 +58,9 @@ from azimuth.cluster.raft.sealing import FileKeys
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.processes import uninterrupted
 from azimuth.cluster.runtime.valkey_binary import find_engine
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.shard.slots import key_slots
 
 DUMP_SIZE = "return #(redis.call('DUMP', KEYS[1]) or '')"
-SLOT_STRIDE = 256
 
 
 @dataclass(slots=True)
@@ -88,15 +87,20 @@ class Batch(NamedTuple):
 
 
 def batches_of_keys(scratch: Scratch) -> Iterator[list[bytes]]:
-    """Every key once, slot after slot. Slots that follow each other lie far apart: all shards have work."""
+    """Every key once, slot after slot."""
     slots: defaultdict[int, list[bytes]] = defaultdict(list)
-    for key in scratch.client.scan_iter(count=BATCH_KEYS):
-        slots[key_slot(key)].append(key)
+    cursor = None
+    while cursor != 0:
+        cursor, found = scratch.client.scan(cursor or 0, count=BATCH_KEYS)
+        for slot, key in zip(key_slots(found), found, strict=True):
+            slots[slot].append(key)
     keys: list[bytes] = []
-    for slot in sorted(slots, key=lambda slot: (slot % SLOT_STRIDE, slot)):
+    for slot in sorted(slots):
         keys += dict.fromkeys(slots.pop(slot))  # SCAN may give one twice
-    for begin in range(0, len(keys), BATCH_KEYS):
-        yield keys[begin : begin + BATCH_KEYS]
+        whole = len(keys) - len(keys) % BATCH_KEYS if slots else len(keys)
+        for begin in range(0, whole, BATCH_KEYS):
+            yield keys[begin : begin + BATCH_KEYS]
+        del keys[:whole]
 
 
 def batches(scratch: Scratch, command_bytes_max: int) -> Iterator[Batch]:

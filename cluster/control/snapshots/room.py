@@ -5,7 +5,7 @@ while there is room for that, and for the snapshots by which the logs get short 
 """
 
 import shutil
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import Final
 
 from azimuth.cluster.control.launcher import Launcher
@@ -39,6 +39,6 @@ class Room:
                 f"{free // 1_000_000:,} MB are free"
             )
 
-    def note_written(self, keys: Iterable[bytes]) -> None:
+    def note_written(self, keys: Collection[bytes]) -> None:
         """They would have to be removed again."""
-        self._undo += sum(len(key) + UNDO_BYTES for key in keys)
+        self._undo += sum(map(len, keys)) + UNDO_BYTES * len(keys)

@@ -22,7 +22,7 @@ from azimuth.cluster.control.snapshots.shard_link import Login, ShardLink, Shard
 from azimuth.cluster.control.up import counted
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.shard.shard_map import ShardMap
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.shard.slots import key_slot, key_slots
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 
 BATCH_KEYS: Final = 4096  # a shard takes them in one go: each go waits for a commit
@@ -50,6 +50,11 @@ class Strings(NamedTuple):
 
     keys: list[bytes]
     values: list[bytes]
+
+    def command(self) -> Words:
+        words = self.keys * 2
+        words[::2], words[1::2] = self
+        return ("MSETNX", *words)
 
 
 def printable(key: bytes) -> str:
@@ -176,18 +181,20 @@ class Target:
         if self._undoes:
             self.room.note_written(strings)
         parts: defaultdict[ShardId, list[Strings]] = defaultdict(list)
-        values = iter(strings.values())
-        for slot, of_slot in itertools.groupby(strings, key_slot):
-            shard = self._shard_of[slot]
-            while keys := list(itertools.islice(of_slot, STRINGS_TOGETHER)):  # it goes on
-                parts[shard].append(Strings(keys, list(itertools.islice(values, len(keys)))))
-                self.given.permanent[shard] += len(keys)
+        keys, values, end = list(strings), list(strings.values()), 0
+        for slot, same in itertools.groupby(key_slots(keys)):
+            shard, first = self._shard_of[slot], end
+            end += len(list(same))
+            self.given.permanent[shard] += end - first
+            for begin in range(first, end, STRINGS_TOGETHER):
+                some = slice(begin, min(begin + STRINGS_TOGETHER, end))
+                parts[shard].append(Strings(keys[some], values[some]))
         for shard, part in parts.items():
             self._submit(shard, partial(self._write_strings, shard, part))
         return size
 
     def _write_strings(self, shard: ShardId, part: Sequence[Strings]) -> None:
-        commands: list[Words] = [("MSETNX", *itertools.chain(*zip(*some, strict=True))) for some in part]
+        commands: list[Words] = [some.command() for some in part]
         commands += [("MGET", *some.keys) for some in part]
         doubtful: set[int] = set()
         try:
@@ -230,7 +237,7 @@ class Target:
         size = sum(len(item.key) + len(item.payload) for item in items)
         self.room.check(size)
         if self._undoes:
-            self.room.note_written(item.key for item in items)
+            self.room.note_written([item.key for item in items])
         for shard, part in self._by_shard(items).items():
             passing = sum(item.expire_ms > 0 for item in part)
             self.given.passing[shard] += passing
@@ -240,7 +247,7 @@ class Target:
 
     def _write_part(self, shard: ShardId, part: Sequence[Item]) -> None:
         commands: list[Words] = [
-            ("RESTORE", item.key, item.expire_ms, item.payload, "ABSTTL") for item in part
+            (b"RESTORE", key, b"%d" % expire_ms, payload, b"ABSTTL") for key, expire_ms, payload in part
         ]
         commands += [("DUMP", item.key) for item in part]
         doubtful: set[int] = set()
@@ -371,8 +378,8 @@ class Target:
     def _by_shard(self, items: Sequence[Item]) -> dict[ShardId, list[Item]]:
         parts: dict[ShardId, list[Item]] = {}
         shard_of = self._shard_of
-        for item in items:
-            parts.setdefault(shard_of[key_slot(item.key)], []).append(item)
+        for slot, item in zip(key_slots([item.key for item in items]), items, strict=True):
+            parts.setdefault(shard_of[slot], []).append(item)
         return parts
 
     def owner(self, key: bytes) -> ShardId:
