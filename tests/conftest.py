@@ -1,5 +1,6 @@
 """What all tests share. `--rewrite` is an option of the golden scripts (tests/scripts)."""
 
+import gc
 import os
 import signal
 import threading
@@ -19,6 +20,8 @@ settings.load_profile("azimuth")
 os.environ.setdefault(VARIABLE, f"{max(3.0, measured()):.1f}")
 # Tests start some thousand processes. Where this is set, each would compile the sources anew.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+# With the default threshold Python would search all modules and tests for cycles again and again.
+gc.set_threshold(50_000, 20, 50)
 
 LONG_FILES = {"test_package.py", "test_sim_cli.py", "test_valkey_snapshot.py", "test_create.py"}
 
@@ -67,6 +70,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         elif not item.get_closest_marker("apart"):
             item.add_marker(pytest.mark.xdist_group(item.path.name))
     items.sort(key=_place)
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # modules and tests live until the run ends
 
 
 def _place(item: pytest.Item) -> int:

@@ -141,33 +141,29 @@ def test_every_decision_has_its_parts_and_is_listed() -> None:
 # -- what documents name, exists ---------------------------------------------------------------------------
 
 
-def members_by_class() -> dict[str, set[str]]:
-    """Names that each class of ours defines, `self.name` included; read, not imported."""
-    found: dict[str, set[str]] = {}
-    for path in sorted((ROOT / "cluster").rglob("*.py")):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-            if isinstance(node, ast.ClassDef):
-                names = found.setdefault(node.name, set())
+def members_of(name: str, sources: list[str]) -> Iterator[str]:
+    """Names that our classes with this name define, `self.name` included; read, not imported."""
+    for source in sources:
+        for node in ast.parse(source).body if f"class {name}" in source else ():
+            if isinstance(node, ast.ClassDef) and node.name == name:
                 for inner in ast.walk(node):
                     if isinstance(inner, ast.FunctionDef | ast.AsyncFunctionDef):
-                        names.add(inner.name)
+                        yield inner.name
                     elif isinstance(inner, ast.Name) and isinstance(inner.ctx, ast.Store):
-                        names.add(inner.id)
+                        yield inner.id
                     elif isinstance(inner, ast.Attribute) and isinstance(inner.ctx, ast.Store):
-                        names.add(inner.attr)
-    return found
+                        yield inner.attr
 
 
 def test_functions_named_in_the_documents_exist() -> None:
-    classes = members_by_class()
+    sources = [path.read_text(encoding="utf-8") for path in (ROOT / "cluster").rglob("*.py")]
     named = 0
     for document in DOCUMENTS:
         for span in code_spans(document.read_text(encoding="utf-8")):
             match = re.fullmatch(r"([A-Z][A-Za-z]+)\.([a-z_]+)(?:\(.*\))?", span)
             if match is not None and match[2] != "md":
                 named += 1
-                assert match[1] in classes, f"{document.name}: no class {match[1]}"
-                assert match[2] in classes[match[1]], f"{document.name}: {match[1]} has no {match[2]}"
+                assert match[2] in members_of(match[1], sources), f"{document.name}: there is no {span}"
     assert named > 3
 
 

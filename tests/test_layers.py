@@ -7,6 +7,7 @@ A breach is a sentence with file and line. The walk itself is tested on planted 
 import ast
 import random
 from collections.abc import Iterator
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -115,9 +116,17 @@ def is_pure(module: str) -> bool:
     return any(within(module, package) for package in (*PURE, "cluster.sim.model"))
 
 
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Like `ast.walk`, but faster because it skips expressions."""
+    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for inner in getattr(node, block, ()):
+            yield inner
+            yield from statements(inner)
+
+
 def imports(tree: ast.Module, module: str, *, package: bool) -> Iterator[tuple[int, str]]:
     """Every module that is imported anywhere in the file, relative imports made absolute."""
-    for node in ast.walk(tree):
+    for node in statements(tree):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield node.lineno, ours(alias.name)
@@ -169,8 +178,24 @@ def call_breaches(where: str, tree: ast.Module) -> Iterator[str]:
                 yield f"{where}:{node.lineno}: Random() without a seed draws one from the system"
 
 
+def is_for_annotations(statement: ast.stmt) -> bool:
+    return isinstance(statement, ast.If) and ast.unparse(statement.test) == "TYPE_CHECKING"
+
+
+def cycle_breaches(imported: dict[str, set[str]]) -> Iterator[str]:
+    graph = {
+        module: {name if name in imported else name.rpartition(".")[0] for name in names} - {module}
+        for module, names in imported.items()
+    }
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        yield f"import cycle: {', '.join(sorted(set(error.args[1])))}"
+
+
 def breaches(root: Path) -> list[str]:
     found: list[str] = []
+    at_run_time: dict[str, set[str]] = {}
     for top in ("cluster", "cli"):
         for path in sorted((root / top).rglob("*.py")):
             if path.is_relative_to(root / "cluster" / "runtime" / "pb"):
@@ -178,10 +203,13 @@ def breaches(root: Path) -> list[str]:
             module = module_name(path, root)
             where = str(path.relative_to(root))
             tree = ast.parse(path.read_text(encoding="utf-8"), where)
-            found += import_breaches(module, where, tree, package=path.name == "__init__.py")
+            package = path.name == "__init__.py"
+            found += import_breaches(module, where, tree, package=package)
             if is_pure(module):
                 found += call_breaches(where, tree)
-    return found
+            tree.body = [statement for statement in tree.body if not is_for_annotations(statement)]
+            at_run_time[module] = {name for _, name in imports(tree, module, package=package)}
+    return [*found, *cycle_breaches(at_run_time)]
 
 
 def test_no_layer_imports_what_it_may_not_and_pure_packages_stay_pure() -> None:
@@ -268,6 +296,13 @@ CLEAN = {
     "cluster/live/links.py": "import socket\nfrom azimuth.cluster.control import up\nfrom azimuth.cluster.sim import history",
     "cli/main.py": "from azimuth.cluster.runtime.config import load\nfrom azimuth.cluster.live.links import Links",
 }
+
+
+def test_an_import_cycle_is_found(tmp_path: Path) -> None:
+    (tmp_path / "cli").mkdir()
+    (tmp_path / "cli" / "a.py").write_text("from azimuth.cli.b import f")
+    (tmp_path / "cli" / "b.py").write_text("def f(): import azimuth.cli.a")
+    assert breaches(tmp_path) == ["import cycle: cli.a, cli.b"]
 
 
 def test_what_is_allowed_passes(tmp_path: Path) -> None:

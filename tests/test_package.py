@@ -19,8 +19,8 @@ ROOT = Path(__file__).resolve().parent.parent
 ENVIRONMENT = {
     name: value
     for name, value in os.environ.items()
-    if not name.startswith(("AZIMUTH_", "PYTHON", "PYTEST_"))
-}
+    if not name.startswith(("AZIMUTH_", "PYTHON", "PYTEST_")) or name == "AZIMUTH_SLOWNESS"
+} | {"CFLAGS": "-g0"}  # debug information only slows the build
 
 
 TEST_MINE = """
@@ -59,14 +59,25 @@ def bin_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ROOT,
         place / "sources",
         symlinks=True,
-        ignore=shutil.ignore_patterns(".*", "build", "*.egg-info", "tests"),
+        ignore=shutil.ignore_patterns(".*", "build", "*.egg-info", "__pycache__", "tests"),
     )
     build = f"from setuptools import build_meta; build_meta.build_wheel({str(place)!r})"
     run(sys.executable, "-c", build, at=sources)
     [wheel] = place.glob("*.whl")
     run(sys.executable, "-m", "venv", "--without-pip", place / "env", at=place)
     python = place / "env" / "bin" / "python"
-    run(sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-deps", wheel, at=place)
+    run(
+        sys.executable,
+        "-m",
+        "pip",
+        "--python",
+        python,
+        "install",
+        "--no-compile",
+        "--no-deps",
+        wheel,
+        at=place,
+    )
     [packages] = (place / "env" / "lib").glob("python*/site-packages")
     # A path alone: python does not follow the link to this checkout that stands there.
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
@@ -90,6 +101,11 @@ def test_the_wheel_works_in_a_project_with_a_package_cluster_and_a_module_cli(
     assert Path(where.strip()).is_relative_to(bin_directory.parent), "the checkout is what was tested"
     assert run(bin_directory / "azimuth", "--version", at=project) == f"azimuth {azimuth.__version__}\n"
     assert "1 passed, 1 skipped" in run(bin_directory / "python", "-m", "pytest", at=project)
+
+
+def test_the_import_that_version_0_1_documented_works_in_a_checkout() -> None:
+    code = "from cluster.sim.drills import *; print(run_drill('dying', 'async', range(1)).line())"
+    assert run(sys.executable, "-c", code, at=ROOT).startswith("| dying | async |")
 
 
 def test_the_wheel_has_all_scenarios_and_examples(bin_directory: Path, project: Path) -> None:
