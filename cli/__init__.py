@@ -1,4 +1,4 @@
-"""The `azimuth` command: click for the words that come in, rich for those that go out, and nothing else.
+"""The `azimuth` command. It only parses arguments (with click) and prints results (with rich).
 
     main      the commands, and how errors become one line
     views     tables and live views, out of plain data

@@ -1,6 +1,6 @@
-"""`azimuth user` and `azimuth acl`: who can log in, and what they may do.
+"""`azimuth user` and `azimuth acl`: manage users, their rights, and access control lists.
 
-Passwords are never on a command line, where everybody on the machine can read them: they come from a prompt
+Passwords are never on a command line, where every user of the machine can read them: they come from a prompt
 or from a file. Only their hashes leave this process.
 """
 
@@ -27,14 +27,16 @@ PASSWORD_CHARS = (16, 128)  # as MemoryDB wants them
 
 def password_options(command: Command) -> Command:
     for option in (
-        click.option("--no-password", is_flag=True, help="Let this user in without a password."),
+        click.option("--no-password", is_flag=True, help="Let this user log in without a password."),
         click.option(
-            "--iam", is_flag=True, help="With identity tokens in place of a password; see `azimuth iam`."
+            "--iam",
+            is_flag=True,
+            help="Log in with identity tokens instead of a password; see `azimuth iam`.",
         ),
         click.option(
             "--password-file",
             type=GivenFile("r"),
-            help="One password a line, at most two; - reads them from the standard input.",
+            help="A file with one or two passwords, one per line; - reads the standard input.",
         ),
     ):
         command = option(command)
@@ -77,7 +79,7 @@ def carry_out(
     changed = change_access(Launcher(directory), action, fields)
     if changed.behind:
         late = ", ".join(changed.behind)
-        click.echo(f"azimuth: {late} will learn of it when they are back", err=True)
+        click.echo(f"azimuth: {late} will get the change when they are back", err=True)
     if as_json:
         print_json(described(changed.access))
     else:
@@ -85,10 +87,10 @@ def carry_out(
 
 
 def admission(access: Access, name: str) -> str:
-    """Whether a user who is there can log in, and whether they need their name for it."""
+    """Whether an existing user can log in, and whether the login needs the name."""
     if access.is_open:
-        end = f"`azimuth acl apply {ALL_USERS}` ends that"
-        return f"made, but {OPEN_ACCESS} is in force, so nobody has to log in: {end}"
+        end = f"`azimuth acl apply {ALL_USERS}` changes that"
+        return f"made, but {OPEN_ACCESS} is in force, so no login is required: {end}"
     if not access.users[name].is_on:
         return "made, but cannot log in: the access string says off"
     if name not in access.admitted():
@@ -97,12 +99,12 @@ def admission(access: Access, name: str) -> str:
 
 
 def nameless_note(access: Access) -> str:
-    """ "" if whoever comes in has given a name or a password."""
+    """Empty if every client must give a name or a password."""
     default = access.admitted().get(DEFAULT)
     if access.is_open:
-        return "nobody has to log in"
+        return "no login is required"
     if default is not None and not default.passwords:
-        return f"nobody has to log in: clients without a name are `{DEFAULT}`, which has no password"
+        return f"no login is required: clients without a name are `{DEFAULT}`, which has no password"
     return ""
 
 
@@ -129,9 +131,9 @@ def described(access: Access) -> dict[str, Any]:
 
 @click.group("user")
 def user_group() -> None:
-    """Say who may connect, and what they may do.
+    """Manage users, their passwords and their rights.
 
-    A new cluster lets everybody in. As soon as there is a user, every client must log in.
+    A new cluster accepts every client. After you create the first user, every client must log in.
 
     \b
     Example:
@@ -151,7 +153,7 @@ def user_group() -> None:
 def create_user(
     name: str, access: str, password_file: Any, no_password: bool, iam: bool, directory: Path, as_json: bool
 ) -> None:
-    """Make a user. If it exists already with the same rights and passwords, nothing changes.
+    """Create a user. If it already exists with the same rights and passwords, nothing changes.
 
     Clients that give only a password, and no name, are the user `default`.
 
@@ -224,7 +226,7 @@ def delete_user(name: str, directory: Path, as_json: bool) -> None:
 @dir_option
 @json_option
 def list_users(directory: Path, as_json: bool) -> None:
-    """Show all users, and what they may do.
+    """List all users and their rights.
 
     \b
     Example:
@@ -236,8 +238,8 @@ def list_users(directory: Path, as_json: bool) -> None:
         print_json(described(access))
         return
     if not access.users:
-        open_text = "everybody who reaches a port can do everything"
-        closed_text = "nobody can log in before `azimuth user create NAME`"
+        open_text = "every client that reaches a port has all rights"
+        closed_text = "no client can log in until you run `azimuth user create NAME`"
         click.echo(f"no users: {closed_text if launcher.config.needs_users else open_text}")
         return
     table = Table(caption=nameless_note(access) or None)
@@ -256,10 +258,10 @@ def list_users(directory: Path, as_json: bool) -> None:
 
 @click.group("acl")
 def acl_group() -> None:
-    """Choose which users may log in: lists of users, of which one is in force.
+    """Manage access control lists. Only users on the list in force can log in.
 
-    `all-users` is the list of all users. `open-access` means that nobody has to log in; it is in force while
-    there are no users.
+    `all-users` is the list of all users. `open-access` requires no login; it is in force while there are no
+    users.
 
     \b
     Example:
@@ -283,7 +285,7 @@ def names_of(users: str) -> list[str]:
 @dir_option
 @json_option
 def create_acl(name: str, users: str, directory: Path, as_json: bool) -> None:
-    """Make a list of users. `azimuth acl apply` puts it in force.
+    """Create a list of users. `azimuth acl apply` puts it in force.
 
     \b
     Example:
@@ -328,12 +330,12 @@ def delete_acl(name: str, directory: Path, as_json: bool) -> None:
 @dir_option
 @json_option
 def apply_acl(name: str, directory: Path, as_json: bool) -> None:
-    """Put a list in force. Users who are not on it are disconnected.
+    """Put a list in force. Users that are not on it are disconnected.
 
     \b
     Examples:
         azimuth acl apply team
-        azimuth acl apply open-access         nobody has to log in
+        azimuth acl apply open-access         no login is required
     """
     carry_out(directory, "acl apply", {"name": name}, f"ACL {name}: in force", as_json=as_json)
 
@@ -356,7 +358,7 @@ def list_acls(directory: Path, as_json: bool) -> None:
     table = Table()
     for column in ("ACL", "users", "in force"):
         table.add_column(column)
-    rows = {OPEN_ACCESS: "nobody has to log in", ALL_USERS: ", ".join(sorted(access.users)) or "–"}
+    rows = {OPEN_ACCESS: "no login is required", ALL_USERS: ", ".join(sorted(access.users)) or "–"}
     rows |= {acl["name"]: ", ".join(acl["users"]) for acl in said["acls"]}
     for name, users in rows.items():
         table.add_row(name, users, "yes" if name == said["acl"] else "")

@@ -1,4 +1,4 @@
-"""`azimuth bench`: options in, a table and a page out."""
+"""`azimuth bench`: parses the options, and shows the results as a table and a page."""
 
 import shlex
 import sys

@@ -14,20 +14,20 @@ from azimuth.cluster.runtime.config import load
 
 
 @click.command("certs")
-@click.option("--renew", is_flag=True, help="Renew all, not only those that end soon.")
+@click.option("--renew", is_flag=True, help="Renew all certificates, not only those that expire soon.")
 @click.option(
     "--config",
     type=GivenPath(),
-    help="A cluster's description.  [default: cluster.toml in --dir]",
+    help="The cluster's configuration file.  [default: cluster.toml in --dir]",
 )
 @dir_option
 @json_option
 def certs(renew: bool, config: Path | None, directory: Path, as_json: bool) -> None:
-    """Make or renew the certificates of a cluster, and say when they end.
+    """Create or renew the certificates of a cluster, and show when they expire.
 
-    It makes those that are missing, cannot be used, or end within 30 days. Nodes use new files within some
-    seconds, without a restart. With nodes on several hosts, run it on one of them. Then copy ca.crt, and each
-    node's own .crt and .key, to the node's host. Keep ca.key where it is.
+    It creates the certificates that are missing, are unusable, or expire within 30 days. Nodes use new files
+    within a few seconds, without a restart. With nodes on several hosts, run it on one of them. Then copy
+    ca.crt, and each node's own .crt and .key, to the node's host. Keep ca.key where it is.
 
     \b
     Examples:

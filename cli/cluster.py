@@ -37,7 +37,7 @@ WATCH_INTERVAL_S = 0.5
     "--shards", type=int, help=f"How many shards share the 16,384 slots.  [default: {DEFAULT_SHARDS}]"
 )
 @click.option(
-    "--replicas", type=int, help=f"Replicas a shard, besides its primary.  [default: {DEFAULT_REPLICAS}]"
+    "--replicas", type=int, help=f"Replicas per shard, besides its primary.  [default: {DEFAULT_REPLICAS}]"
 )
 @click.option(
     "--azs",
@@ -54,7 +54,7 @@ WATCH_INTERVAL_S = 0.5
     "--election-timeout-ms",
     metavar="MIN,MAX",
     callback=split_timeout,
-    help="How long the others wait for a lost primary.  [default: 150,300]",
+    help="How long replicas wait for a silent primary before an election.  [default: 150,300]",
 )
 @click.option(
     "--durability",
@@ -65,7 +65,7 @@ WATCH_INTERVAL_S = 0.5
 @click.option(
     "--retention-days",
     type=int,
-    help="Make a snapshot every day, and keep it for so many days.  [default: 0, none]",
+    help="Make a snapshot every day, and keep it for this many days.  [default: 0, none]",
 )
 @click.option(
     "--tls",
@@ -78,7 +78,8 @@ WATCH_INTERVAL_S = 0.5
     "--plain",
     is_flag=True,
     default=None,
-    help="Be one Redis for programs that know no cluster: one shard, any keys together, at every port.",
+    help="Act as a single Redis, for clients without cluster support: one shard, no CROSSSLOT errors, "
+    "and every port serves every key.",
 )
 @json_option
 def up(directory: Path, as_json: bool, **options: Any) -> None:
@@ -185,15 +186,15 @@ def down(wipe: bool, directory: Path) -> None:
     is_flag=False,
     flag_value=60.0,
     metavar="[SECONDS]",
-    help="Wait until all is well; exit code 1 if it is not by then.  [60 s if no number is given]",
+    help="Wait until the cluster is healthy; exit code 1 on timeout.  [60 s if no number is given]",
 )
 @dir_option
 @json_option
 def status(watch: bool, wait_s: float | None, directory: Path, as_json: bool) -> None:
-    """Show whether all is well, and every shard and node: role, term, offsets, lag, engine, address.
+    """Show the health of the cluster, and each node's role, term, offsets, lag, engine and address.
 
     The first line says `ok`, `degraded` (all shards serve, but something is missing) or `down` (a shard has
-    no primary). The exit code says it only with --wait.
+    no primary). The exit code reports the health only with --wait.
 
     \b
     Examples:
@@ -206,13 +207,13 @@ def status(watch: bool, wait_s: float | None, directory: Path, as_json: bool) ->
 
     launcher, console = Launcher(directory), make_console()
     if wait_s is not None and watch:
-        raise click.UsageError("--wait and --watch do not go together")
+        raise click.UsageError("--wait cannot be used with --watch")
     with launcher.admin(even_in_vain=True) as admin:
         if wait_s is not None:
-            found, well = wait_until_well(lambda: collect(launcher, admin), wait_s)
+            found, well = wait_until_healthy(lambda: collect(launcher, admin), wait_s)
             print_json(found) if as_json else console.print(status_view(found, console))
             if not well:
-                raise click.ClickException(f"not all is well after {wait_s:g} s")
+                raise click.ClickException(f"the cluster is not healthy after {wait_s:g} s")
         elif as_json:
             print_json(collect(launcher, admin))
             while watch:
@@ -234,7 +235,7 @@ def status(watch: bool, wait_s: float | None, directory: Path, as_json: bool) ->
                 click.echo(f"azimuth: {trouble}", err=True)
 
 
-def wait_until_well(look: Callable[[], dict[str, Any]], wait_s: float) -> tuple[dict[str, Any], bool]:
+def wait_until_healthy(look: Callable[[], dict[str, Any]], wait_s: float) -> tuple[dict[str, Any], bool]:
     """The last look, and whether all is well then: every replica has all that was committed at the first."""
     deadline, targets = time.monotonic() + wait_s, dict[str, int]()
     with progress("waiting") as say:

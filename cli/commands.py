@@ -1,4 +1,5 @@
-"""All commands, by name. A command is imported when it is called or listed: all of them take a second."""
+"""The table of all commands. A command is imported only when it is called or listed, because importing all of
+them takes a second."""
 
 import importlib
 from collections.abc import Iterator, Mapping

@@ -16,10 +16,10 @@ COMPARED_SEEDS: Final = range(8)
 
 @click.command("compile")
 def compile_() -> None:
-    """Make sweeps of the simulator twice as fast. Nodes do not need it: they are as fast without.
+    """Compile the simulator, so that sweeps run twice as fast. Nodes gain nothing from it.
 
-    It takes a minute or two of a core, and lasts until a source changes. Without a C compiler, or without
-    mypy, nothing is done, and that is no error.
+    This takes one or two minutes on one core. The result is used until a source file changes. Without a C
+    compiler or mypy, the command does nothing and succeeds.
 
     \b
     Examples:
@@ -36,7 +36,7 @@ def compile_() -> None:
         return
     began = time.perf_counter()
     place = compiled.BUILDS / "unfinished"
-    sources = compiled.checksum()  # now: somebody may change them while we compile
+    sources = compiled.checksum()  # now: the files may change while we compile
     shutil.rmtree(place, ignore_errors=True)
     with spinner("compiling") as status:
         compiled.compile_into(place)
@@ -45,7 +45,8 @@ def compile_() -> None:
     if differences:
         shutil.rmtree(place)
         raise AzimuthError(
-            f"compiled, the simulator runs seed {differences[0]['seed']} otherwise: thrown away"
+            f"the compiled simulator gives another result for seed {differences[0]['seed']}; the "
+            "build was deleted"
         )
     compiled.keep(place, sources)
     click.echo(f"compiled in {time.perf_counter() - began:.0f} s")

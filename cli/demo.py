@@ -1,4 +1,4 @@
-"""`azimuth demo`, and what it shows meanwhile and at the end."""
+"""`azimuth demo`, its live view and its final table."""
 
 from contextlib import nullcontext
 from pathlib import Path
@@ -22,7 +22,7 @@ AZ_STYLES = {"up": "green", "killed": "bold red", "catching up": "yellow"}
     "--dir",
     "directory",
     type=GivenPath(),
-    help="Use the cluster here, or make one.  [default: a temporary one]",
+    help="Use or create the cluster in this directory.  [default: a temporary one]",
 )
 @json_option
 def demo(directory: Path | None, as_json: bool) -> None:

@@ -1,4 +1,4 @@
-"""`azimuth example`: small programs for what people build, with a failure to watch."""
+"""`azimuth example`: runs example applications while a zone fails."""
 
 import click
 from rich.table import Table
@@ -10,7 +10,7 @@ from azimuth.cli.output import make_console, print_json, progress
 
 @click.group("example", context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
 def example_group() -> None:
-    """Run small programs for what people build, and lose a zone under them.
+    """Run example applications, and kill a zone while they work.
 
     \b
     Examples:
@@ -47,15 +47,17 @@ def list_examples(as_json: bool) -> None:
     is_flag=False,
     flag_value="",
     metavar="[AZ]",
-    help="Kill a zone meanwhile, and start it again.  [if none is named, the one that hurts most]",
+    help="Kill a zone during the run, and start it again.  [if none is named: the one that affects the "
+    "application most]",
 )
 @json_option
 @click.pass_context
 def run(context: click.Context, name: str, zone: str | None, as_json: bool) -> None:
-    """Start a cluster and a program, let people use it, and say what they saw.
+    """Start a cluster and an example application, simulate its users, and report what they saw.
 
-    At the end the program's own promise is checked: no payment doubled, no job lost. The exit code is 1 if it
-    was broken. The cluster is temporary. Needs `pip install 'azimuth-db[examples]'`.
+    At the end the command checks the application's guarantee, such as "no payment is doubled" or "no job is
+    lost". The exit code is 1 if it was broken. The cluster is temporary. Needs `pip install
+    'azimuth-db[examples]'`.
 
     \b
     Examples:

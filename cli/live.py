@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 DEFAULT_SEED: Final = 1
 CHAOS_MINUTES_MAX: Final = 15  # of one cluster and one history
 SIMULATED: Final = ("seed", "acked", "lost", "in_doubt", "failed", "stale_reads", "unavailable_ms")
-# Figures over time are for the report; whoever scripts this wants the verdict.
+# Figures over time are for the report; a script wants the verdict.
 LEFT_TO_REPORT: Final = frozenset(
     {
         "timeline",
@@ -52,7 +52,7 @@ LEFT_TO_REPORT: Final = frozenset(
 
 
 @dataclass(frozen=True, slots=True)
-class How:
+class RunSettings:
     """In which way scenarios are run."""
 
     on: str = "live"
@@ -79,7 +79,7 @@ report_option = click.option(
     "--report",
     type=GivenPath(file_okay=False),
     metavar="DIR",
-    help="Write a report there: NAME.html, NAME.json and the logs.",
+    help="Write a report to this directory: NAME.html, NAME.json and the logs.",
 )
 
 
@@ -96,12 +96,16 @@ report_option = click.option(
     help="Use real processes, or the simulator.",
 )
 @click.option(
-    "--seed", type=seed_type, default=DEFAULT_SEED, show_default=True, help="Decides what a file leaves open."
+    "--seed",
+    type=seed_type,
+    default=DEFAULT_SEED,
+    show_default=True,
+    help="The seed for all random choices of the run.",
 )
 @click.option(
     "--compare",
     type=click.Choice(["async"]),
-    help="Do the same to asynchronous replication, and compare.",
+    help="Also run the scenario on asynchronous replication, and compare.",
 )
 @report_option
 @netns_option
@@ -110,14 +114,14 @@ report_option = click.option(
     type=click.IntRange(1, 10_000),
     default=1,
     show_default=True,
-    help="Run each so often, each time with the next seed.",
+    help="Run each scenario this many times, each time with the next seed.",
 )
 @click.option(
     "--jobs",
     type=click.IntRange(1, 32),
     default=1,
     show_default=True,
-    help="Run so many at the same time. Each needs most of a processor.",
+    help="Number of parallel runs. Each needs most of a processor.",
 )
 @click.option("--ports", metavar="FIRST-LAST", callback=parse_ports, hidden=True)  # see cli/live_pool.py
 @json_option
@@ -128,9 +132,9 @@ def run(
 ) -> None:  # fmt: skip
     """Run scenarios: break a cluster as the files say, and check what its clients saw.
 
-    Each run starts its own nodes, Valkeys and clients on 127.0.0.1, and removes them at the end. What cannot
-    be done to real processes is refused before anything starts. The exit code is 0 only if everything held
-    that the files expect.
+    Each run starts its own nodes, Valkeys and clients on 127.0.0.1, and removes them at the end. A step that
+    is impossible on real processes is refused before anything starts. The exit code is 0 only if all
+    expectations of the files are met.
 
     \b
     Examples:
@@ -157,7 +161,7 @@ def run(
     if on == "live":
         check_all(scenarios, netns=netns, compare=compare)
     make_report_directory(report)
-    how = How(on, compare, report, netns, as_json, ports)
+    how = RunSettings(on, compare, report, netns, as_json, ports)
     runs = [Run(path, scenario, each) for path, scenario in scenarios for each in range(seed, seed + times)]
     if len(runs) == 1:
         rows = [run_one(runs[0], how)]
@@ -175,13 +179,13 @@ class Run:
     scenario: Scenario
     seed: int
 
-    def failed(self, how: How, error: str) -> dict[str, Any]:
+    def failed(self, how: RunSettings, error: str) -> dict[str, Any]:
         """What stands for the result of a run that has none."""
         click.echo(f"{self.scenario.name}, seed {self.seed}: {one_line(error)}", err=True)
         return {"scenario": self.scenario.name, "on": how.on, "seed": self.seed, "ok": False, "error": error}
 
 
-def run_in_turn(runs: Sequence[Run], how: How) -> list[dict[str, Any]]:
+def run_in_turn(runs: Sequence[Run], how: RunSettings) -> list[dict[str, Any]]:
     rows = []
     for each in runs:
         try:
@@ -191,13 +195,13 @@ def run_in_turn(runs: Sequence[Run], how: How) -> list[dict[str, Any]]:
     return rows
 
 
-def run_together(runs: Sequence[Run], how: How, jobs: int) -> list[dict[str, Any]]:
+def run_together(runs: Sequence[Run], how: RunSettings, jobs: int) -> list[dict[str, Any]]:
     """In the order of `runs`; told in a line each, as they end."""
     from azimuth.cli.live_pool import LivePool
 
     rows: dict[int, dict[str, Any]] = {}
     with LivePool(min(jobs, len(runs))) as pool:
-        for number, found in pool.run([words_for(each, how) for each in runs]):
+        for number, found in pool.run([arguments_for(each, how) for each in runs]):
             row = found if isinstance(found, dict) else runs[number].failed(how, found)
             rows[number] = row
             if "error" in row:
@@ -208,7 +212,7 @@ def run_together(runs: Sequence[Run], how: How, jobs: int) -> list[dict[str, Any
     return [rows[number] for number in range(len(runs))]
 
 
-def words_for(each: Run, how: How) -> list[str]:
+def arguments_for(each: Run, how: RunSettings) -> list[str]:
     """The arguments with which `scenario run` does this one."""
     words = [str(each.path), "--on", how.on, "--seed", str(each.seed)]
     words += ["--compare", how.compare] if how.compare is not None else []
@@ -227,19 +231,19 @@ def tell_all(rows: Sequence[dict[str, Any]], ok: bool, as_json: bool) -> None:
         make_console().print("", totals_table(totals(rows)))
         if not ok:
             failed = sum(not is_ok(row) for row in rows)
-            click.echo(f"{failed} of {len(rows)} runs did not hold what their file expects", err=True)
+            click.echo(f"{failed} of {len(rows)} runs did not meet the expectations of their file", err=True)
 
 
 def check_all(scenarios: Sequence[tuple[Path, Scenario]], *, netns: bool, compare: str | None) -> None:
     """Whatever cannot be done is said before the first cluster starts."""
-    from azimuth.cluster.live.cluster import means_for
+    from azimuth.cluster.live.cluster import fault_tools_for
 
     for _, scenario in scenarios:
-        means_for(scenario, durability="journal", netns=netns)
+        fault_tools_for(scenario, durability="journal", netns=netns)
         if compare is not None:
             if compare not in scenario.subjects:
                 raise ConfigError(f"{scenario.name}: the file does not name {compare} among its subjects")
-            means_for(scenario, durability="async", netns=netns)
+            fault_tools_for(scenario, durability="async", netns=netns)
 
 
 def make_report_directory(report: Path | None) -> None:
@@ -250,7 +254,7 @@ def make_report_directory(report: Path | None) -> None:
             raise ConfigError(f"--report {one_line(str(report))}: {error.strerror}") from None
 
 
-def run_one(each: Run, how: How) -> dict[str, Any]:
+def run_one(each: Run, how: RunSettings) -> dict[str, Any]:
     """One run, told on the terminal. Its JSON; when comparing, one of each subject."""
     scenario, seed = each.scenario, each.seed
     if how.on == "sim":
@@ -262,7 +266,7 @@ def run_one(each: Run, how: How) -> dict[str, Any]:
             "azimuth": run_live(scenario, seed, "journal", how),
             "async": run_live(scenario, seed, "async", how),
         }
-    command = shlex.join(["azimuth", "scenario", "run", *words_for(each, replace(how, report=None))])
+    command = shlex.join(["azimuth", "scenario", "run", *arguments_for(each, replace(how, report=None))])
     for result in results_of(row):
         result["command"] = command
     if how.report is not None:
@@ -296,7 +300,7 @@ def run_in_simulator(scenario: Scenario, seed: int) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def run_live(scenario: Scenario, seed: int, durability: "Durability", how: How) -> dict[str, Any]:
+def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSettings) -> dict[str, Any]:
     from azimuth.cluster.control.up import BASE_PORTS
     from azimuth.cluster.live.run import LiveRun
 
@@ -322,7 +326,7 @@ def run_live(scenario: Scenario, seed: int, durability: "Durability", how: How) 
         click.echo(f"the logs of clients and nodes are in {keep}", err=True)
         raise
     finally:
-        if passing:  # nothing went wrong, or nobody wants to know
+        if passing:  # nothing went wrong, or no logs are wanted
             shutil.rmtree(keep, ignore_errors=True)
 
 
@@ -464,7 +468,7 @@ def chaos(
     rows = []
     for each in range(seed, seed + parts):
         scenario = draw_chaos(each, round(minutes / parts * 60_000), netns=netns)
-        row = run_live(scenario, each, "journal", How(report=report, netns=netns, quiet=as_json))
+        row = run_live(scenario, each, "journal", RunSettings(report=report, netns=netns, quiet=as_json))
         words = ["azimuth", "chaos", "--minutes", f"{minutes / parts:g}", "--seed", str(each)]
         row["command"] = shlex.join([*words, *(["--netns"] if netns else [])])
         if report is not None:

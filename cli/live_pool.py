@@ -1,4 +1,4 @@
-"""Live runs side by side: each is an `azimuth scenario run` of its own, with ports that no other one has.
+"""Runs live scenarios in parallel. Each run is a separate `azimuth scenario run` with its own ports.
 
 Only the parent hears the terminal's Ctrl-C. It then asks the runs to end and waits for them: each takes away
 what it has started. A run whose parent was killed ends by itself when it is over.
@@ -73,5 +73,5 @@ class LivePool:
             result: dict[str, Any] = json.loads(out)
             return result
         except ValueError:
-            lines = err.splitlines() or [f"ended with exit code {child.returncode} and without a word"]
+            lines = err.splitlines() or [f"ended with exit code {child.returncode} and printed nothing"]
             return lines[-1].removeprefix("azimuth: ")

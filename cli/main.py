@@ -50,7 +50,7 @@ class Ending:
             self.on_signal(self._came, None)
 
     def over(self) -> None:
-        """What was to be undone is undone. However impatient somebody is, the exit code shall be ours."""
+        """The cleanup is done. Further signals must not change the exit code."""
         if self._came is not None:
             for number in SIGNALS:
                 signal.signal(number, signal.SIG_IGN)
@@ -78,7 +78,7 @@ def open_what_is_closed() -> None:
 
 
 def set_up_output() -> None:
-    """Whatever the locale is: in a container it is often ASCII, and who reads our JSON expects UTF-8."""
+    """Use UTF-8 in any locale: containers often have ASCII, and readers of our JSON expect UTF-8."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             # Names of files are bytes. What is piped comes line by line, as on a terminal.

@@ -25,7 +25,7 @@ class GivenPath(click.Path):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value == "":
-            self.fail("it is empty; the current directory is '.'", param, ctx)
+            self.fail("the path is empty; use '.' for the current directory", param, ctx)
         return super().convert(expanded(value), param, ctx)
 
 
@@ -43,7 +43,7 @@ dir_option = click.option(
     default=DEFAULT_DIRECTORY,
     show_default=True,
     envvar="AZIMUTH_DIR",
-    help="Where the cluster lives (or set AZIMUTH_DIR).",
+    help="The cluster's directory (or set AZIMUTH_DIR).",
 )
 
 

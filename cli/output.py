@@ -1,4 +1,4 @@
-"""How commands speak: JSON for programs, tables for people, and how far work is that takes time."""
+"""The output of commands: JSON for programs, tables for people, and progress of long work."""
 
 import json
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""`azimuth parameters`: settings of the engines that are the users' business."""
+"""`azimuth parameters`: the engine settings that users may change."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +17,7 @@ from azimuth.cluster.runtime.parameters import PARAMETERS, checked
 def parameters_group() -> None:
     """Show and change settings of the engines, the same on all nodes.
 
-    They stand in cluster.toml under [engine.parameters]. Nodes take changes over within some seconds,
+    They are stored in cluster.toml under [engine.parameters]. Nodes apply changes within a few seconds,
     without a restart. With nodes on several hosts, copy the file to all of them.
 
     \b
@@ -55,7 +55,7 @@ def parameters_list(directory: Path, as_json: bool) -> None:
 @dir_option
 @json_option
 def parameters_set(name: str, value: str, directory: Path, as_json: bool) -> None:
-    """Change a parameter. Nodes use the new value within some seconds.
+    """Change a parameter. Nodes use the new value within a few seconds.
 
     \b
     Examples:
@@ -69,4 +69,4 @@ def parameters_set(name: str, value: str, directory: Path, as_json: bool) -> Non
     if as_json:
         print_json({"name": name, "value": changed[name]})
     else:
-        click.echo(f"{name} = {changed[name]!r}; the nodes take it over within some seconds")
+        click.echo(f"{name} = {changed[name]!r}; the nodes apply it within a few seconds")

@@ -1,4 +1,4 @@
-"""`azimuth shard`: more shards, or fewer, while clients work."""
+"""`azimuth shard`: adds and removes shards while clients work."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from azimuth.cluster.control.scaling import add_shard, remove_shard
 
 @click.group("shard")
 def shard_group() -> None:
-    """Add shards to a running cluster, or take them away.
+    """Add shards to a running cluster, or remove them.
 
     \b
     Example: from three shards to four, and back

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from azimuth.cluster.sim.outcome import Outcome
     from azimuth.cluster.sim.trace import Sink
 
-SCENARIO_SEED: Final = 1  # of a scenario whose seed nobody chose
+SCENARIO_SEED: Final = 1  # for a scenario without --seed
 REPLAY_CHARS_MAX: Final = 4 << 20
 
 
@@ -65,7 +65,7 @@ for command in (sweep, shrink, determinism):
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class RunChoice:
     """Which run, and how it is called on the command line."""
 
     seed: int
@@ -106,7 +106,7 @@ class Done:
 
 
 @sim_group.command()
-@click.option("--seed", type=seed_type, help="Which run.  [default, of a scenario: 1]")
+@click.option("--seed", type=seed_type, help="The seed of the run.  [default with a scenario: 1]")
 @scenario_option
 @click.option(
     "--replay",
@@ -119,7 +119,7 @@ class Done:
     "--report",
     type=GivenPath(file_okay=False),
     metavar="DIR",
-    help="Write a report there: an HTML page, and its JSON.",
+    help="Write a report to this directory: an HTML page and its JSON.",
 )
 @json_option
 @click.pass_context
@@ -133,10 +133,11 @@ def run(
     report: Path | None,
     as_json: bool,
 ) -> None:
-    """Run one seed, and say what happened and whether every promise was kept.
+    """Run one seed, and report what happened and whether every guarantee held.
 
     Times of faults and operations count from the moment when the workloads begin. With several subjects a
-    table compares them, and the exit code is azimuth's if it is among them: the others promise less.
+    table compares them. If azimuth is one of them, only its result decides the exit code, because the others
+    guarantee less.
 
     \b
     Examples:
@@ -173,19 +174,19 @@ def run(
         context.exit(EXIT_FAILED)
 
 
-def read_wanted(seed: int | None, scenario: str | None, replay: Path | None) -> tuple[Wanted, str]:
+def read_wanted(seed: int | None, scenario: str | None, replay: Path | None) -> tuple[RunChoice, str]:
     """The run that the options name, and the subject that a replay names."""
     if replay is not None:
         if seed is not None or scenario is not None:
             raise click.UsageError("--replay cannot be used with --seed or --scenario")
         config, subject = load_replay(replay)
-        return Wanted(config.seed, config=config, options=("--replay", str(replay))), subject
+        return RunChoice(config.seed, config=config, options=("--replay", str(replay))), subject
     if scenario is not None:
         seed = SCENARIO_SEED if seed is None else seed
-        return Wanted(seed, load(find(scenario)), options=called(seed, scenario)), "azimuth"
+        return RunChoice(seed, load(find(scenario)), options=called(seed, scenario)), "azimuth"
     if seed is None:
         raise click.UsageError("which run? Give --seed N, --scenario NAME or --replay FILE")
-    return Wanted(seed, options=called(seed, None)), "azimuth"
+    return RunChoice(seed, options=called(seed, None)), "azimuth"
 
 
 def load_replay(path: Path) -> "tuple[SimConfig, str]":
@@ -202,7 +203,7 @@ def load_replay(path: Path) -> "tuple[SimConfig, str]":
     return parse(text, shown_path)
 
 
-def run_one(wanted: Wanted, subject: str, trace_to: Console | None, *, reported: bool) -> Done:
+def run_one(wanted: RunChoice, subject: str, trace_to: Console | None, *, reported: bool) -> Done:
     """Timed; with every event printed if there is a console to print to."""
     sink = None if trace_to is None else make_sink(trace_to)
     listener = None
@@ -216,7 +217,7 @@ def run_one(wanted: Wanted, subject: str, trace_to: Console | None, *, reported:
         return Done(outcome, time.perf_counter() - began, listener)
 
 
-def write_report(wanted: Wanted, done: dict[str, Done], directory: Path, console: Console) -> None:
+def write_report(wanted: RunChoice, done: dict[str, Done], directory: Path, console: Console) -> None:
     from azimuth.cli.live import make_report_directory, write_reports
     from azimuth.cluster.live.simulated import result_of
 
@@ -256,7 +257,7 @@ def print_done(console: Console, done: Done, trace: bool) -> None:
     console.print(outcome_view(done.outcome, done.wall_s), highlight=False, soft_wrap=True)
 
 
-def print_end(console: Console, wanted: Wanted, subjects: Sequence[str], done: dict[str, Done]) -> None:
+def print_end(console: Console, wanted: RunChoice, subjects: Sequence[str], done: dict[str, Done]) -> None:
     from azimuth.cli.sim_views import subjects_table
 
     if len(done) > 1:
@@ -265,7 +266,7 @@ def print_end(console: Console, wanted: Wanted, subjects: Sequence[str], done: d
     console.print(f"again: {wanted.repeat(subjects)}", markup=False, highlight=False, soft_wrap=True)
 
 
-def as_object(wanted: Wanted, done: Done) -> dict[str, Any]:
+def as_object(wanted: RunChoice, done: Done) -> dict[str, Any]:
     from azimuth.cli.sim_views import op_json
     from azimuth.cluster.sim.outcome import as_json
 

@@ -1,4 +1,4 @@
-"""What the commands of `azimuth sim` have in common: options, the command that repeats a run, words.
+"""Shared by the commands of `azimuth sim`: options, messages, and the command that repeats a run.
 
 Nothing here, and nothing at the top of the commands' modules, imports the simulator itself: `azimuth status`
 must not wait for it.
@@ -50,21 +50,21 @@ seeds_option = click.option(
     help="A number, several (1,5,9), or a..b: from a to b - 1.",
 )
 scenario_option = click.option(
-    "--scenario", metavar="NAME_OR_FILE", help="A scenario instead of faults drawn from the seed."
+    "--scenario", metavar="NAME_OR_FILE", help="Run this scenario instead of random faults."
 )
 subject_option = click.option(
     "--subject",
     type=click.Choice(SUBJECT_NAMES),
     default="azimuth",
     show_default=True,
-    help="What runs in the simulator.",
+    help="The system to simulate.",
 )
 subjects_option = click.option(
     "--subject",
     "subjects",
     type=click.Choice(SUBJECT_NAMES),
     multiple=True,
-    help="What runs in the simulator; repeat it to compare.  [default: azimuth]",
+    help="The system to simulate; repeat the option to compare.  [default: azimuth]",
 )
 jobs_option = click.option(
     "--jobs", type=click.IntRange(1, 256), help="Worker processes.  [default: one for each processor]"

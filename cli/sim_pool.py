@@ -1,4 +1,4 @@
-"""Worker processes for sweeps: started by us, fed one task at a time, and all gone when the pool is closed.
+"""A pool of worker processes for sweeps. Each gets one task at a time, and closing the pool ends them all.
 
 Not `concurrent.futures`: its workers share pipes, so they outlive a parent that is killed, and they hear the
 terminal's Ctrl-C, too. Here each worker has pipes of its own, whose end is its end, and a process group of

@@ -1,4 +1,4 @@
-"""`azimuth sim shrink`: a failing run made small, shown, and kept as a file."""
+"""`azimuth sim shrink`: reduces a failing run, shows it, and saves it as a file."""
 
 import time
 from dataclasses import asdict
@@ -15,18 +15,22 @@ from azimuth.cli.sim_options import check_writable, repeat, seed_type, spinner, 
 @click.option("--seed", type=seed_type, required=True, help="A run that fails.")
 @subject_option
 @click.option(
-    "--runs", type=click.IntRange(min=2), default=400, show_default=True, help="Try so many runs at most."
+    "--runs",
+    type=click.IntRange(min=2),
+    default=400,
+    show_default=True,
+    help="The maximum number of runs to try.",
 )
 @click.option(
     "--out",
     type=GivenPath(dir_okay=False),
-    help="Write the smallest run so far here, for `sim run --replay`.",
+    help="Write the smallest failing run to this file, for `sim run --replay`.",
 )
 @json_option
 def shrink(seed: int, subject: str, runs: int, out: Path | None, as_json: bool) -> None:
     """Find the fewest faults and operations with which a run still fails.
 
-    Exit code 0 if the run fails and was made small, 1 if there is nothing to shrink.
+    The exit code is 0 if the run fails and was reduced, and 1 if the run does not fail.
 
     \b
     Examples:

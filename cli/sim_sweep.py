@@ -90,7 +90,7 @@ class Tally:
     "--keep-going/--first-failure",
     default=False,
     show_default="--first-failure",
-    help="Go on after a seed that fails, or stop there.",
+    help="Continue after a failing seed, or stop at it.",
 )
 @click.option(
     "--failures-to",
@@ -109,9 +109,9 @@ def sweep(
     failures_to: Path | None,
     as_json: bool,
 ) -> None:
-    """Run many seeds and say which ones break a promise.
+    """Run many seeds and report those that violate a guarantee.
 
-    Ctrl-C or SIGTERM ends it at once, and it says how far it came. Exit code 1 if any seed failed.
+    Ctrl-C or SIGTERM stops the sweep at once and prints its progress. The exit code is 1 if any seed failed.
 
     \b
     Examples:
@@ -294,8 +294,9 @@ def determinism(
 
     If the simulator has been compiled, one of the two runs the compiled modules, the other plain Python.
 
-    Equal trace hashes mean: the same events at the same times. Equal unseeds, the number that would be drawn
-    next at the end, mean: as many numbers were drawn. Exit code 1 if anything differs.
+    Equal trace hashes mean that the same events happened at the same times. The unseed is the next random
+    number after a run; equal unseeds mean that both runs drew equally many numbers. The exit code is 1 if
+    anything differs.
 
     \b
     Examples:

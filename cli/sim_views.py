@@ -1,4 +1,4 @@
-"""What `azimuth sim` shows, out of plain data."""
+"""Renders the output of `azimuth sim` from plain data."""
 
 from collections.abc import Sequence
 from typing import Any

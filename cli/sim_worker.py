@@ -1,6 +1,6 @@
-"""A process that runs seeds for `cli/sim_pool.py`: a pickled `Task` in, pickled summaries out, until the end.
+"""The worker process of `cli/sim_pool.py`. It reads pickled `Task`s and writes pickled summaries.
 
-It ends when its standard input does, so it cannot outlive whoever asked by more than the run under way.
+It ends when its standard input closes, so it outlives its parent by at most one run.
 """
 
 import gc
@@ -49,4 +49,4 @@ if __name__ == "__main__":
     try:
         sim_worker.main()
     except BrokenPipeError:
-        pass  # nobody listens any more
+        pass  # the parent is gone

@@ -1,4 +1,4 @@
-"""`azimuth slots`: which shard owns what, and how to change it while clients work."""
+"""`azimuth slots`: shows the owners of slots, and moves slots while clients work."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -32,8 +32,8 @@ pause_option = click.option(
 def slots_group() -> None:
     """Show which shard owns which slots, and move them while clients work.
 
-    A key is in one of 16384 slots, and each slot belongs to one shard. While a slot moves, its
-    clients wait for some milliseconds. Then they are redirected.
+    A key is in one of 16384 slots, and each slot belongs to one shard. While a slot moves, its clients wait
+    for a few milliseconds. Then they are redirected.
 
     \b
     Example:
@@ -84,7 +84,7 @@ def described(owners: ShardMap) -> list[dict[str, Any]]:
     required=True,
     metavar="SHARD",
     shell_complete=complete_shard,
-    help="The shard that gets them.",
+    help="The shard that receives the slots.",
 )
 @click.option("--dry-run", is_flag=True, help="Only say how many slots would move, and from where.")
 @pause_option
@@ -93,7 +93,7 @@ def described(owners: ShardMap) -> list[dict[str, Any]]:
 def move(
     slots: tuple[str, ...], shard: str, dry_run: bool, pause_ms: int, directory: Path, as_json: bool
 ) -> None:
-    """Move slots to another shard, while clients go on working.
+    """Move slots to another shard, while clients keep working.
 
     SLOTS are numbers and ranges. If the command is interrupted, run it again. After Ctrl-C, up to 1024 slots
     that are on their way still arrive.
@@ -144,14 +144,14 @@ def say_move(owners: ShardMap, wanted: Sequence[Slot], shard: ShardId, *, as_jso
     multiple=True,
     metavar="SHARD",
     shell_complete=complete_shard,
-    help="A shard that gets none; repeatable.",
+    help="A shard that gets no slots; repeatable.",
 )
 @click.option("--dry-run", is_flag=True, help="Show the moves without doing them.")
 @pause_option
 @dir_option
 @json_option
 def rebalance(without: tuple[str, ...], dry_run: bool, pause_ms: int, directory: Path, as_json: bool) -> None:
-    """Give all shards equally many slots, with as few moves as possible.
+    """Give all shards the same number of slots, with as few moves as possible.
 
     --without takes all slots from a shard, so that it can be removed.
 

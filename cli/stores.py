@@ -1,4 +1,4 @@
-"""What `azimuth snapshot` has in common: where snapshots are kept, and how far work is."""
+"""Shared by the commands of `azimuth snapshot`: the choice of the store, and the progress display."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,4 +1,4 @@
-"""Tables and live views, out of plain data."""
+"""Renders tables and live views from plain data."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path

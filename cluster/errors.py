@@ -122,7 +122,7 @@ class NoPermission(ReplyError):
 
 
 class NoAuth(ReplyError):
-    """Who does not say who they are may do nothing (-NOAUTH …)."""
+    """The client must log in first (-NOAUTH …)."""
 
     code = "NOAUTH"
 

@@ -1,15 +1,15 @@
-"""TOML that is read key by key, strictly, with the line of everything that is wrong in it.
+"""A strict TOML reader. It reads key by key, and reports the line of each mistake.
 
 `read_file` gives the text of a user's file, `read_toml` its root `Table`. `only` complains about keys that
 mean nothing, so that a typing mistake is not silently a default; the other methods take one key each and
 complain about the wrong type, range or word. Every complaint is a ConfigError of one line, `FILE:LINE: what
 is wrong and what is allowed`. Checks of values that know no file end in `blame`, which finds their line.
 
-tomllib knows on which line a key stands, and does not tell. So `line_numbers` walks a text that tomllib has
-accepted, and only when somebody asks for a line: a large file without mistakes costs nothing. It checks
-nothing and only has to know where keys, strings and brackets begin and end. A path is what leads to a value
-in tomllib's result: keys are str, positions in arrays are int, `("steps", 2, "when")`. Every path of the
-result is found, that of a table at its header or, if it has none, where a dotted key first mentions it.
+tomllib does not report the line of a key. So `line_numbers` walks a text that tomllib has accepted, and only
+when a line is needed: a large file without mistakes costs nothing. It checks nothing and only has to know
+where keys, strings and brackets begin and end. A path is what leads to a value in tomllib's result: keys are
+str, positions in arrays are int, `("steps", 2, "when")`. Every path of the result is found, that of a table
+at its header or, if it has none, where a dotted key first mentions it.
 
 Left out: columns, and where a value ends.
 """

@@ -1,4 +1,4 @@
-"""The words of the project as types. No behaviour."""
+"""The project's basic types. They have no behaviour."""
 
 from typing import NewType, Protocol
 

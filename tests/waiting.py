@@ -12,5 +12,5 @@ def wait_until(true: Callable[[], bool], what: str, timeout_s: float = DEADLINE_
     """Poll a condition; fail the test with `what` at the timeout."""
     deadline = time.monotonic() + timeout_s
     while not true():
-        assert time.monotonic() < deadline, f"waited {timeout_s:.0f} s in vain until {what}"
+        assert time.monotonic() < deadline, f"timed out after {timeout_s:.0f} s waiting until {what}"
         time.sleep(0.02)

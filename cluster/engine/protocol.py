@@ -1,4 +1,4 @@
-"""What we need of a Redis engine, as a Protocol that Valkey and the model engine both fill.
+"""The interface of a Redis engine, as a Protocol. Valkey and the model engine both implement it.
 
 An engine is told what to do by methods that return at once, and answers later by calling its `EngineEvents`.
 It lives in one of these states:
@@ -36,7 +36,7 @@ DATABASES: Final = 16
 def checked_name(name: str) -> str:
     """The same; EngineError if it could lead out of a directory, or is no name at all."""
     if name in ("", ".", "..") or "/" in name or "\0" in name:
-        raise EngineError(f"{name!r} is no name of a snapshot")
+        raise EngineError(f"{name!r} is not a valid snapshot name")
     return name
 
 
@@ -106,7 +106,7 @@ class EngineEvents(Protocol):
 class Engine(OpensLanes, Protocol):
     """One engine. All methods return at once; results come by `EngineEvents`.
 
-    `busy_reply`: the error that everybody hears while a script keeps it busy, as RESP; empty otherwise.
+    `busy_reply`: the error that all clients get while a script keeps it busy, as RESP; empty otherwise.
     """
 
     busy_reply: bytes
@@ -181,7 +181,7 @@ class Engine(OpensLanes, Protocol):
         the file is complete but not synced; or on_dumped(reason), there is no new file of that name.
         EngineError as of feed_full.
 
-        For an engine that serves nobody: it may do nothing else meanwhile. One at a time. Begun once the
+        For an engine that has no clients: it may do nothing else meanwhile. One at a time. Begun once the
         engine stands in the stream; what is fed before it is answered may be in it or not. No answer if it
         dies before.
         """

@@ -1,4 +1,4 @@
-"""Chaos: a scenario drawn from a seed, for as long as asked.
+"""Generates a random scenario of a given length from a seed.
 
 Every few seconds something breaks, most of the time one thing, now and then two or three that overlap; each
 mends itself before long, so that a run keeps making progress and keeps being hurt. What is drawn is an
@@ -49,7 +49,7 @@ def draw_chaos(seed: int, duration_ms: int, *, netns: bool = False) -> Scenario:
     return Scenario(
         name="chaos",
         title=f"Chaos: {len(steps)} faults drawn from seed {seed}",
-        story="Faults of every kind at random times, on random targets. What was acknowledged stays.",
+        story="Faults of every kind hit random targets at random times. No acknowledged write may be lost.",
         duration_ms=duration_ms,
         workloads=WORKLOADS,
         steps=tuple(steps),

@@ -1,4 +1,4 @@
-"""A cluster of real processes that can be hurt: what a scenario's actions do when they are not simulated.
+"""Injects faults into a cluster of real processes: the live implementation of a scenario's actions.
 
 | fault | by |
 |---|---|
@@ -9,7 +9,7 @@
 | transfer, empty, drain | the admin service |
 
 Only what the scenario needs is put in: without faults of links there is no hop, without faults of disks and
-clocks the nodes run as they always do. `means` says in words what was put in.
+clocks the nodes run as they always do. `FaultTools.words` describes what was set up.
 
 Everything that makes a fault returns how to undo just that, as in the simulator.
 """
@@ -58,7 +58,7 @@ NOT_ASYNC: frozenset[Action] = frozenset(
 SHIM_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.shim")
 ASYNC_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.runtime.async_node")
 STATUS_TIMEOUT_S = 0.4
-ANSWER_S = 5.0  # how long a step waits for somebody to answer it
+ANSWER_S = 5.0  # how long a step waits for an answer
 RETRY_S = 0.1
 
 
@@ -67,7 +67,7 @@ def nothing() -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Means:
+class FaultTools:
     """What has to stand between the nodes and the world, so that a scenario's faults can be made."""
 
     hop: bool = False  # links go through a process that can cut and delay them
@@ -76,12 +76,12 @@ class Means:
     small_disks: bool = False  # node directories on file systems that can be filled
 
     def words(self) -> list[str]:
-        """One sentence for each, for whoever starts the run."""
+        """One sentence for each, to show to the user."""
         found = []
         if self.namespaces:
             found.append("each AZ in a network namespace of its own; links are cut for real")
         if self.hop:
-            found.append("links between nodes go through a hop that can cut, delay and thin them out")
+            found.append("links between nodes go through a proxy that can cut them, and delay or drop data")
         if self.small_disks:
             found.append(f"node directories are tmpfs of {DISK_MB} MB, to be filled for real")
         if self.shim:
@@ -89,7 +89,7 @@ class Means:
         return found
 
 
-def means_for(scenario: Scenario, *, durability: Durability, netns: bool) -> Means:
+def fault_tools_for(scenario: Scenario, *, durability: Durability, netns: bool) -> FaultTools:
     """What this scenario needs. ConfigError, one line, that names the first step which cannot be done so."""
     actions = {step.action for step in scenario.steps}
     for step in scenario.steps:
@@ -98,7 +98,7 @@ def means_for(scenario: Scenario, *, durability: Durability, netns: bool) -> Mea
     full = "disk_full" in actions
     loses = any(step.action == "kill" and step.options.lose_unsynced for step in scenario.steps)
     journal = durability == "journal"
-    return Means(
+    return FaultTools(
         hop=bool(actions & LINK_ACTIONS) and not netns,
         namespaces=netns,
         shim=journal and (bool(actions & SHIM_ACTIONS) or loses or full),
@@ -109,11 +109,11 @@ def means_for(scenario: Scenario, *, durability: Durability, netns: bool) -> Mea
 def why_not(step: Step, *, durability: Durability, netns: bool) -> str | None:
     """Why a step cannot be done to real processes in this way; None if it can."""
     if durability == "async" and step.action in NOT_ASYNC:
-        return "stock Valkey without persistence has no disk to fail and reads no clock of ours"
+        return "disk and clock faults cannot be injected into stock Valkey without persistence"
     if where_of(step) == "netns" and not netns:
         return "clients can only be cut off with --netns"
     if netns and step.action in ("slow", "lossy"):
-        return "needs the hop; leave --netns out"
+        return "is not possible with network namespaces; leave --netns out"
     if netns and step.action in ("cut", "isolate"):
         ends = [step.target, step.options.link_from, step.options.link_to]
         kinds = {end.kind for end in ends if end is not None}
@@ -130,7 +130,7 @@ class LiveLauncher(Launcher):
             super()._check_ports(nodes)
 
     def strike(self, nodes: Sequence[NodeId]) -> None:
-        """As `kill`, whoever has the lock: a fault waits for nobody's work on the cluster."""
+        """Like `kill`, but ignores the lock: a fault does not wait for other work on the cluster."""
         kill_families([ref for node, ref in self.running().items() if node in nodes])
 
 
@@ -138,11 +138,11 @@ class LiveCluster:
     """Nodes as processes in `directory`, which is ours alone and disappears with `close`."""
 
     def __init__(
-        self, scenario: Scenario, directory: Path, *, durability: Durability, means: Means, seed: int,
+        self, scenario: Scenario, directory: Path, *, durability: Durability, tools: FaultTools, seed: int,
         ports: Sequence[int] = BASE_PORTS,
     ) -> None:  # fmt: skip
         self.scenario = scenario
-        self.means = means
+        self.tools = tools
         self.durability = durability
         self.chance = random.Random(f"live {scenario.name} {seed}")
         self.node_logs: dict[NodeId, bytes] = {}  # read when all has ended; directories may be unmounted then
@@ -196,7 +196,7 @@ class LiveCluster:
             host=HOST,
             base_port=free_base_port(part.shards, part.replicas, part.azs, self._ports),
         )
-        if self.means.namespaces:
+        if self.tools.namespaces:
             say("making network namespaces")
             remove_leftovers()
             self._network = network = NetnsNetwork(part.azs)
@@ -223,19 +223,19 @@ class LiveCluster:
         for node in self.topology.nodes:
             directory = self.launcher.node_directory(node.id)
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if self.means.small_disks:
+            if self.tools.small_disks:
                 (directory / NEW_NAME).unlink(missing_ok=True)  # it would lie below the mount
                 self._disks[node.id] = disk = SmallDisk(directory, DISK_MB)
                 disk.mount()
                 self.launcher.mark_new([node.id])
-            if self.means.shim:
+            if self.tools.shim:
                 self._controls[node.id] = ShimControl.create(directory / "shim")
 
     def _make_links(self, config: ClusterConfig) -> None:
         if self._network is not None:
             self._links = NetnsLinks(self._network, self.topology)
             self._links.start()
-        elif self.means.hop:
+        elif self.tools.hop:
             listeners = None if self.durability == "journal" else async_listeners(self.topology)
             self._links = hop = HopLinks(self.topology, listeners, seed=self.seed)
             hop.start()
@@ -250,7 +250,7 @@ class LiveCluster:
         command: Sequence[str] = NODE_COMMAND
         if self.durability == "async":
             command = ASYNC_COMMAND
-        elif self.means.shim:
+        elif self.tools.shim:
             command = SHIM_COMMAND
         config = self._configs.get(node, self.launcher.config_path)
         data = self.launcher.node_directory(node)
@@ -312,8 +312,8 @@ class LiveCluster:
     # -- processes -------------------------------------------------------------------------------------
 
     def restart(self, node: NodeId) -> bool:
-        """It has ended by itself. False if it runs after all. LaunchError: not now; if somebody works on the
-        cluster, that may be who has stopped it."""
+        """Restart a node that ended by itself. False if it still runs. LaunchError: try later, since another
+        command that works on the cluster may have stopped it."""
         return bool(self._supervisor.start([node]))
 
     def kill(self, nodes: Sequence[NodeId], *, lose_unsynced: bool) -> Undo:
@@ -372,14 +372,14 @@ class LiveCluster:
                     break
             except Unreachable:
                 break  # it died meanwhile: there is nothing to hand over
-            time.sleep(RETRY_S)  # another failover is under way, or nobody has caught up yet
+            time.sleep(RETRY_S)  # another failover is under way, or no replica has caught up yet
         return nothing
 
     # -- links -----------------------------------------------------------------------------------------
 
     @property
     def links(self) -> Links:
-        assert self._links is not None, "means_for has seen no step that needs them"
+        assert self._links is not None, "fault_tools_for has seen no step that needs them"
         return self._links
 
     def isolate(self, nodes: Sequence[NodeId], direction: str, *, clients: bool) -> Undo:
@@ -393,7 +393,7 @@ class LiveCluster:
         undo = self.links.cut(pairs)
         if not clients:
             return undo
-        assert isinstance(self._links, NetnsLinks), "means_for has refused it"
+        assert isinstance(self._links, NetnsLinks), "fault_tools_for has refused it"
         let_in = self._links.cut_clients({self.topology.node(node).az for node in inside})
 
         def mend() -> None:
@@ -467,12 +467,12 @@ class LiveCluster:
     def heal_everything(self) -> None:
         """Links and disks are whole, clocks run evenly, what is paused or dead runs."""
         self.heal(None)
-        everybody = [node.id for node in self.topology.nodes]
-        self.disk_heal(everybody)
+        all_nodes = [node.id for node in self.topology.nodes]
+        self.disk_heal(all_nodes)
         for control in self._controls.values():
             control.clock_drift(0)
-        self.resume(everybody)
-        self.start(everybody)
+        self.resume(all_nodes)
+        self.start(all_nodes)
 
     def act(self, step: Step, nodes: Sequence[NodeId]) -> Undo:
         """Do one step now; `cut`, `transfer` and `restart` have methods of their own."""

@@ -33,7 +33,7 @@ import redis
 
 from azimuth.cluster.az.topology import check_placement
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.launcher import Launcher, tail
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.up import (
     DEFAULT_SHARDS,
@@ -139,7 +139,7 @@ class Workers:
         for job in jobs:
             output = open(f"{job['history']}.progress", "w", encoding="utf-8")  # noqa: SIM115  # the child's; ours closes below
             try:
-                # A session of their own: Ctrl-C at the terminal is for us alone, who then close their input.
+                # A separate session: only this process gets Ctrl-C, and then closes their input.
                 process = subprocess.Popen(
                     argv, stdin=subprocess.PIPE, stdout=output, stderr=subprocess.STDOUT, text=True,
                     start_new_session=True,
@@ -154,9 +154,9 @@ class Workers:
     def totals(self) -> dict[str, int]:
         """Acked, in doubt and refused so far. DemoFailed if a worker has ended."""
         for index, history in enumerate(self.histories):
-            lines = last_lines(Path(f"{history}.progress"))
+            lines = tail(Path(f"{history}.progress"), 50)
             if self._processes[index].poll() is not None:
-                raise DemoFailed(f"a writing process ended: {lines[-1] if lines else 'without a word'}")
+                raise DemoFailed(f"a writing process ended: {lines[-1] if lines else 'it printed nothing'}")
             for line in reversed(lines):
                 try:
                     self._reports[index] = json.loads(line)
@@ -180,13 +180,6 @@ class Workers:
 
     def kill(self) -> None:
         end_children(self._processes)
-
-
-def last_lines(path: Path, size: int = 4096) -> list[str]:
-    with open(path, "rb") as file:
-        end = file.seek(0, 2)
-        file.seek(max(0, end - size))
-        return file.read().decode(errors="replace").splitlines()
 
 
 class Demo:
@@ -458,7 +451,7 @@ def wait_equal_offsets(
             return found
         if time.monotonic() > deadline:
             offsets = ", ".join(f"{node} at {found[node].offset if node in found else '?'}" for node in nodes)
-            raise DemoFailed(f"the replicas of shard {shard} do not meet at one offset: {offsets}")
+            raise DemoFailed(f"the replicas of shard {shard} did not reach the same offset: {offsets}")
         time.sleep(POLL_S)
 
 

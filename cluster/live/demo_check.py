@@ -1,4 +1,4 @@
-"""Did the cluster keep its promises? One pure function over what clients did and what was read at the end.
+"""Checks the demo's result: a pure function of the clients' operations and the data read at the end.
 
 Rules. Every operation is classed by its client, and each class is a promise:
 
@@ -90,7 +90,7 @@ class Verdict:
 
     def add_ghost(self, text: str) -> None:
         self.ghosts += 1
-        self._note(f"not written by anyone who was told so: {text}")
+        self._note(f"not explained by any write: {text}")
 
     def _note(self, text: str) -> None:
         if len(self.findings) < EXAMPLES_MAX:

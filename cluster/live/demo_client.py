@@ -1,5 +1,4 @@
-"""redis-py's stock cluster client, so configured that it never sends a command twice by itself, and what its
-errors mean.
+"""Configures redis-py's cluster client so that it never retries a command, and classifies its errors.
 
 A client that retries silently hides double application: an INCR whose answer was lost is sent again and both
 count. Read in redis-py 8.1 (and unchanged in this since 6): three places can resend, and all are closed here.
@@ -13,8 +12,9 @@ What stays is following MOVED and ASK and waiting on TRYAGAIN (up to 16 times, `
 of those is a node's word that it did *not* execute the command, so no command takes effect twice.
 tests/cli/test_demo_client.py counts what arrives at a server that drops every connection.
 
-After a lost connection the client has to ask who leads now. Since 8.2 it does so once a second at most, which
-makes a failover of a quarter of a second look four times as long; here it may ask as soon as it likes.
+After a lost connection the client has to ask for the current primaries. Since 8.2 it does so once a second at
+most, which makes a failover of a quarter of a second look four times as long; here it may ask as soon as it
+likes.
 """
 
 import inspect

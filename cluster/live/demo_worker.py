@@ -2,11 +2,11 @@
 JSON on stdin.
 
 The job is one line: `{"run": "5d41", "worker": 0, "addresses": [[host, port], …], "shards": {"0001": [[0,
-5460]], …}, "history": FILE, "pause_ms": 4}`. It works until stdin closes, so it ends with whoever started it.
-Once a second or so it prints a line `{"acked": n, "in_doubt": n, "refused": n}`.
+5460]], …}, "history": FILE, "pause_ms": 4}`. It works until stdin closes, so it ends with its parent. Once a
+second or so it prints a line `{"acked": n, "in_doubt": n, "refused": n}`.
 
-One thread a shard, each with a client of its own, so a shard without a primary holds up nobody else and the
-write gap of each shard can be told. Every thread goes round the kinds of data; every value is unique in the
+Each shard has its own thread and client, so a shard without a primary blocks no other shard and the write gap
+of each shard can be measured. Every thread cycles through the kinds of data; every value is unique in the
 whole run. Lists and counters are shared between the workers, registers are a thread's own.
 
 The history is a file of msgpack arrays, one an operation, written when the answer is known:

@@ -1,7 +1,7 @@
 """Runs an example while a zone is lost, and says what its users saw.
 
-An example is a folder in `examples/`: `app.py`, a program as people write it; `users.py`, who uses it; and a
-page. In `users.py` stand
+An example is a folder in `examples/` with the application (`app.py`), its simulated users (`users.py`) and a
+README. `users.py` defines
 
     PROMISE = "..."      # what must hold at the end
     KEY = "..."          # optional: one that matters most. The zone that serves it is lost
@@ -59,7 +59,7 @@ class Seen:
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class ExampleResult:
     example: str
     promise: str
     killed: str | None  # a zone
@@ -112,7 +112,7 @@ def opened(name: str) -> Iterator[Users]:
         getattr(users, "close", lambda: None)()
 
 
-def run_example(name: str, kill: str | None, say: Callable[[str], None]) -> Told:
+def run_example(name: str, kill: str | None, say: Callable[[str], None]) -> ExampleResult:
     """`kill`: a zone, "" for the one that hurts most, None for none. Raises AzimuthError if it cannot run."""
     if name not in names():
         raise ConfigError(f"no example {name!r}; there are {', '.join(names())}")
@@ -121,7 +121,7 @@ def run_example(name: str, kill: str | None, say: Callable[[str], None]) -> Told
     check_packages(name)
     known = constants(name)
     plain = bool(known.get("PLAIN"))
-    say("a cluster starts")
+    say("starting a cluster")
     cluster = AzimuthCluster.start(shards=1 if plain else 3, plain=plain)
     try:
         zone = None if kill is None else kill or cluster.az_of(known.get("KEY", ""))
@@ -130,11 +130,11 @@ def run_example(name: str, kill: str | None, say: Callable[[str], None]) -> Told
         os.environ[ADDRESS] = f"redis://{host}:{port}" + ("/1" if plain else "")
         with opened(name) as users:
             seen = use(users, lambda: break_zone(cluster, zone, say), known.get("PAUSE_S", PAUSE_S))
-            say("the promise is checked")
+            say("checking the promise")
             broken = users.broken(seen.done)
         broken += [f"request {turn} of user {user} was never served" for user, turn in seen.in_vain]
         promise, errors = known["PROMISE"], dict(seen.errors)
-        return Told(name, promise, zone, len(seen.done), errors, seen.longest_ms, broken)
+        return ExampleResult(name, promise, zone, len(seen.done), errors, seen.longest_ms, broken)
     finally:
         cluster.close()
 
@@ -157,7 +157,7 @@ def use(users: Users, meanwhile: Callable[[], None], pause_s: float = PAUSE_S) -
     """What so many users saw while that happened."""
     seen, over = Seen(), threading.Event()
     threads = [
-        threading.Thread(target=_be, args=(user, users, pause_s, seen, over), daemon=True)
+        threading.Thread(target=_simulate_user, args=(user, users, pause_s, seen, over), daemon=True)
         for user in range(USERS)
     ]
     for thread in threads:
@@ -166,12 +166,12 @@ def use(users: Users, meanwhile: Callable[[], None], pause_s: float = PAUSE_S) -
         meanwhile()
     finally:
         over.set()
-    for thread in threads:  # after Ctrl-C nobody waits for them
+    for thread in threads:  # do not wait for them after Ctrl-C
         thread.join()
     return seen
 
 
-def _be(user: int, users: Users, pause_s: float, seen: Seen, over: threading.Event) -> None:
+def _simulate_user(user: int, users: Users, pause_s: float, seen: Seen, over: threading.Event) -> None:
     """One user, until it is over and the last request is served."""
     turn = 0
     while not over.wait(pause_s):

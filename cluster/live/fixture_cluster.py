@@ -1,4 +1,4 @@
-"""A cluster of real nodes that belongs to one process and ends with it: what the pytest plugin hands out.
+"""The cluster that the pytest plugin provides. Its real nodes belong to one process and end with it.
 
 Its directory is a temporary one, its ports are free ones, and all is gone after `close` (temporary.py).
 Methods that change the cluster are for one thread; `az_of`, `primary` and `client` may be called from any.
@@ -82,7 +82,7 @@ class AzimuthCluster:
         self._admin = self._launcher.admin()
         self.wait_healthy()
         for host, port in () if options.plain else self.addresses:
-            wait_until(partial(knows_all_slots, host, port), f"{host}:{port} has heard of all primaries")
+            wait_until(partial(knows_all_slots, host, port), f"{host}:{port} knows all primaries")
 
     def close(self) -> None:
         """End every process and delete the directory. Idempotent. An interrupt waits until it is done."""
@@ -177,8 +177,8 @@ class AzimuthCluster:
     # -- failure and repair --------------------------------------------------------------------------------
 
     def kill_az(self, az: str) -> None:
-        """SIGKILL every process of the AZ. Whoever calls this starts it again. ConfigError if there is no
-        such AZ.
+        """SIGKILL every process of the AZ. The caller must start it again. ConfigError if there is no such
+        AZ.
         """
         self._launcher.kill(self._launcher.nodes_of_az(az))
 
@@ -244,7 +244,7 @@ def placed(topology: Topology, hosts: Mapping[str, str]) -> Topology:
 
 
 def knows_all_slots(host: str, port: int) -> bool:
-    """Who leads another shard is heard of a moment after the start; a client that asks before fails."""
+    """A node learns the other shards' leaders shortly after its start; a client that asks earlier fails."""
     try:
         with redis.Redis(host=host, port=port, socket_timeout=5) as client:
             rows: Any = client.execute_command("CLUSTER", "SLOTS")
@@ -259,5 +259,5 @@ def wait_until(true: Callable[[], bool], what: str, timeout_s: float = HEAL_TIME
     deadline = time.monotonic() + timeout_s
     while not true():
         if time.monotonic() > deadline:
-            raise LaunchError(f"waited {timeout_s:.0f} s in vain until {what}")
+            raise LaunchError(f"timed out after {timeout_s:.0f} s waiting until {what}")
         time.sleep(POLL_S)

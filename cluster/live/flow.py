@@ -2,7 +2,7 @@
 
 A *link* is a directed pair of names, with the faults that are on it now. A *flow* takes bytes from one socket
 to another and belongs to a link. A connection that A dialed to B has two: what A sends takes the link A to B,
-what B sends the link B to A. So it does not matter who dials.
+what B sends the link B to A. So it does not matter which side dials.
 
 **What faults look like over TCP.** Nothing of a stream is ever missing or doubled, since TCP mends that; it
 only comes later, and so does all that is behind it.
@@ -92,7 +92,7 @@ class Flow:
         self.sink = sink
         self.queue: deque[Chunk] = deque()
         self.queued_bytes = 0
-        self.is_over = False  # its end has been passed on, or there is nobody to take it
+        self.is_over = False  # its end has been passed on, or the receiver is gone
         self._is_open = False
         self._timer: asyncio.TimerHandle | None = None
         link.flows.add(self)
@@ -140,7 +140,7 @@ class Flow:
             chunk.sent += RETRANSMIT_S
 
     def flush(self) -> None:
-        """Pass on what may pass now. Whoever removes an obstacle calls this."""
+        """Forward all bytes that may pass now. Call this after removing an obstacle."""
         self._stop_timer()
         while self.queue and self._is_open and self.sink.writable and not self.link.cuts:
             chunk = self.queue[0]

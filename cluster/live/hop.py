@@ -1,4 +1,4 @@
-"""The hop: one process that traffic between nodes passes through, to be cut, delayed and lost there.
+"""The hop: a TCP proxy process for all traffic between nodes. It can cut links, and delay or drop data.
 
     python -P -m azimuth.cluster.live.hop
 
@@ -14,12 +14,13 @@ taken effect:
     {"do": "heal", "nodes": ["0001-001"]}  all faults on links from and to these; null: on all links
     {"do": "figures"}                      {"ok": true, "links": [{"from", "to", "passed", "waiting"}, ...]}
 
-What a fault does to bytes is told in `cluster/live/flow.py`. Faults on one link add up: it is whole when each
-of its cuts has been undone. The hop ends when stdin closes, so it cannot outlive whoever started it.
+`cluster/live/flow.py` describes the effect of each fault. Faults on one link add up: it is whole when each of
+its cuts has been undone. The hop ends when stdin closes, so it cannot outlive its parent.
 
-**Who is who.** A listener knows whom it leads to. Who dials it, it knows by itself (`from_node`), or from the
-source address of the connection (`from_by_source`, with "*" for whoever is not listed; without "*" a stranger
-is reset). The second is for systems whose members all know a member by one address.
+**Identifying peers.** Each listener has one destination. The dialing peer is either configured (`from_node`)
+or looked up by the connection's source address (`from_by_source`). There "*" matches all unlisted addresses;
+without "*" their connections are reset. The lookup is for systems in which all peers reach a member at the
+same address.
 
 **Opening a connection** takes both directions, as TCP's handshake does. While one is cut, a new connection is
 accepted and held; if its dialer gives up before that has healed, the other side never hears of it, as of a
@@ -65,7 +66,7 @@ class Listener:
     from_by_source: Mapping[str, str] = field(default_factory=dict)  # source address, or "*", to name
 
     def dialer(self, source: str) -> str | None:
-        """Who dials from this address; None: nobody whom we know."""
+        """The peer that dials from this address, or None if it is unknown."""
         if self.from_node is not None:
             return self.from_node
         return self.from_by_source.get(source, self.from_by_source.get(ANY_SOURCE))
@@ -300,7 +301,7 @@ def _answer(stdout: TextIO, answer: dict[str, Any]) -> None:
 
 
 def main() -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for whoever started us, who then closes stdin
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C, and then closes stdin
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     try:

@@ -1,10 +1,10 @@
-"""Ends a temporary cluster when whoever started it is gone.
+"""Removes a temporary cluster when the process that started it is gone.
 
     python -P -m azimuth.cluster.live.keeper DIR PARENT_PID
 
 Nodes are processes of their own that outlive the command which started them. A test run may end in any way,
 by SIGKILL too, and must leave none behind. So the keeper is started before the first node and watches two
-things: its standard input, a pipe that only its parent holds, and who its parent is. A child that the parent
+things: its standard input, a pipe that only its parent holds, and its parent's pid. A child that the parent
 forks may inherit the pipe and hold it open, so the pipe alone would not do.
 
 When its parent is gone the keeper kills every node of the clusters in DIR, unmounts what

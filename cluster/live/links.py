@@ -1,4 +1,4 @@
-"""Faults of the links between real nodes, as whoever runs a scenario asks for them.
+"""Injects faults into the links between real nodes.
 
     links = HopLinks(config.topology)
     links.start()
@@ -17,11 +17,11 @@ Rules, for all kinds of `Links`:
 `HopLinks` leads all links through one process (`cluster/live/hop.py`); it needs no privileges and no support
 by the kernel. `cluster/live/netns.py` has the other kind.
 
-**Who is told what.** Each node gets a description of its own, in which the `peer_port` of every other node is
-the hop's listener for what this node dials to that one. Hosts and client ports stay as they are, so clients
-are sent to the nodes themselves; only the bus port in CLUSTER NODES, which no client uses, is the hop's. All
-directed pairs get a listener, though of two nodes just one dials: then no change of who dials can lead past
-the hop. Status and other admin calls go to the nodes themselves and work while all links are cut.
+**Addresses.** Each node gets its own configuration, in which the `peer_port` of every other node is the hop's
+listener for what this node dials to that one. Hosts and client ports stay as they are, so clients are sent to
+the nodes themselves; only the bus port in CLUSTER NODES, which no client uses, is the hop's. All directed
+pairs get a listener, though of two nodes just one dials: then no connection can bypass the hop. Status and
+other admin calls go to the nodes themselves and work while all links are cut.
 """
 
 import json
@@ -95,7 +95,7 @@ class HopProcess:
             answer = self.ask({"listeners": rows, "avoid": sorted(avoid), "seed": seed})
         except OSError as error:
             self.close()
-            raise LinksError(f"the hop cannot be started: {error.strerror}") from None
+            raise LinksError(f"the link proxy cannot be started: {error.strerror}") from None
         except BaseException:
             self.close()
             raise
@@ -106,11 +106,11 @@ class HopProcess:
         with self._lock:
             child = self._child
             if child is None or child.stdin is None:
-                raise LinksError("the hop does not run")
+                raise LinksError("the link proxy is not running")
             try:
                 child.stdin.write(json.dumps(command).encode() + b"\n")
             except BrokenPipeError:
-                raise LinksError(f"the hop has ended: {self._last_words()}") from None
+                raise LinksError(f"the link proxy has ended: {self._last_error_line()}") from None
             answer: dict[str, Any] = json.loads(self._read_line(child))
         if not answer["ok"]:
             raise LinksError(f"the hop: {answer['error']}")
@@ -122,15 +122,15 @@ class HopProcess:
         while b"\n" not in self._unread:
             left_s = deadline - time.monotonic()
             if left_s <= 0 or not select.select([child.stdout], [], [], left_s)[0]:
-                raise LinksError(f"the hop has not answered within {ANSWER_TIMEOUT_S:.0f} s")
+                raise LinksError(f"the link proxy has not answered within {ANSWER_TIMEOUT_S:.0f} s")
             data = child.stdout.read(1 << 16)
             if not data:
-                raise LinksError(f"the hop has ended: {self._last_words()}")
+                raise LinksError(f"the link proxy has ended: {self._last_error_line()}")
             self._unread += data
         line, _, self._unread = self._unread.partition(b"\n")
         return line
 
-    def _last_words(self) -> str:
+    def _last_error_line(self) -> str:
         assert self._stderr is not None
         self._stderr.seek(0)
         lines = self._stderr.read().decode(errors="replace").split("\n")

@@ -18,11 +18,11 @@ outside (the root namespace) reaches all of them at all times, which is for stat
 `n` is free when the network is made, and all names carry the maker's process id, so several runs do not
 meet. No packet leaves the machine: nothing is forwarded from or to the bridge.
 
-**A cut** from X to Y is one entry of X's neighbour table: the address of Y at a MAC that nobody has. Packets
-go out and reach nobody, as on a wire that is broken in one direction; sockets notice nothing but silence.
-All entries are permanent from the beginning, so nothing is ever resolved and a healed table is equal to the
-first one. The kernel needs neither netfilter nor netem for this; where the latter is missing there is no
-slow or lossy link either, and `NetnsLinks` refuses both. Rules of `cluster/live/links.py` hold here, too.
+**A cut** from X to Y is one entry of X's neighbour table: the address of Y at an unused MAC. Packets go out
+and never arrive, as on a wire that is broken in one direction; sockets notice nothing but silence. All
+entries are permanent from the beginning, so nothing is ever resolved and a healed table is equal to the first
+one. The kernel needs neither netfilter nor netem for this; where the latter is missing there is no slow or
+lossy link either, and `NetnsLinks` refuses both. Rules of `cluster/live/links.py` hold here, too.
 
 What is real here and only imitated by the hop: retransmission and its timeouts, also after healing; the end
 of the other direction when acknowledgements are lost; connections that time out instead of being held.
@@ -61,7 +61,7 @@ _NAME: Final = re.compile(PREFIX + r"(?P<pid>\d+)[a-z](?P<kind>b|v|-)\d*")  # br
 _NETWORK: Final = "10.211.{}.{}"
 _FIRST_ZONE: Final = 11  # the last part of its address
 AZS_MAX: Final = 200
-_NOBODY: Final = "ff:ff:ff"  # the end of the MAC at which packets get lost
+_BLACKHOLE: Final = "ff:ff:ff"  # the end of the MAC at which packets get lost
 _CAP_NET_ADMIN, _CAP_SYS_ADMIN = 12, 21
 COMMAND_TIMEOUT_S = 30.0
 
@@ -158,7 +158,7 @@ class NetnsNetwork:
             raise
 
     def _create_bridge(self) -> int:
-        """Find a name and a subnet that nobody uses, and take both. Returns the subnet's number."""
+        """Find an unused name and subnet, and take both. Returns the subnet's number."""
         chance = random.SystemRandom()
         for _ in range(100):
             subnet = chance.choice(sorted(set(range(256)) - set(_subnets_in_use())))
@@ -177,7 +177,7 @@ class NetnsNetwork:
             )
             if _subnets_in_use().count(subnet) == 1:
                 return subnet
-            _ip([f"link del {bridge}"])  # somebody took the same one at the same moment; both try again
+            _ip([f"link del {bridge}"])  # another run took the same one at the same moment; both try again
         raise LinksError("--netns: no free subnet found in 10.211.0.0/16")
 
     @property
@@ -227,7 +227,7 @@ class NetnsNetwork:
         self._faults = {}
         self._cut = frozenset()
 
-    # -- who is where --------------------------------------------------------------------------------------
+    # -- addresses --- --------------------------------------------------------------------------------------
 
     def address(self, az: Az) -> str:
         """The IPv4 address of everything in this zone (or of CLIENTS)."""
@@ -244,8 +244,8 @@ class NetnsNetwork:
     def argv(self, az: Az, argv: Sequence[str]) -> list[str]:
         """The command line that starts a command in this zone (or among CLIENTS).
 
-        `ip` replaces itself by the command: pid, parent, session and open files stay, so whoever started it
-        has the command's own process. Its command line in the process list is the bare one.
+        `ip` replaces itself by the command: pid, parent, session and open files stay, so the caller has the
+        command's own process. Its command line in the process list is the bare one.
         """
         namespace = self._places[az].namespace
         assert namespace is not None
@@ -270,7 +270,7 @@ class NetnsNetwork:
         return undo
 
     def cut_clients(self, azs: Collection[Az]) -> Undo:
-        """Clients do not reach these zones, nor hear from them. Whoever runs outside still does."""
+        """Clients do not reach these zones, nor hear from them. Processes outside still do."""
         return self.cut([pair for az in azs for pair in ((CLIENTS, az), (az, CLIENTS))])
 
     def heal(self, azs: Collection[Az] | None = None) -> None:
@@ -294,7 +294,7 @@ class NetnsNetwork:
 
     def _neighbour(self, sender: Az, to: Az, *, cut: bool) -> str:
         place = self._places[to]
-        mac = place.mac[: -len(_NOBODY)] + _NOBODY if cut else place.mac
+        mac = place.mac[: -len(_BLACKHOLE)] + _BLACKHOLE if cut else place.mac
         return f"neigh replace {place.address} lladdr {mac} nud permanent dev {self._places[sender].device}"
 
 

@@ -1,4 +1,4 @@
-"""The operation log: what a client process did, on disk before it did it.
+"""The operation log: a client process writes each operation to disk before it sends it.
 
 A file holds msgpack arrays, one after the other:
 
@@ -10,7 +10,7 @@ A file holds msgpack arrays, one after the other:
 Rules:
 1. A record is one `write` to the kernel, so it outlives its process. It isn't synced: the machine on which
    the clients run is not one of those that fail.
-2. Ids count from 0 in each file. An operation without an end is in doubt, whoever ended its process.
+2. Ids count from 0 in each file. An operation without an end is in doubt, however its process ended.
 3. Times are microseconds of CLOCK_MONOTONIC, which all processes of a machine share. The begin is taken
    before the record is written, the end after the reply was parsed: what is recorded is never shorter than
    what was.
@@ -57,7 +57,7 @@ def now_us() -> int:
 def _pack_tuple(value: object) -> object:
     if isinstance(value, tuple):
         return msgpack.ExtType(TUPLE, _pack(list(value)))
-    raise TypeError(f"{value!r} has no place in an operation log")
+    raise TypeError(f"{value!r} cannot be stored in an operation log")
 
 
 def _pack(value: object) -> bytes:
@@ -153,7 +153,7 @@ def shards_of(paths: Sequence[Path]) -> dict[int, ShardId]:
 
 
 def answered_by(paths: Sequence[Path]) -> dict[int, str]:
-    """Who answered, "host:port", by the number in `read_history`; only operations of which that is known."""
+    """The "host:port" that answered each operation, where known, by its number in `read_history`."""
     found: list[tuple[int, int, int, str]] = []
     for place, path in enumerate(paths):
         answers = {record[1]: record[5] for record in _records(path) if record[0] == END and record[5]}
@@ -192,7 +192,7 @@ def _result(path: Path, word: str) -> Result:
 
 
 def _finish(op: Op, result: Result, reply: object, ended_us: int) -> None:
-    """As the simulator's clients do: nobody has seen the end of what is in doubt."""
+    """As in the simulator, an operation in doubt has no end time."""
     op.result = result
     if result is not Result.DOUBT:
         op.ended_us = ended_us

@@ -43,7 +43,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def shards_argument(text: str) -> int:
     if not text.isdecimal() or not 1 <= int(text) <= 100:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number of shards")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a valid number of shards")
     return int(text)
 
 

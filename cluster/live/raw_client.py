@@ -1,5 +1,5 @@
-"""A client on plain sockets: RESP by hiredis, redirects by itself, and no operation sent again unless a node
-said that it did not execute it.
+"""A client on plain sockets. It parses RESP with hiredis and follows redirects. It retries an operation only
+if a node said that it was not executed.
 
 It says of each operation what the simulator's clients say (`cluster/sim/client.py`), by the same code words:
 
@@ -31,10 +31,9 @@ from typing import NamedTuple, Protocol
 import hiredis
 
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.sim.client import DEFINITE, REDIRECTS_MAX, RETRY_US
 from azimuth.cluster.sim.history import Result
 from azimuth.cluster.sim.model.reading import pack
-from azimuth.cluster.sim.workload import Request
+from azimuth.cluster.sim.workload import DEFINITE, REDIRECTS_MAX, RETRY_US, Request
 from azimuth.cluster.sim.workloads import LISTEN, LISTEN_S, MESSAGES
 from azimuth.cluster.types import ShardId
 
@@ -76,7 +75,7 @@ class Connection:
         self._reader = hiredis.Reader()
 
     def usable(self) -> bool:
-        """False if it has ended, as far as is known here, or brings what nobody asked for."""
+        """False if the connection is known to be closed, or has unexpected data."""
         if self._reader.has_data():
             return False
         self._socket.setblocking(False)  # with a timeout, Python waits before it asks the kernel
@@ -132,7 +131,7 @@ class Connection:
 
 @dataclass(frozen=True, slots=True)
 class Redirect:
-    """A node's word that it did not execute the operation, and who might."""
+    """A reply that the node did not execute the operation, and which node might."""
 
     word: str  # MOVED or ASK
     host: str  # "" = the host that said so
@@ -174,7 +173,7 @@ def _understand_reply(reply: object, *, transaction: bool, refusals: Sequence[ob
 def _redirect(word: str, text: str) -> Answer | Redirect:
     host, colon, port = text.rsplit(" ", 1)[-1].rpartition(":")
     if not colon or not port.isdecimal() or host == "?":
-        return Answer(Result.FAIL)  # it was not executed, and nobody says by whom it would be
+        return Answer(Result.FAIL)  # it was not executed, and the reply names no other node
     return Redirect(word, host.strip("[]"), int(port))
 
 

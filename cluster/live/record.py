@@ -1,4 +1,4 @@
-"""What a live run saw, and the figures made of it: the JSON that `scenario run` prints and the report shows.
+"""Records a live run and computes its figures: the JSON that `scenario run` prints and the report shows.
 
 Figures, all in milliseconds and counts of operations:
 
@@ -116,7 +116,7 @@ class Record:
     recovery_ms: int | None = None
     answered_by: Mapping[int, str] = field(default_factory=dict)  # "host:port", where the client knows it
     versions: dict[str, str] = field(default_factory=dict)
-    known: Mapping[NodeId, NodeSpec] = field(default_factory=dict)  # also who came later, or has gone
+    known: Mapping[NodeId, NodeSpec] = field(default_factory=dict)  # also added and removed nodes
     handed_over: list[tuple[int, ShardId]] = field(default_factory=list)  # since when writes were held back
     elected_itself: bool = False  # a shard missed its leader, be it that the machine was too busy
 
@@ -292,7 +292,7 @@ class Record:
     @property
     def minority_acked(self) -> int:
         """Answers of nodes that a step had isolated together with less than half of the AZs, to operations
-        that began when any lease that they had was over. Only of clients that know who answered."""
+        that began when any lease that they had was over. Only of clients that know which node answered."""
         lease_us = self.scenario.raft.lease_ms * 1000 + LEASE_SLACK_US
         address = {node.id: f"{node.host}:{node.port}" for node in self._nodes()}
         count = 0
@@ -446,8 +446,8 @@ def is_read(op: Op) -> bool:
 
 
 def is_write(op: Op) -> bool:
-    """Who listens, or has waited for a job in vain, has neither read nor written anything. And a PUBLISH for
-    everybody is taken by any node, whether there is a primary or not."""
+    """A subscription, or a wait for a job that timed out, neither reads nor writes. Any node accepts a
+    PUBLISH, even without a primary."""
     if op.command == "LISTEN" or op.workload == "broadcast":
         return False
     return not is_read(op) and (op.command, op.reply) != ("TAKE", None)

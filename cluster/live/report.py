@@ -1,4 +1,4 @@
-"""The report: one HTML file that says what was run, what came of it, and how to see it again.
+"""The report: one HTML file with the scenario, its result, and the commands that repeat it.
 
 `write_report(result, path)` takes the JSON of a live run, or of several runs of one scenario under the
 names of their subjects, and writes a page that needs nothing else: no network, no other file. The plots are
@@ -272,7 +272,7 @@ def numbers_section(run: Result) -> Html:
     return tag(
         "section",
         tag("h2", "Gaps and throughput"),
-        tag("p", "How long a shard went without an acknowledgement, and what came through.", class_="note"),
+        tag("p", "How long a shard acknowledged nothing, and how many operations succeeded.", class_="note"),
         tag(
             "div",
             matrix(run, gap_rows, gap_keys),
@@ -401,8 +401,8 @@ def latency_section(
         tag("h2", "Latency"),
         tag(
             "p",
-            "Of acknowledged operations, in milliseconds, as clients saw it: "
-            "● p50, ◆ p99, ▲ p99.9, | the longest. Before, during and after are about the faults.",
+            "Latency of acknowledged operations in milliseconds, measured by clients: ● p50, ◆ "
+            "p99, ▲ p99.9, | the longest. The rows show it before, during and after the faults.",
             class_="note",
         ),
         plot("latency", heights, "Latency percentiles as ranges; the same numbers are in the table below."),
@@ -489,6 +489,10 @@ def repeat_section(result: Result) -> Html:
         "section",
         tag("h2", "See for yourself"),
         *commands,
-        tag("p", "Everything on this page comes from one JSON object, which is in it.", class_="note"),
+        tag(
+            "p",
+            "Everything on this page comes from one JSON object, which is embedded in the file.",
+            class_="note",
+        ),
         tag("p", button, style="margin-top:.6rem"),
     )

@@ -1,4 +1,4 @@
-"""HTML that cannot be broken out of: whatever is not `Html` already is escaped.
+"""Builds HTML safely: every value that is not already `Html` is escaped.
 
 A result holds strings that others wrote: titles and stories of scenario files, keys, values, node names. The
 page is put together by `tag` only, which escapes every child and every attribute, so there is no place where

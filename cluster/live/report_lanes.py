@@ -1,7 +1,7 @@
-"""Who was what when: the state of every node and the primary of every shard over a run.
+"""Computes the state of every node and the primary of every shard over the time of a run.
 
-A result tells steps (what was done to whom), events (what nodes were seen to do) and primaries (who took
-over). The lanes of the report are intervals that follow from all three:
+A result lists steps (faults and their targets), events (observed on nodes) and changes of primaries. The
+report's lanes are intervals derived from all three:
 
 1. A fault lasts until the step says it ended, or until a later step that ends its kind (`ENDS`) and has the
    node among its targets or no targets at all, or until the end of the run.
@@ -61,7 +61,7 @@ ENDS: Final = {
 ELECTED: Final = frozenset({"became_leader", "takeover"})
 STEPPED_DOWN: Final = frozenset({"demoted", "quorum_lost", "durable_quorum_lost"})
 STARTED: Final = frozenset({"node_started"})
-STOPPED: Final = frozenset({"node_stopped"})  # by itself: who gets SIGKILL says nothing
+STOPPED: Final = frozenset({"node_stopped"})  # by itself: a killed node logs nothing
 ENGINE_DIED: Final = frozenset({"engine_died"})
 ENGINE_BOOTED: Final = frozenset({"engine_booted"})
 
@@ -76,8 +76,8 @@ class Interval:
 
 
 @dataclass(frozen=True, slots=True)
-class Reign:
-    """One node is the primary of a shard; nobody is, if `node` is empty."""
+class PrimaryPeriod:
+    """A period in which `node` is the primary of a shard. If `node` is empty, the shard has none."""
 
     shard: str
     node: str
@@ -180,7 +180,7 @@ def _within(at_ms: object, end: float) -> float:
     return min(max(float(at_ms), 0.0), end) if isinstance(at_ms, int | float) else 0.0
 
 
-def reigns_of(run: Result) -> list[Reign]:
+def primary_periods(run: Result) -> list[PrimaryPeriod]:
     """Every shard's primaries in order of time."""
     end = duration_of(run)
     az_of = {node: az for az, _, node in nodes_of(run)}
@@ -189,7 +189,7 @@ def reigns_of(run: Result) -> list[Reign]:
     for node, events in _seen(run).items():
         losses.setdefault(node, []).extend(at for at, what in events if what in STEPPED_DOWN)
         gains[node] = [at for at, what in events if what in ELECTED]
-    reigns = []
+    periods = []
     for shard in shards_of(run):
         seen = [each for each in run.get("primaries") or () if str(each.get("shard")) == shard]
         seen.sort(key=lambda each: float(each.get("at_ms") or 0))  # several may be of before the workloads
@@ -197,8 +197,8 @@ def reigns_of(run: Result) -> list[Reign]:
         for (from_ms, node), (until_ms, _) in pairwise([*changes, (end, "")]):
             for begin, over in _held(from_ms, until_ms, losses.get(node, ()), gains.get(node, ())):
                 if node and over > begin:
-                    reigns.append(Reign(shard, node, az_of.get(node, ""), begin, over))
-    return reigns
+                    periods.append(PrimaryPeriod(shard, node, az_of.get(node, ""), begin, over))
+    return periods
 
 
 def _held(
@@ -261,9 +261,9 @@ def states_of(run: Result) -> dict[str, list[Interval]]:
             if what in ENGINE_DIED and node in marks:
                 back = (when for when, other in events if other in ENGINE_BOOTED and when > at)
                 marks[node].append(Interval(at, min(back, default=end), IMPAIRED, "no engine"))
-    for reign in reigns_of(run):
-        if reign.node in marks:
-            marks[reign.node].append(Interval(reign.from_ms, reign.until_ms, PRIMARY))
+    for period in primary_periods(run):
+        if period.node in marks:
+            marks[period.node].append(Interval(period.from_ms, period.until_ms, PRIMARY))
     return {node: list(_flattened(intervals, end)) for node, intervals in marks.items()}
 
 

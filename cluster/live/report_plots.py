@@ -96,7 +96,7 @@ def add_faults(sheet: Sheet, run: Result) -> str:
     actions = list(dict.fromkeys(fault.action for fault in faults)) or ["none"]
     row = {action: -number for number, action in enumerate(actions)}
     axis = sheet.panel(
-        "What was done to it",
+        "Injected faults",
         max(len(actions), 1) * ACTION_PX,
         tickvals=list(row.values()),
         ticktext=[plain(action) for action in actions],
@@ -268,17 +268,23 @@ def add_shards(sheet: Sheet, run: Result, top: float) -> str:
         ticktext=[plain(shard) for shard in shards],
         range=[0.94 - max(len(shards), 1), 1.06],
     )
-    reigns = lanes.reigns_of(run)
+    periods = lanes.primary_periods(run)
     for number, shard in enumerate(shards):
         floor = -float(number)
-        add_shard_area(sheet, run, shard, floor, top, axis, [each for each in reigns if each.shard == shard])
+        add_shard_area(sheet, run, shard, floor, top, axis, [each for each in periods if each.shard == shard])
         add_gaps(sheet, run, shard, floor, axis)
     add_elections(sheet, run, {shard: -float(number) for number, shard in enumerate(shards)}, axis)
     return axis
 
 
 def add_shard_area(
-    sheet: Sheet, run: Result, shard: str, floor: float, top: float, axis: str, reigns: Sequence[lanes.Reign]
+    sheet: Sheet,
+    run: Result,
+    shard: str,
+    floor: float,
+    top: float,
+    axis: str,
+    periods: Sequence[lanes.PrimaryPeriod],
 ) -> None:
     line = run.get("timeline") or {}
     step_ms = line.get("step_ms") or 100
@@ -287,17 +293,19 @@ def add_shard_area(
     heights = [floor + 0.8 * rate / top for rate in rates]
     end = lanes.duration_of(run)
     # What was acknowledged while no primary was seen is shown all the same.
-    edges = [0.0, *(edge for each in reigns for edge in (each.from_ms, each.until_ms)), end]
+    edges = [0.0, *(edge for each in periods for edge in (each.from_ms, each.until_ms)), end]
     between = zip(edges[::2], edges[1::2], strict=True)
     unknown = [
-        lanes.Reign(shard, "", "", from_ms, until_ms) for from_ms, until_ms in between if until_ms > from_ms
+        lanes.PrimaryPeriod(shard, "", "", from_ms, until_ms)
+        for from_ms, until_ms in between
+        if until_ms > from_ms
     ]
-    for az in dict.fromkeys(each.az for each in (*reigns, *unknown)):
+    for az in dict.fromkeys(each.az for each in (*periods, *unknown)):
         xs: list[float | None] = []
         ys: list[float | None] = []
-        for reign in (*reigns, *unknown):
-            if reign.az == az:
-                x, y = area_under(heights, step_ms, floor, reign.from_ms, reign.until_ms)
+        for period in (*periods, *unknown):
+            if period.az == az:
+                x, y = area_under(heights, step_ms, floor, period.from_ms, period.until_ms)
                 xs += [*x, None]
                 ys += [*y, None]
         color = az_color(run, az) if az else light("band")
@@ -313,7 +321,7 @@ def add_shard_area(
                 yaxis=axis,
             )
         )
-    told = [primary_at(reigns, number * step_ms) for number in range(len(rates))]
+    told = [primary_at(periods, number * step_ms) for number in range(len(rates))]
     sheet.traces.append(
         go.Scatter(
             mode="lines",
@@ -330,8 +338,8 @@ def add_shard_area(
     )
 
 
-def primary_at(reigns: Sequence[lanes.Reign], at_ms: float) -> str:
-    for each in reigns:
+def primary_at(periods: Sequence[lanes.PrimaryPeriod], at_ms: float) -> str:
+    for each in periods:
         if each.from_ms <= at_ms < each.until_ms:
             return f"primary {plain(each.node)} in {plain(each.az)}"
     return "no primary seen"
@@ -398,8 +406,8 @@ def add_gaps(sheet: Sheet, run: Result, shard: str, floor: float, axis: str) -> 
 
 
 def add_elections(sheet: Sheet, run: Result, floors: Mapping[str, float], axis: str) -> None:
-    """Who was elected, became primary or stepped down, above the shard's curve. A primary covers the election
-    that made it one, if both are so near that they look like one."""
+    """Mark elections, promotions and demotions above the shard's curve. A primary covers the election that
+    made it one, if both are so near that they look like one."""
     changes: list[tuple[float, str, str, str, str]] = []  # at_ms, shard, symbol, color, text
     for event in run.get("events") or ():
         what = str(event.get("what", ""))
@@ -408,10 +416,10 @@ def add_elections(sheet: Sheet, run: Result, floors: Mapping[str, float], axis: 
             text = f"<b>{plain(event.get('node', ''))}</b> in {plain(event.get('az', ''))}: {plain(what)}"
             at_ms = float(event.get("at_ms") or 0)
             changes.append((at_ms, str(event.get("shard")), symbol, light("ink"), text))
-    for reign in lanes.reigns_of(run):
-        if reign.from_ms > 0:
-            text = f"<b>{plain(reign.node)}</b> in {plain(reign.az)} is primary of {plain(reign.shard)}"
-            changes.append((reign.from_ms, reign.shard, "diamond", az_color(run, reign.az), text))
+    for period in lanes.primary_periods(run):
+        if period.from_ms > 0:
+            text = f"<b>{plain(period.node)}</b> in {plain(period.az)} is primary of {plain(period.shard)}"
+            changes.append((period.from_ms, period.shard, "diamond", az_color(run, period.az), text))
     shown = [each for each in changes if each[1] in floors]
     sheet.traces.append(
         go.Scatter(
@@ -499,7 +507,7 @@ def node_bars(
 
 
 def add_node_events(sheet: Sheet, run: Result, row: Mapping[str, float], axis: str) -> None:
-    """Starts and ends as nodes told them; who leads is in the shards' rows."""
+    """Mark the starts and ends that nodes reported. Leaders are shown in the shards' rows."""
     ends = lanes.STOPPED | lanes.ENGINE_DIED
     seen = [
         event

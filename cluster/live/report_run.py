@@ -1,4 +1,4 @@
-"""What a report says of one run: what was judged, and everything that happened, in words."""
+"""The report's text about one run: the results of the checks, and all events."""
 
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -197,8 +197,8 @@ def log(run: Result) -> Html:
         lines.append(
             (float(event.get("at_ms") or 0), text, f"shard {event.get('shard', '')}, {event.get('az', '')}")
         )
-    for reign in lanes.reigns_of(run):
-        lines.append((reign.from_ms, f"{reign.node} is primary", f"shard {reign.shard}, {reign.az}"))
+    for period in lanes.primary_periods(run):
+        lines.append((period.from_ms, f"{period.node} is primary", f"shard {period.shard}, {period.az}"))
     rows = [
         tag(
             "tr",

@@ -1,4 +1,4 @@
-"""What a result says, in words and numbers: shared by the page (`report`) and the terminal (`summary`).
+"""Formats a result as text, for the page (`report`) and the terminal (`summary`).
 
 Both show the same verdict and the same table, so they are written once, here, without a word of HTML or of
 colour. A result is the JSON of one live run, or of several runs under the names of their subjects.
@@ -56,7 +56,7 @@ MEASURES: Final = (
 @dataclass(frozen=True, slots=True)
 class Verdict:
     held: bool  # every expectation of every run is met
-    word: str  # one or two words, for whoever reads nothing else
+    word: str  # the verdict in one or two words
     text: str  # one sentence with the figures
 
 
@@ -157,7 +157,7 @@ def _run_sentence(run: Result) -> str:
 
 
 def repeat_commands(result: Result) -> Iterator[tuple[str, str]]:
-    """What it does, and the command, for whoever wants to see it with their own eyes."""
+    """The commands that repeat the run, each with a description."""
     seen = set()
     _, first = runs_of(result)[0]
     for subject, run in runs_of(result):

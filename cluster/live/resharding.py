@@ -1,4 +1,4 @@
-"""A shard of real processes is emptied while everything else goes on, and gets its slots back.
+"""Moves all slots away from a real shard during a run, and moves them back.
 
 It takes seconds, in which other steps begin: so it has a thread, and asks nodes by a client of its own. What
 a fault interrupts is tried again, as an operator would.

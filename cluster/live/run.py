@@ -1,11 +1,11 @@
 """Runs a scenario file on real processes: real nodes, real Valkey, real clients, and the checkers of the
 simulator on what the clients saw.
 
-The rules of a file are those of `cluster/sim/steps.py`; here is a `Scene` of real time for it. One thread
-does everything that is done to the cluster, in the order in which it falls due: a heap of times, like the
-simulator's, but with waiting. A fault that takes its time (a kill waits until the processes are gone) delays
-what comes after it; the record holds when each really began. A second thread asks all nodes for their state,
-since a paused node keeps whoever asks it waiting.
+The rules of a file are those of `cluster/sim/steps.py`; this module provides its `Scene` in real time. One
+thread does everything that is done to the cluster, in the order in which it falls due: a heap of times, like
+the simulator's, but with waiting. A fault that takes its time (a kill waits until the processes are gone)
+delays what comes after it; the record holds when each really began. A second thread asks all nodes for their
+state, since a paused node blocks the caller.
 
 Where a step waits for a condition and the machine is slow, the run goes on longer than the file says, within
 bounds: a step that never began would have tested nothing.
@@ -35,7 +35,7 @@ from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.launcher import LaunchError
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.up import BASE_PORTS
-from azimuth.cluster.live.cluster import LiveCluster, Means, Undo, means_for, shard_ranges
+from azimuth.cluster.live.cluster import FaultTools, LiveCluster, Undo, fault_tools_for, shard_ranges
 from azimuth.cluster.live.demo import has_caught_up
 from azimuth.cluster.live.oplog import answered_by, read_log
 from azimuth.cluster.live.record import Record, StepDone
@@ -67,7 +67,7 @@ def now_us() -> int:
 
 @dataclass(slots=True)
 class View:
-    """What whoever watches a run sees; read by another thread at any moment."""
+    """The state that the live display shows. Another thread may read it at any moment."""
 
     phase: str = "starting the cluster"
     fraction: float = 0.0  # of duration_ms
@@ -143,8 +143,8 @@ class LiveScene:
         return all(self.primaries_of(shard.id) for shard in self.topology.shards)
 
     def caught_up(self) -> bool:
-        """Whether all that live have applied what was committed when we looked before: while clients write,
-        nobody has ever applied everything."""
+        """Whether all live nodes have applied what was committed when we looked before: while clients write,
+        no replica has ever applied everything."""
         answers = self._cluster.statuses()  # of now: an older one may be of before the fault
         goals = self._goals if now_us() - self._goals_us <= GOALS_US_MAX else {}
         self._goals_us = now_us()
@@ -242,7 +242,7 @@ class LiveRun:
         self.rate = rate
         self._keep = keep
         self._ports = ports
-        self.means: Means = means_for(scenario, durability=durability, netns=netns)
+        self.tools: FaultTools = fault_tools_for(scenario, durability=durability, netns=netns)
         self.view = View()
         self.on_change: Callable[[View], None] = lambda view: None
         self._began = time.monotonic()
@@ -253,23 +253,23 @@ class LiveRun:
         temporary = TemporaryClusters()
         work = temporary.directory
         cluster = LiveCluster(
-            self.scenario, work / "c", durability=self.durability, means=self.means, seed=self.seed,
+            self.scenario, work / "c", durability=self.durability, tools=self.tools, seed=self.seed,
             ports=self._ports,
         )  # fmt: skip
         workers = Workers(work, cluster.client_argv)
         watch: StatusWatch | None = None
         try:
-            for words in self.means.words():
+            for words in self.tools.words():
                 self._say(words)
             cluster.up(self._set_phase)
             self._say(f"{len(cluster.topology.nodes)} nodes serve")
             record = Record(
-                self.scenario, self.seed, self.durability, self.means.words(), cluster.topology,
+                self.scenario, self.seed, self.durability, self.tools.words(), cluster.topology,
                 datetime.now(UTC).isoformat(timespec="seconds"), known=cluster.known,
             )  # fmt: skip
             watch = StatusWatch(cluster)
             watch.start()
-            self._go(cluster, workers, watch, record)
+            self._run_phases(cluster, workers, watch, record)
             return record
         finally:
             with uninterrupted(), ExitStack() as undo:  # each is done, whatever becomes of the others
@@ -293,7 +293,7 @@ class LiveRun:
 
     # -- the phases ------------------------------------------------------------------------------------
 
-    def _go(self, cluster: LiveCluster, workers: Workers, watch: StatusWatch, record: Record) -> None:
+    def _run_phases(self, cluster: LiveCluster, workers: Workers, watch: StatusWatch, record: Record) -> None:
         scenario, topology = self.scenario, cluster.topology
         run = secrets.token_hex(3)
         ranges, addresses = shard_ranges(topology), cluster.addresses()

@@ -1,8 +1,8 @@
-"""A node on a bad disk with a bad clock: `python -P -m azimuth.cluster.live.shim`, arguments as of a node.
+"""Runs a node with disk and clock faults: `python -P -m azimuth.cluster.live.shim`, with a node's arguments.
 
 It runs cluster/runtime/main.py as it is, in the same process, after putting itself between the node and what
 the node calls: functions of `os`, of `time`, and the event loop's timers. It is a layer of Python, no FUSE
-and no LD_PRELOAD; whoever starts nodes under it says so. It is steered through `DIR/shim` (`shim_control.py`)
+and no LD_PRELOAD; a run that uses it tells the user. It is controlled through `DIR/shim` (`shim_control.py`)
 and keeps its record of un-synced changes in `DIR/shim.unsynced` (`unsynced.py`).
 
 **Files** under DIR, except the directories of engines and of admin's sockets, the node's log and our own:
@@ -68,7 +68,7 @@ class _Open:
     """A descriptor of a file or directory that we watch."""
 
     directory: str | None  # of a directory: its path relative to the data's
-    number: int  # of a file: whom the recorder knows it by
+    number: int  # of a file: its number in the recorder
     reader: int  # a descriptor to read what a write is about to replace
     durable: bool  # opened with O_DSYNC: every write is synced
     append: bool
@@ -78,8 +78,7 @@ class Shim:
     """Everything that stands between one node and its system. Install it before the node runs."""
 
     def __init__(self, data: Path) -> None:
-        """Makes the control file if nobody has yet. Raises ConfigError; OSError if the disk is really
-        full."""
+        """Makes the control file if it is missing. Raises ConfigError; OSError if the disk is really full."""
         self._data = os.path.abspath(data)
         data.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.control = ShimControl.create(data / CONTROL_NAME)
@@ -99,15 +98,15 @@ class Shim:
         self.control.say_started()
         for name in WRITES:
             if hasattr(os, name):  # not all exist on macOS
-                self._put_in(os, name, getattr(self, f"_{name}"))
+                self._patch(os, name, getattr(self, f"_{name}"))
         for name in (*_NEVER_ON_PATHS, *_NEVER_ON_DESCRIPTORS):
             if hasattr(os, name):
-                self._put_in(os, name, self._refusing(name, getattr(os, name)))
+                self._patch(os, name, self._refusing(name, getattr(os, name)))
         for name in ("clock_gettime", "clock_gettime_ns", "time", "time_ns"):
-            self._put_in(time, name, getattr(self, f"_{name}"))
-        self._put_in(uvloop, "new_event_loop", self._new_event_loop)
+            self._patch(time, name, getattr(self, f"_{name}"))
+        self._patch(uvloop, "new_event_loop", self._new_event_loop)
 
-    def _put_in(self, module: Any, name: str, ours: Callable[..., Any]) -> None:
+    def _patch(self, module: Any, name: str, ours: Callable[..., Any]) -> None:
         real = self._real[name] = getattr(module, name)
         setattr(module, name, ours)
         self._undo.append(lambda: setattr(module, name, real))

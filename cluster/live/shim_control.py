@@ -1,4 +1,4 @@
-"""The switchboard between whoever injects disk and clock faults and a node that runs under the shim.
+"""The control file through which a run injects disk and clock faults into a node under the shim.
 
 One file of a page, mapped into both processes. Every field is an aligned signed 64-bit integer and is read
 and written in one piece, so no side ever waits for the other; the file outlives the node, and the node's next

@@ -1,4 +1,4 @@
-"""A run of the simulator as a result of a live run, so that the same report draws it.
+"""Converts a simulated run to the result format of a live run, so that the same report can show it.
 
 The simulator tells its events one by one (`Sink`); a `Listener` keeps what a report shows. Times are virtual
 microseconds. A fault's end is known where the file or the plan says how long it lasts; otherwise the report

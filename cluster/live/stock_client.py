@@ -1,4 +1,4 @@
-"""redis-py's cluster client, as an application uses it, with the answers of `raw_client`.
+"""Wraps redis-py's cluster client so that it returns the same results as `raw_client`.
 
 `cluster/live/demo_client.py` says which of its silent retries are closed and what its errors mean. Here
 come:
@@ -26,9 +26,8 @@ from redis.cluster import RedisCluster
 from azimuth.cluster.live.demo_check import Outcome
 from azimuth.cluster.live.demo_client import classify, connect
 from azimuth.cluster.live.raw_client import DEFINITE_LIVE, Answer
-from azimuth.cluster.sim.client import REDIRECTS_MAX
 from azimuth.cluster.sim.history import Result
-from azimuth.cluster.sim.workload import Request
+from azimuth.cluster.sim.workload import REDIRECTS_MAX, Request
 from azimuth.cluster.sim.workloads import LISTEN, LISTEN_S, MESSAGES
 
 # What redis-py itself reads when it connects; the replies to all others are left as they are.
@@ -120,7 +119,7 @@ class StockClient:
             except redis.exceptions.MovedError:
                 raise
             except Exception as error:
-                # Some errors end it before EXEC's reply was read: nobody may find that on the connection.
+                # Some errors end it before EXEC's reply was read: the next command must not get it.
                 self._db.disconnect_connection_pools()
                 if isinstance(error, SLOTS_OLD):
                     self._db.nodes_manager.initialize()

@@ -1,4 +1,4 @@
-"""What a run came to, for the terminal: `summary(result)` is something that a rich console can print.
+"""Summarizes a run for the terminal: a rich console can print `summary(result)`.
 
 It needs 80 columns and no colour: every verdict is a word, colours only repeat it.
 """
@@ -31,7 +31,7 @@ def summary(result: Result) -> RenderableType:
     found = verdict(result)
     parts.append(Text.assemble((f"{found.word}. ", "bold green" if found.held else "bold red"), found.text))
     for subject, run in runs_of(result):
-        parts += wrongs(subject if is_comparison(result) else "", run)
+        parts += failure_lines(subject if is_comparison(result) else "", run)
     parts += hints(result)
     return Group(*parts)
 
@@ -64,7 +64,7 @@ def cell(run: Result, measure: Measure) -> Text:
     return Text(with_unit(value, measure.unit), style="bold red" if broken else "")
 
 
-def wrongs(subject: str, run: Result) -> list[RenderableType]:
+def failure_lines(subject: str, run: Result) -> list[RenderableType]:
     """What is not as expected. Violations of a subject that is meant to break are what the run was for; the
     table counts them."""
     before = f"{name_of(subject)}: " if subject else ""

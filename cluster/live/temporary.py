@@ -30,7 +30,7 @@ from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.processes import uninterrupted
 
 PREFIX: Final = "azlive-"  # short: engines have sockets there
-START_ATTEMPTS: Final = 3  # somebody may take a port between our look and our start
+START_ATTEMPTS: Final = 3  # another process may take a free port before we bind it
 
 
 class TemporaryClusters:

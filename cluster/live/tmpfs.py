@@ -1,16 +1,16 @@
-"""A small file system of its own for a node's directory, so that it can be full for real (Linux, root).
+"""Mounts a small file system on a node's directory, so that its disk can really be full (Linux, root).
 
 It is a tmpfs, mounted over the directory. `fill` writes until the kernel says ENOSPC; from then on the node
-gets it as well, whatever code it runs: from the log's new segments and from the engine's files. It is no FUSE
-and no shim; whoever mounts one says so.
+gets it as well, whatever code it runs: from the log's new segments and from the engine's files. It needs
+neither FUSE nor the shim; a run that uses it tells the user.
 
 Two things to know. Blocks that are reserved stay writable on a full file system, and the log reserves a
 segment at a time: the node notices when it needs the next one, or at its start if it has none. And a tmpfs is
 memory: it survives every process and no power cut. For power cuts, and for a disk on which nothing can be
 written at all, there is the shim.
 
-`close` unmounts at once whatever still uses the files, so that a killed run leaves nothing behind once
-somebody calls it; `leftovers` finds what nobody closed.
+`close` unmounts at once, even if files are still open, so it also cleans up after a killed run. `leftovers`
+finds mounts that were never closed.
 """
 
 import ctypes
@@ -94,7 +94,7 @@ class SmallDisk:
         return found.f_bavail * found.f_frsize
 
     def close(self) -> None:
-        """Unmount, whoever still has files open there. What was on it is gone. Idempotent."""
+        """Unmount, even if files are still open. Their contents are lost. Idempotent."""
         while self.mounted:
             if _libc().umount2(os.fsencode(self.path), MNT_DETACH) != 0:
                 reason = os.strerror(ctypes.get_errno())

@@ -1,4 +1,4 @@
-"""Many runs in few figures: what `scenario run` prints below several runs, and `docs/scenarios.md` shows.
+"""The totals of several runs, for `scenario run` and `docs/scenarios.md`.
 
 One row for each file and subject. The write gaps of all its runs are taken together: how they are spread says
 more than the figures of any run.

@@ -1,4 +1,4 @@
-"""What a power cut takes from a real directory: a record of un-synced changes, and `lose_unsynced`.
+"""Simulates a power cut on a real directory: un-synced changes are recorded, and `lose_unsynced` undoes them.
 
 The page cache of a killed process survives, so a SIGKILL alone is no power cut. The shim therefore writes
 down, *before* each change to a file or a name, what stood there, and after each sync, what it made safe. The
@@ -19,7 +19,7 @@ half a minute. A node whose promises hold here needs none of that.
 
 **A record that is cut short** (the process was killed while it wrote it) belongs to a change that was never
 begun, and does not count. A change that was recorded and not made is undone to what is there. A sync that was
-made and not recorded was acknowledged to nobody.
+made and not recorded was never acknowledged.
 """
 
 import fcntl
@@ -107,7 +107,7 @@ class NameChange:
 
 
 class Unsynced:
-    """What the record says: built by the shim as it goes, and again by whoever reads the record."""
+    """The contents of the record. The shim builds them as it runs, and a reader rebuilds them."""
 
     def __init__(self) -> None:
         self.inodes: dict[int, int] = {}  # file number -> inode
@@ -218,7 +218,7 @@ class Recorder:
         return self._state.serial
 
     def file_number(self, inode: int, *, fresh: bool = False) -> int:
-        """Whom changes are recorded for. `fresh`: the file was just made, whoever had this inode before."""
+        """The file's number in the record. `fresh`: the file is new, even if its inode was used before."""
         with self._lock:
             number = self._state.numbers.get(inode)
             if number is None or fresh:

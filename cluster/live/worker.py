@@ -25,7 +25,7 @@ Errors that no workload may cause go to stderr. It ends with its parent, whateve
 log cannot be written stops the whole process: exit code 1, as for any bug of ours. A job that cannot be done:
 one line on stderr, exit code 2.
 
-Each client is a thread with a connection of its own, so one that waits holds up nobody else. Clients of one
+Each client is a thread with a connection of its own, so one that waits blocks no other client. Clients of one
 kind draw from one `Workload`, as in the simulator.
 """
 
@@ -129,7 +129,7 @@ class Job:
         except KeyError as error:
             raise BadJob(f"the job has no {error}") from None
         except (ValueError, TypeError, AttributeError) as error:
-            raise BadJob(f"the job is not right: {error}") from None
+            raise BadJob(f"the job is invalid: {error}") from None
         job.check()
         return job
 
@@ -255,7 +255,7 @@ class Client(threading.Thread):
             return Result.DOUBT, None
 
 
-class Working(Client):
+class WorkloadClient(Client):
     """Draws, waits, pauses."""
 
     def __init__(self, shared: Shared, spec: ClientSpec, workload: Workload) -> None:
@@ -309,7 +309,7 @@ def make_clients(shared: Shared) -> Sequence[Client]:
             workloads[about] = KINDS[spec.kind](scene.part(spec.shards), spec.keys, rng)
             if spec.reads_only:
                 workloads[about].write_percent = 0
-        clients.append(Working(shared, spec, workloads[about]))
+        clients.append(WorkloadClient(shared, spec, workloads[about]))
     return clients
 
 
@@ -371,7 +371,7 @@ class Supervisor:
         if self._final:
             shown["unread"] = self._unread()
         if not select.select([], [1], [], 0)[1]:
-            return  # nobody reads: the work goes on, and ends when it should
+            return  # no reader: the work goes on, and ends when it should
         try:
             os.write(1, json.dumps(shown).encode() + b"\n")
         except BrokenPipeError:

@@ -1,4 +1,4 @@
-"""The client processes of a live run: which client goes to which process, and how they are begun and ended.
+"""Distributes the clients of a live run over processes, and starts and stops these.
 
 Half of the processes go through redis-py's cluster client, half through sockets of their own
 (`cluster/live/worker.py`). They end when their standard input closes, so they cannot outlive us.
@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from azimuth.cluster.control.launcher import tail
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.live.demo import last_lines
 from azimuth.cluster.live.worker import EXIT_UNREAD
 from azimuth.cluster.runtime.processes import end_children
 from azimuth.cluster.sim.scenario import Scenario, WorkloadKind
@@ -65,7 +65,7 @@ class Workers:
         """One process that reads everything back."""
         keys = {PROBE_KIND: PROBE_KEYS}
         for work in scenario.workloads:
-            keys[work.kind] = max(keys.get(work.kind, 0), keys_a_shard(work.keys, shards))
+            keys[work.kind] = max(keys.get(work.kind, 0), keys_per_shard(work.keys, shards))
         clients = [
             client(FIRST_FINAL_CLIENT + number, kind, 1.0, keys[kind])
             for number, kind in enumerate(sorted(keys))
@@ -95,7 +95,7 @@ class Workers:
     def _begin(self, job: Mapping[str, Any]) -> None:
         output_path = Path(f"{job['log']}.progress")
         with open(output_path, "w", encoding="utf-8") as output:
-            # A session of their own: Ctrl-C at the terminal is for us alone, who then close their input.
+            # A separate session: only this process gets Ctrl-C, and then closes their input.
             process = subprocess.Popen(
                 self._argv(ARGV), stdin=subprocess.PIPE, stdout=output, stderr=subprocess.STDOUT, text=True,
                 start_new_session=True,
@@ -110,7 +110,7 @@ class Workers:
 
     def _read_reports(self) -> None:
         for index, path in enumerate(self._outputs):
-            for line in reversed(last_lines(path)):
+            for line in reversed(tail(path, 50)):
                 try:
                     self._reports[index] = json.loads(line)
                     break
@@ -121,8 +121,8 @@ class Workers:
         """Acknowledged, failed and in doubt so far. WorkerFailed if one has ended in error."""
         for index, process in enumerate(self._processes):
             if process.poll() not in (None, 0, EXIT_UNREAD):
-                lines = last_lines(self._outputs[index])
-                raise WorkerFailed(f"a client process ended: {lines[-1] if lines else 'without a word'}")
+                lines = tail(self._outputs[index], 1)
+                raise WorkerFailed(f"a client process ended: {lines[-1] if lines else 'it printed nothing'}")
         self._read_reports()
         names = ("acked", "failed", "in_doubt")
         return {name: sum(report.get(name, 0) for report in self._reports) for name in names}
@@ -145,7 +145,7 @@ class Workers:
         self._wait(STOP_TIMEOUT_S)
 
     def wait_final(self, timeout_s: float) -> int:
-        """The reading process ends by itself. Returns how many keys nobody gave it."""
+        """The reading process ends by itself. Returns how many keys it could not read."""
         self._wait(timeout_s + STOP_TIMEOUT_S)
         return sum(report.get("unread", 0) for report in self._reports)
 
@@ -166,7 +166,7 @@ def client(number: int, kind: str, ops_per_second: float, keys: int) -> dict[str
     return {"client": number, "kind": kind, "ops_per_second": ops_per_second, "keys": keys}
 
 
-def keys_a_shard(keys: int, shards: Mapping[ShardId, object]) -> int:
+def keys_per_shard(keys: int, shards: Mapping[ShardId, object]) -> int:
     return max(1, keys // len(shards))
 
 
@@ -179,7 +179,7 @@ def share_out(
     for work in scenario.workloads:
         for _ in range(work.clients):
             rate_of_each = rate * work.ops_per_second / work.clients
-            keys = keys_a_shard(work.keys, shards)
+            keys = keys_per_shard(work.keys, shards)
             # What is judged by search must stay short, and a process counts its own operations only.
             place = 0 if work.kind == "small" else number % WORKERS
             shared[place].append(client(number, work.kind, rate_of_each, keys))

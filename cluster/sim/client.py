@@ -1,6 +1,7 @@
-"""Simulated clients: a cluster client as people use one, without silent retries.
+"""Simulated clients. Each behaves like a usual cluster client, but never retries silently.
 
-It knows the seed nodes, guesses who leads a shard, follows `MOVED`, and otherwise sends each operation once:
+It knows the seed nodes, guesses each shard's primary, follows `MOVED`, and otherwise sends each operation
+once:
 
 | what comes back | recorded as |
 |---|---|
@@ -23,16 +24,12 @@ import hiredis
 from azimuth.cluster.sim.history import Op, Result
 from azimuth.cluster.sim.process import Machine, SimProcess
 from azimuth.cluster.sim.subjects import ClientSession
-from azimuth.cluster.sim.workload import Request, Workload
+from azimuth.cluster.sim.workload import DEFINITE, REDIRECTS_MAX, RETRY_US, Request, Workload
 from azimuth.cluster.sim.workloads import LISTEN, LISTEN_S, MESSAGES
 from azimuth.cluster.types import NodeId, ShardId
 
 if TYPE_CHECKING:
     from azimuth.cluster.sim.simulation import Simulation
-
-REDIRECTS_MAX = 8
-RETRY_US = 30_000
-DEFINITE = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "EXECABORT", "MASTERDOWN")
 
 
 class Pending:
@@ -371,7 +368,7 @@ class SimClient:
 class Driver:
     """A client that draws from one workload, `ops_per_second` on average, at most `depth` at a time.
 
-    A probe goes on when `ops_max` is reached: it asks whether anybody serves."""
+    A probe goes on when `ops_max` is reached: it asks whether any node serves."""
 
     def __init__(
         self,

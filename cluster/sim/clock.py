@@ -1,5 +1,4 @@
-"""What a node believes about time: a boot clock that drifts and jumps ahead, a wall clock that also jumps
-back.
+"""The clocks of a simulated node. The boot clock drifts and jumps ahead; the wall clock can also jump back.
 
 The boot clock stands for CLOCK_BOOTTIME: it never goes back and never stops. It starts anywhere, runs up to
 some percent fast or slow, and may jump ahead (a machine that was suspended, a hypervisor that caught up).

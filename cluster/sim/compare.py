@@ -1,8 +1,8 @@
 """One run, several subjects: the same cluster, clients, faults and seed, and one row for each.
 
-What is compared is what clients got. Nobody's own words count: a write that was acknowledged and is not
-read in the end is lost, whoever lost it. Of Azimuth any violation ends the run at once, since it is a bug; of
-the others it is what the run is for, so they go on to the end and everything is counted.
+Only the clients' history is compared, not what a subject reports about itself: an acknowledged write that is
+missing at the end is lost. A violation by Azimuth is a bug and ends the run at once. The other subjects are
+expected to have violations, so they run to the end and all are counted.
 
 | in a row | |
 |---|---|

@@ -1,4 +1,4 @@
-"""Everything that is drawn or given before a run: with the seed it *is* the run.
+"""The configuration of a simulated run. Together with the seed it determines the run completely.
 
 A sweep draws all of it from the seed (swarm testing: each run has its own mix of faults and limits, so that
 rare combinations are tried at all). Limits are drawn tiny now and then: a log segment of a few kB, a cache
@@ -69,7 +69,7 @@ class SimConfig:
     sync_min_us: int = 60
     sync_max_us: int = 400
     drift_percent: float = 0.0  # clocks run up to this much fast or slow
-    silence_us: int = 0  # at the end, when nobody asks any more: what still expires must reach the replicas
+    silence_us: int = 0  # at the end, without client traffic: what still expires must reach the replicas
     # limits
     sector_bytes: int = 512  # what a disk writes whole or not at all
     names_in_any_order: bool = False  # a power cut may lose a change of a name and keep a later one

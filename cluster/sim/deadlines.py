@@ -1,4 +1,5 @@
-"""How long a healed cluster may take, with syncs, links and turns as slow as its run drew them."""
+"""Deadlines for the recovery of a healed cluster, computed from the run's sync, link and event loop
+delays."""
 
 import math
 
@@ -30,6 +31,6 @@ def install_deadline_us(config: SimConfig) -> int:
 
 
 def find_deadline_us(config: SimConfig) -> int:
-    """After that, what is the client's: it gives up an old connection, and finds out who serves."""
+    """The client's extra time after that: it drops an old connection, and finds the primary."""
     patience_us = max(config.op_timeout_us, PROBE_TIMEOUT_US)
     return patience_us + config.unavailable_wait_us + serve_deadline_us(config)

@@ -140,7 +140,7 @@ class SimFile:
         self.pending = [write for write in self.pending if write.when <= now]
         for write in self.pending:
             if write.durable_at > now:
-                write.durable_at = _NEVER  # nobody waits for that sync any more; the page is still dirty
+                write.durable_at = _NEVER  # that sync was abandoned; the page is still dirty
         self.current = bytearray(self.durable)
         for write in sorted([*self.lost, *self.pending], key=lambda write: write.when):
             self.current[write.position : write.position + len(write.data)] = write.data
@@ -156,7 +156,7 @@ class SimFile:
             else:
                 self._keep(write, odds)
         self.pending.clear()
-        self.lost.clear()  # counted as clean: nobody wrote them back
+        self.lost.clear()  # counted as clean, but never written back
         self.current = bytearray(self.durable)
 
     def _keep(self, write: _Write, odds: float) -> None:
@@ -168,7 +168,7 @@ class SimFile:
                 self.durable[low:high] = write.data[low - write.position : high - write.position]
 
     def rot(self, position: int, bit: int) -> None:
-        """A bit flips on the medium; what was read before stays in nobody's cache."""
+        """A bit flips on the medium, and no cache keeps the old contents."""
         self._settle()
         for content in (self.durable, self.current):
             content[position] ^= 1 << bit
@@ -365,7 +365,7 @@ class SimDisk:
         return [self.names[name] for name in sorted(self.names)]
 
     def lose(self, suffix: str = "") -> None:
-        """Files whose names end so are gone for good. Nobody may have them open."""
+        """Destroy the files whose names end with this. They must not be open."""
         for names in (self.names, self._durable_names):
             for name in [name for name in names if name.endswith(suffix)]:
                 del names[name]

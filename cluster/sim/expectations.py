@@ -1,4 +1,4 @@
-"""What a scenario file expects of a run, simulated or on real processes, held against what the run showed."""
+"""Compares the expectations of a scenario file with the result of a simulated or live run."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -34,7 +34,7 @@ class Shown:
     stale_reads: int
     in_doubt: int = 0
     minority_acked: int = 0
-    longest_outage_ms: int | None = None  # None: nobody can tell
+    longest_outage_ms: int | None = None  # None: unknown
     missing: Sequence[Step] = ()  # steps that never began
 
 

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-NEVER_US = 1 << 62  # the end of an operation whose end nobody saw
+NEVER_US = 1 << 62  # the end time of an operation that never returned
 
 
 class Result(Enum):
@@ -81,7 +81,7 @@ class Violation:
 LOST_WRITE = "lost_write"  # acknowledged, and a later read does not show it
 STALE_READ = "stale_read"  # it shows an older state than was visible before it began
 DOUBLE_APPLY = "double_apply"  # one operation took effect twice
-ABORTED_READ = "aborted_read"  # it shows a write that definitely failed, or that nobody made
+ABORTED_READ = "aborted_read"  # it shows a write that definitely failed, or that was never sent
 ORDER = "order"  # effects contradict the order in which they were acknowledged
 CYCLE = "cycle"  # transactions, each of which must precede the other
 NOT_LINEARIZABLE = "not_linearizable"  # no order of the operations explains what was seen

@@ -1,4 +1,4 @@
-"""The log's steady path in C, in a simulated node: what sockets and a disk thread are in production.
+"""Connects the log's C path to a simulated node. It replaces the sockets and the disk thread of production.
 
 The core speaks gRPC's bytes. Here they are made of the messages that the network carries, and messages again
 of what it says; so all faults of the network meet it. It writes to the simulated disk, whose power can be cut
@@ -119,7 +119,7 @@ class SimLending(Lending):
 
     def takes_message(self, sender: NodeId, message: object) -> bool:
         lent = self._loan
-        if lent is None or lent.links.get(sender) is None:  # who was away is heard by the node
+        if lent is None or lent.links.get(sender) is None:  # the node handles a peer that returns
             return False
         if not isinstance(message, (AppendEntries, AppendResponse)):
             return False

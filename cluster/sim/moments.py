@@ -1,9 +1,9 @@
 """Faults that wait for the worst moment: power that fails while a batch is being written, a leader that dies
 while a new disk is filled.
 
-At random times such things happen once in thousands of runs. So these look, a few times a millisecond,
-whether their moment has come, and do nothing if it does not come before their time is over. Who is struck is
-as random as in any other fault. Only plots plan them (plots.py).
+At random times such things happen once in thousands of runs. So these faults check, a few times a
+millisecond, whether their moment has come, and do nothing if it does not come before their time is over. The
+target is as random as in any other fault. Only plots plan them (plots.py).
 """
 
 from collections.abc import Callable, Sequence
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from azimuth.cluster.sim.simulation import Simulation
 
 LOOK_US = 300
-OFF_US = 10_000  # how long who lost its power is off
+OFF_US = 10_000  # how long a machine stays off after a power cut
 
 
 def when(
@@ -105,8 +105,8 @@ def lose_snapshots(sim: "Simulation", machines: Sequence[Machine], fault: Planne
 
 
 def crowd(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Somebody else's file leaves a leader's disk room for one more segment of the log, and hardly anything
-    besides. Until the log has taken that, nobody else may."""
+    """A foreign file leaves a leader's disk room for one more segment of the log, and hardly anything
+    besides. Until the log has taken that, no other file may."""
     if not machines or not machines[0].keeps_snapshots:
         return nothing
     machine, segment_bytes = machines[0], sim.config.segment_bytes
@@ -171,8 +171,8 @@ def overtake(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault
 
 
 def forget(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """One of these loses its disk just when what it knew matters most: the others are a leader and one who
-    lacks what the leader has committed, or one who was replaced and does not know it."""
+    """One of these loses its disk just when what it knew matters most: the others are a leader and a member
+    that lacks what the leader has committed, or a member that was replaced and does not know it."""
     for lost in machines:
         others = [one for one in sim.machines_in_order if one.shard == lost.shard and one is not lost]
         leaders = [one for one in others if one.node is not None and one.node.leads]

@@ -1,4 +1,4 @@
-"""What a run of the simulator says in the end."""
+"""The result of a simulated run."""
 
 from dataclasses import dataclass, field
 from typing import Any

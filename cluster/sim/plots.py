@@ -1,9 +1,9 @@
-"""Plots: some runs of the swarm play on one theme.
+"""Plots: themes that steer some random runs towards rare combinations of faults.
 
-A conjunction of three rare things does not happen by chance within a few hundred runs: three leaders in a
-row that are cut off in time, or a disk that rots while its engine dies. So in every other run one of `PLOTS`
-bends what was drawn towards such a conjunction. It changes limits and adds faults; who is struck, when, and
-all the rest stay as random as before. Mutants of the product that no plain run finds turn red by these
+A conjunction of three rare things does not happen by chance within a few hundred runs: three leaders in a row
+that are cut off in time, or a disk that rots while its engine dies. So in every other run one of `PLOTS`
+bends what was drawn towards such a conjunction. It changes limits and adds faults; targets, times and all the
+rest stay as random as before. Mutants of the product that no plain run finds turn red by these
 (`tests/sim/mutants.py`).
 """
 
@@ -36,7 +36,7 @@ def _with(config: SimConfig, faults: Sequence[PlannedFault]) -> SimConfig:
 
 def _leaders_in_a_row(rng: random.Random, config: SimConfig) -> SimConfig:
     """A network that takes one leader after another from its followers, while clients still reach it. Each
-    leaves entries behind that nobody else has."""
+    leaves entries behind that no other member has."""
     faults = [
         PlannedFault(at_us, "topple", rng.random(), rng.randint(600_000, 1_200_000), rng.random())
         for at_us in range(200_000, config.duration_us, 1_500_000)
@@ -58,7 +58,7 @@ def _late_acks(rng: random.Random, config: SimConfig) -> SimConfig:
 def _frozen_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
     """Virtual machines that are moved: each stands still until others have elected, and is back for its
     clients before it is for its peers. These are few and patient, so what it finds waiting may be a read
-    alone, for which it has to ask nobody but its lease."""
+    alone, for which it needs only its lease."""
     faults = []
     for at_us in range(200_000, config.duration_us, 1_800_000):
         leader = rng.uniform(0.5, 0.75)
@@ -69,7 +69,7 @@ def _frozen_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _deaf_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
-    """A quiet run, at whose end leaders are heard and hear nobody: some of them for good."""
+    """A quiet run. At its end leaders can send but not receive, some of them permanently."""
     begins = sorted(rng.randrange(config.duration_us - 200_000, config.duration_us) for _ in range(9))
     faults = tuple(
         PlannedFault(at_us, "isolate", rng.uniform(0.5, 0.75), 1_000_000, DEAF) for at_us in begins

@@ -1,4 +1,4 @@
-"""A machine and the processes that live on it, one after another.
+"""A simulated machine, and the successive node processes on it.
 
 The **machine** keeps what survives a process: the disk and the clocks. A **process** is one life: it is the
 `Host` of one node (the shell that `cluster/runtime/node_process.py` is in production), holds the engine, and
@@ -250,10 +250,10 @@ class SimProcess:
         node.on_tick()
         self._ticks_left -= 1
         if self._ticks_left <= 0:
-            self._now_and_then(node)
+            self._periodic_work(node)
         self.world.after(self.clock.true_delay(self._tick_us), self._next_tick)
 
-    def _now_and_then(self, node: SubjectNode) -> None:
+    def _periodic_work(self, node: SubjectNode) -> None:
         """Ten times a second: the engine's own timer (Valkey's `hz`), and sometimes the log's idle work."""
         self._ticks_left = SLOW_TIMER_US // self._tick_us
         engine = node.engine
@@ -296,7 +296,7 @@ class SimProcess:
         except WalCorrupt as error:
             self.log.error("wal_corrupt", error=str(error))
             if not self.machine.disk.damaged:
-                self.sim.on_refused_in_vain(self.id, error)
+                self.sim.on_intact_log_refused(self.id, error)
             self.machine.end(Ending.CORRUPT)
         except WalFailed as failure:
             self._on_disk_failed(failure)
@@ -357,7 +357,7 @@ class SimProcess:
         self.sim.network.send(self.id, to, message)
 
     def on_topology(self, topology: Topology) -> None:
-        """Everybody can reach everybody here."""
+        """All simulated nodes can already reach each other."""
 
     def persist(self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callback) -> None:
         if self.machine.kill_at is not None:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Pipe:
-    """Bytes between a node and its engine. Whoever reads takes as many as it happens to find, so they are cut
+    """Bytes between a node and its engine. The reader takes as many as it happens to find, so they are cut
     anywhere, and the last ones come a little later."""
 
     def __init__(self, process: "SimProcess", deliver: Callable[[bytes], None]) -> None:

@@ -1,4 +1,4 @@
-"""Snapshots' files on a simulated disk: they lie beside the log, and their work takes time."""
+"""Snapshot files on a simulated disk. They are stored beside the log, and their I/O takes time."""
 
 import errno
 from collections.abc import Callable, Sequence
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 BESIDE = "snapshots/"
 
 
-class Beside:
+class Subdirectory:
     """A `Directory` within another one: the snapshots, on the disk on which the log is."""
 
     def __init__(self, disk: SimDisk) -> None:
@@ -50,7 +50,7 @@ class ProcessFiles:
 
     def __init__(self, process: "SimProcess") -> None:
         self._process = process
-        self.directory: Directory = Beside(process.machine.disk)
+        self.directory: Directory = Subdirectory(process.machine.disk)
         if process.machine.keys is not None:
             # Pieces of a transfer are whole blocks, as in production.
             block_bytes = process.sim.config.chunk_bytes

@@ -1,6 +1,6 @@
 """A run as a file: the whole configuration as JSON and back.
 
-A seed repeats a run as long as nobody changes how runs are drawn; a shrunk run has no seed that draws it at
+A seed repeats a run only while the generator of runs is unchanged; a shrunk run has no seed that draws it at
 all. Both can be kept this way. What is read is checked like any user's file: unknown keys, wrong types and
 impossible values are one line each (ConfigError), never a run that means something else.
 """
@@ -107,7 +107,7 @@ def _check(config: SimConfig, where: str) -> None:
         if not (0 <= fault.pick < 1 and 0 <= fault.amount <= 1 and min(fault.at_us, fault.duration_us) >= 0):
             raise ConfigError(f"{where}: {fault.kind}: pick or amount is not 0 … 1, or a time is negative")
     if not 0 <= config.victim < len(config.azs):
-        raise ConfigError(f"{where}: victim {config.victim} is none of the {len(config.azs)} azs")
+        raise ConfigError(f"{where}: victim {config.victim} is not one of the {len(config.azs)} azs")
     for least, most in ((config.delay_min_us, config.delay_max_us), (config.sync_min_us, config.sync_max_us)):
         if not 0 <= least <= most:
-            raise ConfigError(f"{where}: {least} to {most} us is no time that a message or a sync can take")
+            raise ConfigError(f"{where}: {least} to {most} us is not a valid duration of a message or a sync")

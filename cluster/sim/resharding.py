@@ -1,4 +1,4 @@
-"""Slots move while clients work: what an operator would do, again and again until it is done.
+"""A simulated operator that moves slots while clients work, and retries until the move is done.
 
 Each workload's keys of a shard are in one slot, that of its tag. Those slots are what matters; the others
 hold nothing, and go with them where a whole shard is emptied.

@@ -1,4 +1,4 @@
-"""What must hold at every instant, watched from outside every node: `Safety` remembers more than any of them.
+"""The safety invariants. `Safety` checks them from outside the nodes, and remembers more than any node does.
 
 Checked after every event of a node, in the order of the Raft paper's figure 3.2 and then ours:
 
@@ -6,18 +6,18 @@ Checked after every event of a node, in the order of the Raft paper's figure 3.2
    and never changes.
 2. **Log matching**: entries of equal index and term are equal, and so are their predecessors.
 3. **Leader completeness**: a new leader has everything that was committed in earlier terms. Hence what is
-   committed is on so many disks that nobody without it could win a vote held now (figure 8 of the paper).
+   committed is on so many disks that no member without it could win a vote held now (figure 8 of the paper).
 4. **State-machine safety**: what is committed at an index is committed there for ever, on every node.
 5. **Durability**: what is committed is on the disks of a quorum from then on; what a leader believes to be on
    a member's disk is there; what a node was told is durable is there after any crash (`on_recovered`).
 6. **Commit is monotone**: in one life commit_index never falls and never passes the end of the log.
 7. **Leases are disjoint**: no lease is valid beside a newer leader, nor before its holder knows what is
-   committed, nor once it has told another to campaign. Who has promised to wait for a leader helps nobody
-   else to campaign.
+   committed, nor once it has told another to campaign. A member that has promised to wait for a leader
+   supports no other candidate.
 8. **No reply before commit, no read of uncommitted data**: when a reply leaves a node, every value it shows
    or acknowledges is in an entry that is committed (values are unique, so they can be looked up).
 9. **A demoted engine serves nothing**: a node that is neither primary nor replica has no lane to its engine.
-10. **One primary that can answer**: two nodes of a shard never both serve with a valid lease. Nobody answers
+10. **One primary that can answer**: two nodes of a shard never both serve with a valid lease. No node answers
     a command that came when a newer leader had been elected.
 11. **A replica is not behind its own start**: when it begins to serve, it has been told what is committed by
     a leader no older than the newest that it knew of when its engine began to be filled.
@@ -90,7 +90,7 @@ class _Disk:
 @dataclass(slots=True)
 class _Shard:
     quorum: Quorum  # by which the newest entry was committed
-    nodes: list[NodeId]  # whoever votes, did, or may come to
+    nodes: list[NodeId]  # past, present and future voters
     leaders: dict[int, NodeId] = field(default_factory=dict)
     term_max: int = 0  # highest term that had a leader
     elected_us: dict[int, int] = field(
@@ -146,7 +146,7 @@ class Safety:
         assert not forgotten, f"durable term and vote were {told}, after recovery they are {now}"
         shard = self.shards[process.spec.shard]
         if wal.last_index < kept:
-            # A snapshot was installed, and nobody was told yet. What it took away was never committed.
+            # A snapshot was installed, but not yet acknowledged. What it took away was never committed.
             assert wal.last_index == covered == wal.first_index - 1, (
                 f"{kept} entries were durable, {wal.last_index} are left"
             )
@@ -157,7 +157,7 @@ class Safety:
             assert wal.term(Index(index)) == disk.terms[index - 1], f"durable entry {index} has changed"
 
     def on_opened(self, process: "SimProcess") -> None:
-        """Recovery has synced what it found: that is durable now, whether or not anybody had been told."""
+        """Recovery has synced what it found: that is durable now, whether or not it was acknowledged."""
         disk, wal = self._disks[process.id], process.wal
         assert wal is not None
         base = wal.first_index - 1
@@ -263,7 +263,7 @@ class Safety:
         )
 
     def on_vote_sent(self, process: "SimProcess", to: NodeId, message: VoteResponse) -> None:
-        """Whoever gets it counts on it, whatever becomes of the voter (1)."""
+        """The candidate counts this vote, whatever happens to the voter (1)."""
         if message.granted and message.pre_vote:
             self._check_promise(process, to)
         elif message.granted:
@@ -291,7 +291,7 @@ class Safety:
         has = {}
         for voter in shard.nodes:
             terms = self._disks[voter].terms
-            # What a lost disk had still counts: who lost it does not vote before it has it again.
+            # What a lost disk had still counts: its member does not vote before it has it again.
             lost = self._sim.machines[voter].recovering
             has[voter] = int(
                 lost or self._sim.machines[voter].gone or (len(terms) >= index and terms[index - 1] == term)
@@ -299,7 +299,7 @@ class Safety:
         assert shard.quorum.value(has) == 1, f"entry {index} is committed but not durable on a quorum"
 
     def _check_outlives(self, shard: _Shard, index: int) -> None:
-        """Whoever lacks a committed entry must have an older log than all who have it (3)."""
+        """A member that lacks a committed entry must have an older log than all members that have it (3)."""
         term = shard.committed[index - 1]
         newest = {}
         for voter in shard.nodes:
@@ -327,7 +327,7 @@ class Safety:
         log = raft._log
         replica = process.node.replica  # type: ignore[union-attr]
         view = self._views[process.id]
-        view.term = self._disks[process.id].hard_state.term  # who begins anew forgets what was not durable
+        view.term = self._disks[process.id].hard_state.term  # a restart forgets what was not durable
         shard = self.shards[process.spec.shard]
         last_index, stable_index, commit_index = NO_INDEX, NO_INDEX, NO_INDEX
         events = 0
@@ -419,7 +419,7 @@ class Safety:
         committed = shard.committed
         first = max(view.commit_index + 1, raft.first_index)
         assert first <= len(committed) + 1, f"{process.id}: a snapshot of what was not committed (4)"
-        newest = 0  # of those that nobody knew to be committed
+        newest = 0  # of those not known to be committed
         for index in range(first, commit_index + 1):
             term = raft.term_at(Index(index))
             if index > len(committed):
@@ -487,30 +487,35 @@ class Safety:
         (8, 10), and was about `key`, if it was about one (15)."""
         node, shard = process.id, self.shards[process.spec.shard]
         if key and not self._sim.owners.may_answer(process.spec.shard, key, came_us):
-            return Violation(TWO_OWNERS, key, f"{node} answers for a slot that is not its shard's", (number,))
+            return Violation(
+                TWO_OWNERS, key, f"{node} answers for a slot that its shard does not own", (number,)
+            )
         term = self._raft(process).term
         if term < shard.term_max:
             newer_us = min(when for newer, when in shard.elected_us.items() if newer > term)
             if newer_us < came_us:
-                text = f"{node}, leader of term {term}, answers what came after another was elected"
+                text = (
+                    f"{node}, leader of term {term}, answers a command that arrived after a newer "
+                    "leader was elected"
+                )
                 return Violation(UNPROVEN_REPLY, "", text, (number,))
         return self.on_shown(process.spec.shard, node, values, (number,))
 
     def on_shown(
         self, shard: ShardId, node: NodeId, values: Sequence[str], ops: tuple[int, ...]
     ) -> Violation | None:
-        """A reply of anybody, also of a replica, shows these values (8)."""
+        """A reply of a primary or a replica shows these values (8)."""
         known = self.shards[shard].values
         for value in values:
             if value.encode() not in known:
-                text = f"{node} let out {value} before it was committed"
+                text = f"{node} revealed {value} before it was committed"
                 return Violation(UNCOMMITTED_REPLY, value, text, ops)
         return None
 
     # -- in the end ------------------------------------------------------------------------------------
 
-    def misled(self) -> list[str]:
-        """Who sends clients of which shard to somebody else than its primary."""
+    def wrong_redirects(self) -> list[str]:
+        """The nodes that redirect a shard's clients to a node that is not its primary."""
         found = []
         for shard in self.shards:
             primary = self._sim.primary_of(shard)
@@ -573,5 +578,5 @@ class NoSafety:
     ) -> Violation | None:
         return None
 
-    def misled(self) -> list[str]:
+    def wrong_redirects(self) -> list[str]:
         return []

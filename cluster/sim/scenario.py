@@ -4,7 +4,7 @@ One TOML file, one `Scenario`. It runs in the simulator and, where its faults al
 processes. It computes nothing: the tables below are its whole language, they are what `scenario_reader`
 checks a file against, and the reference in docs/scenarios.md is printed from them.
 
-What whoever runs a scenario guarantees:
+Every runner of a scenario guarantees:
 
 1. Time counts from the moment when every shard serves for the first time and the workloads begin.
 2. A step with `at_ms` begins then. A step with `when` is looked at from the moment when the step above it in
@@ -162,7 +162,7 @@ class Trigger:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Whom a step is done to. `name` is the AZ, node or shard of the kinds that have one, else empty."""
+    """The target of a step. `name` is the AZ, node or shard of the kinds that have one, else empty."""
 
     kind: TargetKind
     name: str = ""
@@ -278,15 +278,17 @@ TARGETS: Final[Mapping[TargetKind, TargetSpec]] = {
     "replica": TargetSpec(
         "replica:0001", "a node with an engine of this shard that is not its primary", found=True
     ),
-    "minority": TargetSpec("minority", "the largest number of AZs that is less than half, drawn", found=True),
+    "minority": TargetSpec(
+        "minority", "the largest number of AZs that is less than half, chosen at random", found=True
+    ),
     "majority": TargetSpec(
-        "majority", "the smallest number of AZs that is more than half, drawn", found=True
+        "majority", "the smallest number of AZs that is more than half, chosen at random", found=True
     ),
     "random_az": TargetSpec("random_az", "one AZ, drawn", found=True),
     "random_node": TargetSpec("random_node", "one node, drawn", found=True),
     "each_az": TargetSpec("each_az", "one AZ after another, in the cluster's order, `every_ms` apart"),
     "shard": TargetSpec("shard:0001", "this shard as a whole"),
-    "same": TargetSpec("same", "what was found last by a step that had to find its target"),
+    "same": TargetSpec("same", "the last target that was chosen at run time"),
 }
 NODES: Final[frozenset[TargetKind]] = frozenset(TARGETS) - {"shard"}
 ENDS: Final = NODES - {"all", "each_az"}  # of a one-way cut
@@ -340,14 +342,14 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
         },
     ),
     "power_cut": ActionSpec("`kill` with `lose_unsynced`", NODES, "both", undo="start"),
-    "start": ActionSpec("start what is dead, on its old disk", NODES, "both"),
+    "start": ActionSpec("start dead nodes on their old disks", NODES, "both"),
     "restart": ActionSpec(
         "`kill`, and `start` after `down_ms`",
         NODES,
         "both",
-        options={"down_ms": _ms("how long it is dead", 500)},
+        options={"down_ms": _ms("how long the nodes stay down", 500)},
     ),
-    "pause": ActionSpec("SIGSTOP: it stands still with all connections open", NODES, "both", undo="resume"),
+    "pause": ActionSpec("SIGSTOP: the nodes freeze with all connections open", NODES, "both", undo="resume"),
     "resume": ActionSpec("SIGCONT what is paused", NODES, "both"),
     "isolate": ActionSpec(
         "cut all links between the target and the other nodes",
@@ -365,13 +367,13 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
         },
     ),
     "cut": ActionSpec(
-        "lose all messages `from` some nodes `to` others; those the other way arrive",
+        "drop all messages `from` some nodes `to` others; the opposite direction still works",
         frozenset(),
         "both",
         undo="mend these links",
         options={
             "from": OptionSpec(Target, "whose messages are lost", attribute="link_from"),
-            "to": OptionSpec(Target, "who does not get them", attribute="link_to"),
+            "to": OptionSpec(Target, "the receivers", attribute="link_to"),
         },
         target_required=False,
     ),
@@ -380,7 +382,7 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
         NODES,
         "both",
         undo="full speed again",
-        options={"delay_ms": _ms("how much longer one way takes")},
+        options={"delay_ms": _ms("the extra delay in each direction")},
     ),
     "lossy": ActionSpec(
         "lose or duplicate some of the messages between nodes that leave or reach the target",
@@ -400,12 +402,12 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
     ),
     "disk_full": ActionSpec("nothing more fits on the disk (ENOSPC)", NODES, "both", undo="disk_heal"),
     "disk_stall": ActionSpec(
-        "the disk stands still: no fsync ends before it is over",
+        "the disk stalls: no fsync returns during this time",
         NODES,
         "both",
         options={"stall_ms": _ms("for how long")},
     ),
-    "disk_heal": ActionSpec("end `disk_full`, and `disk_stall` before its time", NODES, "both"),
+    "disk_heal": ActionSpec("end `disk_full`, and end `disk_stall` early", NODES, "both"),
     "clock_jump": ActionSpec(
         "the clock jumps ahead",
         NODES,
@@ -428,7 +430,7 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
         },
     ),
     "engine_kill": ActionSpec("SIGKILL only the engine; its node rebuilds it", NODES, "both"),
-    "engine_hang": ActionSpec("the engine answers nothing any more", NODES, "both", undo="resume the engine"),
+    "engine_hang": ActionSpec("the engine stops answering", NODES, "both", undo="resume the engine"),
     "transfer": ActionSpec(
         "planned failover: the primary hands the shard to a replica", frozenset({"shard"}), "both"
     ),
@@ -445,7 +447,7 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
         undo="its nodes start, and it gets its share of primaries",
     ),
     "upgrade": ActionSpec(
-        "node after node stops and starts anew, primaries last; in the simulator with a newer engine",
+        "restart one node at a time, primaries last; in the simulator with a newer engine",
         frozenset({"all"}),
         "both",
     ),
@@ -453,7 +455,7 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
         "replicas are added to the shard, or removed, until it has `count`",
         frozenset({"shard"}),
         "both",
-        options={"count": OptionSpec(int, "how many it is to have", least=0, most=REPLICAS_MAX)},
+        options={"count": OptionSpec(int, "the new number of replicas", least=0, most=REPLICAS_MAX)},
     ),
 }
 

@@ -2,7 +2,7 @@
 
 Everything that can be known before a run is checked here: a name that does not exist in this cluster, an
 option that the action has no use for, a trigger that cannot come true, a step that would begin after the end,
-clocks further apart than a lease allows for. So whoever runs a scenario checks nothing.
+clocks further apart than a lease allows for. So the runners need no checks of their own.
 
 What a key may be stands in the tables of `scenario`; here are the rules between them. Pure: text in, data
 out. Files are for the caller to find.
@@ -73,7 +73,9 @@ def parse_scenario(text: str, file: str) -> Scenario:
     steps = tuple(reader.read(table) for table in step_tables)
     for table, step in zip(step_tables, steps, strict=True):
         if step.action in ("clock_jump", "clock_drift") and any(work.kind == "session" for work in workloads):
-            table.fail("no session can be judged by clocks that differ: leave out one of them", "action")
+            table.fail(
+                "the session workload cannot be checked with clock faults: remove one of them", "action"
+            )
     expect = _read_expect(root.table("expect"), subjects, steps)
     name = file.replace("\\", "/").rpartition("/")[2].removesuffix(".toml")
     return Scenario(name, title, story, duration_ms, cluster, raft, workloads, steps, expect, subjects)
@@ -105,7 +107,7 @@ def _read_cluster(table: Table) -> tuple[ClusterPart, Topology]:
         table.fail(f"must be at most {AZS_MAX}", "azs")
     for index, az in enumerate(azs):
         if az in TARGETS or NODE_ID_PATTERN.fullmatch(az):
-            table.fail(f"{shown(az)} means something else as a target; call the AZ otherwise", "azs", index)
+            table.fail(f"{shown(az)} is a reserved target name; rename the AZ", "azs", index)
     read_modes: tuple[ReadMode, ...] = get_args(ReadMode)
     part = ClusterPart(
         shards=table.number("shards", 1, SHARDS_MAX, default.shards),
@@ -129,7 +131,7 @@ def _read_raft(table: Table) -> RaftConfig:
         [default.election_timeout_min_ms, default.election_timeout_max_ms],
     )
     if len(election) != 2:
-        table.fail("must be two numbers, from and to", "election_timeout_ms")
+        table.fail("must be two numbers, the minimum and the maximum", "election_timeout_ms")
     heartbeat_ms = table.number("heartbeat_ms", 1, DURATION_MS_MAX, default.heartbeat_ms)
     lease_ms = table.number("lease_ms", 1, DURATION_MS_MAX, default.lease_ms)
     try:
@@ -149,7 +151,7 @@ def _read_workloads(tables: Sequence[Table], duration_ms: int) -> tuple[Workload
         table.only("kind", "clients", "ops_per_second", "keys")
         kind = table.word("kind", tuple(WORKLOADS))
         if kind in found:
-            table.fail(f"{kind} is there twice; give one of them more clients", "kind")
+            table.fail(f"{kind} appears twice; give one of them more clients", "kind")
         part = WorkloadPart(
             kind,
             clients=table.number("clients", 1, CLIENTS_MAX),
@@ -164,11 +166,12 @@ def _read_workloads(tables: Sequence[Table], duration_ms: int) -> tuple[Workload
 
 def _check_small(table: Table, part: WorkloadPart, duration_ms: int) -> None:
     if part.clients > SMALL_CLIENTS_MAX:
-        table.fail(f"small takes at most {SMALL_CLIENTS_MAX}: its checker searches", "clients")
+        table.fail(f"small takes at most {SMALL_CLIENTS_MAX}, because its checker is slow", "clients")
     per_key = part.ops_per_second * duration_ms // (1_000 * part.keys)
     if per_key > SMALL_OPS_PER_KEY_MAX:
         table.fail(
-            f"{per_key} operations a key; small takes at most {SMALL_OPS_PER_KEY_MAX}: its checker searches",
+            f"{per_key} operations a key; small takes at most {SMALL_OPS_PER_KEY_MAX}, because its"
+            " checker is slow",
             "keys",
         )
 
@@ -224,10 +227,10 @@ class _StepReader:
         if "when" in table:
             when = table.word("when", tuple(CONDITIONS))
             if when in ("primary_moved", "previous_done") and self._previous is None:
-                table.fail(f"{when} speaks of steps above, and there are none", "when")
+                table.fail(f"{when} refers to earlier steps, but this is the first step", "when")
             return Trigger(when=when, after_ms=table.number("after_ms", 0, self._duration_ms, 0))
         if "after_ms" in table:
-            table.fail("goes with when, not with at_ms", "after_ms")
+            table.fail("can only be used with when, not with at_ms", "after_ms")
         at_ms = table.number("at_ms", 0, self._duration_ms)
         if at_ms < self._latest_ms:
             table.fail(f"{at_ms} is before {self._latest_ms} of a step above; order them by time", "at_ms")
@@ -238,7 +241,7 @@ class _StepReader:
             return None
         if ACTIONS[action].undo is None:
             undone = ", ".join(name for name, spec in ACTIONS.items() if spec.undo is not None)
-            table.fail(f"{action} cannot be undone; there are {undone}", "for_ms")
+            table.fail(f"{action} cannot be undone; only these actions can: {undone}", "for_ms")
         return table.number("for_ms", 1, self._duration_ms)
 
     def _check_repetition(self, table: Table, step: Step) -> None:
@@ -248,9 +251,9 @@ class _StepReader:
         if (step.repeat > 1 or each_az) != (step.every_ms > 0):
             what = "each_az" if each_az else "repeat"
             table.fail(
-                f"{what} needs every_ms, the time from one to the next"
+                f"{what} needs every_ms, the interval between repetitions"
                 if step.every_ms == 0
-                else "goes with repeat, at least 2, or with each_az",
+                else "needs a repeat of at least 2, or the target each_az",
                 "every_ms",
             )
         if step.every_ms and step.lasts_ms > step.every_ms:
@@ -269,7 +272,7 @@ class _StepReader:
                 f"{last} is over at {begin + step.lasts_ms} ms, and duration_ms is {self._duration_ms}"
             )
 
-    # -- whom ----------------------------------------------------------------------------------------------
+    # -- targets-------------------------------------------------------------------------------------------
 
     def _target(self, table: Table, spec: ActionSpec) -> Target | None:
         if not spec.targets or ("target" not in table and not spec.target_required):
@@ -314,12 +317,12 @@ class _StepReader:
     def _check_kind(self, table: Table, key: str, kind: TargetKind, name: str) -> None:
         """That the cluster has such a thing."""
         if kind == "minority" and len(self._topology.azs) < 3:
-            table.fail(f"of {len(self._topology.azs)} AZs none is a minority", key)
+            table.fail(f"a cluster with {len(self._topology.azs)} AZs has no minority", key)
         if kind == "replica" and sum(_has_engine(n) for n in self._topology.shard(ShardId(name)).nodes) < 2:
             table.fail(f"shard {name} has no replica; give the cluster more replicas", key)
         if kind == "same" and self._finder is None:
             kinds = ", ".join(spec.form for spec in TARGETS.values() if spec.found)
-            table.fail(f"no step above had to find its target ({kinds})", key)
+            table.fail(f"no earlier step chooses its target at run time ({kinds})", key)
 
     def _check_same(self, table: Table, step: Step) -> None:
         """`same` is known when the step begins: one that waits for nothing may not rely on one that waits."""
@@ -346,7 +349,7 @@ class _StepReader:
         if action == "lossy" and not options.drop_percent and not options.duplicate_percent:
             table.fail("lossy needs drop_percent or duplicate_percent")
         if options.link_from is not None and options.link_from == options.link_to:
-            table.fail(f"{options.link_to} does not talk to itself", "to")
+            table.fail(f"{options.link_to} has no link to itself", "to")
         return options
 
     def _option(self, table: Table, key: str, option: OptionSpec) -> object:
@@ -379,7 +382,7 @@ class _StepReader:
         if fastest * 100 > slowest * (100 + DRIFT_PERCENT_MAX):
             table.fail(
                 f"clocks at {fastest} % and {slowest} % of true time are more than "
-                f"{DRIFT_PERCENT_MAX} % apart; no lease promises anything beyond",
+                f"{DRIFT_PERCENT_MAX} % apart; leases are not safe beyond that",
                 "percent",
             )
 
@@ -431,4 +434,4 @@ def _refuse_other_subjects(table: Table, subjects: Sequence[Subject]) -> None:
         if subject in table and subject not in subjects:
             table.fail(f"{subject} is not one of the scenario's subjects, {', '.join(subjects)}", subject)
     if "azimuth" in table:
-        table.fail("what holds for azimuth stands in [expect] itself", "azimuth")
+        table.fail("put the expectations for azimuth into [expect] itself", "azimuth")

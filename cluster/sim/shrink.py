@@ -1,4 +1,4 @@
-"""Makes a failing run small: fewest faults and operations that still break the same promise.
+"""Reduces a failing run to the fewest faults and operations that still cause the same violation.
 
 A run is its `SimConfig` and nothing else, so shrinking is: change the configuration, run it, keep the change
 if the run still fails *in the same way*. What counts as the same way is `sort_of`: the kind of violation

@@ -1,4 +1,4 @@
-"""One run: a cluster, clients, faults; then peace, and the books are checked.
+"""One simulated run: it starts a cluster and clients, injects faults, heals them, and checks the history.
 
 Phases
 1. **boot**: all nodes start; every shard must get a serving primary.
@@ -125,7 +125,7 @@ class Simulation:
         self.drivers: list[Driver] = []
         self._make_clients()
         self.first_ack_after: dict[ShardId, int] = {}
-        self.cut_off: set[NodeId] = set()  # a minority that nobody reaches any more
+        self.cut_off: set[NodeId] = set()  # an unreachable minority
         self.minority_acked = 0  # what it let out all the same
         self.acks_from = 1 << 62  # a true time: acknowledgements of operations begun later are noted
 
@@ -214,9 +214,9 @@ class Simulation:
             self.trace.sink(self.world.now, process.id, "".join(traceback.format_exception(error)))
         self.violate(Violation(kind, process.id, text))
 
-    def on_refused_in_vain(self, node: NodeId, error: Exception) -> None:
+    def on_intact_log_refused(self, node: NodeId, error: Exception) -> None:
         """It does not believe its log, of which the disk has lost nothing that was synced."""
-        self.violate(Violation(INVARIANT, node, f"{node} gave up a sound log: {error}"))
+        self.violate(Violation(INVARIANT, node, f"{node} discarded an intact log: {error}"))
 
     def on_unexpected_error(self, op: Op, text: str) -> None:
         self.violate(Violation(UNEXPECTED_ERROR, op.key, f"{op.command} was answered {text}", (op.number,)))
@@ -289,7 +289,7 @@ class Simulation:
         return all(self.primary_of(shard.id) is not None for shard in self.topology.shards)
 
     def primaries_of(self, shard: ShardId) -> list[Machine]:
-        """Who believes to serve the shard now and runs."""
+        """The running nodes that consider themselves the shard's primary."""
         found = []
         for node_id in self.serving_nodes[shard]:
             machine = self.machines[node_id]
@@ -304,7 +304,7 @@ class Simulation:
         return found
 
     def primary_of(self, shard: ShardId) -> Machine | None:
-        """Who serves the shard now; of two that believe so, the one who is further."""
+        """The shard's primary. If two nodes claim the role, the more advanced one."""
         found = self.primaries_of(shard)
         if len(found) < 2:
             return found[0] if found else None
@@ -376,7 +376,7 @@ class Simulation:
         # clients don't, and one whose engine hangs (it is given ten seconds, for a script may take long).
         self.client_cut.clear()
         for machine in self.machines_in_order:
-            machine.kill_at = None  # nobody dies any more: who led the quorum might, late in the time it has
+            machine.kill_at = None  # no more kills: the quorum's leader might die just before the deadline
             if machine.process is not None:
                 machine.process.wake_engine()
         self.acks_from = self.world.now
@@ -393,7 +393,7 @@ class Simulation:
         installed = self.trace.marks["began_anew"]
         timeout_us = self.config.raft.election_timeout_max_ms * 1000
         self.go(self.network.backlog_us({machine.id for machine in healed}))
-        self.go(timeout_us)  # whoever led before and cannot any more has noticed by then
+        self.go(timeout_us)  # by then a deposed leader has noticed it
         served = self.go(serve_deadline_us(self.config) - timeout_us, self._every_shard_serves)
         installing = any(machine.node is not None and machine.node.installing for machine in healed)
         if not served and (installing or self.trace.marks["began_anew"] > installed):
@@ -467,8 +467,10 @@ class Simulation:
             self.go(self.config.op_timeout_us, lambda: not any(driver.busy for driver in self.drivers))
         if not self.go(CONVERGE_US, self._settled):
             self._fail_liveness(f"replicas did not converge: {self._positions()}")
-        if not self.go(CONVERGE_US, lambda: not self.safety.misled()):
-            self._fail_liveness(f"clients are sent astray for good by {', '.join(self.safety.misled())}")
+        if not self.go(CONVERGE_US, lambda: not self.safety.wrong_redirects()):
+            self._fail_liveness(
+                f"clients are always redirected wrongly by {', '.join(self.safety.wrong_redirects())}"
+            )
         if self._fatal and not self.go(CONVERGE_US, lambda: not self.owners.left_behind()):
             self._fail_liveness(", ".join(self.owners.left_behind()))
         self._read_everything()
@@ -541,7 +543,7 @@ class Simulation:
                         self.violate(violation)
                 return
             self.go(self.config.engine_read_us + self.config.engine_lag_us)  # some engine is still reading
-        self.violate(Violation(DIVERGED, "", "engines never stood at one offset"))
+        self.violate(Violation(DIVERGED, "", "the engines never reached the same offset"))
 
     def _fail_liveness(self, text: str) -> None:
         self.violate(Violation(LIVENESS, "", text))

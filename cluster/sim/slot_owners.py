@@ -1,9 +1,9 @@
-"""Who owns which slot in truth, and whether everybody keeps to it. Part of `Safety`, for Azimuth only.
+"""Tracks the true owner of each slot, and checks that nodes respect it. Part of `Safety`, for Azimuth only.
 
-15. **One owner per slot**: only a slot's owner gives it away, and an epoch names one shard. Whoever answers a
-    command owned its slot at some moment between the command's arrival and the reply.
+15. **One owner per slot**: only a slot's owner gives it away, and an epoch names one shard. A shard that
+    answers a command owned its slot at some moment between the command's arrival and the reply.
 16. **Nothing is left behind**: in the end an engine holds keys of its own shard's slots only, and every node
-    knows who owns what.
+    knows the owner of every slot.
 """
 
 from typing import TYPE_CHECKING
@@ -57,10 +57,10 @@ class SlotOwners:
                 continue
             known = machine.node.inner.shard_map  # type: ignore[attr-defined]  # Azimuth's
             if known.ownership != self._truth:
-                found.append(f"{machine.id} does not know who owns what")
+                found.append(f"{machine.id} has a wrong map of slot owners")
             engine = machine.node.engine
             keys = [] if engine is None else sorted(engine.keys())
             foreign = [key for key in keys if self.owner(key_slot(key)) != machine.shard]
             if foreign:
-                found.append(f"{machine.id} holds {foreign[0].decode()}, which is not its shard's")
+                found.append(f"{machine.id} holds {foreign[0].decode()}, which belongs to another shard")
         return found

@@ -1,4 +1,4 @@
-"""The steps of a scenario file, one after another: when each begins, whom it is done to, when it is undone.
+"""Schedules the steps of a scenario file: when each begins, what its target is, and when it is undone.
 
 What the words of a file mean (`cluster/sim/scenario.py` says it) stands here once. The simulator and the live
 runner give a `Scene`: a clock, what can be seen of the cluster, and a way to do each action. Neither decides
@@ -40,10 +40,10 @@ class Scene(Protocol):
     def serving(self) -> bool: ...
     def caught_up(self) -> bool: ...
     def primaries_of(self, shard: ShardId) -> Sequence[NodeId]:
-        """Who believes to serve it now."""
+        """The nodes that consider themselves the shard's primary."""
 
     def primary_of(self, shard: ShardId) -> NodeId | None:
-        """Of several the one who is further."""
+        """The most advanced of these nodes."""
 
     def leader_of(self, shard: ShardId) -> NodeId | None: ...
     def act(self, step: Step, nodes: Sequence[NodeId]) -> Undo:

@@ -1,7 +1,7 @@
-"""Many seeds, one after another: which ones, and what each says in a few bytes.
+"""Parses lists of seeds, runs them one after another, and summarizes each result.
 
-Whoever sweeps hands out chunks of seeds to worker processes, which call `run_chunk`, and gathers
-`Summary` objects. The processes, the progress bar and every wall clock are the caller's (`cli/sim_pool.py`).
+The caller hands out chunks of seeds to worker processes, which call `run_chunk`, and gathers `Summary`
+objects. The processes, the progress bar and every wall clock are the caller's (`cli/sim_pool.py`).
 
 A run of which the *simulator* breaks is a failing seed too (`SIMULATOR_ERROR`): it must neither end a sweep
 of ten thousand nor hide in it.

@@ -56,7 +56,7 @@ class SimWal(DurableLog):
         self._queue: list[Append | _Mark | _Compact | partial[None]] = []
         self._busy = True
         self._failed = False
-        self.recall: Callable[[], None] | None = None  # while somebody else writes
+        self.recall: Callable[[], None] | None = None  # while the borrower writes
         disk.begin()
         try:
             super().__init__(disk, identity, segment_bytes, cache_bytes, keys)
@@ -136,7 +136,7 @@ class SimWal(DurableLog):
         self._when_done(self._next)
 
     def write_lent(self, position: int, records: bytes, on_durable: Callable[[], None]) -> None:
-        """For who has the log; also when it comes back before that is done."""
+        """Write for the borrower of the log. The write finishes even if the log is returned first."""
 
         def done() -> None:
             self._busy = False

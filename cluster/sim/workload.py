@@ -1,16 +1,18 @@
-"""What a workload is: requests for clients, drawn from its own random numbers."""
+"""The base of all workloads. A workload generates requests for clients from its own random numbers."""
 
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from azimuth.cluster.sim.history import Op
 from azimuth.cluster.sim.model.reading import pack
 from azimuth.cluster.types import ShardId
 
-if TYPE_CHECKING:
-    pass
+# How simulated and real clients send a request.
+REDIRECTS_MAX = 8
+RETRY_US = 30_000
+DEFINITE = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "EXECABORT", "MASTERDOWN")
 
 
 class Stage(Protocol):
@@ -25,7 +27,7 @@ class Stage(Protocol):
         ...
 
     def unique(self) -> str:
-        """A value that nobody else in the history writes."""
+        """A value that no other operation in the history writes."""
         ...
 
 

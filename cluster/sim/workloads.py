@@ -1,9 +1,9 @@
-"""What clients do: each kind's replies are the witness that its checker reads (`cluster/sim/history.py`).
+"""The workloads. The checker of each kind reads its replies from the history (`cluster/sim/history.py`).
 
 A kind draws an operation, says how it is sent, and turns the reply into what the history records. Keys carry
 a hash tag of the shard they are meant for, so every shard gets its part. Values are `v1`, `v2` …, unique in
 the run. `effects` is there for the replicas' digests: commands whose effects differ from what was asked
-(expiry, SPOP, XADD *), whose replies nobody judges.
+(expiry, SPOP, XADD *), whose replies are not checked.
 
 They know nothing of the simulator: a `Stage` is all that they ask for, so real clients use them, too.
 """
@@ -330,7 +330,7 @@ class Stream(Workload):
 
 
 class Geo(Workload):
-    """Who is where in a city."""
+    """Positions of people in a city."""
 
     kind = "geo"
 
@@ -459,8 +459,8 @@ class Queue(Workload):
 
 
 class Script(Workload):
-    """A script that numbers what it appends. A number that does not fit its place shows as a value that
-    nobody wrote: then one half of the script happened without the other."""
+    """A script that numbers what it appends. A number that does not fit its place shows as a value that no
+    client wrote: then one half of the script happened without the other."""
 
     kind = "script"
     write_percent = 50
@@ -492,7 +492,7 @@ class Script(Workload):
 
 class Message(Workload):
     """Publishers and subscribers of sharded channels. A client listens for `LISTEN_S` on a connection of its
-    own: whoever carries out a LISTEN subscribes, and gathers what comes."""
+    own: a LISTEN subscribes and collects the messages."""
 
     kind = "message"
     write_percent = 80
@@ -513,7 +513,7 @@ class Message(Workload):
 
 
 class Broadcast(Message):
-    """As in `Message`, but whoever listens does so at any shard."""
+    """Like `Message`, but subscribers connect to any shard."""
 
     kind = "broadcast"
     publish, subscribe = "PUBLISH", "SUBSCRIBE"

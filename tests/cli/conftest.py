@@ -35,3 +35,9 @@ def make_launcher(tmp_path: Path) -> Iterator[MakeLauncher]:
 def options() -> UpOptions:
     """A one-shard cluster on ports that are free now."""
     return UpOptions(shards=1, port=free_base_port(1, 2, AZS))
+
+
+@pytest.fixture
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    return tmp_path

@@ -47,13 +47,13 @@ def test_a_new_user_is_said_to_come_in_only_if_that_is_so(record: list[Access]) 
     assert "cannot log in: the ACL in force is team" in created("bob")
     assert created("alice") == "user alice: can log in\n"
     said("acl", "apply", OPEN_ACCESS)
-    assert "nobody has to log in: `azimuth acl apply all-users` ends that" in created("carol")
+    assert "no login is required: `azimuth acl apply all-users` changes that" in created("carol")
 
 
 def test_a_default_user_without_a_password_is_everybody(record: list[Access]) -> None:
-    assert "nobody has to log in" in created("default")
-    assert "nobody has to log in" in created("alice")
-    assert "nobody has to log in" in said("user", "list")
+    assert "no login is required" in created("default")
+    assert "no login is required" in created("alice")
+    assert "no login is required" in said("user", "list")
 
 
 def test_rights_that_we_recommend_suit_cluster_clients_and_harm_nobody_else() -> None:

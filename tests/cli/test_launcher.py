@@ -1,4 +1,7 @@
-"""Starting, stopping, killing, pausing: real processes, with a fake in place of the node."""
+"""Starting, stopping, killing, pausing: real processes, with a fake in place of the node.
+
+The file is long because it has one short test for each way in which `up` and `down` can fail.
+"""
 
 import errno
 import json

@@ -5,7 +5,6 @@ import platform
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 
 import psutil
@@ -22,7 +21,7 @@ from azimuth.cluster.runtime.processes import (
     uninterrupted,
     wait_gone,
 )
-from tests.waiting import DEADLINE_S
+from tests.waiting import wait_until
 
 PARENT = """
 import subprocess, sys, time
@@ -119,10 +118,10 @@ def test_pausing_and_resuming_is_seen(start: Start) -> None:
     ref = named(start("import time; time.sleep(600)"))
     assert not is_stopped(ref)
     send_signal(ref, signal.SIGSTOP)
-    assert eventually(lambda: is_stopped(ref))
+    wait_until(lambda: is_stopped(ref), "it is stopped")
     assert is_alive(ref)
     send_signal(ref, signal.SIGCONT)
-    assert eventually(lambda: not is_stopped(ref))
+    wait_until(lambda: not is_stopped(ref), "it runs")
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
@@ -143,13 +142,6 @@ def test_what_must_not_be_interrupted_is_not_and_hears_of_it_afterwards(number: 
         signal.signal(number, saved)
 
 
-def eventually(true: Callable[[], bool]) -> bool:
-    deadline = time.monotonic() + DEADLINE_S
-    while not true() and time.monotonic() < deadline:
-        time.sleep(0.005)
-    return true()
-
-
 @pytest.mark.skipif(SYS_EXIT is None, reason="ends one thread by the number of a Linux system call")
 def test_a_process_of_which_one_thread_is_left_is_not_gone(start: Start) -> None:
     """SIGKILL does not reach a thread that is in a write to the disk before the write is over. Meanwhile the
@@ -157,9 +149,7 @@ def test_a_process_of_which_one_thread_is_left_is_not_gone(start: Start) -> None
     process = start(LEADER_GONE)
     ref = named(process)
     assert process.stdout is not None and process.stdout.readline() == "about to end\n"
-    deadline = time.monotonic() + DEADLINE_S
-    while psutil.Process(process.pid).status() != psutil.STATUS_ZOMBIE and time.monotonic() < deadline:
-        time.sleep(0.01)
+    wait_until(lambda: psutil.Process(process.pid).status() == psutil.STATUS_ZOMBIE, "its first thread ends")
     assert is_alive(ref)
     assert wait_gone([ref], 0.0) == [ref]
     assert kill_families([ref]) == []

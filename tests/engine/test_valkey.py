@@ -287,62 +287,40 @@ def test_data_left_in_the_directory_is_not_loaded(tmp_path: Path) -> None:
     run(story())
 
 
-def test_a_program_that_is_no_engine_is_reported_as_dead(tmp_path: Path) -> None:
+def failed_start(binary: Path, directory: Path, **options: str) -> str:
+    """The reason that an engine reports for its death."""
+    reasons = []
+
     async def story() -> None:
         recorder = Recorder()
         engine = ValkeyEngine(
-            binary=fake_engine(tmp_path, "I am no engine"),
-            directory=tmp_path / "e",
+            binary=binary,
+            directory=directory / "e",
             replication_id=REPLICATION_ID,
             events=recorder,
             log=NullLog(),
             loop=asyncio.get_running_loop(),
+            **options,
         )
         engine.boot()
-        _, reason = await recorder.until_event("died")
-        assert "exit code 0" in str(reason)
+        reasons.append((await recorder.until_event("died"))[1])
         await engine.wait_ended()
 
     run(story())
+    return str(reasons[0])
+
+
+def test_a_program_that_is_no_engine_is_reported_as_dead(tmp_path: Path) -> None:
+    assert "exit code 0" in failed_start(fake_engine(tmp_path, "I am no engine"), tmp_path)
 
 
 def test_a_start_that_fails_says_what_the_engine_said(tmp_path: Path) -> None:
-    async def story() -> None:
-        recorder = Recorder()
-        engine = ValkeyEngine(
-            binary=find_engine(None),
-            directory=tmp_path / "e",
-            replication_id=REPLICATION_ID,
-            events=recorder,
-            log=NullLog(),
-            loop=asyncio.get_running_loop(),
-            backlog="nonsense",
-        )
-        engine.boot()
-        _, reason = await recorder.until_event("died")
-        assert "exit code 1; it said: " in str(reason)
-        await engine.wait_ended()
-
-    run(story())
+    assert "exit code 1; it said: " in failed_start(find_engine(None), tmp_path, backlog="nonsense")
 
 
 def test_a_directory_that_cannot_be_made_is_reported(tmp_path: Path) -> None:
-    async def story() -> None:
-        (tmp_path / "file").write_text("")
-        recorder = Recorder()
-        engine = ValkeyEngine(
-            binary=find_engine(None),
-            directory=tmp_path / "file" / "e",
-            replication_id=REPLICATION_ID,
-            events=recorder,
-            log=NullLog(),
-            loop=asyncio.get_running_loop(),
-        )
-        engine.boot()
-        _, reason = await recorder.until_event("died")
-        assert "Not a directory" in str(reason)
-
-    run(story())
+    (tmp_path / "file").write_text("")
+    assert "Not a directory" in failed_start(find_engine(None), tmp_path / "file")
 
 
 # ---------------------------------------------------------------- which binary

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.live.chaos import KINDS, NO_NETNS, draw_chaos
-from azimuth.cluster.live.cluster import means_for
+from azimuth.cluster.live.cluster import fault_tools_for
 from azimuth.cluster.sim.scenario import ACTIONS
 
 
@@ -21,7 +21,7 @@ def test_every_kind_is_drawn() -> None:
 def test_what_is_drawn_can_be_done_and_mends_itself(netns: bool) -> None:
     for seed in range(20):
         scenario = draw_chaos(seed, 120_000, netns=netns)
-        means_for(scenario, durability="journal", netns=netns)
+        fault_tools_for(scenario, durability="journal", netns=netns)
         for step in scenario.steps:
             spec = ACTIONS[step.action]
             assert step.target is not None and step.target.kind in spec.targets

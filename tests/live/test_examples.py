@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.live.example import ADDRESS, Told, constants, names, opened, run_example
+from azimuth.cluster.live.example import ADDRESS, ExampleResult, constants, names, opened, run_example
 from azimuth.cluster.runtime.valkey_binary import find_engine
 from tests.waiting import wait_until
 
@@ -90,7 +90,9 @@ def test_what_is_missing_is_said_before_anything_starts(monkeypatch: pytest.Monk
 
 
 def test_a_broken_promise_is_said_and_is_the_exit_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    told = Told("payments", "each once", "az-a", 7, {"ConnectionError": 2}, 300, ["user-1: paid twice"])
+    told = ExampleResult(
+        "payments", "each once", "az-a", 7, {"ConnectionError": 2}, 300, ["user-1: paid twice"]
+    )
     monkeypatch.setattr("azimuth.cluster.live.example.run_example", lambda *_: told)
     done = CliRunner().invoke(cli, ["example", "run", "payments", "--kill-az"])
     assert done.exit_code == 1

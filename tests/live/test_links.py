@@ -441,7 +441,7 @@ def test_undo_and_close_after_the_close_do_nothing(peers: Peers) -> None:
     peers.links.close()
     undo()
     peers.links.close()
-    with pytest.raises(LinksError, match="does not run"):
+    with pytest.raises(LinksError, match="is not running"):
         peers.links.cut([(A, B)])
 
 
@@ -450,7 +450,7 @@ def test_a_hop_that_died_is_noticed_by_the_next_order(peers: Peers) -> None:
     assert pid is not None
     os.kill(pid, signal.SIGKILL)
     wait_until(lambda: identify(pid) is None, "the hop is gone")
-    with pytest.raises(LinksError, match="the hop has ended"):
+    with pytest.raises(LinksError, match="the link proxy has ended"):
         peers.links.cut([(A, B)])
 
 

@@ -105,11 +105,11 @@ def test_the_plugin_imports_nothing_but_pytest() -> None:
 
 def test_a_wrong_number_of_shards_is_refused(pytester: pytest.Pytester) -> None:
     for shards in ("0", "101", "many", "²"):
-        with pytest.raises(argparse.ArgumentTypeError, match=f"'{shards}' is no number of shards"):
+        with pytest.raises(argparse.ArgumentTypeError, match=f"'{shards}' is not a valid number of shards"):
             plugin.shards_argument(shards)
     result = run(pytester, "--azimuth", "--azimuth-shards", "0")
     assert result.ret == pytest.ExitCode.USAGE_ERROR
-    result.stderr.fnmatch_lines(["*'0' is no number of shards*"])
+    result.stderr.fnmatch_lines(["*'0' is not a valid number of shards*"])
 
 
 def test_a_cluster_that_does_not_start_fails_in_one_line(

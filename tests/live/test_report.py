@@ -469,7 +469,7 @@ def test_a_primary_is_primary_until_it_dies_steps_down_or_another_one_is() -> No
     demoted = {"at_ms": 700, "node": "0001-002", "shard": "0001", "az": "az-b", "what": "demoted"}
     run = {"cluster": cluster(), "duration_ms": 1000, "steps": steps, "primaries": primaries}
     run["events"] = [demoted]
-    reigns = [(each.node, each.az, each.from_ms, each.until_ms) for each in lanes.reigns_of(run)]
+    reigns = [(each.node, each.az, each.from_ms, each.until_ms) for each in lanes.primary_periods(run)]
     assert reigns == [
         ("0001-001", "az-a", 0, 100),
         ("0001-002", "az-b", 400, 700),
@@ -483,7 +483,7 @@ def test_the_first_primary_is_the_last_of_those_before_the_run() -> None:
         {"at_ms": at, "shard": "0001", "node": node} for at, node in ((-90, "0001-002"), (-50, "0001-001"))
     ]
     run = {"cluster": cluster(), "duration_ms": 1000, "primaries": seen}
-    assert [(each.node, each.from_ms, each.until_ms) for each in lanes.reigns_of(run)] == [
+    assert [(each.node, each.from_ms, each.until_ms) for each in lanes.primary_periods(run)] == [
         ("0001-001", 0, 1000)
     ]
 
@@ -496,7 +496,7 @@ def test_a_primary_that_is_elected_again_is_primary_again() -> None:
         "primaries": [{"at_ms": -50, "shard": "0001", "node": "0001-001"}],
         "events": [{"at_ms": at, "node": "0001-001", "shard": "0001", "what": what} for at, what in told],
     }
-    assert [(each.from_ms, each.until_ms) for each in lanes.reigns_of(run)] == [(0, 300), (500, 700)]
+    assert [(each.from_ms, each.until_ms) for each in lanes.primary_periods(run)] == [(0, 300), (500, 700)]
 
 
 def test_what_is_acknowledged_without_a_known_primary_is_drawn_too() -> None:

@@ -202,7 +202,7 @@ def test_what_undoes_an_action_takes_the_same_targets() -> None:
         ('["azimuth", "async"]', '["azimuth", "azimuth"]', "4: subjects: azimuth is named twice"),
         ("shards = 2", "shards = 17", "6: shards: must be from 1 to 16, not 17"),
         ("shards = 2", "shard = 2", "6: shard: is unknown here; there are shards, replicas, azs, read_mode"),
-        ("shards = 2", 'azs = ["a",\n\n"all"]', "8: azs: 'all' means something else as a target"),
+        ("shards = 2", 'azs = ["a",\n\n"all"]', "8: azs: 'all' is a reserved target name"),
         ("shards = 2", 'azs = ["a", "a"]', "6: azs: a is named twice"),
         ("shards = 2", "azs = []", "6: azs: at least one availability zone is needed"),
         ("shards = 2", f"azs = {list('abcdefgh')}", "6: azs: must be at most 7"),
@@ -228,7 +228,7 @@ def test_what_undoes_an_action_takes_the_same_targets() -> None:
             "11: keys: 103 operations a key; small takes at most 100",
         ),
         ('"register"\nclients = 2', '"small"\nclients = 9', "9: clients: small takes at most 8"),
-        ("keys = 3", 'keys = 3\n[[workloads]]\nkind = "register"', "13: kind: register is there twice"),
+        ("keys = 3", 'keys = 3\n[[workloads]]\nkind = "register"', "13: kind: register appears twice"),
         (
             '"register"\nclients = 2\nops_per_second = 20\nkeys = 3',
             '"transaction"\nclients = 2\nops_per_second = 20\nkeys = 1',
@@ -238,7 +238,7 @@ def test_what_undoes_an_action_takes_the_same_targets() -> None:
             "keys = 3",
             'keys = 3\n[[workloads]]\nkind = "session"\nclients = 2\nops_per_second = 20\nkeys = 3\n'
             '[[steps]]\nat_ms = 1\naction = "clock_jump"\ntarget = "all"\njump_ms = 1\n',
-            "19: action: no session can be judged by clocks that differ",
+            "19: action: the session workload cannot be checked with clock faults",
         ),
         (
             '[[workloads]]\nkind = "register"\nclients = 2\nops_per_second = 20\nkeys = 3\n',
@@ -265,7 +265,7 @@ def test_what_undoes_an_action_takes_the_same_targets() -> None:
         (
             "keys = 3",
             "keys = 3\n[expect.azimuth]\nlost_min = 0",
-            "12: azimuth: what holds for azimuth stands in [expect]",
+            "12: azimuth: put the expectations for azimuth into [expect]",
         ),
         (
             "keys = 3",
@@ -294,20 +294,23 @@ KILL = 'action = "kill"\ntarget = "az-a"'
     [
         (KILL, "1: the step has neither at_ms nor when; it needs exactly one of them"),
         (f'at_ms = 1\nwhen = "serving"\n{KILL}', "1: the step has both at_ms and when"),
-        (f"at_ms = 1\nafter_ms = 1\n{KILL}", "3: after_ms: goes with when, not with at_ms"),
+        (f"at_ms = 1\nafter_ms = 1\n{KILL}", "3: after_ms: can only be used with when, not with at_ms"),
         (f'when = "quiet"\n{KILL}', "2: when: 'quiet' is unknown; there are serving, caught_up,"),
         (
             f'when = "previous_done"\n{KILL}',
-            "2: when: previous_done speaks of steps above, and there are none",
+            "2: when: previous_done refers to earlier steps, but this is the first step",
         ),
-        (f'when = "primary_moved"\n{KILL}', "2: when: primary_moved speaks of steps above"),
+        (f'when = "primary_moved"\n{KILL}', "2: when: primary_moved refers to earlier steps"),
         (f"at_ms = 10001\n{KILL}", "2: at_ms: must be from 0 to 10000, not 10001"),
         (f"at_ms = 10000\n{KILL}", "1: the step begins at 10000 ms, and duration_ms is 10000"),
         (f'when = "serving"\nafter_ms = 10000\n{KILL}', "1: the step begins at 10000 ms"),
         (f"at_ms = 9000\nfor_ms = 1001\n{KILL}", "1: the step is over at 10001 ms, and duration_ms is 10000"),
         (f"at_ms = 4000\nrepeat = 7\nevery_ms = 1000\n{KILL}", "1: its last repetition begins at 10000 ms"),
         (f"at_ms = 1\nrepeat = 2\n{KILL}", "1: every_ms: repeat needs every_ms"),
-        (f"at_ms = 1\nevery_ms = 2\n{KILL}", "3: every_ms: goes with repeat, at least 2, or with each_az"),
+        (
+            f"at_ms = 1\nevery_ms = 2\n{KILL}",
+            "3: every_ms: needs a repeat of at least 2, or the target each_az",
+        ),
         (f"at_ms = 1\nrepeat = 0\n{KILL}", "3: repeat: must be from 1 to"),
         (
             f"at_ms = 1\nrepeat = 2\nevery_ms = 50\nfor_ms = 51\n{KILL}",
@@ -352,14 +355,17 @@ KILL = 'action = "kill"\ntarget = "az-a"'
             'at_ms = 1\naction = "kill"\ntarget = "shard:0001"',
             "4: target: 'shard:0001' does not go here; there are az-a,",
         ),
-        ('at_ms = 1\naction = "kill"\ntarget = "same"', "4: target: no step above had to find its target"),
+        (
+            'at_ms = 1\naction = "kill"\ntarget = "same"',
+            "4: target: no earlier step chooses its target at run time",
+        ),
         ('at_ms = 1\naction = "isolate"\ntarget = "all"', "4: target: 'all' does not go here"),
         (
             'at_ms = 1\naction = "transfer"\ntarget = "0001-001"',
             "4: target: '0001-001' does not go here; there are shard:0001",
         ),
         ('at_ms = 1\naction = "cut"\nfrom = "az-a"', "1: to is missing"),
-        ('at_ms = 1\naction = "cut"\nfrom = "az-a"\nto = "az-a"', "5: to: az-a does not talk to itself"),
+        ('at_ms = 1\naction = "cut"\nfrom = "az-a"\nto = "az-a"', "5: to: az-a has no link to itself"),
         ('at_ms = 1\naction = "cut"\nfrom = "all"\nto = "az-a"', "4: from: 'all' does not go here"),
         (
             'at_ms = 1\naction = "cut"\nfrom = "az-a"\nto = "az-b"\ntarget = "az-c"',
@@ -371,7 +377,7 @@ KILL = 'action = "kill"\ntarget = "az-a"'
         (f"at_ms = 1\n{KILL}\nlose_unsynced = 1", "5: lose_unsynced: must be true or false, not 1"),
         (
             'at_ms = 1\naction = "start"\ntarget = "az-a"\nfor_ms = 3',
-            "5: for_ms: start cannot be undone; there are kill,",
+            "5: for_ms: start cannot be undone; only these actions can: kill,",
         ),
         (
             'at_ms = 1\naction = "isolate"\ntarget = "az-a"\ndirection = "up"',
@@ -416,7 +422,7 @@ def test_a_mistake_in_a_step_is_one_line(step: str, message: str) -> None:
         ),
         (
             (f"at_ms = 1\n{KILL}", 'at_ms = 2\naction = "start"\ntarget = "same"'),
-            "8: target: no step above had to find its target (primary:0001, primary_az:0001,",
+            "8: target: no earlier step chooses its target at run time (primary:0001, primary_az:0001,",
         ),
         (
             (
@@ -435,7 +441,7 @@ def test_a_step_that_does_not_fit_those_above_is_refused(steps: tuple[str, ...],
 @pytest.mark.parametrize(
     ("cluster", "target", "message"),
     [
-        ('azs = ["a", "b"]', "minority", "of 2 AZs none is a minority"),
+        ('azs = ["a", "b"]', "minority", "a cluster with 2 AZs has no minority"),
         ("replicas = 0", "replica:0001", "shard 0001 has no replica"),
         ('azs = ["x", "y", "z"]', "az-a", "'az-a' is no target; there are x, y, z, 0001-002,"),
     ],

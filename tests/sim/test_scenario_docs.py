@@ -59,7 +59,7 @@ def table(head: list[str], rows: list[list[str]]) -> str:
 def targets_text(spec: ActionSpec) -> str:
     if not spec.targets:
         return "–"
-    if "shard" in spec.targets:
+    if "shard" in spec.targets or len(spec.targets) < len(NODES) / 2:
         text = ", ".join(f"`{TARGETS[kind].form}`" for kind in TARGETS if kind in spec.targets)
     else:
         missing = [f"`{TARGETS[kind].form}`" for kind in TARGETS if kind in NODES - spec.targets]
@@ -112,7 +112,7 @@ def conditions_table() -> str:
 
 def targets_table() -> str:
     rows = [[f"`{spec.form}`", spec.text, "yes" if spec.found else "–"] for spec in TARGETS.values()]
-    return table(["target", "is", "has to be found"], rows)
+    return table(["target", "is", "chosen at run time"], rows)
 
 
 PRINTED: dict[str, tuple[Path, Callable[[], str]]] = {

@@ -1,4 +1,4 @@
-"""The checkers: what clients saw, and whether any correct system could have shown it.
+"""The checkers decide whether a correct system could have produced the history that clients saw.
 
 They are pure functions over a history (cluster/sim/history.py); none of them knows how it came about. Each
 workload is designed so that the reply is the witness, which makes checking a sort and a sweep, not a search:
@@ -22,7 +22,7 @@ workload is designed so that the reply is the witness, which makes checking a so
 | message, broadcast | `messages` | unique values | O(n log n) for each subscriber |
 | effects | `digests` | replicas that stand still | one comparison for each node |
 
-`ladder` (states that climb by one) and `findings` are what they share; `dependencies` and `graphs` (circles)
+`ladder` (states that climb by one) and `findings` are what they share; `dependencies` and `graphs` (cycles)
 serve `transactions`.
 
 All are sound: what an order explains is accepted. All but `transactions`, `sessions`, `boards`, `places`,
@@ -39,7 +39,7 @@ value can be lost, once for each final read that lacks it: the older ones would 
 At most 100 violations of a kind are kept for each key.
 
 Left out: the order that one client's own operations have beyond their times (a client that does not wait is
-two clients), and whether a history is long or contended enough to prove anything; whoever made it knows.
+two clients), and whether a history is long or contended enough to prove anything; the caller must judge that.
 """
 
 from collections.abc import Callable, Sequence
@@ -108,7 +108,7 @@ def check_history(history: Sequence[Op]) -> list[Violation]:
     violations = list(malformed(history))
     for op in history:
         if op.workload not in CHECKERS and op.workload not in (WHOLE_HISTORY, NOT_JUDGED):
-            text = f"#{op.number}: nobody checks workload {op.workload}"
+            text = f"#{op.number}: there is no checker for workload {op.workload}"
             violations.append(Violation(NOT_LINEARIZABLE, op.key, text, (op.number,)))
     for workload, check in CHECKERS.items():
         for key, ops in by_key(of_workload(history, workload)).items():

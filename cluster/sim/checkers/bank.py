@@ -91,7 +91,7 @@ def _check_audit(op: Op, balances: Sequence[object], entries: Sequence[object], 
     for each in entries:
         entry = parse_entry(each)
         if entry is None:
-            return  # which nobody pushed: the list's checker says so
+            return  # never pushed: the list's checker reports it
         apply_entry(expected, entry)
     wrong = [
         (account, balance, expected.get(account, 0))

@@ -69,7 +69,7 @@ def _board(op: Op, findings: Findings) -> Board | None:
                 return None
     found = {player: score for score, player in scores}
     if scores != sorted(scores, reverse=True) or len(found) != len(scores):
-        findings.add(ORDER, f"#{op.number} shows a board that does not stand in order", op)
+        findings.add(ORDER, f"#{op.number} shows a board that is not sorted", op)
     return Board(op, found, op.began_us)
 
 

@@ -1,11 +1,11 @@
 """Workload chain: `SET k v GET` → the old value, and `GET k`. Values are unique.
 
 An acknowledged operation names the one right before it, so the operations form runs that must stand in the
-history without a gap. A run starts at the first state or at a write in doubt whose value somebody claims:
-what that replaced is unknown. The history is linearizable iff
+history without a gap. A run starts at the first state or at a write in doubt whose value another write
+claims: what that replaced is unknown. The history is linearizable iff
 
-1. claimed and read values were written by somebody, and each is claimed once;
-2. no run is a circle, and each follows real time, its reads included;
+1. claimed and read values were written by a client, and each is claimed once;
+2. no run is a cycle, and each follows real time, its reads included;
 3. runs can be put one after another, the one from the first state foremost. They are zones (zones.py): it is
    enough that no two of them must each precede the other.
 
@@ -34,13 +34,13 @@ from azimuth.cluster.sim.history import (
 
 @dataclass(slots=True, eq=False)
 class Link:
-    """One value in the chain: its write, who claims it, who reads it."""
+    """One value in the chain: its write, and the operations that claim or read it."""
 
     write: Op | None  # None wrote the first value
     before: "Link | None" = None
     after: "list[Link]" = field(default_factory=list)
     reads: list[Op] = field(default_factory=list)
-    dropped: bool = False  # lost, or in a circle: already a finding
+    dropped: bool = False  # lost, or in a cycle: already a finding
 
     @property
     def began_us(self) -> int:
@@ -56,7 +56,7 @@ def check_chain(key: str, ops: Sequence[Op]) -> list[Violation]:
     check = ChainCheck(key, ops)
     check.add_claims()
     check.add_reads()
-    check.drop_circles()
+    check.drop_cycles()
     check.drop_lost()
     check.check_forks()
     check.check_runs()
@@ -92,7 +92,7 @@ class ChainCheck:
             return None
         link = self.links.get(value)
         if link is None or link.write is op:
-            whose = "its own" if link else "which nobody wrote"
+            whose = "its own" if link else "which no client wrote"
             self.findings.add(ABORTED_READ, f"#{op.number} returned {shown(value)}, {whose}", op)
             return None
         if link.write and link.write.result is Result.FAIL:
@@ -127,7 +127,7 @@ class ChainCheck:
 
     # Leaving out what is certainly wrong.
 
-    def drop_circles(self) -> None:
+    def drop_cycles(self) -> None:
         rooted: set[str | None] = set()
         for root in self.roots():
             rooted.update(self.value(link) for link in subtree(root))
@@ -140,9 +140,9 @@ class ChainCheck:
                 assert link.before is not None
                 link = link.before
             if not link.dropped:
-                circle = list(path.values())[list(path).index(self.value(link)) :]
-                text = f"{len(circle)} operations in a circle, each returned the value of the next"
-                self.findings.add(NOT_LINEARIZABLE, text, *(one.write for one in circle))
+                cycle = list(path.values())[list(path).index(self.value(link)) :]
+                text = f"{len(cycle)} operations in a cycle, each returned the value of the next"
+                self.findings.add(NOT_LINEARIZABLE, text, *(one.write for one in cycle))
             for one in path.values():
                 one.dropped = True
 

@@ -1,8 +1,8 @@
 """Workload counter: `INCR k` → the new value, `GET k` → the value, from 0.
 
-Every reply is a height (ladder.py). Two acknowledged increments with one number: somebody's was applied on
-a state that lacked the other's, or was answered twice. A counter cannot tell an increment that was applied
-twice from a failed one that was applied once; both show as a value that nobody can account for.
+Every reply is a height (ladder.py). If two acknowledged increments return the same number, one was applied on
+a state that lacked the other, or was answered twice. A counter cannot tell an increment that was applied
+twice from a failed one that was applied once; both show as a value that no operation explains.
 """
 
 from collections.abc import Sequence

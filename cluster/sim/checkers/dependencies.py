@@ -1,9 +1,10 @@
-"""What one transaction must precede, as a graph (transactions.py says what its edges mean).
+"""The dependency graph of transactions (transactions.py explains its edges).
 
 Besides a node for each transaction there are nodes that only pass an order on. Real time has one for each
 end: a transaction points to the node of its end, each such node to the next, and the last before a begin to
 the transaction that begins, so n operations cost 2n edges and not n². A key has one for the end of what is
-known: whoever has read all of it comes before it, whoever pushed nobody knows where comes behind it.
+known: transactions that read all of it come before that node, and pushes with an unknown position come after
+it.
 """
 
 from bisect import bisect_left, bisect_right
@@ -80,7 +81,7 @@ class Graph:
         reads: list[tuple[int, int]],
         unplaced: list[int],
     ) -> None:
-        """They stand behind every position up to the first that nobody is known to have taken."""
+        """These pushes come after every position up to the first one without a known writer."""
         taken = {check.position(value) for value in check.pushes}
         filled = len(check.list)
         while filled + 1 in taken:

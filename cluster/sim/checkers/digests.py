@@ -1,8 +1,8 @@
 """Any workload: replicas that have applied the same effects hold the same data.
 
 A node reports the offset up to which it has applied its shard's effect stream and a digest of its whole
-dataset there. Equal offsets with different digests are a broken promise at any time. At the end, when nobody
-writes and all have caught up, the offsets must be equal too, or there was nothing to compare.
+dataset there. Equal offsets with different digests are a broken promise at any time. At the end, when no
+client writes and all replicas have caught up, the offsets must be equal too, or there was nothing to compare.
 """
 
 from collections.abc import Mapping

@@ -92,7 +92,7 @@ def is_count(reply: object, least: int) -> TypeGuard[int]:
 
 
 def malformed(history: Sequence[Op]) -> Iterator[Violation]:
-    """What is wrong with the history itself; whoever wrote it is at fault, not the system."""
+    """Defects of the history itself. They are bugs of the recorder, not of the system under test."""
     numbers: set[int] = set()
     for op in history:
         if op.result is Result.OK and op.ended_us < op.began_us:

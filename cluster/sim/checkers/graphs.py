@@ -1,4 +1,4 @@
-"""Directed graphs of integers for the transaction checker: circles, and the shortest one through them.
+"""Finds cycles, and the shortest cycle, in directed graphs of integers, for the transaction checker.
 
 Everything is iterative: a history of a million operations is a path of a million steps.
 """
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 Edges = Sequence[Sequence[tuple[int, str]]]  # for each node: (to, what it means)
 
 
-STARTS_MAX = 32  # from how many nodes of one component the shortest circle is looked for
+STARTS_MAX = 32  # from how many nodes of one component the shortest cycle is looked for
 
 
 def components(edges: Edges) -> list[list[int]]:
@@ -53,8 +53,8 @@ def components(edges: Edges) -> list[list[int]]:
     return sorted(found)
 
 
-def shortest_circle(edges: Edges, component: Sequence[int], real: int) -> list[tuple[int, str]]:
-    """The fewest nodes below `real` that lie on one circle, each with the meaning of the edge that leaves it.
+def shortest_cycle(edges: Edges, component: Sequence[int], real: int) -> list[tuple[int, str]]:
+    """The fewest nodes below `real` that lie on one cycle, each with the meaning of the edge that leaves it.
 
     Nodes from `real` on only pass an order on; they cost nothing and are left out. Looked for from the first
     few nodes of the component: a longer one may be found where the shortest passes none of them.
@@ -62,13 +62,13 @@ def shortest_circle(edges: Edges, component: Sequence[int], real: int) -> list[t
     inside = set(component)
     best: list[tuple[int, str]] = []
     for start in [node for node in component if node < real][:STARTS_MAX]:
-        circle = _circle_from(edges, inside, real, start)
-        if not best or len(circle) < len(best):
-            best = circle
+        cycle = _cycle_from(edges, inside, real, start)
+        if not best or len(cycle) < len(best):
+            best = cycle
     return best
 
 
-def _circle_from(edges: Edges, inside: set[int], real: int, start: int) -> list[tuple[int, str]]:
+def _cycle_from(edges: Edges, inside: set[int], real: int, start: int) -> list[tuple[int, str]]:
     """Breadth first with steps of cost 0 and 1, until the start is reached again."""
     came_from: dict[int, tuple[int, str]] = {}
     cost = {start: 0}
@@ -96,10 +96,10 @@ def _circle_from(edges: Edges, inside: set[int], real: int, start: int) -> list[
 def _path_back(
     came_from: dict[int, tuple[int, str]], node: int, meaning: str, start: int, real: int
 ) -> list[tuple[int, str]]:
-    circle: list[tuple[int, str]] = []
+    cycle: list[tuple[int, str]] = []
     while True:
         if node < real:
-            circle.append((node, meaning))
+            cycle.append((node, meaning))
         if node == start:
-            return circle[::-1]
+            return cycle[::-1]
         node, meaning = came_from[node]

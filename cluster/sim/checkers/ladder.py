@@ -42,18 +42,18 @@ def falls(rungs: Sequence[Rung]) -> Iterator[tuple[Rung, Rung]]:
 
 
 def unexplained(rungs: Sequence[Rung], taken: set[int], doubts: Sequence[Op]) -> tuple[int, Rung | None]:
-    """How many rungs nobody can have taken, and the operation that proves it for the lowest of them.
+    """How many rungs no write can have taken, and the operation that proves it for the lowest of them.
 
     `taken` are the heights whose writes are known, `doubts` the writes that may have taken one of the others.
-    Each of those must have begun before anybody who saw the state at least that high had ended. Higher rungs
-    leave more time, so giving the earliest writes to the lowest rungs is best.
+    Each of those must have begun before any operation that saw the state at least that high had ended. Higher
+    rungs leave more time, so giving the earliest writes to the lowest rungs is best.
     """
-    earliest: dict[int, Rung] = {}  # height -> who saw it and ended first
+    earliest: dict[int, Rung] = {}  # height -> its earliest-ending observer
     for rung in rungs:
         if rung.ended_us <= earliest.setdefault(rung.height, rung).ended_us:
             earliest[rung.height] = rung
     heights = sorted(earliest)
-    proofs: list[Rung] = []  # from the top: who saw the state at least so high and ended first
+    proofs: list[Rung] = []  # from the top: the earliest-ending observer of at least this height
     for height in reversed(heights):
         proofs.append(min([earliest[height], *proofs[-1:]], key=lambda rung: rung.ended_us))
     begins = sorted(op.began_us for op in doubts)

@@ -101,7 +101,7 @@ def _may_return(op: Op, findings: Findings, written: set[str], failed: set[str])
     reply = op.reply
     if op.command == "GET" and isinstance(reply, str):
         if reply not in written:
-            whose = "whose only writes failed" if reply in failed else "which nobody wrote"
+            whose = "whose only writes failed" if reply in failed else "which no client wrote"
             findings.add(ABORTED_READ, f"#{op.number} shows {shown(reply)}, {whose}", op)
         return reply in written
     if op.command in ("GET", "SET"):

@@ -1,9 +1,9 @@
 """Workload list: `RPUSH k v` → the length after it, `LRANGE k` → all values. Values are unique.
 
-A list only grows, so there is one list of which every read is a beginning: the longest read is taken for it.
-The value whose push returned n stands at position n in every read that is long enough. What is left is a
-question of heights (ladder.py): lengths follow real time, and the positions that nobody accounts for can be
-given to pushes in doubt. Cost: O(n log n) and once over every read.
+A list only grows, so there is one list of which every read is a prefix: the longest read is taken for it. The
+value whose push returned n stands at position n in every read that is long enough. What is left is a question
+of heights (ladder.py): lengths follow real time, and the unexplained positions can be given to pushes in
+doubt. Cost: O(n log n) and once over every read.
 
 A read that disagrees with the longest one is a finding by itself and is not asked about lengths, because
 after a fork of the history everything would follow from it. Nor is a push that is lost or out of place.
@@ -125,11 +125,11 @@ class ListCheck:
                     self.name(value, LOST_WRITE, text, op, read.op)
 
     def check_elements(self, view: Read) -> None:
-        """Only values that somebody pushed, each once."""
+        """Only values that a client pushed, each once."""
         places: dict[str, int] = {}
         for place, value in enumerate(view.values, 1):
             if not isinstance(value, str) or value not in self.pushes:
-                text = f"#{view.op.number} shows {shown(value)} at {place}, which nobody pushed"
+                text = f"#{view.op.number} shows {shown(value)} at {place}, which no client pushed"
                 self.findings.add(ABORTED_READ, text, view.op)
                 continue
             op = self.pushes[value]
@@ -174,7 +174,7 @@ class ListCheck:
                 self.name(value, ORDER, text, one, other)
 
     def check_lengths(self) -> None:
-        """Lengths follow real time, and somebody may have pushed what stands at every position."""
+        """Lengths follow real time, and a push can explain every position."""
         rungs = [Rung(read.op, len(read.values), climbs=False) for read in self.reads if read.agrees]
         for value, op in self.pushes.items():
             height = self.position(value)

@@ -4,7 +4,7 @@
 
 Pub/sub promises little, in Redis and here: a message reaches a subscriber once or not at all. So only
 
-1. nobody hears what was never published, or what failed to be, or was published only afterwards;
+1. no subscriber receives a message that was never published, failed, or was published only later;
 2. no subscriber hears a message twice;
 3. of two messages one after the other no subscriber hears the second first. Of a broadcast that is not
    promised: what was said at different nodes takes different ways.
@@ -48,11 +48,11 @@ def _check_heard(op: Op, published: dict[str, Op], findings: Findings, ordered: 
         findings.odd_reply(op)
         return
     known: dict[str, Op] = {}
-    latest: Op | None = None  # of those heard so far, who began last
+    latest: Op | None = None  # of those heard so far, the one that began last
     for value in heard:
         source = published.get(value) if isinstance(value, str) else None
         if source is None or source.result is Result.FAIL or source.began_us > op.ended_us:
-            why = "which nobody had published"
+            why = "which no client had published"
             if source is not None and source.result is Result.FAIL:
                 why = f"of #{source.number}, which failed"
             findings.add(ABORTED_READ, f"#{op.number} heard {shown(value)}, {why}", source, op)

@@ -94,7 +94,7 @@ def _check_positions(
                 _check_place(op, member, (lon, lat), put, findings)
                 positions.append(op)
             case [float(), float()]:
-                text = f"#{op.number} shows {shown(member)}, which nobody had added"
+                text = f"#{op.number} shows {shown(member)}, which no client had added"
                 findings.add(ABORTED_READ, text, op, add)
             case _:
                 findings.odd_reply(op)

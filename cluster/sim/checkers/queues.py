@@ -1,13 +1,13 @@
 """Workload queue: `RPUSH k v` → the length, `BLPOP k` → a value or, when the time is over, nothing. Values
-are unique; what nobody took is read in the end (`REST`), when some operations may still be under way.
+are unique; the remaining values are read in the end (`REST`), when some operations may still be under way.
 
 Each value goes to one worker. So
 
-1. nobody takes, or finds at the end, what was never pushed, or failed to be, or was pushed only afterwards;
+1. no client takes, or finds at the end, a value that was never pushed, failed, or was pushed only later;
 2. no value is taken twice, and none is still there after it was taken;
 3. what was acknowledged is taken, or there in the end. A take in doubt may have had one value, and no more;
 4. first in, first out: of two pushes one after the other the second is not taken before the first;
-5. who gets nothing has found the queue empty: no value stood in it all the time.
+5. a client gets nothing only from an empty queue: no value was in it during the whole operation.
 
 Sound, not exact: 4 and 5 look at pairs only. Cost: O(n log n).
 """
@@ -30,7 +30,7 @@ from azimuth.cluster.sim.history import (
 
 @dataclass(slots=True, eq=False)
 class Item:
-    """A value that somebody took, or that is still there."""
+    """A value that a client took, or that is still there."""
 
     push: Op
     take: Op
@@ -76,7 +76,7 @@ def _note(value: object, op: Op, pushes: dict[str, Op], items: dict[str, Item], 
     """Rules 1 and 2."""
     push = pushes.get(value) if isinstance(value, str) else None
     if push is None or push.result is Result.FAIL:
-        whose = f"of #{push.number}, which failed" if push else "which nobody pushed"
+        whose = f"of #{push.number}, which failed" if push else "which no client pushed"
         findings.add(ABORTED_READ, f"#{op.number} got {shown(value)}, {whose}", push, op)
         return
     assert isinstance(value, str)
@@ -93,7 +93,7 @@ def _note(value: object, op: Op, pushes: dict[str, Op], items: dict[str, Item], 
 
 
 def _seen_before_taken(one: Op, other: Op) -> Op | None:
-    """Whoever took it, if the other only saw it and may have been first."""
+    """The operation that took the value, if the other one only saw it and may have been first."""
     rest, take = (one, other) if one.command == "REST" else (other, one)
     both = (rest.command, take.command) == ("REST", "TAKE")
     return take if both and rest.began_us <= take.ended_us else None
@@ -102,14 +102,14 @@ def _seen_before_taken(one: Op, other: Op) -> Op | None:
 def _check_lost(
     ops: Sequence[Op], pushes: dict[str, Op], items: dict[str, Item], rest_us: int, findings: Findings
 ) -> None:
-    """Rule 3. `rest_us`: then somebody began to look at what is left."""
+    """Rule 3. `rest_us` is when the read of the remaining values began."""
     ended = [(value, op) for value, op in pushes.items() if op.result is Result.OK and op.ended_us < rest_us]
     missing = [op for value, op in ended if value not in items]
     doubtful = [op for op in ops if op.command == "TAKE" and op.result is Result.DOUBT]
     for op in missing[len(doubtful) :]:
         text = (
-            f"{shown(op.argument)} of #{op.number} is acknowledged, and nobody has it: {len(missing)} are "
-            f"missing, and {len(doubtful)} takes are in doubt"
+            f"{shown(op.argument)} of #{op.number} is acknowledged, but was neither taken nor left"
+            f" in the queue: {len(missing)} are missing, and {len(doubtful)} takes are in doubt"
         )
         findings.add(LOST_WRITE, text, op)
 

@@ -1,10 +1,10 @@
 """Workload session: `SET k v PX ttl` and `GET k`. Values are unique; each is gone when its time is over.
 
-When a write takes effect, its expiry is fixed on the wall clock of the primary of that moment; whoever is
-primary later compares it with its own. So a value expires `ttl` after it took effect, give or take
-`CLOCKS_APART_US`: how far the wall clocks of a shard may be apart. Whoever makes the history vouches for
-that. Of a write only the bounds of its effect are known: not before it began, and *by then* when it was
-acknowledged or the first read that shows it had ended. Hence
+When a write takes effect, its expiry is fixed on the wall clock of the primary of that moment; a later
+primary compares it with its own clock. So a value expires `ttl` after it took effect, give or take
+`CLOCKS_APART_US`: how far the wall clocks of a shard may be apart. The caller guarantees that bound. Of a
+write only the bounds of its effect are known: not before it began, and *by then* when it was acknowledged or
+the first read that shows it had ended. Hence
 
 1. reads that show values are those of a register (zones.py): nothing failed, foreign, stale or lost;
 2. a value is not shown by a read that begins `ttl` and the slack after the value was in effect;
@@ -14,7 +14,7 @@ acknowledged or the first read that shows it had ended. Hence
 4. a read does not show nothing between two moments at which one value was there.
 
 1 is exact, and nothing that a correct system shows is refused. Left out: giving the reads that show nothing
-to particular expiries all together; 3 and 4 ask each of them by itself. So a circle of three and more, in
+to particular expiries all together; 3 and 4 ask each of them by itself. So a cycle of three and more, in
 which each read alone could be explained, is not found. Cost: O(n log n) for each time to live in use, and for
 each read that shows nothing a walk back to the newest value that it should show.
 """

@@ -73,7 +73,7 @@ def _reads(ops: Sequence[Op], adds: dict[str, Op], findings: Findings) -> list[R
             if add is None or add.result is Result.FAIL:
                 if shown(value) not in told:
                     told.add(shown(value))
-                    whose = f"of #{add.number}, which failed" if add else "which nobody added"
+                    whose = f"of #{add.number}, which failed" if add else "which no client added"
                     findings.add(ABORTED_READ, f"#{op.number} shows {shown(value)}, {whose}", add, op)
                 continue
             assert isinstance(value, str)

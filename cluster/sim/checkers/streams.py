@@ -1,10 +1,10 @@
 """Workload stream: `XADD k * f v` → id, `XRANGE k - +`, `XREVRANGE k + - COUNT n`. Values are unique.
 
-A stream only grows at its end, and ids rise, so the ids that anybody was told or shown are its entries in
-their order, whoever looks. Hence
+A stream only grows at its end, and ids rise. So all ids in replies are its entries, in the same order for
+every client. Hence
 
-1. a read stands in the order of ids and shows only values that somebody added, each under one id, the one
-   that its XADD returned;
+1. a read is sorted by id and shows only values that a client added, each under one id, the one that its XADD
+   returned;
 2. a read has no holes: of the known ids it shows all up to the newest that it shows (of the newest n: all
    from the oldest that it shows);
 3. ids follow real time: an entry that was added later stands higher than everything acknowledged or shown
@@ -121,7 +121,7 @@ class StreamCheck:
     def may_show(self, op: Op, place: Id, value: str) -> bool:
         add = self.adds.get(value)
         if add is None or add.result is Result.FAIL:
-            whose = f"of #{add.number}, which failed" if add else "which nobody added"
+            whose = f"of #{add.number}, which failed" if add else "which no client added"
             self.name(value, ABORTED_READ, f"#{op.number} shows {shown(value)}, {whose}", add, op)
             return False
         if op.ended_us < add.began_us:

@@ -7,14 +7,14 @@ Alvaro 2020). It must be strictly serializable: one order of the transactions, w
 3. All or nothing: if a push of a transaction was seen, a final read that began later shows its others.
 4. Across keys, a graph: a push precedes the next push of its key (ww), a push precedes the reads that show it
    last (wr), a read precedes the next push that it doesn't show (rw), and a transaction precedes those that
-   began after it had ended (time). A circle is a contradiction.
+   began after it had ended (time). A cycle is a contradiction.
 
 The positions of pushes are those that acknowledged ones returned and those in the longest read. A transaction
 in doubt counts only if one of its pushes was seen; its unseen pushes then stand behind all known positions
 without a gap. Cost: O(n log n).
 
-What rules 1 to 3 named is left out of the graph, because circles would only repeat it. Left out altogether:
-giving positions that nobody accounts for to particular transactions in doubt; rule 1 only counts them.
+What rules 1 to 3 named is left out of the graph, because cycles would only repeat it. Left out altogether:
+giving unexplained positions to particular transactions in doubt; rule 1 only counts them.
 """
 
 from bisect import bisect_left
@@ -23,7 +23,7 @@ from dataclasses import dataclass
 
 from azimuth.cluster.sim.checkers.dependencies import Graph
 from azimuth.cluster.sim.checkers.findings import KIND_MAX, Findings, bounded, shown
-from azimuth.cluster.sim.checkers.graphs import components, shortest_circle
+from azimuth.cluster.sim.checkers.graphs import components, shortest_cycle
 from azimuth.cluster.sim.checkers.lists import ListCheck
 from azimuth.cluster.sim.history import CYCLE, NEVER_US, ORDER, Op, Result, Violation
 
@@ -64,7 +64,7 @@ class TransactionCheck:
         crowded = list(self.check_inside())
         named = {number for violation in self.violations for number in violation.ops}
         clean = [txn for txn in self.txns if txn.happened and txn.op.number not in named]
-        explained = self.check_circles(clean)
+        explained = self.check_cycles(clean)
         for violation in crowded:
             if explained.isdisjoint(violation.ops):
                 self.violations.append(violation)
@@ -156,7 +156,7 @@ class TransactionCheck:
                     break
 
     def check_inside(self) -> Iterator[Violation]:
-        """Rule 2. What shows too little is a finding. What shows too much is yielded, because a circle with
+        """Rule 2. What shows too little is a finding. What shows too much is yielded, because a cycle with
         the transaction that came between would tell more."""
         for txn in self.txns:
             lengths: dict[str, int] = {}  # key -> its length as this transaction must see it
@@ -185,8 +185,8 @@ class TransactionCheck:
             return len(part.reply)
         return None
 
-    def check_circles(self, clean: list[Txn]) -> set[int]:
-        """Rule 4. Returns the numbers of all transactions that lie on some circle."""
+    def check_cycles(self, clean: list[Txn]) -> set[int]:
+        """Rule 4. Returns the numbers of all transactions that lie on some cycle."""
         ops = [txn.op for txn in clean]
         graph = Graph(ops)
         graph.add_time()
@@ -195,9 +195,9 @@ class TransactionCheck:
         explained: set[int] = set()
         for component in components(graph.edges)[:KIND_MAX]:
             explained.update(ops[node].number for node in component if node < len(ops))
-            circle = shortest_circle(graph.edges, component, len(ops))
-            path = "".join(f"#{ops[node].number} -{meaning}-> " for node, meaning in circle)
-            numbers = tuple(ops[node].number for node, _ in circle)
-            key = ops[circle[0][0]].key
+            cycle = shortest_cycle(graph.edges, component, len(ops))
+            path = "".join(f"#{ops[node].number} -{meaning}-> " for node, meaning in cycle)
+            numbers = tuple(ops[node].number for node, _ in cycle)
+            key = ops[cycle[0][0]].key
             self.violations.append(Violation(CYCLE, key, f"{path}#{numbers[0]}", numbers))
         return explained

@@ -4,12 +4,13 @@ A value's *zone* runs from the earliest end to the latest begin among its write 
 forward, the register held the value all that time; where it runs backward, all of them overlap and one
 instant between is enough. A history is linearizable iff
 
-1. every read shows a value that somebody wrote, and does not end before that write begins;
+1. every read shows a value that a client wrote, and does not end before that write begins;
 2. no two forward zones overlap; 3. no backward zone lies within a forward one.
 
 Both 2 and 3 say: of two values, each would have to be older than the other. Most often one of the reads is
 plainly wrong: value b was written after a had been seen and was itself seen before a read began that still
-shows a. Such reads are named one by one and then left out; what remains in conflict is blamed on nobody.
+shows a. Such reads are named one by one and then left out; remaining conflicts are not attributed to a single
+read.
 
 Ends that coincide with begins are concurrent. A write in doubt may take effect at any time after it began;
 unless its value was read, it counts as never made. The first value, None, was written before everything.
@@ -120,7 +121,7 @@ def _reads(ops: Sequence[Op], zones: dict[str | None, Zone], findings: Findings)
             continue
         zone = zones.get(value)
         if zone is None:
-            findings.add(ABORTED_READ, f"#{op.number} shows {shown(value)}, which nobody wrote", op)
+            findings.add(ABORTED_READ, f"#{op.number} shows {shown(value)}, which no client wrote", op)
         elif zone.write is not None and zone.write.result is Result.FAIL:
             text = f"#{op.number} shows {shown(value)}, of #{zone.write.number}, which failed"
             findings.add(ABORTED_READ, text, zone.write, op)

@@ -1,20 +1,16 @@
 """The commands of the model engine that are about a connection, and not only about data."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.sim.model.commands import COMMAND_TABLE
 from azimuth.cluster.sim.model.keyspace import integer
-from azimuth.cluster.sim.model.lane import ModelLane
+from azimuth.cluster.sim.model.lane import LaneHost, ModelLane
 from azimuth.cluster.sim.model.replies import NULL_ARRAY, OK, Push, Refused, Reply, Status, wrong_arity
 from azimuth.cluster.sim.model.scripts import SCRIPTS
 
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.model.engine import ModelEngine
 
-
-def _ping(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
+def _ping(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     if len(argv) > 2:
         raise wrong_arity(b"ping")
     if engine.busy_reply:
@@ -22,7 +18,7 @@ def _ping(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
     return argv[1] if len(argv) == 2 else Status(b"PONG")
 
 
-def _select(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
+def _select(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     database = integer(argv[1])
     if not 0 <= database < DATABASES:
         raise Refused("ERR DB index is out of range")
@@ -30,13 +26,13 @@ def _select(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
     return OK
 
 
-def _hello(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
+def _hello(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     if len(argv) > 1:
         version = integer(argv[1], Refused("ERR Protocol version is not an integer or out of range"))
         if version not in (2, 3):
             raise Refused("NOPROTO unsupported protocol version")
         if len(argv) == 5 and argv[2].lower() == b"auth":
-            if argv[3] != b"default":  # the only user there is, who needs no password
+            if argv[3] != b"default":  # the only user; it needs no password
                 raise Refused("WRONGPASS invalid username-password pair or user is disabled.")
         elif len(argv) > 2:
             raise Refused(f"ERR Syntax error in HELLO option '{argv[2].decode(errors='replace')}'")
@@ -53,7 +49,7 @@ def _hello(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
     }
 
 
-def _command(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
+def _command(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     if len(argv) > 1:
         return len(COMMAND_TABLE)
     return [_as_reply(entry) for entry in COMMAND_TABLE]
@@ -64,24 +60,24 @@ def _as_reply(entry: Sequence[object]) -> Reply:
     return [_as_reply(part) if isinstance(part, list) else part for part in entry]  # type: ignore[misc]  # leaves are bytes and ints
 
 
-def _multi(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
+def _multi(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     lane.queued = []
     return OK
 
 
-def _discard(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
+def _discard(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     if lane.queued is None:
         raise Refused("ERR DISCARD without MULTI")
     lane.leave_multi()
     return OK
 
 
-def _unwatch(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
+def _unwatch(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     lane.unwatch()
     return OK
 
 
-def _client(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
+def _client(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     match argv[1].lower():
         case b"id":
             return lane.client_id
@@ -102,7 +98,7 @@ def _client(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
             return OK
 
 
-def _config(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
+def _config(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     """It takes any parameter, and knows those that it was told."""
     if argv[1].lower() == b"set":
         engine.parameters.update(zip(argv[2::2], argv[3::2], strict=True))
@@ -110,7 +106,7 @@ def _config(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
     return {name: value for name, value in sorted(engine.parameters.items()) if name in argv[2:]}
 
 
-def _blpop(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
+def _blpop(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     try:
         timeout_s = float(argv[-1])
     except ValueError:
@@ -123,7 +119,7 @@ def _blpop(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
     return NULL_ARRAY if found is None else found
 
 
-def _eval(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
+def _eval(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     count = integer(argv[2])
     if count < 0:
         raise Refused("ERR Number of keys can't be negative")
@@ -137,7 +133,7 @@ def _eval(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
     return twin(engine.call, argv[3 : 3 + count], argv[3 + count :])
 
 
-def _subscribe(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
+def _subscribe(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     name = argv[0].lower()
     kind = b"smessage" if name.startswith(b"ss") else b"message"
     if len(argv) > 2:
@@ -146,7 +142,7 @@ def _subscribe(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Rep
     return Push([name, argv[1], sum(each == kind for each, _ in lane.channels)])
 
 
-def _unsubscribe(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> Reply:
+def _unsubscribe(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     name = argv[0].lower()
     kind = b"smessage" if name.startswith(b"su") else b"message"
     channels = argv[1:] or [channel for each, channel in lane.channels if each == kind]
@@ -159,7 +155,7 @@ def _unsubscribe(engine: "ModelEngine", lane: ModelLane, argv: list[bytes]) -> R
 
 # How subscribers are told of a message that was published so.
 MESSAGES = {b"publish": b"message", b"spublish": b"smessage"}
-_Handler = Callable[["ModelEngine", ModelLane, list[bytes]], Reply]
+_Handler = Callable[[LaneHost, ModelLane, list[bytes]], Reply]
 HANDLERS: dict[bytes, _Handler] = {
     b"blpop": _blpop,
     b"eval": _eval,

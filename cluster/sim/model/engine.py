@@ -104,7 +104,7 @@ class ModelEngine:
         self._state = _State.STOPPED
         self._role_changes = 0  # tells a promotion from one that a demotion overtook
         self._lanes: dict[int, ModelLane] = {}  # by client id
-        self._blocked: list[ModelLane] = []  # who waits longest is served first
+        self._blocked: list[ModelLane] = []  # the longest waiter is served first
         self._in_exec = False
         self._clients = 0
         self._start_over()
@@ -208,7 +208,8 @@ class ModelEngine:
         self._answer(proceed)
 
     def _answer(self, act: Callable[[], None]) -> None:
-        """On the connection that asked. If it is gone, or the next one has not asked yet, to nobody."""
+        """Answer on the connection that asked. Do nothing if it is gone, or the next one has not asked
+        yet."""
         feed = self._feed
         if feed is None or not feed.asked:
             return
@@ -433,7 +434,7 @@ class ModelEngine:
         self._blocked.append(lane)
 
     def _serve_blocked(self) -> None:
-        """What somebody waits for may be there: each gets it in a unit of its own."""
+        """Serve blocked clients whose data has arrived, each in its own unit."""
         for lane in list(self._blocked):
             self._begin_unit(lane.database)
             found = self.pop_first(lane.blocks_on)

@@ -2,21 +2,41 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.sim.model import data
 from azimuth.cluster.sim.model.reading import CommandReader
 from azimuth.cluster.sim.model.replies import Refused, Reply, encode, wrong_arity
 
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.model.engine import ModelEngine
+
+class LaneHost(Protocol):
+    """What a connection and its commands need of the model engine."""
+
+    busy_reply: bytes
+    parameters: dict[bytes, bytes]
+
+    @property
+    def is_primary(self) -> bool: ...
+    @property
+    def may_block(self) -> bool: ...
+    def later(self, act: Callable[[], None]) -> None: ...
+    def forget_lane(self, lane: "ModelLane") -> None: ...
+    def execute(self, lane: "ModelLane", argv: list[bytes]) -> Reply: ...
+    def exec(self, lane: "ModelLane") -> Reply: ...
+    def watch(self, lane: "ModelLane", keys: Sequence[bytes]) -> Reply: ...
+    def block(self, lane: "ModelLane", keys: Sequence[bytes], timeout_s: float) -> None: ...
+    def unblock(self, client_id: int, reply: Reply) -> int: ...
+    def pop_first(self, keys: Sequence[bytes]) -> Reply: ...
+    def call(self, argv: list[bytes]) -> Reply: ...
+    def publish(self, kind: bytes, argv: list[bytes]) -> int: ...
+    def role(self) -> Reply: ...
 
 
 class ModelLane:
     def __init__(
         self,
-        engine: "ModelEngine",
+        engine: LaneHost,
         client_id: int,
         on_data: Callable[[bytes], None],
         on_closed: Callable[[], None],

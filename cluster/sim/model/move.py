@@ -1,4 +1,4 @@
-"""What moves a key from one model engine to another: SCAN, DUMP, RESTORE and PEXPIRETIME.
+"""The commands that move a key between model engines: SCAN, DUMP, RESTORE and PEXPIRETIME.
 
 A dumped value is what its row in a snapshot holds (snapshot.py) behind a mark of the version that wrote
 it: an older engine refuses what a newer one wrote, as Valkey does. SCAN goes through the keys in the order of

@@ -1,4 +1,4 @@
-"""Commands, cut out of what a lane or the feed delivers."""
+"""Parses commands from the bytes of a lane or the feed."""
 
 from collections.abc import Sequence
 from functools import lru_cache
@@ -66,7 +66,7 @@ def cut_whole(piece: bytes) -> tuple[tuple[tuple[bytes, ...], int], ...] | None:
             found.append((tuple(argv), reader.consumed - before))
             before = reader.consumed
     except EngineError:
-        return None  # whoever reads it piece by piece will find the same
+        return None  # the incremental parser will find the same
     return tuple(found) if before == len(piece) else None
 
 

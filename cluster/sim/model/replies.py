@@ -1,4 +1,4 @@
-"""What commands answer, and how it is written in RESP2 and RESP3."""
+"""The replies of the model engine, and their encoding in RESP2 and RESP3."""
 
 import math
 from collections.abc import Iterable

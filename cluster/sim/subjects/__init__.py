@@ -1,4 +1,4 @@
-"""What can be put into the simulator: anything that is a set of node processes which clients talk RESP to.
+"""The interface of a subject: a system of node processes that speak RESP and can run in the simulator.
 
 A subject says how one life of one node is made. Everything else (world, network, disks, clients, workloads,
 faults, checkers) is the same for all, so their rows in one table can be compared.

@@ -1,4 +1,4 @@
-"""The `async` subject towards its clients: the product's sessions and lanes, without the gate.
+"""The client side of the `async` subject: the product's sessions and lanes, without the gate.
 
 What the engine answers leaves at once. Where a command goes is decided as in Redis Cluster: first whether the
 cluster is up, then whose slot it is. Nothing waits for a primary, except between its election and its
@@ -7,8 +7,9 @@ promotion, and during a planned failover.
 
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from azimuth.cluster.az.topology import ShardSpec, Topology
 from azimuth.cluster.errors import ClusterDown, Err, Moved, ReadOnly
 from azimuth.cluster.front.answers import ANSWERS
 from azimuth.cluster.front.commands import CommandSpec, CommandTable
@@ -27,18 +28,34 @@ from azimuth.cluster.front.turns import Turns
 from azimuth.cluster.front.users import DEFAULT
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.shard.access import Access
+from azimuth.cluster.shard.shard_map import ShardMap
+from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.process import SimProcess
 from azimuth.cluster.sim.subjects.async_messages import Role
-from azimuth.cluster.types import Slot
+from azimuth.cluster.types import NodeId, Slot
 
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.subjects.asynchronous import AsyncNode
+
+class NodeState(Protocol):
+    """What the front reads of its node."""
+
+    node_id: NodeId
+    topology: Topology
+    shard: ShardSpec
+    shard_map: ShardMap
+    role: Role
+    down: bool
+
+    @property
+    def hands_over(self) -> bool: ...
+    @property
+    def engine(self) -> ModelEngine | None: ...
+    def replicas_in_step(self) -> int: ...
 
 
 class AsyncFront:
     """A `SessionHost` and a `NodeView`."""
 
-    def __init__(self, node: "AsyncNode", process: SimProcess) -> None:
+    def __init__(self, node: NodeState, process: SimProcess) -> None:
         self.express: Express | None = None
         self.table: CommandTable | None = None
         self.is_paused = self.holds_all = False  # there is no CLIENT PAUSE
@@ -53,7 +70,7 @@ class AsyncFront:
         self.node_id = node.node_id
         self.topology = node.topology
         self.shard_map = node.shard_map
-        self.access = Access()  # no users: everybody is Redis' `default`
+        self.access = Access()  # no users: every client is Redis' `default`
         self.now_us = process.now_us
         self._node = node
         self._process = process

@@ -1,4 +1,4 @@
-"""The `async` subject's words: its knobs, what its nodes say to each other, the roles of a node."""
+"""The settings, peer messages and node roles of the `async` subject."""
 
 from dataclasses import dataclass
 from enum import Enum
@@ -73,6 +73,6 @@ class HandOver:
 
 
 class Role(Enum):
-    REPLICA = "replica"  # also: nobody's replica yet, and witnesses
+    REPLICA = "replica"  # also nodes without a primary yet, and witnesses
     PROMOTING = "promoting"  # elected; the engine has not applied everything yet
     PRIMARY = "primary"

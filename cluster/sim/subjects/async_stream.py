@@ -1,9 +1,9 @@
-"""What a node of the `async` subject remembers: its shard's effect stream, and whose stream that is.
+"""The replication state of a node of the `async` subject: its shard's effect stream, and that stream's id.
 
 As in Redis, two numbers say where a replica stands: the *history* (Redis: replication id) and the offset in
-it. A new primary begins a new history; what it had until then it shares with the history before
-(`previous`, `previous_end`), so replicas that followed the old primary no further than it did need only the
-rest (PSYNC). Everybody else starts over: a full resync, which throws away what only they had.
+it. A new primary begins a new history; what it had until then it shares with the history before (`previous`,
+`previous_end`), so replicas that followed the old primary no further than it did need only the rest (PSYNC).
+All other replicas start over: a full resync, which throws away what only they had.
 
 A history is named by the config epoch of the primary that writes it, 0 is none: such a node holds nothing
 that counts. Effects are kept in whole units (a command, or MULTI … EXEC), so nothing is ever cut inside one.
@@ -40,7 +40,7 @@ class EffectStream:
         return (self.history, self.end) if self.history else NOTHING
 
     def clear(self) -> None:
-        """Hold nothing, of nobody's history."""
+        """Forget the stream and its history."""
         self.history = self._previous = 0
         self._previous_end = Offset(0)
         self._units = []
@@ -74,7 +74,7 @@ class EffectStream:
         return tuple(self._units[first:])
 
     def continues(self, standing: Standing) -> bool:
-        """Whether who stands there holds a prefix of this stream, so that the rest is enough for it."""
+        """Whether a replica at this position holds a prefix of this stream, and needs only the rest."""
         history, offset = standing
         if history == 0:
             return False

@@ -1,12 +1,13 @@
-"""`async`: a primary that answers at once, replicas that follow as they can, failover to the one that is
-furthest. What Redis Cluster and ElastiCache (without MemoryDB's log) promise, as one node of it.
+"""`async`: one node of a cluster with the guarantees of Redis Cluster and ElastiCache. The primary answers at
+once, replicas follow asynchronously, and a failover promotes the most advanced one. The file is long because
+replication, failure detection and elections all change the same role and epoch.
 
-The front is the product's: the same `Session`, the same lanes, without a gate. What differs is when a
-reply leaves and who may take over:
+The front is the product's: the same `Session`, the same lanes, without a gate. What differs is when a reply
+leaves and which replica may take over:
 
 1. **A reply leaves when the engine has answered.** The effects go to the replicas at the end of the same
-   turn; nobody waits for them.
-2. **Failure detection.** Every node pings every other one; who was not heard for `node_timeout_us` is
+   turn; no reply waits for them.
+2. **Failure detection.** Every node pings every other one; a peer that is silent for `node_timeout_us` is
    suspected. A ping leaves when the own engine has answered: Redis is one thread, so one whose engine hangs
    sends none. A primary that came back empty says so in its pings and counts as failed at once.
 3. **Failover.** A replica that suspects its primary and hears a majority waits a moment, longer the more
@@ -21,8 +22,8 @@ reply leaves and who may take over:
 6. **Nothing but votes is on disk.** As ElastiCache with several AZs a node has no append-only file: it starts
    empty and resyncs in full, so a power cut of all loses everything. `appendfsync everysec` would keep all
    but the last second of it; left out, since the loss would be of the same kind.
-7. **Empty nodes** lead only if all members of the shard are there and empty, or if nobody who holds data was
-   heard of for `empty_wait_us`. A restarted primary never claims its shard again by itself, which Redis
+7. **Empty nodes** lead only if all members of the shard are there and empty, or if no member that holds data
+   was heard of for `empty_wait_us`. A restarted primary never claims its shard again by itself, which Redis
    without persistence does, a known way to empty all replicas. Both favour this subject.
 
 In Redis masters alone vote, each for the others' shards, and a failure is first agreed on by gossip; here
@@ -30,7 +31,7 @@ every node votes and the vote is that agreement, so one shard with three nodes c
 ElastiCache a control plane outside does that). Journal-only members are such a control plane's witnesses:
 they vote and hold nothing. `transfer` is CLUSTER FAILOVER.
 
-Left out: pings of the half (PONG; whoever is heard is alive), link bandwidth, replica-validity-factor,
+Left out: PONG (any message shows that a peer is alive), link bandwidth, replica-validity-factor,
 min-replicas-to-write, WAIT.
 
 The file is long because it is a whole node of another product.
@@ -107,7 +108,7 @@ class AsyncNode:
         self._election: int | None = None  # the epoch in which it stands
         self._votes: set[NodeId] = set()
         self._election_ends = 0
-        self._stand_at: int | None = None  # if nobody else is further
+        self._stand_at: int | None = None  # if no other replica is further
         self._handed: HandOver | None = None
         self._handed_until = 0
         # a primary
@@ -181,7 +182,7 @@ class AsyncNode:
             case _:
                 raise AssertionError(f"{message!r} is no message of this subject")
 
-    # -- who is alive ----------------------------------------------------------------------------------
+    # -- failure detection-----------------------------------------------------------------------------
 
     def _suspects(self, node: NodeId) -> bool:
         return self.now_us() - self._heard[node] > self._config.node_timeout_us
@@ -386,7 +387,7 @@ class AsyncNode:
             self._process.send(sender, answer)
 
     def _follow(self, leader: NodeId, epoch: int) -> None:
-        """Rule 5. Somebody is our shard's primary, in a higher epoch than any before."""
+        """Rule 5. A peer is our shard's primary, in a higher epoch than any before."""
         self._election = self._stand_at = self._handed = None
         if self.role is not Role.REPLICA:
             self._log.info("demoted", epoch=epoch, offset=self.stream.end)

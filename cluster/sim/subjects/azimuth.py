@@ -1,4 +1,4 @@
-"""The product itself: `cluster/node/`, unchanged, with all above and below it that is not a shell."""
+"""The product as a subject: `cluster/node/` and all other pure code, unchanged."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -58,7 +58,7 @@ class AzimuthNode:
         self._on_peer_messages = self.inner.on_peer_messages
 
     def _lend_log(self, process: SimProcess) -> None:
-        from azimuth.cluster.sim.lending import SimLending  # gRPC's bytes are of no use to anybody else here
+        from azimuth.cluster.sim.lending import SimLending  # no other part here needs gRPC's bytes
 
         node, express = self.inner, self.inner.clients.express
         assert express is not None

@@ -16,7 +16,7 @@ How it is used, and why so:
   that swarms draw tiny) and dumps are sent in smaller chunks, so that runs of some seconds with little data
   see both.
 * **Reads** are replicated commands. The library has no linearizable read: it recommends reading the local
-  copy, which may be stale on any node. `reads="local"` does that, on whoever believes to lead.
+  copy, which may be stale on any node. `reads="local"` does that, on any node that claims to lead.
 * **Two replicated methods**, `execute` and `multi`, instead of one for each command: they differ in nothing.
 * A follower answers MOVED to the leader that it knows of.
 * A journal that the library cannot open (it raises from its constructor) takes the machine out for good, as a

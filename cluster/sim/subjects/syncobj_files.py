@@ -77,7 +77,7 @@ def _by_sector(position: int, data: bytes) -> Iterator[tuple[int, int, bytes]]:
         yield number, low, data[low - position : high - position]
 
 
-class Fate(Protocol):
+class ProcessFaults(Protocol):
     """What may befall a process in the middle of its code."""
 
     def touch_disk(self) -> None:
@@ -90,7 +90,7 @@ class Fate(Protocol):
 class _Writer:
     """`open(name, "wb")` and `"ab"`."""
 
-    def __init__(self, fate: Fate, file: PageFile, position: int) -> None:
+    def __init__(self, fate: ProcessFaults, file: PageFile, position: int) -> None:
         self._fate = fate
         self._file = file
         self._position = position
@@ -102,7 +102,8 @@ class _Writer:
         return len(data)
 
     def flush(self) -> None:
-        """To the page cache, where it is already. No sync: that would be `os.fsync`, which nobody calls."""
+        """To the page cache, where it is already. No sync: that would be `os.fsync`, which is never
+        called."""
 
     def close(self) -> None: ...
 
@@ -127,7 +128,7 @@ class _Descriptor:
 class _Mapping:
     """`mmap.mmap(fileno, 0)`."""
 
-    def __init__(self, fate: Fate, disk: SimDisk, file: PageFile, length: int) -> None:
+    def __init__(self, fate: ProcessFaults, disk: SimDisk, file: PageFile, length: int) -> None:
         assert length == 0
         if not file.size():
             raise ValueError("cannot mmap an empty file")
@@ -165,7 +166,7 @@ class BusError(BaseException):
 class Files:
     """One process's view of its disk, and the names that the library's modules find it under."""
 
-    def __init__(self, disk: SimDisk, fate: Fate) -> None:
+    def __init__(self, disk: SimDisk, fate: ProcessFaults) -> None:
         self._disk = disk
         self._fate = fate
         path = SimpleNamespace(exists=self._exists, isfile=self._exists)

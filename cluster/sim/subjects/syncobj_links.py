@@ -1,4 +1,4 @@
-"""What PySyncObj's nodes talk over: its own TCP transport, retold for the simulated network.
+"""PySyncObj's TCP transport, reimplemented on the simulated network.
 
 `TcpLinks` is the fair one. It behaves as the library's `transport.py` and `tcp_connection.py` do on a real
 kernel: of two nodes the one with the greater address connects, and again `connectionRetryTime` after its last
@@ -30,7 +30,7 @@ CHUNKS_AT_ONCE = 16
 SNAPSHOT_SEND_US = 1_000
 
 Wire = tuple[Any, ...]
-Connection = tuple[NodeId, int, int]  # who began it, in which life, the how manieth of that life
+Connection = tuple[NodeId, int, int]  # the dialing node, its life, and a counter within that life
 
 
 class Host(Protocol):
@@ -74,7 +74,7 @@ class Links(Transport):  # type: ignore[misc]  # the library has no types
 
 
 class RawLinks(Links):
-    """Datagrams. Everybody is connected all the time."""
+    """Datagrams. All peers are connected all the time."""
 
     _begun = False
 

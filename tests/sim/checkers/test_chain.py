@@ -258,7 +258,7 @@ BAD: dict[str, tuple[str, Found]] = {
         4-5 SETGET a""",
         [(ORDER, (1, 2))],
     ),
-    "a circle": (
+    "a cycle": (
         """
         0-9 SETGET a = b
         0-9 SETGET b = a

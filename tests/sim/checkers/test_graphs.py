@@ -1,9 +1,9 @@
-"""Circles in small random graphs, against reachability and distances of all pairs."""
+"""Cycles in small random graphs, against reachability and distances of all pairs."""
 
 import random
 from itertools import product
 
-from azimuth.cluster.sim.checkers.graphs import components, shortest_circle
+from azimuth.cluster.sim.checkers.graphs import components, shortest_cycle
 
 Graph = list[list[tuple[int, str]]]
 FAR = 99
@@ -46,7 +46,7 @@ def test_components_are_the_nodes_that_reach_each_other() -> None:
         assert components(graph) == sorted(map(list, expected))
 
 
-def test_the_shortest_circle_is_one_and_none_is_shorter() -> None:
+def test_the_shortest_cycle_is_one_and_none_is_shorter() -> None:
     rng = random.Random("shortest")
     seen = 0
     for _ in range(500):
@@ -56,18 +56,18 @@ def test_the_shortest_circle_is_one_and_none_is_shorter() -> None:
         for component in components(graph):
             if component[0] >= real:
                 continue
-            circle = shortest_circle(graph, component, real)
-            nodes = [node for node, _ in circle]
+            cycle = shortest_cycle(graph, component, real)
+            nodes = [node for node, _ in cycle]
             seen += 1
-            assert len(circle) == min(far[node][node] for node in component if node < real)
+            assert len(cycle) == min(far[node][node] for node in component if node < real)
             assert len(set(nodes)) == len(nodes) and max(nodes) < real
-            for (node, meaning), following in zip(circle, nodes[1:] + nodes[:1], strict=True):
+            for (node, meaning), following in zip(cycle, nodes[1:] + nodes[:1], strict=True):
                 assert any(told == meaning for _, told in graph[node])
                 assert far[node][following] == 1
     assert seen > 100
 
 
-def test_a_circle_of_many_is_found_without_recursion() -> None:
+def test_a_cycle_of_many_is_found_without_recursion() -> None:
     count = 5000
     graph = [[((node + 1) % count, "next")] for node in range(count)]
     assert components(graph) == [list(range(count))]

@@ -146,7 +146,7 @@ def test_what_a_key_may_not_show(text: str, expected: Found) -> None:
 def test_a_value_that_cannot_be_is_told_with_its_reason() -> None:
     (failed, nobody) = check_history(story("small", "0-1 SET a !\n2-3 GET = a\n4-5 GET = z"))
     assert failed.text == "#1 shows 'a', whose only writes failed"
-    assert nobody.text == "#2 shows 'z', which nobody wrote"
+    assert nobody.text == "#2 shows 'z', which no client wrote"
 
 
 def test_undecided_is_red() -> None:

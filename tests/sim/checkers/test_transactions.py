@@ -55,7 +55,7 @@ GOOD = {
     "what a transaction in doubt returned says nothing": """
         0-1 TXN RPUSH x a; LRANGE x = 7; [z] ?
         0-1 TXN LRANGE x = [z] !""",
-    "real time alone closes no circle": """
+    "real time alone closes no cycle": """
         1-9 TXN RPUSH x a; LRANGE z = 1; []
         1-9 TXN RPUSH y b; LRANGE x = 1; [a]
         2-3 TXN RPUSH z c = 1
@@ -132,7 +132,7 @@ BAD: dict[str, tuple[str, Found]] = {
         0-9 TXN LRANGE y; RPUSH x a = []; 1""",
         [(CYCLE, (0, 1))],
     ),
-    "reads that disagree make no circles": (
+    "reads that disagree make no cycles": (
         """
         0-9 TXN RPUSH x a ?
         1-2 TXN LRANGE x = [a]
@@ -157,7 +157,7 @@ BAD: dict[str, tuple[str, Found]] = {
         0-9 TXN LRANGE y; LRANGE x = [b]; []""",
         [(CYCLE, (0, 1, 2))],
     ),
-    "real time closes the circle": (
+    "real time closes the cycle": (
         """
         0-9 TXN LRANGE x; RPUSH y b = []; 1
         1-2 TXN RPUSH x a = 1
@@ -173,7 +173,7 @@ BAD: dict[str, tuple[str, Found]] = {
         3-4 TXN RPUSH y b = 1""",
         [(CYCLE, (0, 1, 2))],
     ),
-    "the shortest circle is told": (
+    "the shortest cycle is told": (
         """
         0-99 TXN RPUSH x a; LRANGE y = 1; []
         0-99 TXN RPUSH y b; LRANGE z = 1; []
@@ -181,7 +181,7 @@ BAD: dict[str, tuple[str, Found]] = {
         0-99 TXN RPUSH w d; LRANGE z = 1; []""",
         [(CYCLE, (2, 3))],
     ),
-    "two circles": (
+    "two cycles": (
         """
         0-9 TXN LRANGE x; RPUSH y b = []; 1
         0-9 TXN LRANGE y; RPUSH x a = []; 1
@@ -294,7 +294,7 @@ def test_what_transactions_may_not_show(text: str, expected: Found) -> None:
     assert sorted(found("transaction", text)) == sorted(expected)
 
 
-def test_a_circle_is_told_with_what_each_step_means() -> None:
+def test_a_cycle_is_told_with_what_each_step_means() -> None:
     text = """
         0-20 TXN LRANGE y; LRANGE x = [b]; []
         1-2 TXN RPUSH x a = 1
