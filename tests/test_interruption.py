@@ -39,7 +39,7 @@ def test_sigterm_tears_fixtures_down(tmp_path: Path, workers: list[str], to_all:
     argv = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "-p", "no:cacheprovider", *workers]
     root = str(Path(__file__).parent.parent)
     process = subprocess.Popen(
-        [*argv, "--rootdir", str(tmp_path), str(tmp_path)],
+        [*argv, "--disable-plugin-autoload", "-p", "xdist", "--rootdir", str(tmp_path), str(tmp_path)],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": root},
         stdout=subprocess.PIPE,

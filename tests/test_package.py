@@ -119,7 +119,7 @@ def test_the_wheel_has_all_scenarios_and_examples(bin_directory: Path, project: 
     )
 
 
-def test_the_wheel_says_who_may_use_it(bin_directory: Path, project: Path) -> None:
+def test_the_wheel_has_its_licence(bin_directory: Path, project: Path) -> None:
     metadata = "from importlib.metadata import metadata as m; print(m('azimuth-db')['License-Expression'])"
     assert run(bin_directory / "python", "-c", metadata, at=project) == "Apache-2.0 AND MIT\n"
     assert list(bin_directory.parent.glob("lib/*/site-packages/azimuth_db-*.dist-info/licenses/LICENSE"))

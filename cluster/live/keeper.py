@@ -28,6 +28,7 @@ class Keeper:
     """The keeper of `directory` as its parent sees it. `dismiss` is due when the directory is gone."""
 
     def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "azimuth.cluster.live.keeper", str(directory), str(os.getpid())],
             stdin=subprocess.PIPE,
@@ -39,6 +40,8 @@ class Keeper:
     def dismiss(self) -> None:
         assert self._process.stdin is not None
         self._process.stdin.close()
+        if not self._directory.exists():
+            self._process.kill()  # it has nothing to do, and may still be starting
         try:
             self._process.wait(DISMISS_TIMEOUT_S)
         except subprocess.TimeoutExpired:

@@ -7,6 +7,7 @@ all of them say that their engines die.
 """
 
 import argparse
+import os
 import signal
 import subprocess
 import sys
@@ -90,6 +91,7 @@ def main() -> None:
     server.stop(None)
     engine.kill()
     engine.wait()
+    os._exit(0)  # tests start a hundred of these, and unloading gRPC is slow
 
 
 if __name__ == "__main__":

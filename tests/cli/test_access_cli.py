@@ -50,13 +50,13 @@ def test_a_new_user_is_said_to_come_in_only_if_that_is_so(record: list[Access]) 
     assert "no login is required: `azimuth acl apply all-users` changes that" in created("carol")
 
 
-def test_a_default_user_without_a_password_is_everybody(record: list[Access]) -> None:
+def test_a_default_user_without_a_password_admits_all(record: list[Access]) -> None:
     assert "no login is required" in created("default")
     assert "no login is required" in created("alice")
     assert "no login is required" in said("user", "list")
 
 
-def test_rights_that_we_recommend_suit_cluster_clients_and_harm_nobody_else() -> None:
+def test_rights_that_we_recommend_suit_cluster_clients_and_harm_no_others() -> None:
     told = (ROOT / "docs" / "operations.md").read_text() + (ROOT / "cli" / "access.py").read_text()
     examples = sorted(set(re.findall(r'--access "([^"]+)"', told)))
     assert examples

@@ -118,7 +118,7 @@ def test_the_effect_of_a_refused_write_is_found() -> None:
     assert check(ops, {**GOOD_FINAL, ("geo", "g"): {"Palermo": "3479099956230698", "no": ""}}).ghosts == 1
 
 
-def test_an_effect_nobody_wrote_is_found() -> None:
+def test_an_effect_without_a_write_is_found() -> None:
     assert check(GOOD_OPS, {**GOOD_FINAL, ("string", "s1"): "zz"}).ghosts == 1
     assert check(GOOD_OPS, {**GOOD_FINAL, ("list", "l"): ["x", "y", "z", "w"]}).ghosts == 1
 

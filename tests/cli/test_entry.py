@@ -85,7 +85,7 @@ def test_an_exception_that_got_lost_does_not_make_us_deaf(ending: Ending) -> Non
             signal.raise_signal(signal.SIGINT)
 
 
-def test_a_signal_that_whoever_started_us_ignores_stays_ignored(ending: Ending) -> None:
+def test_a_signal_that_the_parent_ignores_stays_ignored(ending: Ending) -> None:
     """`nohup azimuth up`, or `azimuth up &` in a script."""
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     ending.listen()

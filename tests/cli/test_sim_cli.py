@@ -275,7 +275,7 @@ def test_real_workers_run_real_seeds() -> None:
 
 
 @pytest.mark.nightly
-def test_a_build_is_used_but_accuses_nobody(
+def test_a_build_is_used_but_its_failures_are_checked_again(
     fake_worker: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(compiled, "find", lambda: tmp_path / "compiled")
@@ -312,7 +312,7 @@ def test_without_a_compiler_sweeps_stay_plain(monkeypatch: pytest.MonkeyPatch, t
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.nightly)])
-def test_who_ends_it_ends_all_workers_and_hears_how_far_it_came(here: Path, number: signal.Signals) -> None:
+def test_a_signal_ends_all_workers_and_shows_the_progress(here: Path, number: signal.Signals) -> None:
     starter = (
         f"from azimuth.cli import main, sim_pool; sim_pool.WORKER_COMMAND = {FAKE_WORKER!r}; main.main()"
     )

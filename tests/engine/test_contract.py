@@ -453,7 +453,7 @@ def test_a_watched_key_that_changed_stops_the_transaction(play: Play) -> None:
     play(story)
 
 
-def test_who_blocks_is_served_in_turn_and_leaves_a_pop_in_the_stream(play: Play) -> None:
+def test_a_blocked_client_is_served_in_turn_and_leaves_a_pop_in_the_stream(play: Play) -> None:
     async def story(make: Maker) -> None:
         engine, recorder, other = await new_primary(make)
         first, second = Client(engine), Client(engine)

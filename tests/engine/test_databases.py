@@ -102,7 +102,7 @@ def test_a_feed_that_broke_goes_on_in_its_database(play: Play) -> None:
 
 @pytest.mark.parametrize("last_digest", [False, True])
 @pytest.mark.parametrize("encrypted", [False, True])
-def test_who_begins_with_a_snapshot_goes_on_in_its_database(
+def test_an_engine_that_loads_a_snapshot_goes_on_in_its_database(
     play: Play, last_digest: bool, encrypted: bool
 ) -> None:
     """As a node makes one: the digest comes before the dump."""

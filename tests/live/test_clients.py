@@ -90,7 +90,7 @@ def test_an_operation_is_sent_once_whatever_is_answered(
     assert node.seen == [[b"RPUSH", b"k", b"v1"]]
 
 
-def test_an_error_that_nobody_should_cause_is_in_doubt_and_told(caller: MakeCaller, node: FakeNode) -> None:
+def test_an_unexpected_error_is_in_doubt_and_told(caller: MakeCaller, node: FakeNode) -> None:
     node.behaviour = lambda command: b"-WRONGTYPE Operation against a key\r\n"
     answer = caller(node.address).call(PUSH)
     assert answer.result is Result.DOUBT
@@ -98,7 +98,7 @@ def test_an_error_that_nobody_should_cause_is_in_doubt_and_told(caller: MakeCall
     assert len(node.seen) == 1
 
 
-def test_a_timeout_is_in_doubt_and_a_late_reply_answers_nobody(caller: MakeCaller, node: FakeNode) -> None:
+def test_a_timeout_is_in_doubt_and_a_late_reply_is_dropped(caller: MakeCaller, node: FakeNode) -> None:
     release = threading.Event()
 
     def slow(command: list[bytes]) -> bytes:
@@ -231,7 +231,7 @@ def test_nothing_is_sent_to_a_node_that_takes_no_connection(caller: MakeCaller, 
     assert len(node.seen) == 1
 
 
-def test_the_reply_of_an_exec_that_nobody_waited_for_answers_nobody(node: FakeNode) -> None:
+def test_the_reply_of_an_abandoned_exec_is_dropped(node: FakeNode) -> None:
     """After some refusals an older redis-py doesn't read on, and gives the connection back as it is."""
 
     def refuse(command: list[bytes]) -> bytes:

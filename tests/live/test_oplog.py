@@ -152,7 +152,7 @@ def test_operations_of_several_logs_are_in_the_order_of_their_begin(tmp_path: Pa
     assert [fields(op) for op in swapped] == [fields(op) for op in history]
 
 
-def test_who_answered_is_known_of_those_who_said_so(tmp_path: Path) -> None:
+def test_the_answering_node_is_known_where_it_was_logged(tmp_path: Path) -> None:
     logs = [OpLog(tmp_path / name) for name in ("one", "two")]
     for turn, by in enumerate(("a:1", "", "b:2")):
         log = logs[turn % 2]

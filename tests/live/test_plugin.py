@@ -70,7 +70,9 @@ def assert_nothing_left(path: Path, clusters: int = 1) -> None:
 
 
 def run(pytester: pytest.Pytester, *options: str) -> pytest.RunResult:
-    return pytester.runpytest_subprocess("-p", "no:cacheprovider", *options, timeout=DEADLINE_S)
+    """Other plugins take a second to load. tests/test_package.py shows that pytest finds ours by itself."""
+    plugins = ("--disable-plugin-autoload", "-p", "azimuth", "-p", "xdist", "-p", "no:cacheprovider")
+    return pytester.runpytest_subprocess(*plugins, *options, timeout=DEADLINE_S)
 
 
 # -- without a cluster -------------------------------------------------------------------------------------

@@ -55,7 +55,7 @@ def test_a_write_gap_is_the_pause_around_the_fault_that_struck_the_primary() -> 
     assert (gap["p50"], gap["p99"], gap["max"]) == (410.0, 410.0, 410.0)
 
 
-def test_who_only_waits_or_reads_ends_no_write_gap() -> None:
+def test_a_wait_or_a_read_ends_no_write_gap() -> None:
     made = with_writes(record(), [*range(0, 1000, 10), *range(1400, 4000, 10)])
     struck(made, 995, 1300)
     for at_ms, command in ((1100, "LISTEN"), (1150, "ZRANGE"), (1200, "AUDIT"), (1250, "TAKE")):

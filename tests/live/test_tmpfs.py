@@ -79,7 +79,7 @@ def test_it_is_unmounted_under_a_process_that_still_writes(tmp_path: Path) -> No
 
 
 @needs_root
-def test_what_nobody_closed_is_found_and_another_object_can_close_it(tmp_path: Path) -> None:
+def test_an_unclosed_disk_is_found_and_another_object_can_close_it(tmp_path: Path) -> None:
     SmallDisk(tmp_path / "one", 1).mount()
     SmallDisk(tmp_path / "two words", 1).mount()
     assert SmallDisk.leftovers(tmp_path) == [tmp_path / "one", tmp_path / "two words"]

@@ -192,7 +192,7 @@ def is_running(pid: int) -> bool:
         return False
 
 
-def test_a_worker_whose_totals_nobody_reads_works_and_ends(node: FakeNode, tmp_path: Path) -> None:
+def test_a_worker_whose_totals_are_not_read_works_and_ends(node: FakeNode, tmp_path: Path) -> None:
     node.behaviour = serve_sets
     reading, writing = os.pipe()
     os.set_blocking(writing, False)

@@ -179,7 +179,7 @@ def test_the_replica_that_is_furthest_takes_over() -> None:
     assert sim.primary_of(SHARD) is last
 
 
-def test_a_minority_elects_nobody() -> None:
+def test_a_minority_elects_no_primary() -> None:
     sim = booted()
     sim.faults.kill([sim.machines[node(sim, at).node_id] for at in (0, 1)], lose_unsynced=False)
     assert not sim.go(3_000_000, lambda: node(sim, 2).leads)
@@ -218,14 +218,14 @@ def stream_of(history: int, *units: bytes) -> EffectStream:
     return stream
 
 
-def test_a_stream_that_nobody_has_begun_holds_nothing_that_counts() -> None:
+def test_a_stream_without_a_history_holds_nothing_that_counts() -> None:
     stream = EffectStream()
     stream.append(b"half a resync")
     assert stream.standing == NOTHING
     assert not stream.continues(NOTHING)
 
 
-def test_who_followed_the_old_primary_no_further_continues_and_who_was_ahead_does_not() -> None:
+def test_a_replica_continues_unless_it_was_ahead_of_the_new_primary() -> None:
     stream = stream_of(1, b"aa", b"bb")
     stream.begin(5)
     stream.append(b"cc")

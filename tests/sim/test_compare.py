@@ -50,7 +50,7 @@ def test_one_row_a_subject_in_the_order_asked_for() -> None:
     assert ours.unavailable_s > 0
 
 
-def test_time_in_which_nobody_asks_is_not_unavailable() -> None:
+def test_time_without_requests_is_not_unavailable() -> None:
     rare = WorkloadConfig("list", clients=1, ops_per_second=2.0, keys=1)
     quiet = replace(SMALL, workloads=(rare,), faults=())
     outcome = Simulation(quiet).run()
