@@ -38,12 +38,14 @@ def test_a_loss_could_not_be_overlooked(browser: Browser) -> None:
         expect(page.locator(".findings")).to_have_text(f"lost: {HOSTILE}")
 
 
+@pytest.mark.nightly
 def test_a_page_whose_files_got_lost_on_the_way_loads_again(browser: Browser) -> None:
     with serve_samples(Samples()) as samples, opened(browser, samples.url) as page:
         for file in ("plot.js", "uPlot.esm.js", "panels.css"):
             page.route(f"**/{file}", lambda route: route.abort("internetdisconnected"), times=1)
             page.reload()
             expect(page.locator(".verdict")).to_have_text("Every acknowledged write is there, once")
+            expect(page.locator("canvas")).to_have_count(3)
             expect(page.locator(".top")).to_have_css("display", "flex")
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from azimuth.cluster.control.up import NEW_KEY_FILE
 from azimuth.cluster.service.console import scenarios
+from azimuth.cluster.service.console.routes import PLACE
 from azimuth.cluster.service.console.scenarios import Scenarios
 from azimuth.cluster.service.guards import TOKEN_HEADER
 from azimuth.cluster.service.registry import Service
@@ -48,8 +49,8 @@ def test_the_page_runs_no_script_but_its_own(idle_service: Service) -> None:
 )
 def test_only_the_files_of_the_page_are_given_out(idle_service: Service, name: str) -> None:
     with serving(idle_service) as url:
-        assert ask(url, f"/console/files/{name}")[0] == 404
-        assert ask(url, "/console/files/app.js")[0] == 200
+        assert ask(url, PLACE + name)[0] == 404
+        assert ask(url, PLACE + "app.js")[0] == 200
 
 
 def test_clusters_are_listed_without_asking_a_node(idle_service: Service, lay: Lay) -> None:

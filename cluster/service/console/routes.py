@@ -41,6 +41,9 @@ from azimuth.cluster.types import SLOT_COUNT
 
 FILES: Final = Path(__file__).parent / "static"
 LIBRARY: Final = FILES / "uplot"  # draws the charts; as its makers publish it
+# Changed files have another address, so browsers may keep them.
+_STAMP: Final = sha256(b"".join(path.read_bytes() for path in sorted(FILES.rglob("*.*")))).hexdigest()[:12]
+PLACE: Final = f"/console/files/{_STAMP}/"
 # What app.js imports, asked for at once instead of when it has come.
 PRELOADS: Final = [
     f'<link rel="modulepreload" href="/console/files/{path.relative_to(FILES)}">'
@@ -72,12 +75,12 @@ class PageFiles:
         self._token = token
 
     def routes(self) -> list[BaseRoute]:
-        return [Route("/", self.page), Route("/console/files/{name:path}", self.file)]
+        return [Route("/", self.page), Route(PLACE + "{name:path}", self.file)]
 
     async def page(self, request: Request) -> Response:
         first, text = ((FILES / name).read_text(encoding="utf-8") for name in ("first.js", "index.html"))
         text = text.replace("{{token}}", escape(self._token)).replace("{{version}}", __version__)
-        text = text.replace("{{modules}}", "\n".join(PRELOADS))
+        text = text.replace("{{modules}}", "\n".join(PRELOADS)).replace("/console/files/", PLACE)
         sealed = base64.b64encode(sha256(first.encode()).digest()).decode()
         policy = POLICY.replace("script-src 'self'", f"script-src 'self' 'sha256-{sealed}'")
         return HTMLResponse(
@@ -88,7 +91,8 @@ class PageFiles:
         path = FILES / request.path_params["name"]
         if path.suffix not in KINDS or path.parent not in (FILES, LIBRARY) or not path.is_file():
             return Response("there is no such file\n", 404)
-        return Response(path.read_bytes(), media_type=KINDS[path.suffix], headers=HEADERS)
+        headers = {**HEADERS, "cache-control": "private, max-age=31536000, immutable"}
+        return Response(path.read_bytes(), media_type=KINDS[path.suffix], headers=headers)
 
 
 class Console:

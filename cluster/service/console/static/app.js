@@ -5,16 +5,18 @@ import { ask, openMenu } from "./ask.js";
 import { byId, duration, glyph, h, mark, plural, say, short } from "./dom.js";
 import { Feed, MARKED } from "./feed.js";
 import { ClusterMap } from "./map.js";
-import { forgetPlots, LinePlot, SPAN_S } from "./plot.js";
+import { forgetPlots, LinePlot, loadPlots, SPAN_S } from "./plot.js";
 import { ProofPanel } from "./proof.js";
 import { Tables } from "./tables.js";
 
 const LIST_MS = 5_000, STIR_MS = 20_000;
 const VERDICTS = { ok: "up", degraded: "partly", down: "down" };
+const painted = () => new Promise((done) => requestAnimationFrame(() => setTimeout(done)));
 
 class View {
   constructor(name) {
     this.name = name;
+    this.stream = new Stream(name, (update, isFirst) => this.take(update, isFirst), (state) => showLink(state));
     this.now = {};
     this.stirredAt = Date.now();
     this.series = { looks: [], writes: [], events: [] };
@@ -29,7 +31,6 @@ class View {
     });
     this.tables = new Tables(name, this.act);
     this.build();
-    this.stream = new Stream(name, (update, isFirst) => this.take(update, isFirst), (state) => showLink(state));
   }
 
   build() {
@@ -62,8 +63,10 @@ class View {
     if (update.jobs) this.feed.showJobs(update.jobs);
     if (update.events?.length) this.feed.addEvents(update.events);
     if ("trouble" in update || "cluster" in update) this.showCluster();
-    // Updates come in bursts, and a page that nobody sees gets no frame.
-    this.frame ??= requestAnimationFrame(() => { this.frame = null; this.showFigures(); });
+    if (!this.now.cluster) return;
+    this.proof.show(this.now);
+    // Charts take longest, so all else is painted first. A page that nobody sees gets no frame, and draws none.
+    this.drawing ??= painted().then(loadPlots).then(() => { this.drawing = null; if (view === this) this.showCharts(); });
   }
 
   /** Somebody is there, so the service is not to rest. */
@@ -94,18 +97,17 @@ class View {
     say(this.address, port ? `redis-cli ${tls}${cluster.plain ? "" : "-c "}${host === "127.0.0.1" ? "" : `-h ${host} `}-p ${port}` : "");
   }
 
-  showFigures() {
+  showCharts() {
     const now = Date.now() / 1000, { looks, writes, events } = this.series, { cluster } = this.now;
     const since = (now - SPAN_S) * 1000;
     const marks = events.slice(-200).filter((event) => MARKED[event.event] && Date.parse(event.at) > since)
       .map((event) => ({ at: Date.parse(event.at) / 1000, kind: MARKED[event.event], text: event.message }));
-    if (cluster) this.proof.show(this.now, writes, cluster.shards.map((shard) => shard.id), now);
+    if (cluster) this.proof.strip.show(writes, cluster.shards.map((shard) => shard.id), now);
     this.throughput.show(looks.map((row) => ({ at: row.at, values: [row.ops] })), marks, now);
     this.latency.show(writes.filter((row) => row.latency_ms[0] !== null).map((row) => ({ at: row.at, values: row.latency_ms })), marks, now);
   }
 
   close() {
-    cancelAnimationFrame(this.frame);
     this.stream.close();
     this.tables.close();
     forgetPlots();
@@ -231,6 +233,6 @@ for (const kind of ["pointermove", "pointerdown", "keydown", "wheel"]) addEventL
 
 addEventListener("hashchange", choose);
 showTheme();
-await list();
+clusters = (await window.firstList).clusters ?? [];
 choose();
 setInterval(() => { if (!document.hidden) list().then(() => { if (!view || !clusters.some((each) => each.name === view.name)) choose(); }); }, LIST_MS);

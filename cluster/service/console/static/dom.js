@@ -52,11 +52,9 @@ export function duration(ms) {
   const minutes = Math.floor(ms / 60_000);
   return minutes < 60 ? `${minutes} min ${Math.floor((ms % 60_000) / 1000)} s` : `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
 }
-// Made once: a page has a thousand times to write.
-const CLOCK = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
-const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short", year: "numeric" });
-export const clock = (at) => CLOCK.format(new Date(at));
-export const day = (at) => DAY.format(new Date(at));
+// Without Intl, which is slow to start: a page has a thousand times to write.
+export const clock = (at) => new Date(at).toTimeString().slice(0, 8);
+export const day = (at) => new Date(at).toDateString().replace(/\w+ (\w+) 0?(\d+)/, "$2 $1");
 export const plural = (number, thing) => `${count(number)} ${thing}${number === 1 ? "" : "s"}`;
 
 /** A drawing from one path in a box of 16 by 16; it says nothing to a screen reader, for words stand beside it. */

@@ -9,3 +9,5 @@ try {
   const chosen = localStorage.getItem("theme");
   if (chosen) document.documentElement.dataset.theme = chosen;
 } catch { /* storage is off: the system's scheme it is */ }
+// Asked now, so that the answer is there when the other scripts are.
+window.firstList = fetch("/console/clusters").then((answer) => answer.json()).catch(() => ({}));

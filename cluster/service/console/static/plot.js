@@ -1,25 +1,30 @@
 // The last two minutes as charts. uPlot draws them (uplot/); here is what it cannot know: the span, the page's colours,
 // and what is pinned to a moment.
 import { h, mark, say } from "./dom.js";
-import uPlot from "./uplot/uPlot.esm.js";
 
 export const SPAN_S = 120;
 const BREAK_S = 15; // no line leads across a longer silence
 const AXIS = 46, TIMES = 24;
 /** Whoever points at a moment reads it in every chart. */
-const group = uPlot.sync("time");
+let group, uPlot;
+
+/** Before the first chart is shown. If the file gets lost on the way, first.js loads the page again. */
+export async function loadPlots() {
+  uPlot = (await import("./uplot/uPlot.esm.js").catch(() => new Promise(() => {}))).default;
+  group = uPlot.sync("time");
+}
 
 // A canvas cannot follow the colour scheme by itself. As colours, not text, variables say what holds now.
 for (const name of ["--muted", "--faint", "--good", "--bad", "--az0", "--az1", "--az3"]) {
   CSS.registerProperty({ name, syntax: "<color>", inherits: true, initialValue: "gray" });
 }
 const ink = (name) => () => getComputedStyle(document.documentElement).getPropertyValue(name);
-const repaint = () => group.plots.forEach((plot) => plot.redraw(false));
+const repaint = () => group?.plots.forEach((plot) => plot.redraw(false));
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", repaint);
 new MutationObserver(repaint).observe(document.documentElement, { attributeFilter: ["data-theme"] });
 
 /** Those of a cluster that is no longer shown. */
-export const forgetPlots = () => [...group.plots].forEach((plot) => plot.destroy());
+export const forgetPlots = () => [...group?.plots ?? []].forEach((plot) => plot.destroy());
 
 const axis = (options) => ({
   stroke: ink("--muted"), font: "11px system-ui, sans-serif", ticks: { show: false }, grid: { stroke: ink("--faint"), width: 1 }, ...options,
@@ -38,13 +43,17 @@ class TimeChart {
     new ResizeObserver(() => this.plot?.setSize({ width: this.holder.clientWidth, height: this.height })).observe(this.holder);
   }
 
-  /** `scale`, `values` and `series` are uPlot's. */
-  make(height, scale, values, series, cursor = {}) {
-    const width = this.plot?.width ?? 600; // the observer corrects it before anybody sees it
-    this.plot?.destroy();
+  /** So that nothing jumps when it is drawn. */
+  setHeight(height) {
     this.height = height;
+    this.holder.style.height = `${height}px`;
+  }
+
+  /** `scale`, `values` and `series` are uPlot's. */
+  make(scale, values, series, cursor = {}) {
+    this.plot?.destroy();
     this.plot = new uPlot({
-      width, height, padding: [8, 16, 0, 0], legend: { show: false },
+      width: this.holder.clientWidth, height: this.height, padding: [8, 16, 0, 0], legend: { show: false },
       cursor: { y: false, drag: { x: false, y: false }, sync: { key: "time", scales: ["x", null] }, ...cursor },
       scales: { x: { time: false, range: [-SPAN_S, 0] }, y: scale },
       axes: [times, axis({ size: AXIS, gap: 6, ...values })],
@@ -90,7 +99,8 @@ export class LinePlot extends TimeChart {
       this.holder);
     const looks = [["--az0"], ["--az1", [5, 2]], ["--az3", [2, 2]]];
     const powers = (bounds) => Array.from({ length: Math.round(Math.log10(bounds[1] / bounds[0])) + 1 }, (_, power) => bounds[0] * 10 ** power);
-    this.make(height,
+    this.setHeight(height);
+    this.lay = () => this.make(
       log ? { distr: 3, range: log } : { range: { min: { hard: 0, soft: 0, mode: 1 }, max: { soft: least, mode: 2, pad: 0.1 } } },
       { values: (_, ticks) => ticks.map((tick) => format(tick, true)), ...(log ? { splits: () => powers(log), filter: (_, ticks) => ticks } : { space: 40 }) },
       lines.map((_, index) => ({ stroke: ink(looks[index][0]), dash: looks[index][1], width: 1.7, points: { show: false } })));
@@ -98,6 +108,7 @@ export class LinePlot extends TimeChart {
 
   /** `rows`: [{at, values}], the oldest first. */
   show(rows, marks, now) {
+    if (!this.plot) this.lay();
     this.rows = [];
     for (const row of rows.filter(({ at }) => at > now - SPAN_S - 2)) {
       const before = this.rows.at(-1);
@@ -126,6 +137,8 @@ export class GapStrip extends TimeChart {
     this.element = this.holder;
   }
 
+  makeRoom(lanes) { this.setHeight(LANE * lanes + TIMES + TOP); }
+
   show(rows, shards, now) {
     if (this.shards?.join() !== shards.join()) this.lay(shards);
     const seen = rows.filter(({ at }) => at > now - SPAN_S);
@@ -147,7 +160,7 @@ export class GapStrip extends TimeChart {
     this.shards = shards;
     const floors = shards.map((_, index) => this.floor(index));
     const lane = (floor) => ({ fillTo: () => floor, width: 0, points: { show: false } });
-    this.make(LANE * Math.max(1, shards.length) + TIMES + TOP, { range: [-0.2, Math.max(1, shards.length)] },
+    this.make({ range: [-0.2, Math.max(1, shards.length)] },
       { splits: () => floors, values: () => shards },
       floors.flatMap((floor) => [
         { ...lane(floor), fill: ink("--good"), paths: bars([0.5, 3, 1]) }, { ...lane(floor), fill: ink("--bad"), paths: bars([1, 8, 4]) },

@@ -31,8 +31,8 @@ export class ProofPanel {
       this.findings, this.strip.element, this.note);
   }
 
-  show({ proof, resting }, writes, shards, now) {
-    this.strip.show(writes, shards, now);
+  show({ proof, resting, cluster }) {
+    this.strip.makeRoom(cluster.shards.length);
     this.isOn = proof?.on !== false;
     say(this.toggle, this.isOn ? "Pause" : "Go on");
     if (!proof || proof.acked === undefined) {
