@@ -14,6 +14,8 @@ from botocore.exceptions import ClientError
 from redis.exceptions import NoPermissionError
 
 from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.up import DEFAULT_AZS, UpOptions, free_base_port, up
+from azimuth.cluster.types import NodeId
 from tests.service.conftest import client_of
 from tests.service.running import db_of, described, served
 from tests.waiting import wait_until
@@ -110,8 +112,10 @@ def test_terraforms_provider_applies_changes_and_destroys(root: Path) -> None:
             "SubnetGroupName": "net",
             "TLSEnabled": True,
         }
+        port = free_base_port(1, 1, DEFAULT_AZS)
         client.create_cluster(
             ClusterName="shop",
+            Port=port,
             NumShards=1,
             NumReplicasPerShard=0,
             SnapshotRetentionLimit=7,
@@ -150,6 +154,11 @@ def test_terraforms_provider_applies_changes_and_destroys(root: Path) -> None:
         client.untag_resource(ResourceArn=cluster["ARN"], TagKeys=["team"])
         client.tag_resource(ResourceArn=cluster["ARN"], Tags=[{"Key": "owner", "Value": "me"}])
         assert provider.tags(cluster["ARN"]) == [{"Key": "owner", "Value": "me"}]
+
+        # `terraform plan` while a node is down: another port would replace the cluster
+        Launcher(root / "clusters" / "shop").kill([NodeId("0001-001")])
+        assert provider.cluster()["ClusterEndpoint"]["Port"] == port
+        up(Launcher(root / "clusters" / "shop"), UpOptions())
 
         # `terraform destroy`: the reverse
         client.delete_cluster(ClusterName="shop", FinalSnapshotName="last")

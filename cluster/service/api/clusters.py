@@ -127,16 +127,17 @@ def _from_directory(cluster: Cluster, launcher: Launcher, *, shards: bool) -> An
     if key_id := key_of(config.encryption):
         told["KmsKeyId"] = key_id
     if cluster.status not in ("creating", "create-failed"):
-        told["ClusterEndpoint"] = _endpoint(launcher)
+        told["ClusterEndpoint"] = _endpoint(launcher, cluster.record.details.get("Port"))
         told["Shards"] = _shards(cluster, launcher) if shards else None
     return told
 
 
-def _endpoint(launcher: Launcher) -> Answer:
-    """Of a node that runs, so that clients can begin while a zone is down."""
+def _endpoint(launcher: Launcher, port: int | None) -> Answer:
+    """Of a node that runs, so that clients can begin while a zone is down. But a `port` that was asked for
+    stays: Terraform would delete a cluster that tells another one, and make it anew."""
     full = [node for node in launcher.topology.nodes if not (node.journal_only or node.joining)]
     running = launcher.running().keys() - launcher.paused()
-    node = next((node for node in full if node.id in running), full[0])
+    node = min(full, key=lambda node: (node.port != port, node.id not in running))
     return {"Address": node.host, "Port": node.port}
 
 
@@ -212,6 +213,7 @@ def create_cluster(call: Call) -> Answer:
         "engine": (engine.engine, engine.version),
         "TLSEnabled": options.tls,
         "NumShards": options.shards,
+        "Port": options.port,
         "SnapshotRetentionLimit": options.retention_days,
     }
     try:
