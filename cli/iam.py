@@ -4,6 +4,7 @@ from pathlib import Path
 
 import click
 from rich.table import Table
+from rich.text import Text
 
 from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import make_console, print_json
@@ -91,7 +92,7 @@ def list_keys(directory: Path, as_json: bool) -> None:
         return
     table = Table("access key", "region", "users")
     for name, key in keys.items():
-        table.add_row(name, key.region, ", ".join(key.users) or "all with --iam")
+        table.add_row(name, key.region, Text(", ".join(key.users) or "all with --iam"))
     make_console().print(table)
 
 

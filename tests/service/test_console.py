@@ -116,8 +116,8 @@ def test_a_snapshot_becomes_another_cluster_and_a_scenario_leaves_its_report(roo
         page.get_by_role("button", name="Restore").click()
         page.get_by_role("dialog").get_by_label("Name").fill("again")
         page.get_by_role("dialog").get_by_role("button", name="Restore").click()
-        page.get_by_role("link", name="again").click()
         expect(page.get_by_role("heading", name="again")).to_be_visible()
+        expect_done(page, "Restore first")
         expect(page.locator(".node[data-role=primary]")).to_have_count(1)
         with client_of(page) as client:
             assert client.get("greeting") == b"hello"

@@ -144,10 +144,12 @@ def test_address_and_keys_lead_where_they_say(browser: Browser) -> None:
 
 
 def test_nothing_sticks_out_at_any_width(browser: Browser) -> None:
-    with serve_samples(Samples()) as samples, opened(browser, samples.url) as page:
+    first = everything(cluster={**cluster(), "authority": "/a/long/way" * 15})
+    with serve_samples(Samples(first)) as samples, opened(browser, samples.url) as page:
         for tab in ("Snapshots", "Users", "Scenarios", "Cost"):
             page.get_by_role("tab", name=tab).click()
             expect(page.locator("#table table").first).to_be_visible()
             for width in (400, 900, 1600):
                 page.set_viewport_size({"width": width, "height": 1000})
                 assert page.locator("html").evaluate("element => element.scrollWidth") <= width, tab
+                assert page.locator("h1").evaluate("element => element.clientHeight") < 40  # one line

@@ -16,7 +16,10 @@ const painted = () => new Promise((done) => requestAnimationFrame(() => setTimeo
 class View {
   constructor(name) {
     this.name = name;
-    this.stream = new Stream(name, (update, isFirst) => this.take(update, isFirst), (state) => showLink(state));
+    this.stream = new Stream(name, (update, isFirst) => this.take(update, isFirst), (state) => {
+      showLink(state);
+      if (state === "lost") list().then(choose); // it may have been deleted
+    });
     this.now = {};
     this.stirredAt = Date.now();
     this.series = { looks: [], writes: [], events: [] };
@@ -161,11 +164,14 @@ function showList() {
   if (focused) byId("clusters").querySelector(`a[href="${CSS.escape(focused)}"]`)?.focus();
 }
 
+const wanted = () => clusters.find((each) => addressOf(each.name) === location.hash);
+
 function choose() {
-  const name = (clusters.find((each) => addressOf(each.name) === location.hash) ?? clusters[0])?.name;
+  const name = (wanted() ?? clusters[0])?.name;
   if (name) open(name);
   else if (!document.querySelector(".welcome")) {
     showLink("none");
+    history.replaceState(null, "", "/");
     document.title = "Azimuth";
     view?.close();
     view = null;
@@ -191,10 +197,7 @@ async function newCluster() {
       name, shards: Number(shards), replicas: Number(replicas), tls: Boolean(tls), encrypt: Boolean(encrypt),
     }),
   });
-  if (!made) return;
-  await list();
-  location.hash = addressOf(made.name.toLowerCase());
-  choose();
+  if (made) location.hash = addressOf(made.name.toLowerCase());
 }
 
 // -- the head of the page --------------------------------------------------------------------------------------
@@ -231,7 +234,7 @@ document.addEventListener("keydown", (event) => {
 document.querySelector(".skip").addEventListener("click", (event) => { event.preventDefault(); byId("main").focus(); });
 for (const kind of ["pointermove", "pointerdown", "keydown", "wheel"]) addEventListener(kind, () => view?.stir(), { passive: true });
 
-addEventListener("hashchange", choose);
+addEventListener("hashchange", () => (wanted() ? choose() : list().then(choose)));
 showTheme();
 clusters = (await window.firstList).clusters ?? [];
 choose();

@@ -7,7 +7,7 @@ const ZONE_WORDS = {
 };
 const ROLE_WORDS = {
   primary: "Primary", replica: "Replica", journal: "Log only", promoting: "Taking over", rebuilding: "Rebuilding",
-  booting: "Starting", joining: "Joining", following: "Catching up",
+  demoting: "Stepping down", booting: "Starting", joining: "Joining", following: "Catching up",
 };
 const nodeState = (node) => (node.state === "dead" || node.state === "paused" ? node.state : node.role ? "" : "silent");
 const NODE_WORDS = { dead: "Down", paused: "Paused", silent: "No answer" };

@@ -126,7 +126,7 @@ export class LinePlot extends TimeChart {
   }
 }
 
-const LANE = 34, FULL_MS = 1000, LABEL_S = 8, TOP = 8;
+const LANE = 38, FULL_MS = 1000, LABEL = 72, TOP = 8;
 const bars = (size) => uPlot.paths.bars({ size });
 
 /** One lane a shard. A shard that acknowledges writes draws a low, even line; a gap stands out, with its length. */
@@ -141,20 +141,24 @@ export class GapStrip extends TimeChart {
 
   show(rows, shards, now) {
     if (this.shards?.join() !== shards.join()) this.lay(shards);
+    this.labelS = (LABEL * SPAN_S) / (this.plot.width - AXIS); // the room that one needs
     const seen = rows.filter(({ at }) => at > now - SPAN_S);
     const heights = (shard, index, isGap) => seen.map(({ gaps_ms: gaps, gap_ms_least: least }) => {
       const ms = gaps[shard];
       if (ms === undefined || ms >= least !== isGap) return null;
-      return this.floor(index) + Math.max(0.04, Math.sqrt(Math.min(ms, FULL_MS) / FULL_MS) * 0.6);
+      return this.floor(index) + Math.max(0.04, Math.sqrt(Math.min(ms, FULL_MS) / FULL_MS) * 0.5);
     });
     this.plot.setData([seen.map(({ at }) => at - now), ...shards.flatMap((shard, index) => [heights(shard, index, false), heights(shard, index, true)])]);
     this.pin(shards.flatMap((shard, index) => this.longest(seen, shard).map(({ at, ms }) => ({
-      at, top: LANE * index + 12, element: h("b", { class: now - at < LABEL_S ? "gap late" : "gap" }, this.format(ms)),
+      at, top: this.above(index), element: h("b", { class: now - at < this.labelS / 6 ? "gap late" : "gap" }, this.format(ms)),
     }))), now);
   }
 
   /** The first shard is on top. */
   floor(index) { return this.shards.length - 1 - index; }
+
+  /** Where a label stands clear of the bars of its lane. */
+  above(index) { return (LANE * index * this.shards.length) / (this.shards.length + 0.2); }
 
   lay(shards) {
     this.shards = shards;
@@ -172,7 +176,7 @@ export class GapStrip extends TimeChart {
     const gaps = rows.filter((row) => row.gaps_ms[shard] >= row.gap_ms_least).map((row) => ({ at: row.at, ms: row.gaps_ms[shard] }));
     const named = [];
     for (const gap of gaps.sort((one, other) => other.ms - one.ms)) {
-      if (named.every((other) => Math.abs(other.at - gap.at) > LABEL_S)) named.push(gap);
+      if (named.every((other) => Math.abs(other.at - gap.at) > this.labelS)) named.push(gap);
     }
     return named;
   }

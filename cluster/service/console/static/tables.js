@@ -81,7 +81,8 @@ export class Tables {
           { name: "to", label: "Name of the new cluster", required: true, maxlength: 40, value: `${this.name}-restored`.slice(0, 40) },
           { name: "shards", label: "Shards", type: "number", min: 1, max: 20, value: each.shards, required: true },
         ],
-        send: ({ to, shards }) => post("/console/snapshots/restore", { snapshot: each.name, to, shards: Number(shards) }),
+        send: ({ to, shards }) => post("/console/snapshots/restore", { snapshot: each.name, to, shards: Number(shards) })
+          .then((made) => { location.hash = made.name; }),
       })),
       this.button("Delete", () => ({
         title: `Delete snapshot ${each.name}?`, yes: "Delete", danger: true, send: () => post("/console/snapshots/delete", { name: each.name }),
@@ -139,7 +140,7 @@ export class Tables {
     const { bills, prices } = await get(at(this.name, "cost"));
     const cell = (value) => new Intl.NumberFormat("en", { maximumFractionDigits: 1 }).format(value);
     return [
-      h("p", { class: "note" }, "What this cluster would cost a month as a managed service, if the traffic of the last seconds went on."),
+      h("p", { class: "note" }, "What this cluster would cost a month as a managed service, if the traffic of the last seconds went on. The proof's writes count, unless you pause it."),
       h("div", { class: "bills" }, ...bills.map((bill) => h("section", {}, h("h3", {}, bill.service), h("p", { class: "total" }, money(bill.month, prices.currency)),
         table(["For", "A month", prices.currency], bill.lines.map((line) => [line.what, `${cell(line.quantity)} ${line.unit}`, money(line.month, prices.currency)])),
         bill.note ? h("p", { class: "note" }, bill.note) : null))),
