@@ -80,4 +80,6 @@ def _text(value: object) -> object:
         return value
     if isinstance(value, tuple):
         return [_text(each) for each in value]
-    return without_secrets(str(value if isinstance(value, Path) else getattr(value, "name", value)))
+    if hasattr(value, "name") and not isinstance(value, Path):
+        return value.name
+    return without_secrets(str(value))
