@@ -144,8 +144,8 @@ def serve_samples(samples: Samples) -> Iterator[Samples]:
         return StreamingResponse(updates(), media_type="text/event-stream")
 
     async def answer(request: Request) -> Response:
-        if request.method == "POST":
-            samples.sent.append((request.url.path, json.loads(await request.body() or b"{}")))
+        if request.method == "POST" and await request.body() != b"{}":  # that only says somebody is there
+            samples.sent.append((request.url.path, json.loads(await request.body())))
         if request.url.path == "/console/clusters":
             return JSONResponse({"clusters": samples.clusters})
         return JSONResponse(samples.answers.get(request.url.path.rsplit("/", 1)[-1], {}))

@@ -1,6 +1,7 @@
 """The figures of docs/console.md: `python -m tests.service.figures`, on a quiet Linux. Takes 100 seconds.
 
-The service has 20 clusters. The first one runs, with three nodes, and has 1,000 events.
+The service has 20 clusters. The first one runs, with three nodes, and has 1,000 events. Since the
+speed of a machine varies, its twin, which no page shows, is measured at the same time.
 """
 
 import json
@@ -74,18 +75,19 @@ def load(browser: Browser, url: str) -> Page:
     return page
 
 
-def measure(what: str, launcher: Launcher, seconds: float) -> None:
+def used_s(launcher: Launcher) -> float:
+    """Processor time of a node with its engine."""
     nodes = launcher.running().values()
     tasks = [Path(f"/proc/{member.pid}/task") for node in nodes for member in family(node)]
+    files = [file for each in tasks for file in each.glob("*/schedstat")]
+    return sum(int(file.read_text().split()[0]) for file in files) / 1e9 / len(nodes)
 
-    def used_ns() -> int:
-        return sum(int(file.read_text().split()[0]) for each in tasks for file in each.glob("*/schedstat"))
 
-    before = used_ns()
+def measure(what: str, twins: list[Launcher], seconds: float) -> None:
+    before = [(each, used_s(each)) for each in twins]
     time.sleep(seconds)
-    print(
-        f"{what}: {(used_ns() - before) / 1e7 / seconds / len(nodes):.2f} % of a core a node, with its engine"
-    )
+    watched, other = (100 * (used_s(each) - was) / seconds for each, was in before)
+    print(f"{what}: {watched:.2f} % of a core a node, its twin {other:.2f} %")
 
 
 def main(seconds: float) -> None:
@@ -96,20 +98,18 @@ def main(seconds: float) -> None:
         serving(service) as url,
         chromium() as browser,
     ):
-        running = fill(service)
+        twins = [fill(service), temporary.launcher("twin")]
+        make_anywhere(twins[1], UpOptions(shards=1))
         time.sleep(3)
-        measure("no console", running, seconds)
+        measure("no console", twins, seconds / 2)
         page = load(browser, url)
-        measure("console in use", running, seconds / 4)
+        measure("console in use", twins, seconds / 8)
         with patch.object(watch, "AWAKE_S", 1):
             expect(page.get_by_text("Resting")).to_be_visible()
             time.sleep(3)
-            measure("idle console", running, seconds)
+            measure("idle console", twins, seconds)
         service.take_leave()
-        page.close()
-        time.sleep(3)
-        measure("no console again", running, seconds)
 
 
 if __name__ == "__main__":
-    main(float(sys.argv[1]) if sys.argv[1:] else 20)
+    main(float(sys.argv[1]) if sys.argv[1:] else 40)

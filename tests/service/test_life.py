@@ -9,10 +9,14 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import boto3
 import pytest
 from botocore.exceptions import ClientError
 
 from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.snapshots.places import open_repository
+from azimuth.cluster.control.snapshots.sets import list_sets
+from tests.cli.test_log_delivery import amazon  # noqa: F401  # a fixture
 from tests.service.conftest import CREDENTIALS, client_of
 from tests.service.running import OPEN, db_of, served, until_available, until_gone
 from tests.waiting import wait_until
@@ -57,7 +61,12 @@ def aws(url: str, *words: str) -> Any:
 
 
 @pytest.mark.e2e
-def test_a_whole_life_by_boto3_and_the_command_line(root: Path) -> None:
+def test_a_whole_life_by_boto3_and_the_command_line(
+    root: Path,
+    amazon: str,  # noqa: F811  # the fixture
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("AWS_ENDPOINT_URL", amazon)
     with served(root, signal.SIGKILL) as url:
         client = client_of(url)
         client.create_user(
@@ -119,6 +128,11 @@ def test_a_whole_life_by_boto3_and_the_command_line(root: Path) -> None:
         wait_until(lambda: snapshot(client, "copy")["Status"] == "available", "it is copied")
         keys = [snapshot(client, name)["KmsKeyId"] for name in ("before", "copy")]
         assert keys == [KEY, "other"]
+        s3 = boto3.client("s3", endpoint_url=amazon)
+        s3.create_bucket(Bucket="backups")
+        client.copy_snapshot(SourceSnapshotName="copy", TargetSnapshotName="copy", TargetBucket="backups")
+        assert snapshot(client, "copy")["Status"] == "available"
+        wait_until(lambda: bool(list_sets(open_repository("s3://backups")).sets), "it is exported")
         assert showing(root, MARK) == []
 
 
