@@ -178,7 +178,7 @@ _LUA_TEXT: Final = re.compile(
 )
 _LUA_KEEPS_WRITES: Final = re.compile(rb"[.:]\s*set_repl\b|\[\s*\"set_repl\"")
 _LUA_FLUSHES: Final = re.compile(rb"\bp?call\s*\(?\s*\"(?i:flushall|flushdb)\"")
-_LUA_SELECTS: Final = re.compile(rb"\bp?call\s*\(?\s*\"(?i:select)\"\s*,(?!\s*0\s*\))")
+_LUA_SELECTS: Final = re.compile(rb"\bp?call\s*\(?\s*\"(?i:select)\"\s*,(?!\s*\"?0\"?\s*\))")
 _LUA_MOVES: Final = re.compile(rb"\bp?call\s*\(?\s*\"(?i:swapdb|move)\"")
 _SPELLINGS_MAX: Final = 4096  # remembered spellings of names; the usual two of each are always there
 
@@ -444,7 +444,7 @@ def _without_text(found: re.Match[bytes]) -> bytes:
     if text.startswith(b"--"):
         return b" "
     words = text.strip(b"[]=") if text[:1] == b"[" else text[1:-1]
-    return b'"%b"' % (words if _LOSES_WRITES.fullmatch(words) else b"")
+    return b'"%b"' % (words if words == b"0" or _LOSES_WRITES.fullmatch(words) else b"")
 
 
 def _with_variant(spec: CommandSpec) -> CommandSpec:

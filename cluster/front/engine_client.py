@@ -15,11 +15,10 @@ from functools import partial
 from typing import NamedTuple
 
 from azimuth.cluster.errors import ClusterDown, Err, ReadOnly, ReplyError
-from azimuth.cluster.front import kinds, parameters, slow_log
+from azimuth.cluster.front import kinds
 from azimuth.cluster.front.commands import CommandSpec
 from azimuth.cluster.front.connection import INFLIGHT_MAX, OK, Connection, Mark, Stall, lost_reply
-from azimuth.cluster.front.cursors import CURSOR_AT, for_client, for_engine
-from azimuth.cluster.front.info import as_node, of_clients
+from azimuth.cluster.front.cursors import CURSOR_AT
 from azimuth.cluster.front.lane import ClientLane, LoneRead, Receiver, ReplyTo, ShowsNoData
 from azimuth.cluster.front.leader_front import LeaderFront
 from azimuth.cluster.front.pubsub import Subscriptions
@@ -28,6 +27,7 @@ from azimuth.cluster.front.resp import Command, encode_command, strict_integer
 from azimuth.cluster.front.rewriting import Noted, Rewrite, Rewritten
 from azimuth.cluster.front.session_host import HostAnswer, Route, SessionHost, Transport
 from azimuth.cluster.front.slot_scan import SlotScan
+from azimuth.cluster.front.translating import translated
 from azimuth.cluster.shard.slots import key_slot
 from azimuth.cluster.types import Slot
 
@@ -65,6 +65,7 @@ class EngineClient(Connection):
         self._relay: Relay | None = None  # to whom its invalidations are redirected
         self.relays: set[Relay] = set()  # of others, to it
         self._caching = b""  # CLIENT CACHING speaks of the next command
+        self._writes: Command | None = None  # an FCALL that has to wait for the end of a pause
         self.leader: LeaderFront | None = None  # whose lanes it has, instead of its own node's engine
         self.credentials: tuple[bytes, bytes] | None = None  # to log in there
 
@@ -452,7 +453,8 @@ class EngineClient(Connection):
     def _to_engine(self, command: Command, spec: CommandSpec, *, own: bool) -> bool:
         """Route it and send it. False if it has to wait."""
         slot = spec.slot(command.args)
-        write = kinds.may_write(command, spec) and not (self.readonly and spec.name in kinds.MAY_ONLY_READ)
+        write = self._host.scripts.may_write(command, spec)
+        write = write and not (self.readonly and spec.name in kinds.MAY_ONLY_READ)
         if slot is None and spec.name in kinds.CHANGES_ANY and self._host.holds_whole:
             self._wait(command)
             return False
@@ -465,7 +467,8 @@ class EngineClient(Connection):
             self._ask_host(command, self._host.publish_from_replica)
             return False
         if route is Route.WAIT:
-            self._wait(command)
+            if not (spec.name == "fcall" and self._tries_as_read(command, slot, own=own)):
+                self._wait(command)
             return False
         if route is Route.LEADER:
             return self._to_leader(command, spec)
@@ -485,16 +488,41 @@ class EngineClient(Connection):
         if is_lone_read:
             lane.submit(LoneRead(self, command.args[spec.key_at]), command.raw)
             return True
-        raw = self._for_engine(command, spec)
+        raw, rewrite = self._translated(command, spec)
         if spec.name == "pfcount" and route is Route.REPLICA:
             # Of one key the engine would write down the result, and differ from the others.
             raw = encode_command([*command.args, command.args[1]])
-        receiver = self._receiver(command, spec)
+        receiver = self._receiver(command, spec, rewrite)
         if self._caching:
             lane.submit_block(receiver, self._caching + raw, skipped=1)
             self._use_caching(spec)
         else:
             lane.submit(receiver, raw)
+        return True
+
+    def _tries_as_read(self, command: Command, slot: Slot | None, *, own: bool) -> bool:
+        """FCALL during a pause of writes. Only the engine knows whether that function may write: then it
+        refuses FCALL_RO, and the command comes again to wait."""
+        if not self._host.is_paused or self._writes is command or self._caching:
+            return False
+        if self._host.route(slot, write=False, readonly=False) is not Route.PRIMARY:
+            return False
+        if self._inflight:
+            self._hold(command, Stall.DRAIN)
+            return True
+        lane = self._lane = self._own_lane(Route.PRIMARY) if own else self._shared_lane(Route.PRIMARY)
+
+        def ask(session: object, args: list[bytes], on_done: Callable[[bytes], None]) -> None:
+            lane.submit(ReplyTo(on_done), encode_command([b"FCALL_RO", *args[1:]]))
+
+        def on_reply(reply: bytes) -> bytes:
+            if not reply.startswith((b"-ERR Can not execute a script with write flag", b"-NOPERM")):
+                return reply
+            self._held = self._writes = command
+            self._skips_next = self._skipping
+            return b""
+
+        self._ask_host(command, ask, on_reply=on_reply)
         return True
 
     def _scan_slots(self, session: object, args: list[bytes], on_done: Callable[[bytes], None]) -> None:
@@ -507,26 +535,13 @@ class EngineClient(Connection):
         except ReplyError as error:
             on_done(error.resp())
 
-    def _unblocking(self, args: list[bytes]) -> bytes:
-        """CLIENT UNBLOCK, with the engine's number of a client for ours. It knows whether that one blocks."""
-        number = strict_integer(args[2])
-        if number is None:
-            return encode_command(args)  # it says what is wrong
-        return encode_command([*args[:2], b"%d" % self._host.engine_client(number), *args[3:]])
-
-    def _for_engine(self, command: Command, spec: CommandSpec) -> bytes:
-        """The command as this very engine shall hear it."""
-        if spec.name in CURSOR_AT:
-            return for_engine(command.args, CURSOR_AT[spec.name], self._host.engine_mark)
-        if spec.full_name == "config|set":
-            return parameters.for_engine(command.args, self._host.parameters)[0]
-        if spec.full_name in slow_log.LOGS:
-            return slow_log.for_engine(command.args)
-        if spec.full_name == "client|unblock":
-            return self._unblocking(command.args)
+    def _translated(self, command: Command, spec: CommandSpec) -> tuple[bytes, Rewrite | None]:
+        """The command as this very engine shall hear it, and what becomes of its reply."""
         if spec.full_name == "client|tracking" and self._relay is not None and redirect_at(command.args):
-            return self._relay.for_engine(command.args)
-        return command.raw
+            return self._relay.for_engine(command.args), None
+        if spec.full_name in ("client|getredir", "client|trackinginfo"):
+            return command.raw, self._as_heard
+        return translated(command, spec, self._host, self.protocol)
 
     def _ask_host(
         self,
@@ -552,44 +567,13 @@ class EngineClient(Connection):
 
         ask(self, command.args, on_done)
 
-    def _receiver(self, command: Command, spec: CommandSpec) -> Receiver:
+    def _receiver(self, command: Command, spec: CommandSpec, rewrite: Rewrite | None) -> Receiver:
         if spec.full_name in kinds.NOTED:
             return Noted(self, partial(self._remember, command, spec))
-        if (rewrite := self._rewrite(command, spec)) is not None:
-            return Rewritten(self, rewrite)
         if spec.full_name == "function|stats":
             return ShowsNoData(self)
-        return self._host.script_receiver(self) if spec.name in kinds.SCRIPTS else self
-
-    def _rewrite(self, command: Command, spec: CommandSpec) -> Rewrite | None:
-        """What becomes of the reply to this command; None: nothing."""
-        if spec.name == "info":
-            return lambda reply: as_node(
-                reply, self._host.replication(), self._host.facts(), self._host.errors
-            )
-        if spec.full_name in ("client|getredir", "client|trackinginfo"):
-            return self._as_heard
-        if spec.full_name == "latency|histogram":
-            return of_clients
-        if spec.full_name == "config|get":
-            return partial(parameters.shown, parameters=self._host.parameters)
-        if spec.full_name == "config|set":
-            return parameters.for_engine(command.args, self._host.parameters)[1]
-        if spec.full_name == "config|resetstat":
-            return self._reset
-        if spec.full_name in slow_log.LOGS:
-            return partial(self._host.rewrite_slow_log, args=command.args)
-        if spec.full_name == "acl|log":
-            return partial(self._host.rewrite_acl_log, args=command.args, protocol=self.protocol)
-        if spec.name in CURSOR_AT:
-            return partial(for_client, mark=self._host.engine_mark)
-        return None
-
-    def _reset(self, reply: bytes) -> bytes:
-        """CONFIG RESETSTAT: what the node counts begins anew, too."""
-        if reply == OK:
-            self._host.reset_statistics()
-        return reply
+        receiver = self if rewrite is None else Rewritten(self, rewrite)
+        return self._host.script_receiver(receiver) if spec.name in kinds.SCRIPTS else receiver
 
     def _end_subscriptions(self) -> None:
         if self.subscriptions is not None:

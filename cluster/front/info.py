@@ -8,20 +8,22 @@ nothing else:
     master_host, master_port, master_link_status    → the shard's primary: to the engine that is its node
     redis_mode, cluster_enabled, tcp_port, connected_clients, availability_zone …   → see `Facts`
     errorstat_ERR, total_error_replies …     → with the errors that the node has said itself
-    cmdstat_role, cmdstat_replconf …        → left out: what no client says to the engine, only its node
+    cmdstat_role, cmdstat_replconf …        → what the node has answered, instead of what it has asked
 
 The reply is one bulk string, or a verbatim string in RESP3; inside EXEC it is an element of an array. Errors
 pass as they are.
 """
 
 import re
-from collections import Counter
-from collections.abc import Mapping
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import accumulate
 from typing import Final
 
 from azimuth.cluster.front.commands import Disposition, policy
+from azimuth.cluster.front.resp import encode_bulk, encode_integer, encode_map
 from azimuth.cluster.front.rewriting import change_pairs
 
 _REPLICAS: Final = re.compile(rb"^connected_slaves:\d+\r?\n(?:slave\d+:[^\n]*\n)*", re.M)
@@ -71,6 +73,46 @@ class Counters:
         return facts
 
 
+class Answered:
+    """Commands that the node has answered itself, counted as the engine counts the others."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._calls = defaultdict[str, Counter[int]](Counter)  # by µs, rounded up to a power of two
+        self._took_us = Counter[str]()
+        self.failed = Counter[str]()
+
+    def add(self, name: str, took_us: int) -> None:
+        self._calls[name][1 << max(took_us - 1, 0).bit_length()] += 1
+        self._took_us[name] += took_us
+
+    def lines(self) -> bytes:
+        """For INFO commandstats."""
+        return "".join(
+            f"cmdstat_{name}:calls={calls.total()},usec={self._took_us[name]},"
+            f"usec_per_call={self._took_us[name] / calls.total():.2f},"
+            f"rejected_calls=0,failed_calls={self.failed[name]}\r\n"
+            for name, calls in sorted(self._calls.items())
+        ).encode()
+
+    def histograms(self, asked: Sequence[bytes], protocol: int) -> list[bytes]:
+        """For LATENCY HISTOGRAM: each behind its name."""
+        wanted, found = {word.decode("utf-8", "replace").lower() for word in asked}, []
+        for name, calls in sorted(self._calls.items()):
+            if not wanted or wanted & {name, name.partition("|")[0]}:
+                limits = sorted(calls)
+                below = accumulate(calls[limit] for limit in limits)
+                steps = list(zip(map(encode_integer, limits), map(encode_integer, below), strict=True))
+                fields = [
+                    (encode_bulk(b"calls"), encode_integer(calls.total())),
+                    (encode_bulk(b"histogram_usec"), encode_map(steps, protocol)),
+                ]
+                found.append(encode_bulk(name.encode()) + encode_map(fields, protocol))
+        return found
+
+
 class Rates:
     """What INFO calls instantaneous: here since it was asked before, or the time before that if it is asked
     again within a second."""
@@ -106,10 +148,14 @@ def _primary_lines(replication: Replication) -> bytes:
 
 
 def as_node(
-    reply: bytes, replication: Replication, facts: Mapping[str, object], errors: Mapping[str, int]
+    reply: bytes,
+    replication: Replication,
+    facts: Mapping[str, object],
+    errors: Mapping[str, int],
+    answered: bytes = b"",
 ) -> bytes:
     """One whole reply to INFO, rewritten. `facts`: fields of which the engine knows only its own side.
-    `errors`: how often the node itself has said them, by their first word."""
+    `errors`: how often the node itself has said them, by their first word. `answered`: see `Answered`."""
     if reply[:1] not in (b"$", b"=") or reply[1:2] == b"-":
         return reply
     head = reply.index(b"\r\n")
@@ -117,6 +163,7 @@ def as_node(
     body = _REPLICAS.sub(lambda found: _replica_lines(replication), body)
     body = _PRIMARY.sub(lambda found: _primary_lines(replication), body)
     body = _OF_COMMAND.sub(_of_clients, body)
+    body = body.replace(b"# Commandstats\r\n", b"# Commandstats\r\n" + answered)
     body = _ERRORS.sub(partial(_all_errors, errors), body)
     body = _ERRORS_TOTAL.sub(lambda found: found[1] + b"%d" % (int(found[2]) + sum(errors.values())), body)
     body = _FIELD.sub(partial(_field, facts), body)
@@ -141,10 +188,10 @@ def _is_clients(command: bytes) -> bool:
     return disposition not in (Disposition.LOCAL, Disposition.REFUSED) and command != b"config|set"
 
 
-def of_clients(reply: bytes) -> bytes:
+def of_clients(reply: bytes, answered: Sequence[bytes] = ()) -> bytes:
     """The reply to LATENCY HISTOGRAM: names of commands and what is known of each. Like INFO it leaves out
-    what only the node says."""
-    return change_pairs(reply, lambda name, head, value: head + value if _is_clients(name) else b"")
+    what only the node says, and has what the node has `answered`."""
+    return change_pairs(reply, lambda name, head, value: head + value if _is_clients(name) else b"", answered)
 
 
 def _field(facts: Mapping[str, object], found: re.Match[bytes]) -> bytes:

@@ -1,10 +1,5 @@
 """Commands that sessions treat in a way of their own, by their full names."""
 
-import re
-
-from azimuth.cluster.front.commands import CommandSpec
-from azimuth.cluster.front.resp import Command
-
 REMEMBERED = frozenset({"client|caching", "client|no-touch", "client|tracking"})  # for one connection
 NOTED = REMEMBERED | {"select"}  # the session has to know how the engine has taken it
 MAY_ONLY_READ = frozenset({"eval", "evalsha", "fcall", "pfcount"})  # the engine of a replica refuses writes
@@ -25,9 +20,3 @@ ON_THE_SPOT = frozenset({
     "client|reply", "client|setinfo", "client|setname", "echo", "hello", "monitor", "ping", "quit",
     "readonly", "readwrite", "reset", "select",
 })  # fmt: skip
-DURING_PAUSE = frozenset({"client|pause", "client|unpause"})  # or nobody could end it
-_NO_WRITES = re.compile(rb"#![^\n]*\bflags=[^\s]*\bno-writes\b")  # a script says so of itself
-
-
-def may_write(command: Command, spec: CommandSpec) -> bool:
-    return spec.is_write and not (spec.name == "eval" and _NO_WRITES.match(command.args[1]) is not None)

@@ -187,7 +187,7 @@ class ClientLane:
     is logged in on it, with the engine's rules for them; None is the node itself, which may do everything.
     `database`: in which its commands are executed; one of them may select another one for all that follow.
     `learns_id`: the engine is asked for `client_id`, under which CLIENT UNBLOCK knows the connection.
-    `turns`: shared with whoever else works for clients. `on_slow`: the engine has taken long over these."""
+    `turns`: shared with whoever else works for clients. `on_slow`: these have taken `slow_us` or more."""
 
     def __init__(
         self,
@@ -205,6 +205,7 @@ class ClientLane:
         turns: Turns | None = None,
         on_slow: Callable[[list[tuple[Receiver, bytes]]], None] = lambda said: None,
         now_us: Callable[[], int] = lambda: 0,
+        slow_us: Callable[[], int] = lambda: SLOW_US,
     ) -> None:
         self._turns = turns or Turns(call_soon)
         self._on_role_refused = on_role_refused
@@ -213,7 +214,7 @@ class ClientLane:
         self._call_soon = call_soon
         self._pending: deque[Receiver | _Local | _Marker] = deque()
         self._out: list[bytes] = []
-        self._on_slow, self._now_us = on_slow, now_us
+        self._on_slow, self._now_us, self._slow_us = on_slow, now_us, slow_us
         self._said: list[tuple[Receiver, bytes]] = []  # since the last flush
         self._sent: list[tuple[Receiver, bytes]] = []  # by it
         self._sent_us = 0
@@ -335,9 +336,10 @@ class ClientLane:
         self._add_role()
         self._gathered = 0
         self._roles_pending, self._roles_out = self._roles_out, 0
-        self._sent, self._said = self._said, []
-        if out:
+        if out and not self._sent:  # without a gate several batches are under way
             self._sent_us = self._now_us()
+        self._sent, self._said = self._sent[-BATCH_COMMANDS_MAX:] + self._said, []
+        if out:
             self._lane.write(out[0] if len(out) == 1 else b"".join(out))
             self._out = []
         if self._pending and isinstance(self._pending[0], _Local):
@@ -406,6 +408,7 @@ class ClientLane:
 
     def _deliver_ungated(self) -> None:
         if self._gate is None and self._runs:
+            self._note_slow()
             runs, self._runs = self._runs, []
             _deliver(runs)
 
@@ -568,12 +571,17 @@ class ClientLane:
         elif self._scheduled:
             self._call_soon(self.flush)
 
+    def _note_slow(self) -> None:
+        if self._now_us() - self._sent_us >= self._slow_us():
+            self._on_slow(self._sent)
+            self._sent = []
+        elif self._gate is not None or not self._pending:
+            self._sent = []
+
     def _on_role(self, reply: bytes) -> None:
         self._roles_pending -= 1
         if not self._roles_pending:
-            sent, self._sent = self._sent, []
-            if self._now_us() - self._sent_us >= SLOW_US:
-                self._on_slow(sent)
+            self._note_slow()
         if self._scheduled:
             self._call_soon(self.flush)
         offset = role_offset(reply)

@@ -22,6 +22,11 @@ _OTHERS: Final = {
     "list-max-ziplist-size": "list-max-listpack-size",
     "lua-time-limit": "busy-reply-threshold",
 }  # names of the engine for the same
+LOG_LENGTHS: Final = {
+    b"slow": "slowlog-max-len",
+    b"large-request": "commandlog-large-request-max-len",
+    b"large-reply": "commandlog-large-reply-max-len",
+}
 _OK: Final = b"+OK\r\n"
 _NOTHING: Final = (TIMEOUT.encode(), b"0")  # to SET, as it always is there
 
@@ -48,6 +53,12 @@ def _name(word: bytes) -> str:
     return _OTHERS.get(name) or re.sub("^(hash|zset)-max-ziplist-", r"\1-max-listpack-", name)
 
 
+def with_room(name: str, value: str) -> str:
+    """As the engine is told it. What the node says stands in its logs too, and must not push out the rest."""
+    length = strict_integer(value.encode()) if name in LOG_LENGTHS.values() else None
+    return str(4 * length) if length is not None and 0 < length < 1 << 32 else value
+
+
 def shown(reply: bytes, parameters: Parameters) -> bytes:
     """The engine's reply to CONFIG GET, without what is none of a client's business."""
 
@@ -55,6 +66,8 @@ def shown(reply: bytes, parameters: Parameters) -> bytes:
         name = _name(word)
         if name in parameters.facts:
             return head + encode_bulk(parameters.facts[name].encode())
+        if name in LOG_LENGTHS.values() and name in parameters.values:
+            return head + encode_bulk(parameters.values[name].encode())
         return head + value if name in parameters.values else b""
 
     return change_pairs(reply, change)
@@ -70,7 +83,11 @@ def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewri
         return encode_command([b"CONFIG", b"GET", foreign[0]]), partial(_refusal, name=foreign[0])
     said = {_name(word): value.decode("utf-8", "replace") for word, value in pairs}
     faults = list(filter(None, (_fault(name, said[name], parameters.facts.get(name)) for name in said)))
-    told = [] if faults else [pair for pair in pairs if _name(pair[0]) not in parameters.facts]
+    told = [
+        (word, with_room(_name(word), said[_name(word)]).encode())
+        for word, _ in pairs
+        if not faults and _name(word) not in parameters.facts
+    ]
 
     def heard(reply: bytes) -> bytes:
         if reply != _OK:
@@ -90,8 +107,8 @@ def _fault(name: str, value: str, fact: str | None) -> str:
         fault = "the value is too long"
     elif name == TIMEOUT and (seconds is None or not 0 <= seconds < 1 << 31):
         fault = "argument couldn't be parsed into an integer"
-    elif name != TIMEOUT and fact not in (None, value.lower()):
-        fault = "it is the same on all nodes, and for ever"
+    elif name != TIMEOUT and fact not in (None, value, value.lower()):
+        fault = "can't set immutable config: the node minds it"
     else:
         return ""
     return f"(possibly related to argument '{name}') - {fault}"

@@ -1,6 +1,6 @@
 """Replies of the engine that its node puts into other words, before a client gets them."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from azimuth.cluster.front.lane import Queued, Receiver
@@ -69,12 +69,14 @@ class Noted:
         self.receiver.deliver(data, count)
 
 
-def change_pairs(reply: bytes, change: Callable[[bytes, bytes, bytes], bytes]) -> bytes:
+def change_pairs(
+    reply: bytes, change: Callable[[bytes, bytes, bytes], bytes], more: Sequence[bytes] = ()
+) -> bytes:
     """A reply of names and what belongs to each: an array in RESP2, a map in RESP3. `change` hears the name
-    and both elements, and says what becomes of them; nothing: they are left out."""
+    and both elements, and says what becomes of them; nothing: they are left out. `more`: further pairs."""
     if reply[:1] not in (b"*", b"%"):
         return reply  # an error
-    pieces, at = [], reply.index(b"\r\n") + 2
+    pieces, at = [*more], reply.index(b"\r\n") + 2
     while at < len(reply):
         value_at = reply_end(reply, at)
         end = reply_end(reply, value_at)

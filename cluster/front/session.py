@@ -193,7 +193,7 @@ class Session(EngineClient):
         if not self.user and "no_auth" not in spec.flags:
             raise NoAuth("Authentication required.")
         self.last_command = spec.full_name
-        if self._host.holds_all and spec.full_name not in kinds.DURING_PAUSE:
+        if self._host.holds_all and spec.full_name != "client|unpause":  # or nobody could end it
             self._wait(command)
             return
         disposition = spec.disposition
@@ -303,6 +303,9 @@ class Session(EngineClient):
                 command, self._host.ping_engine, on_reply=lambda reply: reply if is_busy(reply) else pong
             )
             return
+        if spec.name == "ping" and self._host.logs_all and not self.is_subscriber:
+            self._to_engine(command, spec, own=bool(self._remembered))
+            return
         self._wait_until_us = None
         self._use_caching(spec)
         reply = self._host.answer(self, spec, command.args)
@@ -378,14 +381,18 @@ class Session(EngineClient):
         if slot is not None:
             # Only to learn whether it belongs here: somebody who serves is needed at EXEC.
             self._host.route(slot, write=spec.is_write, readonly=self.readonly)
-        if self._host.may_be_busy and "allow_busy" not in spec.flags:
+        writes = self._host.scripts.may_write(command, spec)
+        # A pipeline goes on whatever it hears: it is not held up for what EXEC will say as well.
+        needs_memory = "denyoom" in spec.flags and self._host.may_be_full and not self.buffered
+        if needs_memory or (self._host.may_be_busy and "allow_busy" not in spec.flags):
             on_reply = partial(transaction.hear, transaction.failed)
             if not self._inflight:
-                transaction.add(command, spec, slot)
+                transaction.add(command, spec, slot, writes=writes)
                 transaction.failed = True  # until the answer comes
-            self._ask_host(command, self._host.ping_engine, on_reply=on_reply)
+            ask = self._host.ask_for_memory if needs_memory else self._host.ping_engine
+            self._ask_host(command, ask, on_reply=on_reply)
             return
-        transaction.add(command, spec, slot)
+        transaction.add(command, spec, slot, writes=writes)
         self._reply(QUEUED)
 
     def _for_exec(self, transaction: Transaction, *, here: bool) -> tuple[list[bytes], dict[int, Rewrite]]:
@@ -402,7 +409,7 @@ class Session(EngineClient):
             elif spec.disposition is Disposition.LOCAL and (here or spec.full_name in kinds.ON_THE_SPOT):
                 raw, rewrite = _STANDS_IN, partial(self._answer_in_turn, command, spec)
             elif here:
-                raw, rewrite = self._for_engine(command, spec), self._rewrite(command, spec)
+                raw, rewrite = self._translated(command, spec)
             commands.append(raw)
             if rewrite is not None:
                 rewritten[place] = rewrite

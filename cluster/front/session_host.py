@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Protocol
 
 from azimuth.cluster.front.commands import CommandSpec, CommandTable
 from azimuth.cluster.front.express import Express
-from azimuth.cluster.front.info import Replication
+from azimuth.cluster.front.info import Answered, Replication
 from azimuth.cluster.front.lane import Blocking, ClientLane, Receiver
 from azimuth.cluster.front.parameters import Parameters
 from azimuth.cluster.front.pubsub import Subscriptions
 from azimuth.cluster.front.rewriting import Rewrite
+from azimuth.cluster.front.scripts import Scripts
 from azimuth.cluster.front.turns import Turns
 from azimuth.cluster.types import Slot
 
@@ -56,6 +57,8 @@ class SessionHost(Protocol):
     table: CommandTable | None
     express: Express | None  # where plain commands take the common path in C
     turns: Turns
+    scripts: Scripts
+    answered: Answered
     monitors: "Monitors"
 
     @property
@@ -189,6 +192,22 @@ class SessionHost(Protocol):
         self, session: "EngineClient", words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None:
         """`on_done` as above."""
+        ...
+
+    @property
+    def may_be_full(self) -> bool:
+        """The engine's memory has a limit. Who wants to know it exactly asks with `ask_for_memory`."""
+        ...
+
+    def ask_for_memory(
+        self, session: "EngineClient", words: list[bytes], on_done: Callable[[bytes], None]
+    ) -> None:
+        """`on_done` as above."""
+        ...
+
+    @property
+    def logs_all(self) -> bool:
+        """Somebody wants every command in the SLOWLOG of this primary."""
         ...
 
     def reset_statistics(self) -> None:

@@ -6,14 +6,16 @@ says itself is left out.
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import hiredis
 
 from azimuth.cluster.front.commands import Disposition, policy
 from azimuth.cluster.front.connection import Connection
-from azimuth.cluster.front.lane import client_of
+from azimuth.cluster.front.express import SCRIPTED
+from azimuth.cluster.front.lane import SLOW_US, client_of
+from azimuth.cluster.front.parameters import LOG_LENGTHS
 from azimuth.cluster.front.resp import (
     encode_array,
     encode_bulk,
@@ -40,6 +42,8 @@ def for_engine(args: list[bytes]) -> bytes:
 
 
 def _is_clients(command: list[bytes]) -> bool:
+    if not command[0].isupper():  # as the node never says it
+        return True
     words = [word.decode("utf-8", "replace").lower() for word in command[:2]]
     dispositions = {policy(words[0])[0], policy("|".join(words))[0]}
     return not dispositions <= {Disposition.LOCAL, Disposition.REFUSED}
@@ -52,8 +56,14 @@ class _Noted(NamedTuple):
 
 
 class SlowClients:
-    def __init__(self) -> None:
+    def __init__(self, parameters: Callable[[], Mapping[str, str]] = dict) -> None:
+        self._parameters = parameters
         self._noted: deque[_Noted] = deque(maxlen=NOTED_MAX)
+
+    def slow_us(self) -> int:
+        """From which a batch is noted."""
+        logged_us = int(self._parameters().get("slowlog-log-slower-than", -1))
+        return SLOW_US if logged_us < 0 else min(logged_us, SLOW_US)
 
     def note(self, said: Sequence[tuple[object, bytes]]) -> None:
         """Receivers and commands of a batch that has taken long."""
@@ -70,15 +80,24 @@ class SlowClients:
         if not isinstance(entries, list):
             return reply
         entries = [entry for entry in entries if _is_clients(entry[3])]
+        length = LOG_LENGTHS.get(args[-1].lower(), LOG_LENGTHS[b"slow"])
+        del entries[int(self._parameters().get(length, len(entries))) :]
         if args[1].lower() == b"len":
             return encode_integer(len(entries))
         count = int(args[2] if len(args) > 2 else USUAL)
         entries = entries if count == -1 else entries[:count]
         known = self._known() if entries else []
         rows = []
+        of_script, left_us = (b"", b""), 0
         for entry in entries:
             number, at, took, args, *_ = entry
             client = _find(args, known)
+            if args[0].decode("utf-8", "replace").lower() in SCRIPTED:
+                of_script, left_us = client, took
+            elif not client[0] and took <= left_us:  # what a script calls stands behind it
+                client, left_us = of_script, left_us - took
+            else:
+                left_us = -1
             shown = encode_array([encode_bulk(arg) for arg in args])
             numbers = [encode_integer(each) for each in (number, at, took)]
             rows.append(encode_array([*numbers, shown, *map(encode_bulk, client)]))

@@ -2,9 +2,8 @@
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.commands import CHANGING, PUBSUB, CommandSpec
-from azimuth.cluster.front.kinds import CHANGES_ANY, IN_SLOTS, NOTED, SCRIPTS, may_write
+from azimuth.cluster.front.kinds import CHANGES_ANY, IN_SLOTS, NOTED, SCRIPTS
 from azimuth.cluster.front.resp import Command
-from azimuth.cluster.front.rewriting import is_busy
 from azimuth.cluster.types import Slot
 
 QUEUED = b"+QUEUED\r\n"
@@ -31,13 +30,14 @@ class Transaction:
         self.has_script = False
         self.failed = False  # a command was refused: EXEC will be
 
-    def hear(self, failed: bool, reply: bytes) -> bytes:  # the engine's, to PING
-        """The reply to a command that was added: QUEUED, unless a script keeps the engine busy. Then it is
-        refused, and so will be EXEC. `failed`: before."""
-        self.failed = failed or is_busy(reply)
-        return reply if is_busy(reply) else QUEUED
+    def hear(self, failed: bool, reply: bytes) -> bytes:
+        """The reply to a command that was added: QUEUED, unless the engine says that a script keeps it busy
+        or that its memory is full. Then it is refused, and so will be EXEC. `failed`: before."""
+        refused = reply.startswith((b"-BUSY ", b"-OOM "))
+        self.failed = failed or refused
+        return reply if refused else QUEUED
 
-    def add(self, command: Command, spec: CommandSpec, slot: Slot | None) -> None:
+    def add(self, command: Command, spec: CommandSpec, slot: Slot | None, *, writes: bool = False) -> None:
         if slot is not None:
             self.crossed = self.crossed or self.slot not in (None, slot)
             self.slot = slot
@@ -49,7 +49,7 @@ class Transaction:
         if spec.full_name in ASKED:
             self.asked.append(len(self.queued))
         self.queued.append((command, spec))
-        self.writes = self.writes or may_write(command, spec)
+        self.writes = self.writes or writes
         self.changes_any |= slot is None and spec.name in CHANGES_ANY
         self.needs_own = self.needs_own or spec.full_name in NOTED
         self.selects = self.selects or spec.name == "select"

@@ -143,6 +143,12 @@ class EngineUsers:
         """It answers `-BUSY …` while a script runs long."""
         self._ask([b"PING"], on_reply)
 
+    def ask_for_memory(self, on_reply: OnReply) -> None:
+        """It answers `-OOM …` if it would not queue a write now. This one would change nothing."""
+        self._send(["MULTI"], lambda reply: None)
+        self._ask([b"SETRANGE", _PROBE.encode(), b"0", b""], on_reply)
+        self._send(["DISCARD"], lambda reply: None)
+
     def describe(self, user: User, on_reply: OnReply) -> None:
         """What ACL GETUSER says of somebody with these passwords and rules, in RESP2. Their own entry has no
         password (rule 2) and some rules more (rule 3)."""

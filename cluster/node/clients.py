@@ -7,7 +7,7 @@ from functools import partial
 from itertools import zip_longest
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
-from azimuth.cluster.errors import ClusterDown, Err, Loading, Moved, ReadOnly
+from azimuth.cluster.errors import ClusterDown, Err, Loading, Moved, ReadOnly, ReplyError
 from azimuth.cluster.front.acl_log import RefusedLogins
 from azimuth.cluster.front.answers import ANSWERS
 from azimuth.cluster.front.clients import ask_leader_too, describe
@@ -15,15 +15,18 @@ from azimuth.cluster.front.commands import PLAIN_DATABASES, CommandSpec, Command
 from azimuth.cluster.front.connection import Connection
 from azimuth.cluster.front.engine_client import EngineClient
 from azimuth.cluster.front.express import Express
+from azimuth.cluster.front.info import Answered
 from azimuth.cluster.front.lane import ClientLane
 from azimuth.cluster.front.leader_front import Connect, farewell_of
 from azimuth.cluster.front.monitors import Monitors
 from azimuth.cluster.front.parameters import TIMEOUT
 from azimuth.cluster.front.resp import encode_command, encode_null
 from azimuth.cluster.front.rewriting import Rewrite
+from azimuth.cluster.front.scripts import Scripts
 from azimuth.cluster.front.session import Session
 from azimuth.cluster.front.session_host import Route, Transport
 from azimuth.cluster.front.settling import Carries, Settling
+from azimuth.cluster.front.slow_log import SlowClients
 from azimuth.cluster.front.turns import Turns
 from azimuth.cluster.front.users import as_described, known_users
 from azimuth.cluster.node.context import NodeContext
@@ -55,10 +58,10 @@ class Clients:
         self.engine_mark = 0  # tells its life from those before
         self.sessions: dict[int, Session] = {}
         self.turns = Turns(context.host.call_soon)
-        self.lanes = Lanes(context, self.sessions, self.turns, self.lose_lanes)
+        slow_clients = SlowClients(lambda: self.parameters.values)
+        self.lanes = Lanes(context, self.sessions, self.turns, self.lose_lanes, slow_clients)
         self.passing = None if connect is None else Passing(context, self.sessions, connect)
         self.lanes.passing = self.passing
-        slow_clients = self.lanes.slow_clients
         self.rewrite_slow_log, self.on_slow = slow_clients.rewrite, slow_clients.note
         self.cross_shard = CrossShardEffects(context, self.lanes, self.sessions, self.keys_of)
         self.now_us = context.host.now_us
@@ -69,6 +72,7 @@ class Clients:
         self.engine_user = users.engine_user
         self.first_user, self.may, self.log_in = users.first_user, users.may, users.log_in
         self.by_token = users.by_token
+        self.ping_engine, self.ask_for_memory = users.ping_engine, users.ask_for_memory
         self.open_own_lane, self.open_subscriptions = self.lanes.open_own, self.lanes.open_subscriptions
         self.open_relay, self.find_client = self.lanes.open_relay, self.sessions.get
         self.script_receiver = self.cross_shard.script_receiver
@@ -91,6 +95,7 @@ class Clients:
         self.sessions_refused = 0
         self._facts = Facts(self, context)
         self.facts, self.reset_statistics = self._facts.now, self._facts.reset
+        self.scripts, self.answered = Scripts(self._facts.place), Answered()
         self._waiting: list[Connection] = []
         self._waits_under: object = None  # their `_conditions`; None: not all under the same
         self._unsubscribed: dict[int, EngineClient] = {}  # the engine has forgotten their subscriptions
@@ -217,9 +222,7 @@ class Clients:
 
     def take_parameters(self, parameters: Mapping[str, str]) -> None:
         """`[engine.parameters]`, complete."""
-        about_us = {"databases": str(self.databases), "maxclients": str(self._context.settings.sessions_max)}
-        # Programs look these up to learn whether writes are kept.
-        self.parameters.read(parameters, {**about_us, "appendonly": "yes", "save": ""})
+        self.parameters.read(parameters, self._facts.settings())
 
     # -- what sessions and answers ask of the node -----------------------------------------------------
 
@@ -253,11 +256,13 @@ class Clients:
         known = engine is not None and bool(engine.busy_reply)
         return known or self.lanes.waits_since(self.now_us() - SILENT_US)
 
-    def ping_engine(
-        self, session: EngineClient, words: list[bytes], on_done: Callable[[bytes], None]
-    ) -> None:
-        assert self._context.users.engine is not None, "something is under way there"
-        self._context.users.engine.ping(on_done)
+    @property
+    def may_be_full(self) -> bool:
+        return self.is_primary and self.parameters.values.get("maxmemory", "0") != "0"
+
+    @property
+    def logs_all(self) -> bool:
+        return self.is_primary and not self.lanes.slow_clients.slow_us()
 
     @property
     def engine_version(self) -> str:
@@ -371,14 +376,15 @@ class Clients:
         return self.pauses_reads and self.is_paused
 
     def pause_clients(self, pause_us: int, *, writes_only: bool) -> None:
-        """CLIENT PAUSE. Of two that overlap the longer one counts, and what the later one holds back."""
+        """CLIENT PAUSE. Of two that overlap the longer one counts, and the stricter one."""
+        self.pauses_reads = self.holds_all or not writes_only
         self.paused_until_us = max(self.paused_until_us, self.now_us() + pause_us)
-        self.pauses_reads = not writes_only
         self.tell_express()
 
     def unpause_clients(self) -> None:
         self.paused_until_us = 0
         self.tell_express()
+        self.retry_soon()
 
     # -- waiting ---------------------------------------------------------------------------------------
 
@@ -528,6 +534,7 @@ class Clients:
             or replica.draining_to is not None
             or self._holds_back(write=True)
             or bool(self.monitors)
+            or self.logs_all  # the core notes whose commands they were only if they took long
         )
         if express.closed and replica.engine is not None and not context.installing:
             express.serve(replica.engine)
@@ -545,7 +552,15 @@ class Clients:
     # -- what the front answers ------------------------------------------------------------------------
 
     def answer(self, session: Session, spec: CommandSpec, args: list[bytes]) -> bytes:
-        return ANSWERS[spec.name](session, args, self)
+        began_us = self.now_us()
+        try:
+            return ANSWERS[spec.name](session, args, self)
+        except ReplyError:
+            self.answered.failed[spec.full_name] += 1
+            raise
+        finally:
+            if spec.name != "azimuth.client":
+                self.answered.add(spec.full_name, self.now_us() - began_us)
 
     def note_refused(self, session: Session, name: str) -> None:
         self._context.log.warning("login_refused", user=name[:NAME_CHARS_MAX], address=session.address)

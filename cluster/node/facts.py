@@ -1,4 +1,4 @@
-"""What INFO says about a node's clients, of whom its engine knows only the node."""
+"""What INFO and CONFIG GET say about a node's clients, of whom its engine knows only the node."""
 
 from typing import TYPE_CHECKING
 
@@ -21,6 +21,36 @@ class Facts:
         """CONFIG RESETSTAT."""
         self._counters.reset(self.now())
         self._clients.errors.clear()
+        self._clients.answered.reset()
+
+    def place(self) -> dict[str, object]:
+        """The fields that never change."""
+        spec, cluster_enabled = self._context.spec, self._clients.cluster_enabled
+        mode = "cluster" if cluster_enabled else "standalone"
+        return {
+            "server_mode": mode,
+            "redis_mode": mode,
+            "cluster_enabled": int(cluster_enabled),
+            "tcp_port": spec.port,
+            "availability_zone": spec.az,
+        }
+
+    def settings(self) -> dict[str, str]:
+        """What programs look up with CONFIG GET, to learn where they are and whether writes are kept."""
+        spec, settings = self._context.spec, self._context.settings
+        return {
+            "appendfsync": "always",
+            "appendonly": "yes",
+            "availability-zone": spec.az,
+            "bind": spec.host,
+            "cluster-enabled": "yes" if self._clients.cluster_enabled else "no",
+            "databases": str(self._clients.databases),
+            "maxclients": str(settings.sessions_max),
+            "port": str(spec.port),
+            "proto-max-bulk-len": str(settings.command_bytes_max),
+            "requirepass": "",  # passwords are those of users
+            "save": "",
+        }
 
     def now(self) -> dict[str, object]:
         """Of the engine's fields those that are about clients, as the node's clients see them."""
@@ -33,13 +63,8 @@ class Facts:
         bytes_out = clients.bytes_out_of_closed + sum(usage.bytes_out for usage in usages)
         uptime_s = (now_us - self._since_us) // 1_000_000
         paused_ms = max(0, clients.paused_until_us - now_us) // 1000
-        mode = "cluster" if clients.cluster_enabled else "standalone"
         facts = {
-            "server_mode": mode,
-            "redis_mode": mode,
-            "cluster_enabled": int(clients.cluster_enabled),
-            "tcp_port": spec.port,
-            "availability_zone": spec.az,
+            **self.place(),
             "listener0": f"name=tcp,bind={spec.host},port={spec.port}",
             "uptime_in_seconds": uptime_s,
             "uptime_in_days": uptime_s // 86_400,

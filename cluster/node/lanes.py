@@ -26,6 +26,7 @@ class Lanes:
         sessions: Mapping[int, Session],
         turns: Turns,
         on_lost: Callable[[], None],
+        slow_clients: SlowClients,
     ) -> None:
         """`on_lost`: the engine has closed a shared lane. It is about to be declared dead, or misbehaves."""
         self._context = context
@@ -35,7 +36,7 @@ class Lanes:
         self._shared: dict[tuple[Route, int, str | None, int], ClientLane] = {}
         self._owing: list[ClientLane] = []  # lanes, also sessions' own, whose ROLE was refused
         self.passing: Passing | None = None
-        self.slow_clients = SlowClients()
+        self.slow_clients = slow_clients
         self._engine_links = 0  # at most so many connections to the engine do sessions of ours have
 
     def shared(self, route: Route, protocol: int, user: str | None, database: int = 0) -> ClientLane:
@@ -119,6 +120,7 @@ class Lanes:
             learns_id=engine is not None and route is not Route.LEADER,
             turns=self._turns,
             on_slow=self.slow_clients.note,
+            slow_us=self.slow_clients.slow_us,
             now_us=self._context.host.now_us,
         )
         if isinstance(lane, PushingLane) and pushes_to is not None:

@@ -87,6 +87,14 @@ class Admission:
     def engine_names(self) -> set[str]:
         return {engine_name(name) for name in self._admitted}
 
+    def ping_engine(self, session: object, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
+        assert self.engine is not None, "something is under way there"
+        self.engine.ping(on_done)
+
+    def ask_for_memory(self, session: object, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
+        assert self.engine is not None, "a primary has one"
+        self.engine.ask_for_memory(on_done)
+
     def tell_engine(self) -> None:
         if self.engine is not None and self.access.version:
             self.engine.tell(self.access.version, self._admitted)

@@ -48,3 +48,26 @@ def test_one_redis_at_every_port_outlives_its_leader(
     assert acknowledged <= int(second.get("n") or 0) <= acknowledged + doubtful
     wait_until(lambda: first.publish("news", "x") == 1, "the subscriber is there again")
     assert (messages.get_message(timeout=60) or {}).get("data") == b"x"
+
+
+def test_a_listener_hears_once_of_each_key_that_expires(make_cluster: Callable[..., RunningCluster]) -> None:
+    cluster = make_cluster(plain=True)
+    leader = cluster.primary()
+    client = plain_client(cluster, next(one for one in cluster.addresses if one != cluster.address(leader)))
+    channel = "__keyevent@0__:expired"
+    client.config_set("notify-keyspace-events", "Ex")
+    client.mset({"before": 1, "after": 1, "last": 1})
+    events = client.pubsub()
+    events.subscribe(channel)
+    assert events.get_message(timeout=60) is not None
+
+    def expires(key: str) -> None:
+        wait_until(lambda: cluster.try_until_acked(client, "PUBSUB NUMSUB", channel)[0][1] == 1, "it listens")
+        cluster.try_until_acked(client, "PEXPIRE", key, "50")
+        assert (events.get_message(timeout=60) or {}).get("data") == key.encode()
+        assert not client.exists(key)
+
+    expires("before")
+    cluster.launcher.kill([leader])
+    expires("after")
+    expires("last")

@@ -42,3 +42,13 @@ def test_a_key_of_another_shard_is_not_acknowledged_and_not_kept(cluster: Runnin
         assert client.get(ours) == "y"
     with cluster.client() as everywhere:
         assert everywhere.get(theirs) == "before"
+
+
+def test_a_script_knows_that_it_runs_in_a_cluster(cluster: RunningCluster) -> None:
+    with cluster.node_client(cluster.primary()) as client:
+        script = "return redis.call('INFO', 'cluster')"
+        assert "cluster_enabled:1" in client.register_script(script)()
+        assert "cluster_enabled:1" in client.pipeline().eval(script, 0).execute()[0]
+        with pytest.raises(ResponseError, match="'no-cluster' flag is set"):
+            client.register_script("#!lua flags=no-cluster\nreturn 1")()
+        assert client.eval("return redis.call('select', '0')", 0) == "OK"

@@ -1,5 +1,6 @@
 """What a session may ask beside its data, on real nodes and engines."""
 
+import re
 from collections.abc import Iterator
 
 import hiredis
@@ -190,3 +191,71 @@ def test_invalidations_reach_another_connection(connect: list[Connection], proto
     assert listener.read() == [*kind, [b"{here}read"]]
     assert reader.call("CLIENT", "TRACKING", "OFF") == b"OK"
     assert reader.call("GET", "{here}read") == b"2"
+
+
+def test_scripts_that_only_read_pass_a_pause_of_writes(connect: list[Connection]) -> None:
+    writer, reader, admin = connect
+    library = (
+        "#!lua name=paused\n"
+        "redis.register_function('count', function(keys) return redis.call('INCR', keys[1]) end)\n"
+        "redis.register_function{function_name='look', flags={'no-writes'},"
+        " callback=function(keys) return redis.call('EXISTS', keys[1]) end}"
+    )
+    assert admin.call("FUNCTION", "LOAD", library) == b"paused"
+    digest = admin.call("SCRIPT", "LOAD", "#!lua flags=no-writes\nreturn 7")
+    assert isinstance(digest, bytes)
+    assert admin.call("CLIENT", "PAUSE", 3_600_000, "WRITE") == b"OK"
+    try:
+        writer.send("FCALL", "count", 1, "{here}n")
+        wait_until(lambda: "blocked_clients:1" in str(admin.call("INFO", "clients")), "the writer waits")
+        assert reader.call("EVALSHA", digest, 0) == 7
+        assert reader.call("FCALL", "look", 1, "{here}n") == 0
+    finally:
+        admin.call("CLIENT", "UNPAUSE")
+    assert writer.read() == 1
+
+
+def test_a_write_is_not_queued_while_memory_is_full(connect: list[Connection]) -> None:
+    one, admin, _ = connect
+    try:
+        for limit, queued, executed in ((1, "OOM", "EXECABORT"), (1 << 40, "", "")):
+            assert admin.call("CONFIG", "SET", "maxmemory", limit) == one.call("MULTI") == b"OK"
+            assert one.call("GET", "{here}n") == b"QUEUED"
+            assert code(one.call("INCR", "{here}n")) == queued
+            assert code(one.call("EXEC")) == executed
+    finally:
+        admin.call("CONFIG", "SET", "maxmemory", 0)
+    assert one.call("KEYS", "*") == [b"{here}n"] and one.call("GET", "{here}n") == b"1"
+
+
+@pytest.mark.parametrize("at_primary", [True, False])
+def test_a_slow_log_of_everything_is_full_and_names_the_client(
+    cluster: RunningCluster, at_primary: bool
+) -> None:
+    primary = cluster.primary("0002")
+    nodes = cluster.launcher.topology.shard(cluster.launcher.node(primary).shard).nodes
+    with cluster.node_client(next(one.id for one in nodes if (one.id == primary) == at_primary)) as client:
+        client.readonly()
+        client.client_setname("asker")
+        client.config_set("slowlog-log-slower-than", 0, "slowlog-max-len", 30)
+        try:
+            for _ in range(30):
+                client.get("{here}k")
+            client.eval("return redis.call('strlen', KEYS[1])", 1, "{here}k")
+            entries = client.slowlog_get(-1)
+            assert client.config_get("slowlog-max-len") == {"slowlog-max-len": "30"}
+        finally:
+            client.config_set("slowlog-log-slower-than", 10_000, "slowlog-max-len", 128)
+    ours = [entry for entry in entries if "{here}k" in str(entry["command"])]
+    assert len(entries) == 30 and "strlen {here}k" in str(ours[1]["command"])
+    assert all("asker" in str(entry["client_name"]) for entry in ours), ours
+
+
+def test_what_the_node_answers_is_counted(connect: list[Connection]) -> None:
+    one = connect[0]
+    for words in ("CONFIG RESETSTAT", "ECHO a", "ECHO b", "SELECT 99", "CLIENT ID"):
+        one.call(*words.split())
+    counted = str(one.call("INFO", "commandstats"))
+    assert "cmdstat_echo:calls=2," in counted and "cmdstat_role" not in counted
+    assert re.search(r"cmdstat_select:calls=1,[\w=,.]+failed_calls=1", counted)
+    assert str(one.call("LATENCY", "HISTOGRAM", "client")).startswith("[b'client|id', [b'calls', 1,")

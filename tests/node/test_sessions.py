@@ -198,8 +198,8 @@ def test_a_longer_pause_is_one_for_those_who_wait_already(
     world: World, primary: Member, client: Client
 ) -> None:
     other = world.client(primary)
-    other.call("CLIENT", "PAUSE", 500)
-    client.send("GET", "a")
+    other.call("CLIENT", "PAUSE", 500, "WRITE")
+    client.send("GETDEL", "a")
     world.run(SECOND // 4)
     other.call("CLIENT", "PAUSE", 10_000)
     world.run(3 * SECOND)
@@ -561,7 +561,9 @@ def test_pauses_add_up_to_the_longer_one_and_all_means_all(
     world: World, primary: Member, client: Client
 ) -> None:
     other = world.client(primary)
-    assert heard(world, client, ("CLIENT", "PAUSE", 3000), ("CLIENT", "PAUSE", 10, "ALL")) == [b"OK"] * 2
+    pauses = ("CLIENT", "PAUSE", 3000), ("CLIENT", "PAUSE", 10, "WRITE")
+    assert heard(world, client, ("MULTI",), *pauses, ("EXEC",))[-1] == [b"OK"] * 2
+    assert heard(world, client, pauses[1], within_us=SECOND // 2) == []
     assert heard(world, other, ("PING",)) == []
     world.run(3 * SECOND)
     assert other.replies == [b"PONG"]

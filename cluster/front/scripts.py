@@ -1,0 +1,127 @@
+"""Scripts in a cluster, although the engine that runs them is a single server.
+
+* The flags in a script's first line count for EVALSHA as for EVAL, so those that matter here are remembered.
+* A script that names INFO gets a prelude, by which it reads there what clients read about the node's place.
+  The engine knows it by another digest then, which no client sees.
+
+Left out: functions. Their text is data: it stands in the log and in snapshots, which other servers load.
+"""
+
+import hashlib
+import re
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final, NamedTuple
+
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.commands import CommandSpec
+from azimuth.cluster.front.resp import Command, encode_bulk, encode_command
+from azimuth.cluster.front.rewriting import Rewrite
+
+KNOWN_MAX: Final = 4096  # of one with a prelude that is forgotten, clients hear NOSCRIPT and load it again
+_TEXT_AT: Final = {"eval": 1, "eval_ro": 1, "script|load": 2}
+_DIGESTS_AT: Final = {
+    "evalsha": slice(1, 2),
+    "evalsha_ro": slice(1, 2),
+    "script|exists": slice(2, None),
+    "script|show": slice(2, None),
+}
+ABOUT_SCRIPTS: Final = frozenset({*_TEXT_AT, *_DIGESTS_AT})
+_FLAGS: Final = re.compile(rb"#![^\n]*\bflags=(\S*)")
+_INFO: Final = re.compile(rb"""call\s*\(?\s*(?:["']|\[\[)(?i:info)\b""")
+_PRELUDE: Final = (
+    b"local redis = (function(engine, facts) "
+    b"local function fact(name) return facts[name] and '\\n' .. name .. ':' .. facts[name] end "
+    b"local function told(text) return (text:gsub('\\n([%%w_]+):[^\\r\\n]*', fact)) end "
+    b"local function through(call) return function(...) "
+    b"local reply = call(...) "
+    b"if tostring((...)):lower() ~= 'info' then return reply end "
+    b"if type(reply) == 'string' then return told(reply) end "
+    b"if reply.verbatim_string then reply.verbatim_string.string = told(reply.verbatim_string.string) end "
+    b"return reply end end "
+    b"return setmetatable({call = through(engine.call), pcall = through(engine.pcall)}, {__index = engine}) "
+    b"end)(redis, {%b}); local server = redis; "
+)
+
+
+class _Known(NamedTuple):
+    flags: list[bytes]
+    digest: bytes  # the engine's
+
+
+class Scripts:
+    def __init__(self, place: Callable[[], Mapping[str, object]]) -> None:
+        """`place`: fields of INFO that never change."""
+        self._place = place
+        self._known: dict[bytes, _Known] = {}  # by the clients' digest; only those with flags or a prelude
+
+    def may_write(self, command: Command, spec: CommandSpec) -> bool:
+        """Of any command. Raises Err for a script that says that it is not for clusters."""
+        if not spec.name.startswith("eval"):
+            return spec.is_write
+        if spec.name in _TEXT_AT:
+            flags = _flags_of(command.args[1])
+        else:
+            known = self._known.get(command.args[1].lower())
+            flags = known.flags if known else []
+        if b"no-cluster" in flags and not spec.together:
+            raise Err("Can not run script on cluster, 'no-cluster' flag is set.")
+        return spec.is_write and b"no-writes" not in flags
+
+    def for_engine(self, command: Command, spec: CommandSpec) -> tuple[bytes, Rewrite | None]:
+        """One of ABOUT_SCRIPTS as the engine hears it, and what becomes of its reply."""
+        args = list(command.args)
+        if at := _TEXT_AT.get(spec.full_name):
+            args[at] = self._learn(args[at])
+            if args == command.args:
+                return command.raw, None
+            theirs, ours = _digest(command.args[at]), _digest(args[at])
+        else:
+            digests = _DIGESTS_AT[spec.full_name]
+            args[digests] = map(self._engines, args[digests])
+            if args == command.args:
+                return command.raw, None
+            theirs, ours = command.args[digests][0].lower(), args[digests][0]
+        if spec.full_name == "script|show":
+            return encode_command(args), self._without_prelude
+        return encode_command(args), partial(_with_digest, theirs, ours)
+
+    def _engines(self, digest: bytes) -> bytes:
+        known = self._known.get(digest.lower())
+        return known.digest if known else digest
+
+    def _learn(self, text: bytes) -> bytes:
+        """Returns what the engine runs."""
+        flags, runs = _flags_of(text), text
+        if _INFO.search(text):
+            at = text.find(b"\n") + 1 if text.startswith(b"#!") else 0
+            runs = text[:at] + self._prelude() + text[at:]
+        if flags or runs is not text:
+            self._known[_digest(text)] = _Known(flags, _digest(runs))
+            if len(self._known) > KNOWN_MAX:
+                del self._known[next(iter(self._known))]
+        return runs
+
+    def _prelude(self) -> bytes:
+        facts = (f"{name} = [==[{value}]==]" for name, value in self._place().items())
+        return _PRELUDE % ", ".join(facts).encode()
+
+    def _without_prelude(self, reply: bytes) -> bytes:
+        if reply[:1] != b"$":
+            return reply
+        return encode_bulk(reply.partition(b"\r\n")[2][:-2].replace(self._prelude(), b"", 1))
+
+
+def _flags_of(text: bytes) -> list[bytes]:
+    found = _FLAGS.match(text)
+    said = found[1].split(b",") if found else []
+    return [flag for flag in (b"no-cluster", b"no-writes") if flag in said]
+
+
+def _digest(text: bytes) -> bytes:
+    return hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
+
+
+def _with_digest(theirs: bytes, ours: bytes, reply: bytes) -> bytes:
+    """It stands in errors, and is the reply to SCRIPT LOAD."""
+    return reply.replace(ours, theirs) if reply[:1] == b"-" or reply == encode_bulk(ours) else reply

@@ -1,0 +1,54 @@
+"""Commands of which the engine knows only its own side: what it is told, and what becomes of its reply."""
+
+from functools import partial
+
+from azimuth.cluster.front import cursors, info, parameters, slow_log
+from azimuth.cluster.front.commands import CommandSpec
+from azimuth.cluster.front.connection import OK
+from azimuth.cluster.front.resp import Command, encode_command, strict_integer
+from azimuth.cluster.front.rewriting import Rewrite
+from azimuth.cluster.front.scripts import ABOUT_SCRIPTS
+from azimuth.cluster.front.session_host import SessionHost
+
+
+def translated(
+    command: Command, spec: CommandSpec, host: SessionHost, protocol: int
+) -> tuple[bytes, Rewrite | None]:
+    """Of any command. None: the reply stays as it is."""
+    name, args, raw = spec.full_name, command.args, command.raw
+    rewrite: Rewrite | None = None
+    if name in ABOUT_SCRIPTS:
+        raw, rewrite = host.scripts.for_engine(command, spec)
+    elif name in cursors.CURSOR_AT:
+        raw = cursors.for_engine(args, cursors.CURSOR_AT[name], host.engine_mark)
+        rewrite = partial(cursors.for_client, mark=host.engine_mark)
+    elif name in slow_log.LOGS:
+        raw, rewrite = slow_log.for_engine(args), partial(host.rewrite_slow_log, args=args)
+    elif name == "ping":
+        raw = encode_command([b"ping", *args[1:]])  # in capitals, slow_log.py takes it for the node's own
+    elif name == "info":
+        rewrite = partial(_info, host)
+    elif name == "latency|histogram":
+        rewrite = partial(info.of_clients, answered=host.answered.histograms(args[2:], protocol))
+    elif name == "config|get":
+        rewrite = partial(parameters.shown, parameters=host.parameters)
+    elif name == "config|set":
+        raw, rewrite = parameters.for_engine(args, host.parameters)
+    elif name == "config|resetstat":
+        rewrite = partial(_reset, host)
+    elif name == "acl|log":
+        rewrite = partial(host.rewrite_acl_log, args=args, protocol=protocol)
+    elif name == "client|unblock" and (number := strict_integer(args[2])) is not None:
+        raw = encode_command([*args[:2], b"%d" % host.engine_client(number), *args[3:]])
+    return raw, rewrite
+
+
+def _info(host: SessionHost, reply: bytes) -> bytes:
+    return info.as_node(reply, host.replication(), host.facts(), host.errors, host.answered.lines())
+
+
+def _reset(host: SessionHost, reply: bytes) -> bytes:
+    """What the node counts begins anew, too."""
+    if reply == OK:
+        host.reset_statistics()
+    return reply
