@@ -33,6 +33,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from itertools import pairwise
 from typing import Any, ClassVar, Final, NamedTuple
 
 from azimuth.cluster.engine.protocol import DATABASES
@@ -232,7 +233,7 @@ class KeySpec(NamedTuple):
             if count is None or count < 0:
                 return None
             first += self.first_at
-            last = first + count - 1 if self.step == 1 else first + (count - 1) * self.step
+            last = first + (count - 1) * self.step
         elif self.last_key >= 0:
             last = first + self.last_key
         elif self.limit:
@@ -411,11 +412,8 @@ def _has_block(args: Sequence[bytes]) -> bool:
 
 
 def _copies_away(args: Sequence[bytes]) -> bool:
-    """COPY source destination [DB n] [REPLACE] to a database other than 0, or to none at all."""
-    options = [arg.upper() for arg in args[3:]]
-    return any(
-        option == b"DB" and options[place + 1 : place + 2] != [b"0"] for place, option in enumerate(options)
-    )
+    """COPY source destination [DB n] [REPLACE] to a database other than 0."""
+    return any(option.upper() == b"DB" and strict_integer(number) for option, number in pairwise(args[3:]))
 
 
 def _loses_writes(args: Sequence[bytes]) -> bool:

@@ -23,8 +23,8 @@ from azimuth.cluster.front.lane import ClientLane, LoneRead, Receiver, ReplyTo, 
 from azimuth.cluster.front.leader_front import LeaderFront
 from azimuth.cluster.front.pubsub import Subscriptions
 from azimuth.cluster.front.redirecting import CHANNEL, Relay, as_message, redirect_at
-from azimuth.cluster.front.resp import Command, encode_command, strict_integer
-from azimuth.cluster.front.rewriting import Noted, Rewrite, Rewritten
+from azimuth.cluster.front.resp import Command, encode_bulk, encode_command, strict_integer
+from azimuth.cluster.front.rewriting import Noted, Rewrite, Rewritten, is_busy
 from azimuth.cluster.front.session_host import HostAnswer, Route, SessionHost, Transport
 from azimuth.cluster.front.slot_scan import SlotScan
 from azimuth.cluster.front.translating import translated
@@ -345,7 +345,8 @@ class EngineClient(Connection):
         listener = self._host.find_client(number)
         if listener is None:
             raise Err("The client ID you want redirect to does not exist")
-        if self._relay is not None and self._relay.listener is listener:
+        if self._relay is not None and self._relay.is_open:
+            self._relay.turn_to(listener)
             return True
         route = self._host.route(None, write=False, readonly=self.readonly)
         if route is Route.WAIT:
@@ -353,11 +354,10 @@ class EngineClient(Connection):
             return False
 
         def open_relay(session: object, args: list[bytes], on_done: Callable[[bytes], None]) -> None:
-            if self._relay is not None:  # to somebody else
-                self._end_redirection()
-                self._remembered.pop("client|tracking", None)
-            self._close_own_lane()  # there will be one on which the engine may speak unasked
-            self._watch_lost = self._watching
+            if self._relay is None and self.protocol == 2:
+                self._close_own_lane()  # there will be one on which the engine may speak unasked
+                self._watch_lost = self._watching
+            self._end_redirection()
             relay = self._relay = Relay(listener)
 
             def on_number(reply: bytes) -> None:
@@ -523,6 +523,18 @@ class EngineClient(Connection):
             return b""
 
         self._ask_host(command, ask, on_reply=on_reply)
+        return True
+
+    def _pings_engine(self, command: Command, spec: CommandSpec) -> bool:
+        """PING, where the front's own reply would not tell enough: that commands are executed, or that all
+        invalidations so far have come."""
+        if self._host.may_be_busy and len(command.args) <= 2:
+            pong = encode_bulk(command.args[1]) if command.args[1:] else b"+PONG\r\n"
+            self._ask_host(command, self._host.ping_engine, on_reply=lambda it: it if is_busy(it) else pong)
+        elif self._host.logs_all or (self._hears_changes and self.is_at_primary):
+            self._to_engine(command, spec, own=bool(self._remembered))
+        else:
+            return False
         return True
 
     def _scan_slots(self, session: object, args: list[bytes], on_done: Callable[[bytes], None]) -> None:

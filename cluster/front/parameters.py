@@ -107,6 +107,10 @@ def _fault(name: str, value: str, fact: str | None) -> str:
         fault = "the value is too long"
     elif name == TIMEOUT and (seconds is None or not 0 <= seconds < 1 << 31):
         fault = "argument couldn't be parsed into an integer"
+    elif (
+        name == "maxmemory-clients" and value[-1:] == "%" and (strict_integer(value[:-1].encode()) or 0) > 100
+    ):
+        fault = "percentage argument must be less or equal to 100"
     elif name != TIMEOUT and fact not in (None, value, value.lower()):
         fault = "can't set immutable config: the node minds it"
     else:

@@ -42,6 +42,15 @@ class Relay:
         self.number = 0  # as the engine calls the connection; 0: not known yet
         listener.relays.add(self)
 
+    @property
+    def is_open(self) -> bool:
+        return self.lane is not None and not self.lane.closed
+
+    def turn_to(self, listener: Listener) -> None:
+        self.listener.relays.discard(self)
+        self.listener = listener
+        listener.relays.add(self)
+
     def deliver(self, data: bytes, count: int) -> None:
         if not self.listener.closed:
             self.listener.hear_invalidation(data)

@@ -219,7 +219,9 @@ class CommandParser:
             taken = self._take_whole(data, tokens)
             if taken < len(data):
                 self._buffer += memoryview(data)[taken:]
-        elif self._buffer and self._fast and not self._missing and self._failure is None:
+        elif (
+            self._fast and not (self._missing or self._failure) and self._buffer.startswith(b"*", self._start)
+        ):
             data = bytes(self._buffer[self._start : self._start + _WINDOW_BYTES])
             if taken := self._take_whole(data, data.split(CRLF)):
                 self._restart(self._buffer, self._start + taken)

@@ -81,14 +81,17 @@ class Session(EngineClient):
     def connection_lost(self) -> None:
         """The client has gone. What is in flight goes on; its replies are dropped."""
         self.closed = True
-        for relay in list(self.relays):
-            relay.close()  # the engine tells whose invalidations came here
+        self._stop_listening()
         self._inflight.clear()
         self._close_own_lane()
         if self.subscriptions is not None:
             self.subscriptions.close()
         if self._express is not None:
             self._express.close(self.express_id)
+
+    def _stop_listening(self) -> None:
+        for relay in list(self.relays):
+            relay.close()  # the engine tells whose invalidations came here
 
     def usage(self) -> Usage:
         own = Usage(
@@ -238,7 +241,9 @@ class Session(EngineClient):
                 if spec.full_name in CHANGING:
                     self._change_functions(command, spec)
                     return
-                own = bool(self._remembered) or spec.full_name in kinds.ON_ITS_CONNECTION
+                # Our ROLE behind CONFIG SET may evict keys, of which NOLOOP would not tell on the same lane.
+                own = bool(self._remembered) and spec.name != "config"
+                own = own or spec.full_name in kinds.ON_ITS_CONNECTION
                 if self._to_engine(command, spec, own=own) and spec.full_name in kinds.REMEMBERED:
                     self._stall = Stall.DRAIN  # what comes next depends on its reply
             case Disposition.BLOCKING:
@@ -296,20 +301,13 @@ class Session(EngineClient):
             if self._to_engine(command, spec, own=True):
                 self._stall = Stall.DRAIN
             return
-        if spec.name == "ping" and self._host.may_be_busy and not self.is_subscriber:
-            # Who asks wants to know whether commands are executed.
-            pong = self._host.answer(self, spec, command.args)
-            self._ask_host(
-                command, self._host.ping_engine, on_reply=lambda reply: reply if is_busy(reply) else pong
-            )
-            return
-        if spec.name == "ping" and self._host.logs_all and not self.is_subscriber:
-            self._to_engine(command, spec, own=bool(self._remembered))
+        if spec.name == "ping" and not self.is_subscriber and self._pings_engine(command, spec):
             return
         self._wait_until_us = None
         self._use_caching(spec)
-        reply = self._host.answer(self, spec, command.args)
-        self._reply(reply)
+        if spec.name == "quit":
+            self._stop_listening()
+        self._reply(self._host.answer(self, spec, command.args))
         if spec.full_name in ("client|setinfo", "client|setname") and self.leader is not None:
             self._tell_leader(command)
         if spec.name == "quit" or self._leaving:
@@ -408,6 +406,8 @@ class Session(EngineClient):
                 rewrite = partial(self._remember_in_turn, command, spec)
             elif spec.disposition is Disposition.LOCAL and (here or spec.full_name in kinds.ON_THE_SPOT):
                 raw, rewrite = _STANDS_IN, partial(self._answer_in_turn, command, spec)
+                if spec.full_name == "client|pause" and self._host.engine_user(self.user) is None:
+                    raw = self._host.standstill.in_transaction()  # a user need not have the right to it
             elif here:
                 raw, rewrite = self._translated(command, spec)
             commands.append(raw)

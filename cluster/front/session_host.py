@@ -13,6 +13,7 @@ from azimuth.cluster.front.express import Express
 from azimuth.cluster.front.info import Answered, Replication
 from azimuth.cluster.front.lane import Blocking, ClientLane, Receiver
 from azimuth.cluster.front.parameters import Parameters
+from azimuth.cluster.front.pausing import Standstill
 from azimuth.cluster.front.pubsub import Subscriptions
 from azimuth.cluster.front.rewriting import Rewrite
 from azimuth.cluster.front.scripts import Scripts
@@ -59,6 +60,7 @@ class SessionHost(Protocol):
     turns: Turns
     scripts: Scripts
     answered: Answered
+    standstill: Standstill
     monitors: "Monitors"
 
     @property

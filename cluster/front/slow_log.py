@@ -24,7 +24,9 @@ from azimuth.cluster.front.resp import (
     strict_integer,
 )
 
-LOGS: Final = frozenset({"commandlog|get", "commandlog|len", "slowlog|get", "slowlog|len"})
+LOGS: Final = frozenset(
+    f"{log}|{what}" for log in ("commandlog", "slowlog") for what in ("get", "len", "reset")
+)
 USUAL: Final = b"10"  # entries of SLOWLOG GET, if nothing is said
 NOTED_MAX: Final = 512
 NOTED_BYTES: Final = 64 << 10  # of a longer command its beginning says enough, but it is not read then
@@ -36,8 +38,8 @@ def for_engine(args: list[bytes]) -> bytes:
     if args[1].lower() == b"len":
         return encode_command([args[0], b"GET", b"-1", *args[2:]])
     count = strict_integer(args[2] if len(args) > 2 else USUAL)
-    if count is None or count < -1:
-        return encode_command(args)  # the engine says what is wrong
+    if args[1].lower() == b"reset" or count is None or count < -1:
+        return encode_command(args)  # the engine says if something is wrong
     return encode_command([args[0], b"GET", b"-1", *args[3:]])
 
 
@@ -77,6 +79,8 @@ class SlowClients:
         reader = hiredis.Reader()
         reader.feed(reply)
         entries = reader.gets()
+        if entries == b"OK" and args[-1].lower() in (b"reset", b"slow"):
+            self._noted.clear()
         if not isinstance(entries, list):
             return reply
         entries = [entry for entry in entries if _is_clients(entry[3])]

@@ -149,6 +149,10 @@ class EngineUsers:
         self._ask([b"SETRANGE", _PROBE.encode(), b"0", b""], on_reply)
         self._send(["DISCARD"], lambda reply: None)
 
+    def configure(self, name: bytes, value: bytes, on_reply: OnReply) -> None:
+        """No answer if it dies before."""
+        self._write([b"CONFIG", b"SET", name, value], on_reply)
+
     def describe(self, user: User, on_reply: OnReply) -> None:
         """What ACL GETUSER says of somebody with these passwords and rules, in RESP2. Their own entry has no
         password (rule 2) and some rules more (rule 3)."""

@@ -20,7 +20,8 @@ from azimuth.cluster.front.lane import ClientLane
 from azimuth.cluster.front.leader_front import Connect, farewell_of
 from azimuth.cluster.front.monitors import Monitors
 from azimuth.cluster.front.parameters import TIMEOUT
-from azimuth.cluster.front.resp import encode_command, encode_null
+from azimuth.cluster.front.pausing import Standstill
+from azimuth.cluster.front.resp import encode_command
 from azimuth.cluster.front.rewriting import Rewrite
 from azimuth.cluster.front.scripts import Scripts
 from azimuth.cluster.front.session import Session
@@ -28,7 +29,6 @@ from azimuth.cluster.front.session_host import Route, Transport
 from azimuth.cluster.front.settling import Carries, Settling
 from azimuth.cluster.front.slow_log import SlowClients
 from azimuth.cluster.front.turns import Turns
-from azimuth.cluster.front.users import as_described, known_users
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.node.facts import Facts
@@ -72,6 +72,7 @@ class Clients:
         self.engine_user = users.engine_user
         self.first_user, self.may, self.log_in = users.first_user, users.may, users.log_in
         self.by_token = users.by_token
+        self.describe_user = partial(users.describe, context.host.call_soon)
         self.ping_engine, self.ask_for_memory = users.ping_engine, users.ask_for_memory
         self.open_own_lane, self.open_subscriptions = self.lanes.open_own, self.lanes.open_subscriptions
         self.open_relay, self.find_client = self.lanes.open_relay, self.sessions.get
@@ -101,6 +102,7 @@ class Clients:
         self._unsubscribed: dict[int, EngineClient] = {}  # the engine has forgotten their subscriptions
         self.paused_until_us = 0  # CLIENT PAUSE; 0: nobody is
         self.pauses_reads = False
+        self.standstill = Standstill(users.engine)
 
     # -- sessions --------------------------------------------------------------------------------------
 
@@ -154,6 +156,8 @@ class Clients:
             if timeout_s and session.usage().seconds_idle > timeout_s and not session.only_listens:
                 session.disconnect()
         self._follow_scripts()
+        if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
+            self.standstill.tell(paused=self.is_paused)
         if self.express is not None:
             self.express.sweep()
 
@@ -258,7 +262,7 @@ class Clients:
 
     @property
     def may_be_full(self) -> bool:
-        return self.is_primary and self.parameters.values.get("maxmemory", "0") != "0"
+        return self.is_primary and not self.is_paused and self.parameters.values.get("maxmemory", "0") != "0"
 
     @property
     def logs_all(self) -> bool:
@@ -339,7 +343,7 @@ class Clients:
         their commit."""
         if self.paused_until_us:
             if self.now_us() >= self.paused_until_us:
-                self.paused_until_us = 0
+                self._end_pause()
             elif write or self.pauses_reads:
                 return True
         return self.waiting_bytes > PARKED_BYTES_MAX
@@ -381,8 +385,13 @@ class Clients:
         self.paused_until_us = max(self.paused_until_us, self.now_us() + pause_us)
         self.tell_express()
 
-    def unpause_clients(self) -> None:
+    def _end_pause(self) -> None:
         self.paused_until_us = 0
+        if self.is_primary:
+            self.standstill.tell(paused=False)
+
+    def unpause_clients(self) -> None:
+        self._end_pause()
         self.tell_express()
         self.retry_soon()
 
@@ -574,17 +583,6 @@ class Clients:
         """At which clients reach us."""
         spec = self._context.spec
         return f"{spec.host}:{spec.port}"
-
-    def describe_user(
-        self, session: EngineClient, words: list[bytes], on_done: Callable[[bytes], None]
-    ) -> None:
-        """ACL GETUSER: as the cluster knows them, in the engine's words."""
-        user = known_users(self.access).get(words[2].decode("utf-8", "replace"))
-        engine = self._context.users.engine
-        if user is None or engine is None:  # not at once: a pipeline of them would nest
-            self._context.host.call_soon(partial(on_done, encode_null(session.protocol)))
-        else:
-            engine.describe(user, lambda reply: on_done(as_described(reply, session.protocol)))
 
 
 def is_loopback(host: str) -> bool:

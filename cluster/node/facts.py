@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING
 
 from azimuth.cluster.front.info import Counters, Rates
+from azimuth.cluster.front.resp import ParserLimits
 from azimuth.cluster.node.context import NodeContext
 
 if TYPE_CHECKING:
@@ -43,9 +44,11 @@ class Facts:
             "appendonly": "yes",
             "availability-zone": spec.az,
             "bind": spec.host,
+            "client-query-buffer-limit": str(ParserLimits().query_bytes_max),
             "cluster-enabled": "yes" if self._clients.cluster_enabled else "no",
             "databases": str(self._clients.databases),
             "maxclients": str(settings.sessions_max),
+            "maxmemory-clients": "0",
             "port": str(spec.port),
             "proto-max-bulk-len": str(settings.command_bytes_max),
             "requirepass": "",  # passwords are those of users

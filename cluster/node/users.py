@@ -3,9 +3,12 @@
 import hashlib
 import hmac
 from collections.abc import Callable
+from functools import partial
 
 from azimuth.cluster.front.commands import CommandSpec
-from azimuth.cluster.front.users import DEFAULT, EngineUsers, engine_name
+from azimuth.cluster.front.engine_client import EngineClient
+from azimuth.cluster.front.resp import encode_null
+from azimuth.cluster.front.users import DEFAULT, EngineUsers, OnReply, as_described, engine_name, known_users
 from azimuth.cluster.shard.access import Access, User
 from azimuth.cluster.shard.access import decode as decode_access
 from azimuth.cluster.types import Log
@@ -94,6 +97,20 @@ class Admission:
     def ask_for_memory(self, session: object, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         assert self.engine is not None, "a primary has one"
         self.engine.ask_for_memory(on_done)
+
+    def describe(
+        self,
+        call_soon: Callable[[Callable[[], None]], None],
+        session: EngineClient,
+        words: list[bytes],
+        on_done: OnReply,
+    ) -> None:
+        """ACL GETUSER: as the cluster knows them, in the engine's words."""
+        user = known_users(self.access).get(words[2].decode("utf-8", "replace"))
+        if user is None or self.engine is None:  # not at once: a pipeline of them would nest
+            call_soon(partial(on_done, encode_null(session.protocol)))
+        else:
+            self.engine.describe(user, lambda reply: on_done(as_described(reply, session.protocol)))
 
     def tell_engine(self) -> None:
         if self.engine is not None and self.access.version:

@@ -49,11 +49,11 @@ def a_stock_valkey() -> Iterator[int]:
         yield port
 
 
-def run(source: Path, unit: str, port: int, silent_s: int, log: Path) -> list[tuple[str, str]]:
+def run(source: Path, unit: str, port: int, more: list[str], log: Path) -> list[tuple[str, str]]:
     """Verdicts, and the names of their tests."""
     argv = [
         "tclsh", "tests/test_helper.tcl", "--host", "127.0.0.1", "--port", str(port), "--cluster-mode",
-        "--singledb", "--durable", "--timeout", str(silent_s), "--tags", TAGS, "--single", unit,
+        "--singledb", "--durable", "--tags", TAGS, "--single", unit, *more,
     ]  # fmt: skip
     environment = {**os.environ, "TERM": "dumb", "VALKEY_BIN_DIR": str(Path(valkey_binary()).parent)}
     with log.open("wb") as out:
@@ -73,7 +73,9 @@ def main() -> None:
     parser.add_argument("--keep", type=Path, required=True, help="directory for what the tests print")
     parser.add_argument("--stock", action="store_true", help="against a stock Valkey in cluster mode")
     parser.add_argument("--timeout", type=int, default=600, help="seconds for one test")
+    parser.add_argument("--skip", default="^$", help="leave out tests whose names match this expression")
     options = parser.parse_intermixed_args()
+    more = ["--timeout", str(options.timeout), "--skiptest", f"/{options.skip}"]
     options.keep.mkdir(parents=True, exist_ok=True)
     every = [
         f"{folder}/{path.stem}"
@@ -84,7 +86,7 @@ def main() -> None:
     for unit in options.units or every:
         with a_stock_valkey() if options.stock else a_primary() as port:
             log = options.keep / f"{unit.replace('/', '-')}.log"
-            verdicts = run(options.source, unit, port, options.timeout, log)
+            verdicts = run(options.source, unit, port, more, log)
         wrong = [f"  {verdict}: {name}" for verdict, name in verdicts if verdict != "ok"]
         print(f"{unit}: {len(verdicts) - len(wrong)} of {len(verdicts)}", *wrong, sep="\n", flush=True)
         passed, failed = passed + len(verdicts) - len(wrong), failed + len(wrong)

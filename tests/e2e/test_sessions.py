@@ -259,3 +259,31 @@ def test_what_the_node_answers_is_counted(connect: list[Connection]) -> None:
     assert "cmdstat_echo:calls=2," in counted and "cmdstat_role" not in counted
     assert re.search(r"cmdstat_select:calls=1,[\w=,.]+failed_calls=1", counted)
     assert str(one.call("LATENCY", "HISTOGRAM", "client")).startswith("[b'client|id', [b'calls', 1,")
+
+
+def test_no_key_is_removed_during_a_pause(connect: list[Connection]) -> None:
+    one = connect[0]
+    try:
+        for words in ("MULTI", "SET {here}k v PX 1", "CLIENT PAUSE 3600000 WRITE", "EXEC"):
+            one.call(*words.split())
+        wait_until(lambda: one.call("GET", "{here}k") is None, "its time is over")
+        assert one.call("DBSIZE") == 1
+    finally:
+        one.call("CLIENT", "UNPAUSE")
+    wait_until(lambda: one.call("DBSIZE") == 0, "it is removed")
+
+
+def test_what_was_read_stays_tracked_when_it_is_redirected(connect: list[Connection]) -> None:
+    reader, first, second = connect
+    for one in connect:
+        one.call("HELLO", 3)
+    reader.call("CLIENT", "TRACKING", "ON")
+    reader.call("MGET", "{here}a", "{here}b", "{here}c")
+    first.call("SET", "{here}a", 1)
+    assert [reader.call("PING"), reader.read()] == [[b"invalidate", [b"{here}a"]], b"PONG"]
+    for listener, key in ((first, b"{here}b"), (second, b"{here}c")):
+        assert (
+            reader.call("CLIENT", "TRACKING", "ON", "REDIRECT", str(listener.call("CLIENT", "ID"))) == b"OK"
+        )
+        assert reader.call("SET", key, 1) == b"OK"
+        assert listener.read() == [b"invalidate", [key]]

@@ -205,7 +205,7 @@ cluster delslots 1 | cluster setslot 1 STABLE | config rewrite | debug object k
 migrate h 1 k 0 1 | module unload x | psync a 1 | replicaof h 1 | save | shutdown | slaveof h 1 | sync
 """
 WOULD_BREAK_US = """
-failover | swapdb 0 1 | move k 1 | copy a b DB 1 | copy a b DB | copy a b REPLACE DB 3
+failover | swapdb 0 1 | move k 1 | copy a b DB 1 | copy a b REPLACE DB 3
 replconf a b | restore-asking k 0 x | pfdebug a b | pfselftest
 script debug YES | cluster failover | cluster reset | cluster forget x | clusterscan 0
 """
@@ -245,6 +245,7 @@ def test_dispositions(table: CommandTable) -> None:
         "get k",
         "copy a b",
         "copy a b DB 0",
+        "copy a b DB x",
         "xread STREAMS k 0",
         "eval s 0",
         "script load s",
