@@ -25,7 +25,7 @@ from azimuth.cluster.front.pubsub import Subscriptions
 from azimuth.cluster.front.redirecting import CHANNEL, Relay, as_message, redirect_at
 from azimuth.cluster.front.resp import Command, encode_bulk, encode_command, strict_integer
 from azimuth.cluster.front.rewriting import Noted, Rewrite, Rewritten, is_busy
-from azimuth.cluster.front.session_host import HostAnswer, Route, SessionHost, Transport
+from azimuth.cluster.front.session_host import HostAnswer, Likeness, Route, SessionHost, Transport
 from azimuth.cluster.front.slot_scan import SlotScan
 from azimuth.cluster.front.translating import translated
 from azimuth.cluster.shard.slots import key_slot
@@ -48,6 +48,7 @@ class EngineClient(Connection):
         self, session_id: int, host: SessionHost, transport: Transport, address: str, command_bytes_max: int
     ) -> None:
         super().__init__(session_id, host, transport, address, command_bytes_max)
+        self.likeness = Likeness()
         self.library: dict[bytes, bytes] = {}
         self.capabilities = ""  # CLIENT CAPA
         self.knows_doubt = False  # … the error INDOUBT, also in a plain cluster
@@ -453,7 +454,7 @@ class EngineClient(Connection):
     def _to_engine(self, command: Command, spec: CommandSpec, *, own: bool) -> bool:
         """Route it and send it. False if it has to wait."""
         slot = spec.slot(command.args)
-        write = self._host.scripts.may_write(command, spec)
+        write = self.likeness.scripts.may_write(command, spec)
         write = write and not (self.readonly and spec.name in kinds.MAY_ONLY_READ)
         if slot is None and spec.name in kinds.CHANGES_ANY and self._host.holds_whole:
             self._wait(command)
@@ -531,7 +532,7 @@ class EngineClient(Connection):
         if self._host.may_be_busy and len(command.args) <= 2:
             pong = encode_bulk(command.args[1]) if command.args[1:] else b"+PONG\r\n"
             self._ask_host(command, self._host.ping_engine, on_reply=lambda it: it if is_busy(it) else pong)
-        elif self._host.logs_all or (self._hears_changes and self.is_at_primary):
+        elif self.likeness.logs_all() or (self._hears_changes and self.is_at_primary):
             self._to_engine(command, spec, own=bool(self._remembered))
         else:
             return False
@@ -553,7 +554,7 @@ class EngineClient(Connection):
             return self._relay.for_engine(command.args), None
         if spec.full_name in ("client|getredir", "client|trackinginfo"):
             return command.raw, self._as_heard
-        return translated(command, spec, self._host, self.protocol)
+        return translated(command, spec, self._host, self.likeness, self.protocol)
 
     def _ask_host(
         self,

@@ -379,16 +379,15 @@ class Session(EngineClient):
         if slot is not None:
             # Only to learn whether it belongs here: somebody who serves is needed at EXEC.
             self._host.route(slot, write=spec.is_write, readonly=self.readonly)
-        writes = self._host.scripts.may_write(command, spec)
+        writes = self.likeness.scripts.may_write(command, spec)
         # A pipeline goes on whatever it hears: it is not held up for what EXEC will say as well.
-        needs_memory = "denyoom" in spec.flags and self._host.may_be_full and not self.buffered
-        if needs_memory or (self._host.may_be_busy and "allow_busy" not in spec.flags):
+        check = self.likeness.memory_check() if "denyoom" in spec.flags and not self.buffered else None
+        if check or (self._host.may_be_busy and "allow_busy" not in spec.flags):
             on_reply = partial(transaction.hear, transaction.failed)
             if not self._inflight:
                 transaction.add(command, spec, slot, writes=writes)
                 transaction.failed = True  # until the answer comes
-            ask = self._host.ask_for_memory if needs_memory else self._host.ping_engine
-            self._ask_host(command, ask, on_reply=on_reply)
+            self._ask_host(command, check or self._host.ping_engine, on_reply=on_reply)
             return
         transaction.add(command, spec, slot, writes=writes)
         self._reply(QUEUED)
@@ -407,7 +406,7 @@ class Session(EngineClient):
             elif spec.disposition is Disposition.LOCAL and (here or spec.full_name in kinds.ON_THE_SPOT):
                 raw, rewrite = _STANDS_IN, partial(self._answer_in_turn, command, spec)
                 if spec.full_name == "client|pause" and self._host.engine_user(self.user) is None:
-                    raw = self._host.standstill.in_transaction()  # a user need not have the right to it
+                    raw = self.likeness.standstill.in_transaction()  # a user need not have the right to it
             elif here:
                 raw, rewrite = self._translated(command, spec)
             commands.append(raw)

@@ -5,6 +5,7 @@ The node decides where a command goes, and knows everybody else; a session knows
 
 from collections import Counter
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Protocol
 
@@ -58,9 +59,6 @@ class SessionHost(Protocol):
     table: CommandTable | None
     express: Express | None  # where plain commands take the common path in C
     turns: Turns
-    scripts: Scripts
-    answered: Answered
-    standstill: Standstill
     monitors: "Monitors"
 
     @property
@@ -196,22 +194,6 @@ class SessionHost(Protocol):
         """`on_done` as above."""
         ...
 
-    @property
-    def may_be_full(self) -> bool:
-        """The engine's memory has a limit. Who wants to know it exactly asks with `ask_for_memory`."""
-        ...
-
-    def ask_for_memory(
-        self, session: "EngineClient", words: list[bytes], on_done: Callable[[bytes], None]
-    ) -> None:
-        """`on_done` as above."""
-        ...
-
-    @property
-    def logs_all(self) -> bool:
-        """Somebody wants every command in the SLOWLOG of this primary."""
-        ...
-
     def reset_statistics(self) -> None:
         """Of `facts`."""
         ...
@@ -233,3 +215,15 @@ class SessionHost(Protocol):
 
 
 HostAnswer = Callable[["EngineClient", list[bytes], Callable[[bytes], None]], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Likeness:
+    """What sessions share, so that node and engine look like one Valkey. A host may do without."""
+
+    scripts: Scripts = field(default_factory=lambda: Scripts(dict))
+    answered: Answered = field(default_factory=Answered)
+    standstill: Standstill = field(default_factory=lambda: Standstill(None))
+    logs_all: Callable[[], bool] = lambda: False  # somebody wants every command in this primary's SLOWLOG
+    # Says `-OOM …` if the engine's memory is full; None: it has no limit.
+    memory_check: Callable[[], HostAnswer | None] = lambda: None

@@ -8,17 +8,17 @@ from azimuth.cluster.front.connection import OK
 from azimuth.cluster.front.resp import Command, encode_command, strict_integer
 from azimuth.cluster.front.rewriting import Rewrite
 from azimuth.cluster.front.scripts import ABOUT_SCRIPTS
-from azimuth.cluster.front.session_host import SessionHost
+from azimuth.cluster.front.session_host import Likeness, SessionHost
 
 
 def translated(
-    command: Command, spec: CommandSpec, host: SessionHost, protocol: int
+    command: Command, spec: CommandSpec, host: SessionHost, likeness: Likeness, protocol: int
 ) -> tuple[bytes, Rewrite | None]:
     """Of any command. None: the reply stays as it is."""
     name, args, raw = spec.full_name, command.args, command.raw
     rewrite: Rewrite | None = None
     if name in ABOUT_SCRIPTS:
-        raw, rewrite = host.scripts.for_engine(command, spec)
+        raw, rewrite = likeness.scripts.for_engine(command, spec)
     elif name in cursors.CURSOR_AT:
         raw = cursors.for_engine(args, cursors.CURSOR_AT[name], host.engine_mark)
         rewrite = partial(cursors.for_client, mark=host.engine_mark)
@@ -27,9 +27,9 @@ def translated(
     elif name == "ping":
         raw = encode_command([b"ping", *args[1:]])  # in capitals, slow_log.py takes it for the node's own
     elif name == "info":
-        rewrite = partial(_info, host)
+        rewrite = partial(_info, host, likeness)
     elif name == "latency|histogram":
-        rewrite = partial(info.of_clients, answered=host.answered.histograms(args[2:], protocol))
+        rewrite = partial(info.of_clients, answered=likeness.answered.histograms(args[2:], protocol))
     elif name == "config|get":
         rewrite = partial(parameters.shown, parameters=host.parameters)
     elif name == "config|set":
@@ -43,8 +43,8 @@ def translated(
     return raw, rewrite
 
 
-def _info(host: SessionHost, reply: bytes) -> bytes:
-    return info.as_node(reply, host.replication(), host.facts(), host.errors, host.answered.lines())
+def _info(host: SessionHost, likeness: Likeness, reply: bytes) -> bytes:
+    return info.as_node(reply, host.replication(), host.facts(), host.errors, likeness.answered.lines())
 
 
 def _reset(host: SessionHost, reply: bytes) -> bytes:

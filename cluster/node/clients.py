@@ -25,7 +25,7 @@ from azimuth.cluster.front.resp import encode_command
 from azimuth.cluster.front.rewriting import Rewrite
 from azimuth.cluster.front.scripts import Scripts
 from azimuth.cluster.front.session import Session
-from azimuth.cluster.front.session_host import Route, Transport
+from azimuth.cluster.front.session_host import HostAnswer, Likeness, Route, Transport
 from azimuth.cluster.front.settling import Carries, Settling
 from azimuth.cluster.front.slow_log import SlowClients
 from azimuth.cluster.front.turns import Turns
@@ -73,7 +73,7 @@ class Clients:
         self.first_user, self.may, self.log_in = users.first_user, users.may, users.log_in
         self.by_token = users.by_token
         self.describe_user = partial(users.describe, context.host.call_soon)
-        self.ping_engine, self.ask_for_memory = users.ping_engine, users.ask_for_memory
+        self.ping_engine = users.ping_engine
         self.open_own_lane, self.open_subscriptions = self.lanes.open_own, self.lanes.open_subscriptions
         self.open_relay, self.find_client = self.lanes.open_relay, self.sessions.get
         self.script_receiver = self.cross_shard.script_receiver
@@ -96,13 +96,14 @@ class Clients:
         self.sessions_refused = 0
         self._facts = Facts(self, context)
         self.facts, self.reset_statistics = self._facts.now, self._facts.reset
-        self.scripts, self.answered = Scripts(self._facts.place), Answered()
         self._waiting: list[Connection] = []
         self._waits_under: object = None  # their `_conditions`; None: not all under the same
         self._unsubscribed: dict[int, EngineClient] = {}  # the engine has forgotten their subscriptions
         self.paused_until_us = 0  # CLIENT PAUSE; 0: nobody is
         self.pauses_reads = False
-        self.standstill = Standstill(users.engine)
+        scripts = Scripts(self._facts.place)
+        self.answered, self.standstill = Answered(), Standstill(users.engine)
+        self._likeness = Likeness(scripts, self.answered, self.standstill, self._logs_all, self._memory_check)
 
     # -- sessions --------------------------------------------------------------------------------------
 
@@ -117,6 +118,7 @@ class Clients:
         self.sessions_opened += 1
         limit = self._context.settings.command_bytes_max
         session = Session(self._first_number + self.sessions_opened, self, transport, address, limit)
+        session.likeness = self._likeness
         self.sessions[session.id] = session
         if self._dismisses:
             session.dismiss()
@@ -260,12 +262,11 @@ class Clients:
         known = engine is not None and bool(engine.busy_reply)
         return known or self.lanes.waits_since(self.now_us() - SILENT_US)
 
-    @property
-    def may_be_full(self) -> bool:
-        return self.is_primary and not self.is_paused and self.parameters.values.get("maxmemory", "0") != "0"
+    def _memory_check(self) -> HostAnswer | None:
+        has_limit = self.is_primary and self.parameters.values.get("maxmemory", "0") != "0"
+        return self._context.users.ask_for_memory if has_limit and not self.is_paused else None
 
-    @property
-    def logs_all(self) -> bool:
+    def _logs_all(self) -> bool:
         return self.is_primary and not self.lanes.slow_clients.slow_us()
 
     @property
@@ -543,7 +544,7 @@ class Clients:
             or replica.draining_to is not None
             or self._holds_back(write=True)
             or bool(self.monitors)
-            or self.logs_all  # the core notes whose commands they were only if they took long
+            or self._logs_all()  # the core notes whose commands they were only if they took long
         )
         if express.closed and replica.engine is not None and not context.installing:
             express.serve(replica.engine)

@@ -68,6 +68,7 @@ class Facts:
         paused_ms = max(0, clients.paused_until_us - now_us) // 1000
         facts = {
             **self.place(),
+            "aof_enabled": 1,  # as `appendonly` says
             "listener0": f"name=tcp,bind={spec.host},port={spec.port}",
             "uptime_in_seconds": uptime_s,
             "uptime_in_days": uptime_s // 86_400,

@@ -116,7 +116,7 @@ def test_prometheus_gets_what_all_nodes_count(cluster: RunningCluster) -> None:
         server.send_signal(signal.SIGTERM)
         assert server.wait(DEADLINE_S) == 128 + signal.SIGTERM
     values = {
-        (sample.name, sample.labels["node"], sample.labels.get("command")): sample.value
+        (sample.name, sample.labels.get("node"), sample.labels.get("command")): sample.value
         for family in text_string_to_metric_families(text)
         for sample in family.samples
     }
