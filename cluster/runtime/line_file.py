@@ -25,12 +25,14 @@ class LineFile:
     def add(self, line: str) -> None:
         with suppress(OSError):
             flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC
-            with os.fdopen(os.open(self._path, flags, 0o600), "ab", buffering=0) as file:
-                end = file.tell()
-                is_torn = end > 0 and os.pread(file.fileno(), 1, end - 1) != b"\n"
-                file.write(("\n" * is_torn + line + "\n").encode())
+            file = os.open(self._path, flags, 0o600)  # no file object: live/shim.py must see each call
+            try:
+                end = os.fstat(file).st_size
+                is_torn = end > 0 and os.pread(file, 1, end - 1) != b"\n"
+                size = end + os.write(file, ("\n" * is_torn + line + "\n").encode())
                 self.is_synced = False
-                size = file.tell()
+            finally:
+                os.close(file)
             if size > self._bytes_max:
                 os.replace(self._path, old_of(self._path))
 
@@ -38,8 +40,12 @@ class LineFile:
         """From any thread."""
         self.is_synced = True  # before: what is added meanwhile needs another one
         for path in (old_of(self._path), self._path):
-            with suppress(OSError), open(path, "rb") as file:
-                os.fsync(file.fileno())
+            with suppress(OSError):
+                file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                try:
+                    os.fsync(file)
+                finally:
+                    os.close(file)
 
 
 def old_of(path: Path) -> Path:
