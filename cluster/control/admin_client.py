@@ -190,10 +190,9 @@ class AdminClient:
         can_serve: bool,
         timeout_s: float = 5.0,
     ) -> admin_pb2.ChangeMembersReply:
-        """Let a shard's leader go on to take `comes` in place of `goes`; one of version 0.1 only the first
-        of each. Raises Unreachable."""
+        """Let a shard's leader go on to take `comes` in place of `goes`. Raises Unreachable."""
         request = admin_pb2.ChangeMembersRequest(
-            comes=members_of(comes).encode() if comes else b"", goes=goes[::-1], can_serve=can_serve
+            comes=members_of(comes).encode() if comes else b"", goes=goes, can_serve=can_serve
         )
         reply: admin_pb2.ChangeMembersReply = self._ask(
             node, lambda stub: stub.ChangeMembers, request, timeout_s

@@ -100,6 +100,9 @@ def judge(shards: Sequence[Mapping[str, Any]], isolated: Sequence[str]) -> tuple
     troubles = [f"no primary in shard {', '.join(unserved)}"] if unserved else []
     troubles += [f"{az} is {_state_of([node for node in lacking if node['az'] == az])}" for az in lost]
     troubles += [f"{node['id']} is {_state_of([node])}" for node in lacking if node["az"] not in lost]
+    troubles += [
+        f"{node['id']} may not vote yet" for node in nodes if node.get("recovering") and node not in lacking
+    ]
     troubles += [f"{az} is isolated" for az in isolated]
     if not troubles:
         return "ok", f"all serve: {counted(len(nodes), 'node')} in {counted(len(shards), 'shard')}"

@@ -20,4 +20,12 @@ class Part(str):
 
 def within(say: Progress, name: str, done: int, total: int) -> Progress:
     """For one of several steps: what it says of itself, and how far the whole is."""
-    return lambda text: say(Part(f"{name} ({done + 1} of {total}): {text}", done, total))
+    share = 0.01  # to have begun counts: an estimate needs a first point
+
+    def tell(text: str) -> None:
+        nonlocal share
+        if isinstance(text, Part) and text.total:
+            share = text.done / text.total
+        say(Part(f"{name} ({done + 1} of {total}): {text}", done + share, total))
+
+    return tell

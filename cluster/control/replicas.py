@@ -76,14 +76,11 @@ def change_replicas(
             launcher.apply_isolation()
     # This may take long: the cluster is not locked.
     with launcher.admin() as admin:
-        comes.sort(key=lambda node: node.id)
-        changes, goes = list(zip_longest(comes, plan.goes)), [node.id for node in plan.goes]
-        for done in range(len(changes)):  # the first does it all, unless the leader is of version 0.1
-            change_members(launcher, admin, shard, comes[done:], goes[done:], on_progress)
+        change_members(launcher, admin, shard, comes, [node.id for node in plan.goes], on_progress)
         for gone in plan.goes:
             let_clients_go(admin, gone)
         with launcher.locked(on_progress):
-            write_down(launcher, shard, *changes)
+            write_down(launcher, shard, *zip_longest(comes, plan.goes))
     return Changed(shard, _replicas(launcher, shard), tuple(comes), plan.goes, time.monotonic() - begin)
 
 
@@ -108,7 +105,10 @@ def _ask_primary(launcher: Launcher, shard: ShardId) -> NodeId:
         primary = find_primary(admin, launcher, shard)
         if primary is None:
             raise LaunchError(f"shard {shard} has no primary now; `azimuth status` says why")
-        said = admin.statuses([primary]).get(primary)
+        answers = admin.statuses([node.id for node in launcher.topology.shard(shard).nodes])
+        if not all(answer.version for answer in answers.values()):  # they change one member at a time
+            raise ConfigError(f"shard {shard} has nodes of version 0.1: run `azimuth upgrade` first")
+        said = answers.get(primary)
         if said is not None and said.voters:
             _catch_up(launcher, launcher.topology.shard(shard), [NodeId(node) for node in said.voters])
     return primary

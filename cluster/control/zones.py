@@ -96,6 +96,7 @@ def stands_without(
             for node in others
             if node.id in answers
             and answers[node.id].serving in SERVING_ROLES
+            and not answers[node.id].counters["recovering"]  # it could elect nobody
             and (node.journal_only or answers[node.id].applied_offset >= committed)
         ]
         if 2 * len(ready) > len(voters) and any(not node.journal_only for node in ready):
@@ -118,11 +119,11 @@ def undrain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
     with launcher.locked(on_progress):
         away = set(launcher.supervised(zone))
         change.nodes = launcher.start([node for node in zone if node not in away])
-        await_serving(launcher, on_progress=on_progress)
+        await_serving(launcher, on_progress=within(on_progress, "starting", 0, 3))
         with launcher.admin() as admin:
-            await_caught_up(launcher, admin, zone, on_progress)
+            await_caught_up(launcher, admin, zone, within(on_progress, "catching up", 1, 3))
             if launcher.config.primaries_return_after_s:  # else they stay where they are put
-                change.moved = spread_primaries(launcher, admin, on_progress)
+                change.moved = spread_primaries(launcher, admin, within(on_progress, "balancing", 2, 3))
     return change
 
 

@@ -9,7 +9,7 @@ def test_a_step_of_several_tells_how_far_the_whole_is() -> None:
     say(Part("waiting for it to catch up", 10, 20))
     [told] = heard
     assert told == "0001-002 (3 of 9): waiting for it to catch up"
-    assert isinstance(told, Part) and (told.done, told.total) == (2, 9)
+    assert isinstance(told, Part) and (told.done, told.total) == (2.5, 9)
 
 
 def test_nobody_has_done_more_than_all() -> None:

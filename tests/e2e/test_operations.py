@@ -1,6 +1,7 @@
 """What an operator does by one command, on real nodes, while a stock client works that repeats nothing."""
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -8,7 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 
-from azimuth.cluster.control.launcher import Launcher, Progress
+from azimuth.cluster.control import zones
+from azimuth.cluster.control.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.upgrade import upgrade
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from azimuth.cluster.types import NodeId
@@ -134,6 +136,24 @@ def test_the_only_engine_of_a_shard_is_replaced_when_it_is_lost(cluster: Azimuth
     said(azimuth(cluster, "status", "--wait"))
     with RunningCluster(Launcher(cluster.directory)).client() as client:
         worker.check(client)
+
+
+def test_nobody_relies_on_nodes_that_may_not_vote(
+    cluster: AzimuthCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two of five have lost their disks, and wait for each other."""
+    said(azimuth(cluster, "replica", "add", "0001"))
+    launcher = Launcher(cluster.directory)
+    lost = launcher.kill(launcher.nodes_of_az("az-a"))
+    for node in lost:
+        shutil.rmtree(launcher.node_directory(node))
+    launcher.start(lost)
+    wait_until(lambda: azimuth(cluster, "status").stdout.count("may not vote yet") == 2, "both serve")
+    monkeypatch.setattr(zones, "STAND_S", 0.0)
+    with pytest.raises(LaunchError, match="needs 0001-001, "):
+        zones.drain(launcher, "az-b", lambda text: None)
+    said(azimuth(cluster, "node", "replace", lost[0]))
+    wait_until(lambda: '"ok"' in azimuth(cluster, "status").stdout, "all may vote")
 
 
 def test_every_node_is_restarted_without_an_error(cluster: AzimuthCluster) -> None:
