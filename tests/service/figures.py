@@ -1,4 +1,4 @@
-"""The figures of docs/console.md: `python -m tests.service.figures`, on a quiet Linux. Takes 100 seconds.
+"""The figures of docs/console.md: `python -m tests.service.figures`, on a quiet Linux. Takes 110 seconds.
 
 The service has 20 clusters. The first one runs, with three nodes, and has 1,000 events. Since the
 speed of a machine varies, its twin, which no page shows, is measured at the same time.
@@ -101,9 +101,9 @@ def main(seconds: float) -> None:
         twins = [fill(service), temporary.launcher("twin")]
         make_anywhere(twins[1], UpOptions(shards=1))
         time.sleep(3)
-        measure("no console", twins, seconds / 2)
+        measure("no console", twins, seconds / 6)
         page = load(browser, url)
-        measure("console in use", twins, seconds / 8)
+        measure("console in use", twins, seconds / 12)
         with patch.object(watch, "AWAKE_S", 1):
             expect(page.get_by_text("Resting")).to_be_visible()
             time.sleep(3)
@@ -112,4 +112,4 @@ def main(seconds: float) -> None:
 
 
 if __name__ == "__main__":
-    main(float(sys.argv[1]) if sys.argv[1:] else 40)
+    main(float(sys.argv[1]) if sys.argv[1:] else 60)

@@ -37,7 +37,7 @@ from azimuth.cluster.live.record import percentile
 
 REPORT_S: Final = 0.5
 ROUND_PAUSES: Final = 120  # how long a round is
-ROUND_MAX_S: Final = 60.0
+ROUND_MAX_S: Final = 300.0
 CLIENT_TIMEOUT_S: Final = 1.0
 FAILED_PAUSE_S: Final = 0.01
 LONG_S: Final = 5.0  # without an acknowledged write; from then on it is tried less often

@@ -3,7 +3,7 @@
 import { h, mark, say } from "./dom.js";
 
 export const SPAN_S = 120;
-const BREAK_S = 15; // no line leads across a longer silence
+const BREAK_S = 35; // no line leads across a longer silence
 const AXIS = 46, TIMES = 24;
 /** Whoever points at a moment reads it in every chart. */
 let group, uPlot;
