@@ -127,7 +127,7 @@ class MemberHost:
             else:
                 callback()
 
-        self.world.at(self.world.now + delay_us, run)
+        self.world.at(self.world.now + delay_us, run, self.member)
 
     def send(self, to: NodeId, message: PeerMessage) -> None:
         self.world.deliver(self.member, to, message)
@@ -244,7 +244,7 @@ class World:
         self.cut: set[frozenset[NodeId]] = set()
         self.drop_percent = 0
         self.slow_disks: set[NodeId] = set()
-        self._events: list[tuple[int, int, Callable[[], None]]] = []
+        self._events: list[tuple[int, int, Callable[[], None], Member | None]] = []
         self._sequence = 0
         self.members = {node.id: Member(node.id) for node in self.topology.nodes}
         self.journal_only = {node.id for node in self.topology.nodes if node.journal_only}
@@ -253,9 +253,10 @@ class World:
 
     # -- time ------------------------------------------------------------------------------------------
 
-    def at(self, when: int, callback: Callable[[], None]) -> None:
+    def at(self, when: int, callback: Callable[[], None], only: Member | None = None) -> None:
+        """`only` is the one member that the event can change; the others need no check after it."""
         self._sequence += 1
-        heapq.heappush(self._events, (when, self._sequence, callback))
+        heapq.heappush(self._events, (when, self._sequence, callback, only))
 
     def run(self, duration_us: int) -> None:
         end = self.now + duration_us
@@ -270,10 +271,10 @@ class World:
             self._step()
 
     def _step(self) -> None:
-        when, _, callback = heapq.heappop(self._events)
+        when, _, callback, only = heapq.heappop(self._events)
         self.now = max(self.now, when)
         callback()
-        for member in self.members.values():
+        for member in (only,) if only else self.members.values():
             if member.alive:
                 member.node.raft.check_invariants()
 
@@ -352,7 +353,7 @@ class World:
                 target.host.ticks.before_message()
                 target.node.on_peer_messages(sender.id, [message])
 
-        self.at(self.now + self.rng.randint(100, 2_000), arrive)
+        self.at(self.now + self.rng.randint(100, 2_000), arrive, self.members[to])
 
     def isolate(self, node_id: NodeId | str) -> None:
         for other in self.members:
