@@ -47,7 +47,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "cluster.sim.model": ("cluster.engine",),
     "cluster.runtime": (*PURE, "cluster.native"),
     "cluster.control": (*PURE, "cluster.runtime"),
-    "cluster.live": (*PURE, "cluster.runtime", "cluster.control", "cluster.sim"),
+    "cluster.live": ("cluster.native", *PURE, "cluster.runtime", "cluster.control", "cluster.sim"),
     "cluster.service": (*PURE, "cluster.runtime", "cluster.control", "cluster.sim", "cluster.live"),
     "cli": (
         *PURE,

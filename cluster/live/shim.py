@@ -5,7 +5,7 @@ the node calls: functions of `os`, of `time`, and the event loop's timers. It is
 and no LD_PRELOAD; a run that uses it tells the user. It is controlled through `DIR/shim` (`shim_control.py`)
 and keeps its record of un-synced changes in `DIR/shim.unsynced` (`unsynced.py`).
 
-**Files** under DIR, except the directories of engines and of admin's sockets, the node's log and our own:
+**Files** under DIR, except the directories of engines and of admin's sockets, text logs, and our own files:
 
 | fault | what the node sees |
 |---|---|
@@ -21,6 +21,8 @@ fast does so for everything. CLOCK_MONOTONIC stays true: the fault injection its
 What cannot be modelled stops the node (AssertionError): hard links, renames across directories (other than
 out of an engine's) and of directories, descriptors duplicated. What would slip past is named in `READS` and
 `WRITES`, and a test holds the log's code to these.
+
+The node runs its Python path. The C path gets disk and clock faults in the simulator.
 
 Left out: the engine process, which sees the real disk and clocks (it keeps nothing on disk with us, and its
 expiries are the primary's decisions); a read that fails or rots (simulator).
@@ -49,6 +51,7 @@ from azimuth.cluster.live.unsynced import SIDE_NAME, Lost, Recorder, lose_unsync
 __all__ = ["Lost", "Shim", "ShimControl", "lose_unsynced", "main"]
 
 NOT_WATCHED = frozenset({"admin", "engine", "snapshot-engine", "node.log", CONTROL_NAME, SIDE_NAME})
+TEXT_LOGS = ".jsonl"  # events and audit: no data depend on them
 STALL_STEP_S = 0.005  # a stall may be ended before its time
 
 # Functions of `os` that the log may call: those that we stand in for, and those that change nothing.
@@ -148,7 +151,8 @@ class Shim:
         if not path.startswith(self._data + os.sep):
             return None
         inside = path[len(self._data) + 1 :]
-        return None if inside.split(os.sep, 1)[0] in NOT_WATCHED else os.path.split(inside)
+        top = inside.split(os.sep, 1)[0]
+        return None if top in NOT_WATCHED or TEXT_LOGS in top else os.path.split(inside)
 
     def _path(self, where: tuple[str, str]) -> str:
         return os.path.join(self._data, *where)
@@ -470,6 +474,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--data", type=Path, required=True)
     data: Path = parser.parse_known_args(arguments)[0].data
+    from azimuth.cluster import native
     from azimuth.cluster.runtime.main import main as run_node
     from azimuth.cluster.runtime.process_setup import EXIT_DISK, EXIT_USAGE, Stderr
 
@@ -483,6 +488,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         stderr.write(f"azimuth: --data {data}: {error.strerror}\n")
         return EXIT_DISK
     shim.install()
+    # C calls the system directly, so no fault would reach it. AZIMUTH_NATIVE=0 would come too late: a node
+    # may be forked from a process that has loaded the extension.
+    native.core = None  # type: ignore[misc]
     stderr.write(json.dumps({"event": "shim_installed", "level": "info", "data": str(data)}) + "\n")
     return run_node(arguments)
 

@@ -324,6 +324,7 @@ def nodes(tmp_path: Path) -> Iterator[ShimCluster]:
 
 
 @pytest.mark.e2e
+@pytest.mark.story  # any change of how a node writes files can break the shim, or bypass it
 def test_a_primary_whose_disk_is_full_stops_and_others_serve(nodes: ShimCluster) -> None:
     started = writers(nodes, 3)
     more_acked(started)
