@@ -84,7 +84,7 @@ def test_an_untouched_page_rests_until_something_happens(
             watched._turn()
         return len(watched._looks) - before
 
-    assert (looks_in(62), looks_in(60)) == (62, 6)
+    assert (looks_in(62), looks_in(60)) == (62, 2)
     watched.look_now()
     assert (looks_in(61), looks_in(9)) == (61, 0)
     shop.launcher().isolate("az-b", cut=True)

@@ -43,8 +43,7 @@ from azimuth.cluster.types import NodeId
 LOOK_S: Final = 1.0
 BUSY_LOOK_S: Final = 0.4  # something is being done, or is not as it should be
 AWAKE_S: Final = 60.0
-RESTING_S: Final = 10.0  # between two looks
-RESTING_PAUSE_MS: Final = 30_000  # between two writes of the proof: one costs a node as much as several looks
+RESTING_S: Final = 30  # between two looks, and between two writes of the proof
 RATE_S: Final = 3.0
 MEMORY_LOOKS: Final = 5  # engines are asked at one of so many
 REMOTE_EVENTS_S: Final = 10.0
@@ -269,7 +268,7 @@ class Watch:
         self._looked_at = now
         cluster = self._look(launcher)
         if "create" not in work and not launcher.half_restored:  # a restore checks that nothing else is there
-            self._prove(launcher, cluster, RESTING_PAUSE_MS if rests else PAUSE_MS)
+            self._prove(launcher, cluster, 1000 * RESTING_S if rests else PAUSE_MS)
         self._publish(resting=rests)
         return not rests and (bool(work) or cluster["verdict"] != "ok")
 

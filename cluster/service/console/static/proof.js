@@ -46,7 +46,7 @@ export class ProofPanel {
     say(this.gapNote, gap ? `shard ${gap.shard}, ${clock(gap.ended_at * 1000)}` : " ");
     this.judge(proof);
     const doubt = proof.in_doubt ? ` ${plural(proof.in_doubt, "write")} got no answer, so either outcome is right.` : "";
-    const pace = resting ? "Resting: a stock client writes to every shard twice a minute, until you touch the page or something happens."
+    const pace = resting ? "Resting: nodes are asked and written to only twice a minute, until you touch the page or something happens."
       : "A stock client writes to every shard about 30 times a second and removes its keys again.";
     say(this.note, this.isOn ? pace + doubt : "Paused: no gap is seen now.");
     mark(this.findings, "hidden", !proof.findings.length);
