@@ -554,7 +554,17 @@ class EngineClient(Connection):
             return self._relay.for_engine(command.args), None
         if spec.full_name in ("client|getredir", "client|trackinginfo"):
             return command.raw, self._as_heard
-        return translated(command, spec, self._host, self.likeness, self.protocol)
+        raw, rewrite = translated(command, spec, self._host, self.likeness, self.protocol)
+        if rewrite is not None and spec.full_name == "config|set":
+            return raw, lambda reply: self._audited(command.args, rewrite(reply))
+        return raw, rewrite
+
+    def _audited(self, args: list[bytes], reply: bytes) -> bytes:
+        """What is refused is not noted: it may be a password."""
+        if reply == OK:
+            given = [word.decode(errors="replace") for word in args[2:]]
+            self._host.note_act("CONFIG SET", given, self.user or "default", self.address)
+        return reply
 
     def _ask_host(
         self,

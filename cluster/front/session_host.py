@@ -179,6 +179,10 @@ class SessionHost(Protocol):
         """With clients, where the engine names its node."""
         ...
 
+    def note_act(self, what: str, given: list[str], user: str, address: str) -> None:
+        """For the audit log: a client has changed the whole cluster."""
+        ...
+
     def rewrite_acl_log(self, reply: bytes, args: list[bytes], protocol: int) -> bytes:
         """With the logins that were refused here."""
         ...

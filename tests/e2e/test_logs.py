@@ -204,3 +204,12 @@ def test_metrics_arrive_under_memorydbs_names(
     assert average("CurrItems", cluster.primary()) == 30
     assert average("IsPrimary", cluster.primary()) == 1
     assert 0 <= average("CPUUtilization") <= 100
+
+
+def test_config_set_is_an_administrative_act(make_cluster: Callable[..., RunningCluster]) -> None:
+    cluster = make_cluster(shards=1)
+    with redis.Redis(*cluster.address(cluster.primary()), retry=NO_RETRY) as client:
+        client.config_set("maxmemory-policy", "allkeys-lru")
+    (line,) = [each for each in azimuth(cluster, "logs", "--audit") if each.get("what") == "CONFIG SET"]
+    assert (line["by"], line["with"]) == ("default", ["maxmemory-policy", "allkeys-lru"])
+    assert line["address"].startswith("127.0.0.1:")

@@ -217,6 +217,8 @@ class AsyncFront:
     def rewrite_slow_log(self, reply: bytes, args: list[bytes]) -> bytes:
         return reply
 
+    def note_act(self, what: str, given: list[str], user: str, address: str) -> None: ...
+
     def rewrite_acl_log(self, reply: bytes, args: list[bytes], protocol: int) -> bytes:
         return reply
 
