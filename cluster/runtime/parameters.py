@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.front.parameters import with_room
 
 _POLICIES: Final = tuple(
     f"{keys}-{which}" for keys in ("allkeys", "volatile") for which in ("lru", "lfu", "random")
@@ -37,8 +38,10 @@ PARAMETERS: Final[dict[str, Parameter]] = {
     "commandlog-request-larger-than": Parameter("1048576", "bytes of these requests; -1: none", least=-1),
     "hash-max-listpack-entries": Parameter("512", "fields of a hash that is kept compactly"),
     "hash-max-listpack-value": Parameter("64", "bytes of the longest field there"),
+    "hz": Parameter("10", "times a second that the engine looks for expired keys", least=1, most=500),
     "latency-tracking": Parameter("yes", "keep what LATENCY HISTOGRAM shows", _YES_NO),
     "latency-monitor-threshold": Parameter("100", "ms from which LATENCY notes an event; 0: none"),
+    "lazyfree-lazy-server-del": Parameter("yes", "free overwritten values in the background", _YES_NO),
     "lfu-decay-time": Parameter("1", "minutes after which a key counts as less used"),
     "lfu-log-factor": Parameter("10", "how many reads a key needs to count as much used"),
     "list-compress-depth": Parameter("0", "list nodes at both ends that are not compressed; 0: none is"),
@@ -94,7 +97,7 @@ def complete(values: Mapping[str, str]) -> dict[str, str]:
 
 def for_engine(parameters: Mapping[str, str]) -> dict[str, str]:
     """All but those that a node minds itself: to its engine, clients are a few connections of the node."""
-    return {name: value for name, value in parameters.items() if name != "timeout"}
+    return {name: with_room(name, value) for name, value in parameters.items() if name != "timeout"}
 
 
 class ParameterFile:
