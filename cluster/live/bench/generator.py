@@ -313,9 +313,9 @@ def processes_of(watch: str) -> dict[str, list[psutil.Process]]:
 
 
 def processor_times(watched: Mapping[str, Sequence[psutil.Process]]) -> dict[str, float]:
-    """Seconds so far."""
+    """Seconds so far, with those of children that have ended: they make snapshots."""
     try:
-        return {role: sum(sum(each.cpu_times()[:2]) for each in group) for role, group in watched.items()}
+        return {role: sum(sum(each.cpu_times()[:4]) for each in group) for role, group in watched.items()}
     except psutil.NoSuchProcess:
         raise BenchError("a server ended") from None
 

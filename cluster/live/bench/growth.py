@@ -55,7 +55,7 @@ def measure(run: Run, shards: int) -> Size:
         run.say(f"P8: {shards} shards, doing nothing")
         ours.wait_caught_up()
         time.sleep(SETTLE_S)
-        idle, memory = idle_costs(ours, 2 * seconds)
+        idle, memory = idle_costs(ours, 4 * seconds)
         run.say(f"P8: {shards} shards, writing")
         rounds = [ours.run(Load(port=0, seconds=seconds)) for _ in range(run.settings.rounds)]
     return Size(

@@ -13,7 +13,6 @@ from azimuth.cluster.live.bench.generator import BenchError, Figures, Load
 from azimuth.cluster.live.bench.sides import Side, wait_until
 from azimuth.cluster.live.demo import has_caught_up
 from azimuth.cluster.live.temporary import TemporaryClusters, make_anywhere
-from azimuth.cluster.runtime.processes import family
 
 NAME = "Azimuth"
 PYTHON = "Azimuth, plain Python"  # where the path in C was not built, or is switched off
@@ -55,10 +54,10 @@ class OurCluster:
         wait_until(caught_up, "a node did not catch up")
 
     def side(self) -> Side:
-        """As it runs now."""
-        families = [family(ref) for ref in self.launcher.running().values()]
-        nodes = [members[0].pid for members in families if members]
-        engines = [each.pid for members in families for each in members[1:]]
+        """As it runs now. An engine that makes a snapshot is left out: it may end at any moment."""
+        nodes = [ref.pid for ref in self.launcher.running().values()]
+        answers = self.admin.statuses(self.launcher.node_ids())
+        engines = [answer.engine_pid for answer in answers.values() if answer.engine_pid]
         config, port = self.launcher.config, self.launcher.topology.nodes[0].port
         tls = str(config.tls_in(self.launcher.directory) / "ca.crt") if config.tls else ""
         return Side(self.name, port, {"nodes": nodes, "engines": engines}, tls=tls)
