@@ -63,6 +63,7 @@ from azimuth.cluster.types import Index, Log, NodeId, Offset, Term
 
 GOSSIP_INTERVAL_US = 500_000
 LENT_REST_US = 150_000  # while the log is lent (lending.py), which calls if something cannot wait
+LEND_AFTER_US = 2_000  # a tick comes with a heartbeat, which needs the log until it is answered
 MAKE_WAY_US = 500_000
 FAREWELL_US = 1_000_000
 ANEW_PAUSE_US = 50_000  # for the old engine process to be gone
@@ -233,7 +234,7 @@ class Node(NodeContext):
                 self._gossip.tell(self._rng.choice(self.peers))
             self.functions.on_tick()
         if self.lender is not None and self.raft.recall is None:
-            self.host.call_soon(self._lend_if_calm)  # a message may be about to be heard, and needs the log
+            self.host.call_later(LEND_AFTER_US, self._lend_if_calm)
         self._touch_if_needed()
 
     def _tick_as_primary(self, now_us: int) -> None:

@@ -23,7 +23,7 @@ VALKEY_VERSION_MIN = (8, 0)
 REDIS_VERSION_MIN = (7, 0)  # the first with key specs in COMMAND, which the router needs
 SOCKET_PATH_BYTES_MAX = 100  # sun_path holds 108 bytes on Linux, 104 on macOS, with the final NUL
 MAXCLIENTS = 10_000
-BACKLOG = "64mb"
+BACKLOG = "10mb"
 GUARD = "signal" if sys.platform == "linux" else "pipe"  # see guard.py
 BULK_BYTES_MAX = 64 * 1024 * 1024  # a value; also the cap of a log entry
 
