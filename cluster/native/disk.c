@@ -8,8 +8,9 @@
 #include <time.h>
 #include <unistd.h>
 
-/* As in journal.py: a sync of blocks that were never written costs twice as much. */
-enum { PAGE_BYTES = 4096, ZERO_STEP_BYTES = 1 << 20, ZERO_AHEAD_BYTES = 2 << 20 };
+/* As in journal.py: a sync of blocks that were never written costs twice as much. The next sync waits for the
+   zeros as well, so steps are short. While batches are large there are none: writing all twice costs more than it saves. */
+enum { PAGE_BYTES = 4096, ZERO_STEP_BYTES = 128 << 10, LARGE_BATCH_BYTES = 16 << 10 };
 static char ZEROS[ZERO_STEP_BYTES]; /* not const: then they would take as much of the program's file */
 
 static int write_durable(int file, const char *data, size_t size, uint64_t position) {
@@ -84,14 +85,22 @@ static void write_batch(Disk *disk) {
         disk->error = EIO; /* nothing plain is written */
     clock_gettime(CLOCK_MONOTONIC, &after);
     disk->batches++;
+    disk->usual_bytes = (3 * disk->usual_bytes + buffer_size(&disk->batch)) / 4;
     disk->write_us += (uint64_t)((after.tv_sec - before.tv_sec) * 1000000 + (after.tv_nsec - before.tv_nsec) / 1000);
     buffer_take(&disk->batch, buffer_size(&disk->batch));
     end = (end + PAGE_BYTES - 1) / PAGE_BYTES * PAGE_BYTES;
     disk->zeroed = end > disk->zeroed ? end : disk->zeroed;
     disk->has_batch = false;
     disk->is_written = true;
+    pthread_mutex_unlock(&disk->lock); /* the data thread needs it as soon as it wakes */
     ssize_t told = write(disk->tells, &one, sizeof one);
     (void)told; /* it can only fail when it was told often enough */
+    pthread_mutex_lock(&disk->lock);
+}
+
+static bool needs_zeros(const Disk *disk) {
+    return disk->usual_bytes < LARGE_BATCH_BYTES && disk->zeroed < disk->segment_end &&
+           disk->zeroed < disk->position + ZERO_STEP_BYTES;
 }
 
 /* A piece of what is better done now than when somebody waits. */
@@ -109,7 +118,7 @@ static void *run(void *argument) {
         bool is_well = disk->file >= 0 && disk->error == 0;
         if (is_well && disk->has_batch) {
             write_batch(disk);
-        } else if (is_well && disk->zeroed < disk->segment_end && disk->zeroed < disk->position + ZERO_AHEAD_BYTES) {
+        } else if (is_well && needs_zeros(disk)) {
             zero_ahead(disk);
         } else {
             pthread_cond_broadcast(&disk->changed);
@@ -160,8 +169,8 @@ void disk_write(Disk *disk, Slice batch, uint64_t position) {
     disk->error = disk->batch.failed ? ENOMEM : disk->error;
     disk->position = position;
     disk->has_batch = true;
-    pthread_cond_broadcast(&disk->changed);
     pthread_mutex_unlock(&disk->lock);
+    pthread_cond_broadcast(&disk->changed);
 }
 
 bool disk_is_written(Disk *disk) {

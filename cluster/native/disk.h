@@ -20,6 +20,7 @@ typedef struct {
     Seal *seal; /* of an encrypted log, and the seed of the segment's checksums */
     uint32_t seed;
     uint64_t position, zeroed, segment_end;
+    uint64_t usual_bytes;       /* of recent batches */
     uint64_t batches, write_us; /* since somebody asked */
 } Disk;
 

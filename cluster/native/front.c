@@ -99,6 +99,8 @@ void client_gone(Front *front, Client *client) {
     for (Client **place = &front->with_news; client->has_news; place = &(*place)->next_with_news) {
         if (*place == client) {
             *place = client->next_with_news;
+            if (*place == NULL)
+                front->news_end = place;
             client->has_news = false;
             break;
         }
@@ -112,8 +114,9 @@ void client_gone(Front *front, Client *client) {
 void client_has_news(Front *front, Client *client) {
     if (!client->has_news && !client->gone) {
         client->has_news = true;
-        client->next_with_news = front->with_news;
-        front->with_news = client;
+        client->next_with_news = NULL;
+        *(front->with_news == NULL ? &front->with_news : front->news_end) = client;
+        front->news_end = &client->next_with_news;
     }
 }
 
@@ -214,6 +217,8 @@ static void execute(Front *front, Client *client, const CommandSpec *spec, const
         front->broken = true;
         return;
     }
+    if (reply.writes)
+        front->replies.last_write = front->replies.sent;
     client->inflight++;
     client->commands++;
     client->last_command = spec;
@@ -476,7 +481,7 @@ void front_lose_client(Front *front, Client *client, Slice in_doubt, Slice try_a
 void front_lose(Front *front, Slice in_doubt, Slice try_again) {
     lose_replies(front, NULL, in_doubt, try_again);
     front->replies.left = front->replies.looked_at = front->replies.stamped = front->replies.answered =
-        front->replies.sent = front->batch = front->batch_gathered = front->proven = 0;
+        front->replies.sent = front->replies.last_write = front->batch = front->batch_gathered = front->proven = 0;
     buffer_free(&front->gathered);
     buffer_free(&front->heard);
     buffer_free(&front->greeting);

@@ -77,6 +77,7 @@ typedef struct {
     uint64_t stamped;   /* … has its offset */
     uint64_t answered;  /* … has come from the engine */
     uint64_t sent;
+    uint64_t last_write; /* `sent` behind the newest command that may write */
 } Replies;
 
 typedef struct {
@@ -110,7 +111,7 @@ typedef struct {
     uint64_t commands, waited, waited_us; /* ever */
     Client **clients; /* by the lower half of their ids; the upper half tells who had the place before */
     uint32_t clients_capacity, clients_count, clients_opened;
-    Client *with_news;
+    Client *with_news, **news_end; /* a queue: the client that has waited longest is served first */
 } Front;
 
 bool front_init(Front *front); /* false: no memory */

@@ -175,13 +175,20 @@ void log_boundary(Log *log, uint64_t offset) {
         log->boundaries[log->boundaries_count < BOUNDARIES_MAX ? log->boundaries_count++ : BOUNDARIES_MAX - 1] = offset;
 }
 
-/* Is this the first part of a usual entry, its rest about to come? */
+/* Is this the first part of a usual entry, its rest about to come? An entry also waits for the writes that the engine
+   has when it is due: they are a moment away, and would otherwise wait for a whole round of syncs. */
 static bool holds(Log *log, uint64_t gathered, int64_t now_us) {
-    if (gathered * 4 >= log->usual_bytes * 3)
-        return false;
-    if (log->holds_until_us == 0)
+    if (log->holds_until_us == 0) {
         log->holds_until_us = now_us + HOLD_US;
-    return now_us < log->holds_until_us;
+        log->awaited = 0;
+    }
+    if (log->awaited == 0) {
+        if (gathered * 4 < log->usual_bytes * 3 && now_us < log->holds_until_us)
+            return true;
+        log->awaited = log->last_write;
+        log->holds_until_us = now_us + ENGINE_HOLD_US;
+    }
+    return log->executed < log->awaited && now_us < log->holds_until_us;
 }
 
 /* `entry`: NULL for a heartbeat. */
@@ -323,6 +330,10 @@ void log_end(Log *log, int64_t now_us) {
 }
 
 void log_turn(Log *log, int64_t now_us) {
+    if (log->writing == log->durable)
+        log->disk_idle_us = now_us;
+    if (now_us > log->disk_idle_us + SLOW_DISK_US)
+        log->stops = "a slow disk";
     if (!log->leads) {
         if (now_us > log->heard_us + SILENT_HEARTBEATS * log->heartbeat_us)
             log->stops = "the leader is silent";

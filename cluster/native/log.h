@@ -19,7 +19,9 @@ enum {
     GATHER_BYTES = 32 << 10,
     ENTRY_BYTES_MAX = 1000 << 10, /* a message goes into one frame of HTTP/2 */
     RECORDS_BYTES_MAX = 8 << 20,  /* then Python has to fetch them */
-    HOLD_US = 1000,
+    HOLD_US = 1000,        /* an entry waits so long for clients to come back … */
+    ENGINE_HOLD_US = 2000, /* … and so much longer for the engine to execute what they sent */
+    SLOW_DISK_US = 200000, /* for one batch: Python commits without this disk, or ends the node if it has failed */
     STRAY_US = 10000,      /* then somebody has to ask for the engine's offset */
     NEWS_US = 10000,       /* until followers hear of a commit that nothing follows */
     FEED_US = 20000,       /* how often Python hears of commits, for the replica's engine */
@@ -62,6 +64,7 @@ typedef struct {
     bool has_room; /* in each record for a seal, which the disk's thread sets */
     size_t durable, writing;
     uint64_t writing_last;
+    int64_t disk_idle_us; /* when it last had nothing to write */
     /* Of a leader */
     uint64_t first_round, told; /* `told`: what followers know to be committed */
     int64_t said_us;            /* when they last heard from us */
@@ -77,6 +80,9 @@ typedef struct {
     } inflight[INFLIGHT_MAX_ENTRIES];
     int inflight_count;
     uint64_t usual_bytes;
+    /* Commands, as the front counts them: the newest write, the newest whose effects are here, and the one that the
+       next entry waits for (0: not chosen yet) */
+    uint64_t last_write, executed, awaited;
     int64_t holds_until_us; /* 0: it does not hold */
     int64_t stray_since_us; /* effects wait of which no offset says that they are whole (an expiry); 0: none do */
 } Log;

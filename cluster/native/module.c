@@ -529,6 +529,8 @@ static PyObject *fetch_log(FrontObject *self, PyObject *args) {
     if (!PyArg_ParseTuple(args, "pL", &back, &now_us))
         return NULL;
     thread_lock(thread);
+    if (back)
+        log_end(log, now_us); /* first: its heartbeat goes back with what is unsent */
     PyObject *peers = PyList_New(0);
     int failed = peers == NULL ? -1 : 0;
     for (int i = 0; failed == 0 && i < log->peers_count; i++)
@@ -537,8 +539,6 @@ static PyObject *fetch_log(FrontObject *self, PyObject *args) {
     Slice rest = back ? log_unwritten(log) : (Slice){"", 0};
     Py_ssize_t effects_size = back ? (Py_ssize_t)buffer_size(&log->effects) : 0;
     uint64_t batches, write_us;
-    if (back)
-        log_end(log, now_us);
     disk_count(&thread->disk, &batches, &write_us);
     uint64_t boundary = log->boundaries_count > 0 ? log->boundaries[log->boundaries_count - 1] : 0;
     PyObject *told = failed ? NULL

@@ -145,6 +145,7 @@ static void on_client(DataThread *thread, Client *client, uint32_t events) {
         receive(thread, client);
     else if (events & (EPOLLHUP | EPOLLERR))
         lose_client(thread, client);
+    front_take_commands(&thread->front, client); /* before the log's turn: its next entry waits for them */
     client_has_news(&thread->front, client);
 }
 
@@ -239,8 +240,12 @@ void thread_turn_log(DataThread *thread, int64_t now_us) {
     Log *log = &thread->log;
     if (log->stops != NULL)
         return;
-    if (log->leads)
+    if (log->leads) {
         log_boundary(log, thread->front.boundary);
+        log->last_write = thread->front.replies.last_write;
+        if (thread->front.boundary <= thread->front.uncommitted.tapped)
+            log->executed = thread->front.replies.stamped;
+    }
     log_turn(log, now_us);
     if (log->leads) {
         if (log_needs_boundary(log, now_us) && thread->front.serves)

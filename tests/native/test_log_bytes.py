@@ -98,28 +98,65 @@ def test_a_changed_byte_does_no_harm() -> None:
         core.fetch_log(True, 5)
 
 
-def test_a_leader_counts_a_majority_and_its_own_disk() -> None:
+EFFECT = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n"
+END = 100 + len(EFFECT)
+
+
+def leader(lease_us: int = 100_000):
+    """With two followers, and one effect that is no entry yet."""
     core = native.make_core()
     core.learn(b"set", -3, 1, 1, 1, IS_COMMON | MAY_WRITE)
     links = [(0, None, 1, 9, 0, 0, 1 << 30, 1 << 30, 10, 0, 1_000) for _ in range(2)]
     place = SEED, POSITION, POSITION, 1 << 20, -1
     core.reset(100)
-    core.lend_log(True, TERM, 10, 10, 0, 0, 40_000, 100_000, *place, links, -1, 100, 0, b"\0\0\0", b"", 0)
-    effect = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n"
-    end = 100 + len(effect)
-    core.hear_for_log(-1, effect, 2_000)
-    core.note_boundary(end)
+    core.lend_log(True, TERM, 10, 10, 0, 0, 40_000, lease_us, *place, links, -1, 100, 0, b"\0\0\0", b"", 0)
+    core.hear_for_log(-1, EFFECT, 2_000)
+    core.note_boundary(END)
+    return core
+
+
+@pytest.mark.parametrize(("written", "stops"), [(True, None), (False, "a slow disk")])
+def test_a_disk_that_does_not_answer_ends_the_loan(written: bool, stops: str | None) -> None:
+    core = leader(lease_us=10_000_000)
+    assert core.turn_log(False, 5_000)[1]
+    core.turn_log(written, 300_000)
+    assert core.fetch_log(False, 300_000)[0] == stops
+
+
+def test_a_leader_says_a_last_heartbeat_when_the_loan_ends() -> None:
+    peers = leader().fetch_log(True, 5_000)[-1]
+    assert [decode_frame(peer[9][14:]).messages[0].prev_index for peer in peers] == [10, 10]
+
+
+@pytest.mark.parametrize("engine_answers", [True, False])
+def test_an_entry_waits_a_moment_for_writes_that_the_engine_has(engine_answers: bool) -> None:
+    core = leader()
+    core.own(b"\xff" * 2048)
+    core.serve()
+    core.receive(core.adopt(), EFFECT)
+    core.turn(4_000)
+    _, batch, _, due_us = core.turn_log(False, 5_000)
+    assert not batch
+    if engine_answers:
+        core.hear_engine(b"+OK\r\n*3\r\n$6\r\nmaster\r\n:%d\r\n*0\r\n" % (END + len(EFFECT)), 5_100)
+        core.hear_for_log(-1, EFFECT, 5_100)
+    batch = core.turn_log(False, 5_100 if engine_answers else due_us)[1]
+    assert batch.count(EFFECT) == 1 + engine_answers
+
+
+def test_a_leader_counts_a_majority_and_its_own_disk() -> None:
+    core = leader()
     _, batch, said, _ = core.turn_log(False, 5_000)
     assert batch
     messages = [decode_frame(one[14:]).messages[0] for one in said]
-    assert [message.entries[0].payload[16:] for message in messages] == [effect] * 2
+    assert [message.entries[0].payload[16:] for message in messages] == [EFFECT] * 2
     core.turn_log(True, 6_000)
     assert core.fetch_log(False, 6_000)[1] == 10, "its own disk alone"
-    assert not core.is_clean(b"k", end)
+    assert not core.is_clean(b"k", END)
     assert core.log_lease() == 1_000 + 100_000
     answer = AppendResponse(TERM, True, Index(11), TERM, messages[0].round)
     core.hear_for_log(0, framed(1, answer), 7_000)
     core.turn_log(False, 7_000)
     assert core.fetch_log(False, 7_000)[1] == 11
-    assert core.is_clean(b"k", end)
+    assert core.is_clean(b"k", END)
     assert core.log_lease() == 5_000 + 100_000, "from when the message was sent"
