@@ -503,6 +503,14 @@ class Connection(ABC):
         moment nothing else of a client can be on its way that waits for one reply before it goes on."""
         self._dismissed = True
 
+    def disconnect_if_silent(self) -> None:
+        """A client whose command has just arrived stays for its reply: it would be in doubt otherwise."""
+        express = self._host.express
+        if self.closed or self._parser.buffered:
+            return
+        if express is None or not express.has_thread or not express.core.has_unread(self.express_id):
+            self.disconnect()
+
     @property
     def _may_go(self) -> bool:
         return self._dismissed and not self._parser.buffered

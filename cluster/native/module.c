@@ -6,6 +6,7 @@
 #include <Python.h>
 
 #include <errno.h>
+#include <sys/socket.h>
 
 #include "thread.h"
 
@@ -415,6 +416,17 @@ static PyObject *write_client(FrontObject *self, PyObject *args) {
     return done;
 }
 
+static PyObject *has_unread(FrontObject *self, PyObject *args) {
+    unsigned long long id;
+    char first;
+    Client *client = PyArg_ParseTuple(args, "K", &id) ? lock_client(self, id) : NULL;
+    if (client == NULL)
+        return NULL;
+    bool has = buffer_size(&client->in) > 0 || recv(client->wire.socket, &first, 1, MSG_PEEK | MSG_DONTWAIT) > 0;
+    thread_unlock(&self->thread);
+    return PyBool_FromLong(has);
+}
+
 static PyObject *read_on(FrontObject *self, PyObject *args) {
     unsigned long long id;
     Client *client = PyArg_ParseTuple(args, "K", &id) ? lock_client(self, id) : NULL;
@@ -697,6 +709,7 @@ static PyMethodDef front_methods[] = {
     {"start", (PyCFunction)start, METH_NOARGS, "The thread. Returns what becomes readable when there are news."},
     {"adopt", (PyCFunction)adopt, METH_VARARGS, "A new client, which is lent; with a thread: its socket, which is the thread's from now on."},
     {"write", (PyCFunction)write_client, METH_VARARGS, "Send it this, behind what waits."},
+    {"has_unread", (PyCFunction)has_unread, METH_VARARGS, "Whether it has sent bytes that Python has not got."},
     {"read_on", (PyCFunction)read_on, METH_VARARGS, "Python wants more of its bytes."},
     {"finish", (PyCFunction)finish, METH_VARARGS, "End the connection, at once or when all is sent."},
     {"lend_log", (PyCFunction)lend_log, METH_VARARGS, "One term of the log, from now on."},

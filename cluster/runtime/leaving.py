@@ -37,11 +37,13 @@ async def leave(node: Node, shut: Callable[[], None], *, is_asked: bool) -> None
         await asyncio.sleep(QUIET_S)
         is_asked = clients.commands_seen() != seen
     shut()
-    clients.disconnect_all()
     for _ in range(round(GOODBYE_S / POLL_S)):
+        for session in list(clients.sessions.values()):
+            session.disconnect_if_silent()
         if not clients.sessions:
             break
         await asyncio.sleep(POLL_S)
+    clients.disconnect_all()
 
 
 async def _hand_over(node: Node) -> bool:

@@ -186,6 +186,16 @@ def test_a_client_is_lent_in_its_turn_and_comes_back(middle: Middle) -> None:
         assert exactly(client, 15) == b":0\r\n+PONG\r\n:0\r\n"
 
 
+def test_a_command_that_python_has_not_got_yet_is_unread(middle: Middle) -> None:
+    number, client = middle.connect()
+    with closing(client):
+        assert not middle.core.has_unread(number)
+        client.sendall(PING)
+        assert middle.core.has_unread(number)
+        middle.hear()
+        assert not middle.core.has_unread(number)
+
+
 def test_who_waits_when_the_engine_goes_is_told_what_is_certain(middle: Middle) -> None:
     _, client = middle.connect()
     with closing(client):

@@ -18,14 +18,14 @@ class Ending:
         self.replica = SimpleNamespace(draining_to=None)
         self.did: list[str] = []
         self.clients = SimpleNamespace(
-            sessions=[1],
+            sessions={1: SimpleNamespace(disconnect_if_silent=self.disconnect_if_silent)},
             commands_seen=self.commands_seen,
             dismiss_all=lambda: self.did.append("dismiss"),
-            disconnect_all=self.disconnect_all,
+            disconnect_all=lambda: self.did.append("disconnect"),
         )
 
-    def disconnect_all(self) -> None:
-        self.did.append("disconnect")
+    def disconnect_if_silent(self) -> None:
+        self.did.append("silent ones")
         self.clients.sessions.clear()
 
     def commands_seen(self) -> int:
@@ -48,7 +48,7 @@ class Ending:
 def test_a_primary_hands_over_and_sends_its_clients_on() -> None:
     node = Ending(leads=True, successors=2, commands=3).leave(is_asked=False)
     assert not node.is_primary and node.commands_left == 0
-    assert node.did == ["dismiss", "shut", "disconnect"]
+    assert node.did == ["dismiss", "shut", "silent ones", "disconnect"]
 
 
 def test_a_replica_waits_only_for_clients_that_are_at_work() -> None:
