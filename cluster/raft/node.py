@@ -1,7 +1,8 @@
 """One member of one Raft group, sans-IO: messages and time in, a `Ready` out.
 
 Owns term, vote, role, log and membership, what a follower does (3.5), and what is to be done outside. How a
-member comes to lead is in elections.py; what exists only while it does, in leadership.py.
+member comes to lead is in elections.py; what exists only while it does, in leadership.py. The rest shares
+term, vote and log in every method: that is why this file is long.
 
 Rules worth knowing before reading on
 * **Promise and patience** decide who may be elected when: election_clock.py.

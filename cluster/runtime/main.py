@@ -19,7 +19,7 @@ from azimuth.cluster.runtime.node_process import NodeProcess
 from azimuth.cluster.runtime.process_setup import Stderr, exit_code_of, keep_memory
 from azimuth.cluster.types import NodeId
 
-WAY_OUT: Final = "; see 'A log that cannot be trusted' in docs/operations.md"
+WAY_OUT: Final = "; see 'A lost or damaged disk' in docs/recovery.md"
 # The loop shares the interpreter with the log's thread and gRPC's. At the default of 5 ms each may keep it
 # waiting that long; a tenth made a gRPC echo's p99 four times shorter.
 SWITCH_INTERVAL_S: Final = 0.0005

@@ -66,7 +66,6 @@ class Worker:
     generation: int = 0
     expected: deque[Op | None] = field(default_factory=deque)  # None: a reply of no interest
     taken: int = 0
-    watched_value: bytes | None = None
     replica_seen: int = 0
 
     @property

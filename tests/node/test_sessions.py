@@ -1,6 +1,6 @@
 """What sessions may ask beside their data, at bad moments. Whole nodes on virtual time, model engines.
 
-Each of these failed once.
+Each of these failed once. The file is long because the cases are many; each stands alone.
 """
 
 import hashlib

@@ -19,7 +19,7 @@ from azimuth.cluster.types import SLOT_COUNT, Az, ShardId, Slot, Term
 
 Moves = list[tuple[int, int, str]]
 SHARDS = ("0001", "0002", "0003")
-NONSENSE = (b"", b"x", b"\x91\x01", b"\x91\x94\x05\x04\x01\xa41234", b"\x95\x02\x01\xc0\xc0\x90")
+
 # Near each other, so that they overlap.
 MOVES: st.SearchStrategy[Moves] = st.lists(
     st.tuples(st.integers(0, 30), st.integers(0, 8), st.sampled_from(SHARDS)), max_size=12
