@@ -22,6 +22,7 @@ from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.raft.storage import LogStorage
 from azimuth.cluster.types import Index, Term
 
+SLICE_ENTRIES_MAX = 256  # encoding costs by the entry: a megabyte of tiny ones would stop the leader
 _NO_INDEX = Index(0)
 _ENTRY_OVERHEAD_BYTES = 128  # an Entry object besides its payload, roughly
 
@@ -78,10 +79,10 @@ class RaftLog:
         return found
 
     def slice_to_send(self, low: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries low … last within `bytes_max`. Peers at the same place share one tuple."""
+        """Entries from `low` on, for one message. Peers at the same place share one tuple."""
         key = (low, self.last_index, self._offset)
         if key != self._slice_key:
-            self._slice = tuple(self.entries(low, self.last_index, bytes_max))
+            self._slice = tuple(self.entries(low, Index(low + SLICE_ENTRIES_MAX - 1), bytes_max))
             self._slice_key = key
         return self._slice
 

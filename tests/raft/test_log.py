@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from azimuth.cluster.raft import Entry, EntryKind, HardState, MemoryStorage, PersistToken
-from azimuth.cluster.raft.log import RaftLog
+from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX, RaftLog
 from azimuth.cluster.raft.ready import PersistQueue
 from azimuth.cluster.types import Index, Term
 
@@ -155,3 +155,8 @@ def test_backing_up_by_hints_ends_where_the_logs_agree(data: st.DataObject) -> N
         rejections += 1
     assert prev <= len(common)
     assert rejections <= len({*leader[len(common) :]}) + len({*follower[len(common) :]}) + 1
+
+
+def test_a_message_is_bounded_by_entries_as_well_as_by_bytes() -> None:
+    log = RaftLog(stored([1] * 1000), LOTS)
+    assert [one.index for one in log.slice_to_send(Index(5), LOTS)] == [*range(5, 5 + SLICE_ENTRIES_MAX)]
