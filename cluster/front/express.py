@@ -64,6 +64,7 @@ class Core(Protocol):
     def effects(self, data: bytes, /) -> None: ...
     def ask_role(self) -> None: ...
     def standing(self) -> tuple[int, int, int, int, bool, bool, bool]: ...
+    def note_slow_from(self, slow_us: int, /) -> None: ...
     def take_slow(self) -> bytes: ...
     def waiting_bytes(self) -> int: ...
     def counters(self) -> tuple[int, int, int]: ...
@@ -173,6 +174,7 @@ class Express:
         self._scheduled = False
         self._boundary = 0
         self._held = False
+        self._slow_us = -1
         self._next_try_us = 0
         self._round: tuple[int, int] | None = (
             None  # a ReadIndex under way, and how many replies it will prove
@@ -239,6 +241,12 @@ class Express:
         if held != self._held:
             self._held = held
             self.core.hold(held)
+
+    def note_slow_from(self, slow_us: int) -> None:
+        """The host hears of batches that take the engine so long."""
+        if slow_us != self._slow_us:
+            self._slow_us = slow_us
+            self.core.note_slow_from(slow_us)
 
     def own(self, ranges: Iterable[SlotRange], held: Iterable[Slot]) -> None:
         """Commands are taken for the slots in `ranges` that are not `held`."""

@@ -8,6 +8,7 @@ static const char IS_PRIMARY[] = "*3\r\n$6\r\nmaster\r\n:";
 
 bool front_init(Front *front) {
     memset(front, 0, sizeof *front);
+    front->slow_us = INT64_MAX;
     return uncommitted_init(&front->uncommitted);
 }
 
@@ -322,7 +323,7 @@ static void on_role(Front *front, Reply *role, int64_t now_us) {
     const char *text = text_of(front, role);
     size_t head = sizeof IS_PRIMARY - 1;
     bool told = role->size > head && memcmp(text, IS_PRIMARY, head) == 0;
-    if (now_us - front->works_since_us >= SLOW_US)
+    if (now_us - front->works_since_us >= front->slow_us)
         note_slow(front);
     front->works_since_us = now_us;
     front->roles_awaited--;

@@ -18,7 +18,6 @@ enum {
     INFLIGHT_MAX = 1024,          /* of one client */
     BATCH_COMMANDS_MAX = 64,      /* between two ROLEs */
     BATCH_BYTES_MAX = 1 << 20,
-    SLOW_US = 5000,               /* as in lane.py */
     SLOW_BYTES_MAX = 64 << 10,
     HUGE_BYTES = 1 << 20,         /* of a reply */
     GATHERED_BYTES_MAX = 64 << 20 /* for the engine, or back from it and not let out: then Python says what holds */
@@ -96,7 +95,7 @@ typedef struct {
        and then: `slow` has these, each behind its client and its size, for SLOWLOG */
     Buffer said, slow;
     uint64_t batch, batch_gathered; /* … and the next one */
-    int64_t works_since_us;
+    int64_t works_since_us, slow_us;
     /* From the engine */
     Buffer heard; /* from the first reply that has not left */
     uint64_t heard_before; /* bytes that are not in `heard` any more */

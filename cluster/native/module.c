@@ -185,6 +185,16 @@ static PyObject *standing(FrontObject *self, PyObject *Py_UNUSED(unused)) {
                          role_refused ? Py_True : Py_False, broken ? Py_True : Py_False, slow ? Py_True : Py_False);
 }
 
+static PyObject *note_slow_from(FrontObject *self, PyObject *args) {
+    long long slow_us;
+    if (!PyArg_ParseTuple(args, "L", &slow_us))
+        return NULL;
+    thread_lock(&self->thread);
+    self->thread.front.slow_us = slow_us;
+    thread_unlock(&self->thread);
+    Py_RETURN_NONE;
+}
+
 static PyObject *take_slow(FrontObject *self, PyObject *Py_UNUSED(unused)) {
     Buffer *slow = &self->thread.front.slow;
     thread_lock(&self->thread);
@@ -693,6 +703,7 @@ static PyMethodDef front_methods[] = {
     {"effects", (PyCFunction)effects, METH_VARARGS, "The next bytes of the stream of effects."},
     {"ask_role", (PyCFunction)ask_role, METH_NOARGS, "Learn the engine's offset."},
     {"standing", (PyCFunction)standing, METH_NOARGS, "See `Standing` in express.py."},
+    {"note_slow_from", (PyCFunction)note_slow_from, METH_VARARGS, "From how many microseconds a batch is slow."},
     {"take_slow", (PyCFunction)take_slow, METH_NOARGS, "Commands over which the engine has taken long: client, size, bytes."},
     {"waiting_bytes", (PyCFunction)waiting_bytes, METH_NOARGS, "Of replies that have not left."},
     {"counters", (PyCFunction)counters, METH_NOARGS, "Commands; replies that waited, and how long in all."},

@@ -537,6 +537,7 @@ class Clients:
         if any(a is not b for a, b in zip_longest(rules, self._told_slots)):
             self._told_slots = rules
             express.own(self.shard_map.slots_of(context.shard.id), held)
+        express.note_slow_from(self.lanes.slow_clients.slow_us())
         express.hold(
             context.installing
             or not context.users.lanes_open
@@ -544,7 +545,7 @@ class Clients:
             or replica.draining_to is not None
             or self._holds_back(write=True)
             or bool(self.monitors)
-            or self._logs_all()  # the core notes whose commands they were only if they took long
+            or self._logs_all()  # the core has room to note only some commands
         )
         if express.closed and replica.engine is not None and not context.installing:
             express.serve(replica.engine)

@@ -6,10 +6,10 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.front.express import IS_COMMON
-from azimuth.cluster.front.lane import SLOW_US
 from azimuth.cluster.types import SLOT_COUNT
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+SLOW_US = 700
 ROLE = b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n"
 
 
@@ -22,6 +22,7 @@ def test_only_slow_commands_are_told_with_their_clients() -> None:
     core.learn(b"get", 2, 1, 1, 1, IS_COMMON)
     core.own(b"\xff" * (SLOT_COUNT // 8))
     core.serve()
+    core.note_slow_from(SLOW_US)
     one, other = core.adopt(), core.adopt()
     core.introduce(one, b"*1\r\n$5\r\nHELLO\r\n")
     core.introduce(other, b"*2\r\n$5\r\nHELLO\r\n$1\r\n2\r\n")
