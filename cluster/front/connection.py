@@ -8,11 +8,12 @@ not take its replies, nothing more is executed for it.
 What a command does is the business of `Session`.
 """
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections import deque
 from enum import Enum, IntEnum
 
 from azimuth.cluster.errors import ClusterDown, Loading, ReplyError
+from azimuth.cluster.front.client import Client
 from azimuth.cluster.front.express import Express, greeting, lost_replies
 from azimuth.cluster.front.lane import ClientLane
 from azimuth.cluster.front.resp import (
@@ -69,7 +70,7 @@ class Stall(Enum):
     CLOSING = "closing"  # QUIT or a protocol error: nothing more is read
 
 
-class Connection(ABC):
+class Connection(Client):
     def __init__(
         self,
         session_id: int,
@@ -79,18 +80,12 @@ class Connection(ABC):
         command_bytes_max: int = COMMAND_BYTES_MAX,
     ) -> None:
         """`command_bytes_max`: of a command, and of all commands of a transaction together."""
-        self.id = session_id
-        self.address = address
-        self.name = b""  # CLIENT SETNAME
-        self.user = host.first_user()  # "" until it has said who it is
-        self.protocol = 2
-        self.database = 0
+        super().__init__(session_id, address, host.first_user())
         self.readonly = False
         self.commands = 0
         self.since_us = host.now_us()
         self.seconds_idle = 0
         self.bytes_in = self.bytes_out = 0
-        self.closed = False
         self.farewell = b""  # to a node that passes a client on: that one has to go (leader_front.py)
         self._host = host
         self._transport = transport
@@ -113,7 +108,6 @@ class Connection(ABC):
         self._silent = False  # CLIENT REPLY: no replies now
         self._skips_next = False  # … nor to the next command
         self._skipping = False  # … nor to this one
-        self._asked: object = None  # whose word the command in flight waits for
         self._blocks: Command | None = None  # in flight, and may block
         self._may_wait_long = False
         self._recalled = False  # the engine has been told to give it back
@@ -308,7 +302,6 @@ class Connection(ABC):
         return True
 
     def push(self, data: bytes) -> None:
-        """A message that the client has subscribed to."""
         if self.closed:
             return
         if self._choked and not self._count_unread(len(data), PUSHED_BYTES_MAX):
@@ -337,16 +330,13 @@ class Connection(ABC):
         return self.unread_bytes <= limit
 
     def wait_is_over(self, now_us: int) -> bool:
-        """It has waited for a primary as long as it may, or waits no longer: `retry` will do something."""
         waits = self._stall is Stall.UNAVAILABLE and not self.closed
         return not waits or self._wait_until_us is None or now_us >= self._wait_until_us
 
-    def retry(self) -> bool:
-        """Try the command that waits for a primary again. True when the session waits no longer."""
+    def retry(self) -> None:
         if not self.closed and self._stall is Stall.UNAVAILABLE:
             self._stall = None
             self._pump()
-        return self.closed or self._stall is not Stall.UNAVAILABLE
 
     def take_turn(self) -> None:
         self._taken = 0
@@ -397,7 +387,7 @@ class Connection(ABC):
                     break
                 self.commands += 1
                 if self._host.monitors and self._host.table is not None:
-                    self._host.monitors.hear(self, command, self._host.table)
+                    self._host.monitors.hear(self, command, self.gathered, self._host.table)
             self._held = None
             if len(self._inflight) >= INFLIGHT_MAX:
                 self._hold(command, Stall.DRAIN)
@@ -489,7 +479,6 @@ class Connection(ABC):
         return OK if mode == b"on" else b""
 
     def disconnect(self) -> None:
-        """Its user may not be here any more. What is in flight is in doubt."""
         self._stall = Stall.CLOSING
         if self._in_express and self._express is not None:
             self._express.disconnect(self.express_id)
@@ -527,8 +516,3 @@ class Connection(ABC):
             self._close_when_drained()
         else:
             self._leaving = True
-
-    @property
-    def asked(self) -> object:
-        """What stands for the question that it waits for an answer to; None: it doesn't."""
-        return self._asked

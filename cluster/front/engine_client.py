@@ -20,7 +20,6 @@ from azimuth.cluster.front.commands import CommandSpec
 from azimuth.cluster.front.connection import INFLIGHT_MAX, OK, Connection, Mark, Stall, lost_reply
 from azimuth.cluster.front.cursors import CURSOR_AT
 from azimuth.cluster.front.lane import ClientLane, LoneRead, Receiver, ReplyTo, ShowsNoData
-from azimuth.cluster.front.leader_front import LeaderFront
 from azimuth.cluster.front.pubsub import Subscriptions
 from azimuth.cluster.front.redirecting import CHANNEL, Relay, as_message, redirect_at
 from azimuth.cluster.front.resp import Command, encode_bulk, encode_command, strict_integer
@@ -49,10 +48,8 @@ class EngineClient(Connection):
     ) -> None:
         super().__init__(session_id, host, transport, address, command_bytes_max)
         self.likeness = Likeness()
-        self.library: dict[bytes, bytes] = {}
         self.capabilities = ""  # CLIENT CAPA
         self.knows_doubt = False  # … the error INDOUBT, also in a plain cluster
-        self.subscriptions: Subscriptions | None = None
         self._own: ClientLane | None = None
         self._own_route: Route | None = None
         self._watching = False
@@ -67,13 +64,8 @@ class EngineClient(Connection):
         self.relays: set[Relay] = set()  # of others, to it
         self._caching = b""  # CLIENT CACHING speaks of the next command
         self._writes: Command | None = None  # an FCALL that has to wait for the end of a pause
-        self.leader: LeaderFront | None = None  # whose lanes it has, instead of its own node's engine
-        self.credentials: tuple[bytes, bytes] | None = None  # to log in there
 
     # -- at another node (leader_front.py) -------------------------------------------------------------------
-
-    def on_reached(self) -> None:
-        self.retry()
 
     @property
     def is_idle(self) -> bool:
@@ -204,7 +196,7 @@ class EngineClient(Connection):
         self._watch_lost = self._watching
         self._confirming = None
         subscribes = self._lane is None  # one command, whatever it has to be told
-        self._lane = self._asked = None
+        self._lane = self.asked = None
         if self.closed or not self._inflight:
             return
         inflight = list(self._inflight)
@@ -258,7 +250,7 @@ class EngineClient(Connection):
         elif not self.closed:
             self._host.renew_subscriptions(self)
 
-    def subscriptions_closed(self) -> None:
+    def _subscriptions_closed(self) -> None:
         """By the engine, by themselves. A command that waits for its confirmation is alone in flight."""
         self._subscriptions_lost()
         if self._stall is Stall.DRAIN and self._lane is None:
@@ -280,14 +272,23 @@ class EngineClient(Connection):
             return
         self._wait_until_us = None
         expected = self._say_to_subscriptions(command)
-        self._lane = None  # see `subscriptions_closed`
+        self._lane = None  # see `_subscriptions_closed`
         self._inflight.extend([Mark.READ] * expected)
         self._stall = Stall.DRAIN
 
     def _say_to_subscriptions(self, command: Command) -> int:
         """Returns how many confirmations there will be."""
         if self.subscriptions is None:
-            self.subscriptions = self._host.open_subscriptions(self)
+            engine, user = self._host.engine_for_link(self)
+            self.subscriptions = Subscriptions(
+                engine,
+                self.protocol,
+                user,
+                on_reply=self._on_subscribed,
+                on_message=self.push,
+                on_lost=self._subscriptions_closed,
+                on_refused=self.disconnect,
+            )
         expected = self.subscriptions.expected(command.args[0].lower(), command.args[1:])
         self.subscriptions.send(command.raw)
         return expected
@@ -301,7 +302,7 @@ class EngineClient(Connection):
         except ReplyError as error:
             on_done(error.resp())
 
-    def on_subscribed(self, data: bytes) -> None:
+    def _on_subscribed(self, data: bytes) -> None:
         """A confirmation, or an error that stands for all that were expected."""
         if self._confirming is not None:
             self._confirming.heard.append(data)
@@ -424,7 +425,8 @@ class EngineClient(Connection):
     def _own_lane(self, route: Route) -> ClientLane:
         if self._own is None or self._own.closed or self._own_route is not route:
             self._close_own_lane()
-            self._own = self._host.open_own_lane(self, route, self._own_lane_lost)
+            pushes_to = self if self.protocol == 3 or self._relay is not None else None
+            self._own = self._host.open_own_lane(self, route, self._own_lane_lost, pushes_to)
             self._own_route = route
             for told in self._remembered.values():
                 for raw in told:
@@ -579,13 +581,13 @@ class EngineClient(Connection):
             self._hold(command, Stall.DRAIN)
             return
         self._wait_until_us = None
-        asked = self._asked = object()
+        asked = self.asked = object()
         self._inflight.append(mark)
         self._stall = Stall.DRAIN
 
         def on_done(reply: bytes) -> None:
-            if self._asked is asked:
-                self._asked = None
+            if self.asked is asked:
+                self.asked = None
                 self.deliver(on_reply(reply), 1)
 
         ask(self, command.args, on_done)

@@ -34,7 +34,7 @@ def token_of(cluster_id: str) -> bytes:
 class Guest(Protocol):
     """The session whose commands another node executes."""
 
-    def on_reached(self) -> None:
+    def retry(self) -> None:
         """The leader answers: commands may go there."""
         ...
 
@@ -88,7 +88,7 @@ class LeaderFront:
                 self.reached = True
                 if early:
                     on_data(early)
-                self._guest.on_reached()
+                self._guest.retry()
 
         def end() -> None:
             if due:

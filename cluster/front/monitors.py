@@ -9,8 +9,8 @@ from typing import Final
 
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
 from azimuth.cluster.errors import ReplyError
+from azimuth.cluster.front.client import Client
 from azimuth.cluster.front.commands import CommandSpec, CommandTable
-from azimuth.cluster.front.connection import Connection
 from azimuth.cluster.front.resp import Command
 
 _SECRET: Final = b'"(redacted)"'
@@ -30,7 +30,7 @@ def quoted(word: bytes) -> bytes:
 class Monitors:
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
-        self._listeners: dict[int, Connection] = {}
+        self._listeners: dict[int, Client] = {}
         self._lane: Lane | None = None
         self._rest = b""
 
@@ -42,31 +42,33 @@ class Monitors:
         """The number of somebody who listens; 0: nobody."""
         return next(iter(self._listeners), 0)
 
-    def has(self, client: Connection) -> bool:
+    def has(self, client: Client) -> bool:
         return client.id in self._listeners
 
-    def add(self, listener: Connection) -> None:
+    def add(self, listener: Client) -> None:
         self._listeners[listener.id] = listener
 
-    def remove(self, listener: Connection) -> None:
+    def remove(self, listener: Client) -> None:
         self._listeners.pop(listener.id, None)
 
-    def hear(self, client: Connection, command: Command, table: CommandTable) -> None:
-        """Each command once, when it comes; inside a transaction, when it is executed."""
+    def hear(
+        self, client: Client, command: Command, gathered: list[Command] | None, table: CommandTable
+    ) -> None:
+        """Each command once, when it comes; those `gathered` since MULTI when they are executed."""
         try:
             spec = table.lookup(command.args)
         except ReplyError:
             return
-        if client.gathered is not None and spec.name not in _NOT_GATHERED:
+        if gathered is not None and spec.name not in _NOT_GATHERED:
             return
         if spec.name == "exec":
-            for each in client.gathered or ():
+            for each in gathered or ():
                 self._hear(client, each, table.lookup(each.args))
         if spec.name == "reset":  # it monitors no more
             self.remove(client)
         self._hear(client, command, spec)
 
-    def _hear(self, client: Connection, command: Command, spec: CommandSpec) -> None:
+    def _hear(self, client: Client, command: Command, spec: CommandSpec) -> None:
         if "admin" in spec.flags or not (client.user or "no_auth" in spec.flags):
             return
         words = [quoted(word) for word in command.args]

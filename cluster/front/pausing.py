@@ -4,6 +4,7 @@ It is not paused itself, or one write would hold up all who share its connection
 effect that is wanted. An engine that lacks the setting (before Valkey 8.1) refuses it, and goes on.
 """
 
+from dataclasses import dataclass
 from typing import Final
 
 from azimuth.cluster.front.resp import encode_command
@@ -12,6 +13,12 @@ from azimuth.cluster.front.users import EngineUsers
 
 _SETTING: Final = b"import-mode"
 _TIMES: Final = 3  # a transaction that begins a pause may reach the engine late, and its reply nobody
+
+
+@dataclass(slots=True)
+class Pause:
+    until_us: int = 0  # 0: there is none
+    holds_reads: bool = False
 
 
 class Standstill:

@@ -22,7 +22,7 @@ then (`BEFORE_AUTH`). What a user may do the engine decides: every user has lane
 
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, assert_never
+from typing import NamedTuple, Protocol, assert_never
 
 from azimuth.cluster.errors import (
     CrossSlot,
@@ -62,11 +62,19 @@ class Usage(NamedTuple):
     seconds_idle: int
 
 
+class AnsweringHost(SessionHost, Protocol):
+    def answer(self, session: "Session", spec: CommandSpec, args: list[bytes]) -> bytes:
+        """Reply of the front itself (answers.py). Raises ReplyError."""
+        ...
+
+
 class Session(EngineClient):
+    _host: AnsweringHost
+
     def __init__(
         self,
         session_id: int,
-        host: SessionHost,
+        host: AnsweringHost,
         transport: Transport,
         address: str,
         command_bytes_max: int = COMMAND_BYTES_MAX,

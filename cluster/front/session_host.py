@@ -7,25 +7,22 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
+from azimuth.cluster.engine.protocol import OpensLanes
+from azimuth.cluster.front.client import Client
 from azimuth.cluster.front.commands import CommandSpec, CommandTable
 from azimuth.cluster.front.express import Express
 from azimuth.cluster.front.info import Answered, Replication
 from azimuth.cluster.front.lane import Blocking, ClientLane, Receiver
+from azimuth.cluster.front.monitors import Monitors
 from azimuth.cluster.front.parameters import Parameters
 from azimuth.cluster.front.pausing import Standstill
-from azimuth.cluster.front.pubsub import Subscriptions
+from azimuth.cluster.front.redirecting import Listener
 from azimuth.cluster.front.rewriting import Rewrite
 from azimuth.cluster.front.scripts import Scripts
 from azimuth.cluster.front.turns import Turns
 from azimuth.cluster.types import Slot
-
-if TYPE_CHECKING:
-    from azimuth.cluster.front.connection import Connection
-    from azimuth.cluster.front.engine_client import EngineClient
-    from azimuth.cluster.front.monitors import Monitors
-    from azimuth.cluster.front.session import Session
 
 
 class Route(Enum):
@@ -59,7 +56,7 @@ class SessionHost(Protocol):
     table: CommandTable | None
     express: Express | None  # where plain commands take the common path in C
     turns: Turns
-    monitors: "Monitors"
+    monitors: Monitors
 
     @property
     def parameters(self) -> Parameters: ...
@@ -123,51 +120,48 @@ class SessionHost(Protocol):
         ...
 
     def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane: ...
-    def open_own_lane(self, session: "EngineClient", route: Route, on_lost: Callable[[], None]) -> ClientLane:
-        """Raises Err when there are too many; so does `open_subscriptions`."""
+    def open_own_lane(
+        self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
+    ) -> ClientLane:
+        """`pushes_to` hears what the engine says unasked. Raises Err when there are too many."""
         ...
 
-    def answer(self, session: "Session", spec: CommandSpec, args: list[bytes]) -> bytes:
-        """Reply of the front itself. Raises ReplyError."""
-        ...
-
-    def find_client(self, number: int) -> "EngineClient | None": ...
+    def find_client(self, number: int) -> Listener | None: ...
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
         """A connection on which the engine speaks to `relay`, in RESP3. Raises Err as above."""
         ...
 
-    def open_subscriptions(self, session: "EngineClient") -> Subscriptions: ...
-    def renew_subscriptions(self, session: "EngineClient") -> None:
+    def engine_for_link(self, session: Client) -> tuple[OpensLanes, str | None]:
+        """Where it may open one more connection, and as which user. Raises Err as above."""
+        ...
+
+    def renew_subscriptions(self, session: Client) -> None:
         """As soon as there is an engine that serves."""
         ...
 
     def publish_from_replica(
-        self, session: "EngineClient", words: list[bytes], on_done: Callable[[bytes], None]
+        self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None:
         """To all shards, if this user may. `on_done` gets the reply, at once or later, or is never called if
         the engine is lost."""
         ...
 
-    def ask_leader_too(self, session: "EngineClient", args: list[bytes]) -> tuple[bytes, Rewrite]:
+    def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
         """CLIENT LIST and KILL at a node that passes commands on: what the leader is asked, and what becomes
         of its reply. Raises Err."""
         ...
 
-    def change_functions(
-        self, session: "EngineClient", words: list[bytes], on_done: Callable[[bytes], None]
-    ) -> None:
+    def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         """On all shards, if this user may; `on_done` as above."""
         ...
 
     def wait_for_replicas(
-        self, session: "EngineClient", words: list[bytes], on_done: Callable[[bytes], None]
+        self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None:
         """WAIT, on a primary, with arguments that are right; `on_done` as above."""
         ...
 
-    def describe_user(
-        self, session: "EngineClient", words: list[bytes], on_done: Callable[[bytes], None]
-    ) -> None:
+    def describe_user(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         """ACL GETUSER; `on_done` as above."""
         ...
 
@@ -192,9 +186,7 @@ class SessionHost(Protocol):
         """With a script that runs long. Who wants to know it exactly asks with `ping_engine`."""
         ...
 
-    def ping_engine(
-        self, session: "EngineClient", words: list[bytes], on_done: Callable[[bytes], None]
-    ) -> None:
+    def ping_engine(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         """`on_done` as above."""
         ...
 
@@ -215,10 +207,10 @@ class SessionHost(Protocol):
         ...
 
     def wait_deadline_us(self) -> int: ...
-    def add_waiting(self, session: "Connection") -> None: ...
+    def add_waiting(self, session: Client) -> None: ...
 
 
-HostAnswer = Callable[["EngineClient", list[bytes], Callable[[bytes], None]], None]
+HostAnswer = Callable[[Client, list[bytes], Callable[[bytes], None]], None]
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,17 +10,15 @@ from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import ClusterDown, Err, Loading, Moved, ReadOnly, ReplyError
 from azimuth.cluster.front.acl_log import RefusedLogins
 from azimuth.cluster.front.answers import ANSWERS
+from azimuth.cluster.front.client import Client
 from azimuth.cluster.front.clients import ask_leader_too, describe
 from azimuth.cluster.front.commands import PLAIN_DATABASES, CommandSpec, CommandTable
-from azimuth.cluster.front.connection import Connection
-from azimuth.cluster.front.engine_client import EngineClient
 from azimuth.cluster.front.express import Express
-from azimuth.cluster.front.info import Answered
 from azimuth.cluster.front.lane import ClientLane
 from azimuth.cluster.front.leader_front import Connect, farewell_of
 from azimuth.cluster.front.monitors import Monitors
 from azimuth.cluster.front.parameters import TIMEOUT
-from azimuth.cluster.front.pausing import Standstill
+from azimuth.cluster.front.pausing import Pause, Standstill
 from azimuth.cluster.front.resp import encode_command
 from azimuth.cluster.front.rewriting import Rewrite
 from azimuth.cluster.front.scripts import Scripts
@@ -74,7 +72,7 @@ class Clients:
         self.by_token = users.by_token
         self.describe_user = partial(users.describe, context.host.call_soon)
         self.ping_engine = users.ping_engine
-        self.open_own_lane, self.open_subscriptions = self.lanes.open_own, self.lanes.open_subscriptions
+        self.open_own_lane, self.engine_for_link = self.lanes.open_own, self.lanes.engine_for_link
         self.open_relay, self.find_client = self.lanes.open_relay, self.sessions.get
         self.script_receiver = self.cross_shard.script_receiver
         self.publish_from_replica = self.cross_shard.publish_from_replica
@@ -85,24 +83,27 @@ class Clients:
         self._refused_logins = RefusedLogins()
         self.monitors = Monitors(lambda: self.wall_ms())
         self.parameters = Parameters()
-        self.errors = Counter[str]()
         self.wall_ms: Callable[[], int] = lambda: 0  # since 1970, for people
-        self.sessions_opened = 0
         self._first_number = 0
         if connect is not None:  # a client has one number, at whichever node it is heard of
             self._first_number = [node.id for node in context.topology.nodes].index(context.node_id) << 32
         self._dismisses = False
-        self._commands_of_closed = self.bytes_in_of_closed = self.bytes_out_of_closed = 0
-        self.sessions_refused = 0
-        self._facts = Facts(self, context)
+        self._pause = Pause()
+        self._facts = Facts(
+            context,
+            self.sessions,
+            self._pause,
+            self.commands_seen,
+            self.databases,
+            cluster_enabled=self.cluster_enabled,
+        )
+        self.totals, self.errors, self.answered = self._facts.totals, self._facts.errors, self._facts.answered
         self.facts, self.reset_statistics = self._facts.now, self._facts.reset
-        self._waiting: list[Connection] = []
+        self._waiting: list[Client] = []
         self._waits_under: object = None  # their `_conditions`; None: not all under the same
-        self._unsubscribed: dict[int, EngineClient] = {}  # the engine has forgotten their subscriptions
-        self.paused_until_us = 0  # CLIENT PAUSE; 0: nobody is
-        self.pauses_reads = False
+        self._unsubscribed: dict[int, Client] = {}  # the engine has forgotten their subscriptions
         scripts = Scripts(self._facts.place)
-        self.answered, self.standstill = Answered(), Standstill(users.engine)
+        self.standstill = Standstill(users.engine)
         self._likeness = Likeness(scripts, self.answered, self.standstill, self._logs_all, self._memory_check)
 
     # -- sessions --------------------------------------------------------------------------------------
@@ -112,12 +113,12 @@ class Clients:
         if self._context.roster.was_removed:
             raise ClusterDown("This node was removed from the cluster")
         if crowded := self.crowded(address.rpartition(":")[0]):
-            self.sessions_refused += 1
+            self.totals.sessions_refused += 1
             raise Err(crowded)
         self._count_host(address, 1)
-        self.sessions_opened += 1
+        self.totals.sessions_opened += 1
         limit = self._context.settings.command_bytes_max
-        session = Session(self._first_number + self.sessions_opened, self, transport, address, limit)
+        session = Session(self._first_number + self.totals.sessions_opened, self, transport, address, limit)
         session.likeness = self._likeness
         self.sessions[session.id] = session
         if self._dismisses:
@@ -136,18 +137,20 @@ class Clients:
 
     def close_session(self, session: Session) -> None:
         usage = session.usage()
-        self.bytes_in_of_closed += usage.bytes_in
-        self.bytes_out_of_closed += usage.bytes_out
+        self.totals.bytes_in_of_closed += usage.bytes_in
+        self.totals.bytes_out_of_closed += usage.bytes_out
         session.connection_lost()
         self.monitors.remove(session)
-        self._commands_of_closed += session.commands
+        self.totals.commands_of_closed += session.commands
         if self.sessions.pop(session.id, None) is not None:
             self._count_host(session.address, -1)
 
     def commands_seen(self) -> int:
         """Client commands since the start, those of closed connections included."""
         in_express = 0 if self.express is None else self.express.core.counters()[0]
-        return self._commands_of_closed + sum(one.commands for one in self.sessions.values()) + in_express
+        return (
+            self.totals.commands_of_closed + sum(one.commands for one in self.sessions.values()) + in_express
+        )
 
     def sweep(self) -> None:
         timeout_s = int(self.parameters.values.get(TIMEOUT, 0))
@@ -284,12 +287,10 @@ class Clients:
         session = self.sessions.get(session_id)
         return 0 if session is None else session.engine_client
 
-    def ask_leader_too(self, session: EngineClient, args: list[bytes]) -> tuple[bytes, Rewrite]:
+    def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
         return ask_leader_too(self.sessions[session.id], args, self)
 
-    def change_functions(
-        self, session: EngineClient, words: list[bytes], on_done: Callable[[bytes], None]
-    ) -> None:
+    def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         self._context.functions.ask(words, on_done)
 
     # -- where a command goes --------------------------------------------------------------------------
@@ -342,10 +343,10 @@ class Clients:
     def _holds_back(self, *, write: bool) -> bool:
         """Commands that could be executed wait: for the end of a pause, or because too many replies wait for
         their commit."""
-        if self.paused_until_us:
-            if self.now_us() >= self.paused_until_us:
+        if self._pause.until_us:
+            if self.now_us() >= self._pause.until_us:
                 self._end_pause()
-            elif write or self.pauses_reads:
+            elif write or self._pause.holds_reads:
                 return True
         return self.waiting_bytes > PARKED_BYTES_MAX
 
@@ -373,21 +374,21 @@ class Clients:
 
     @property
     def is_paused(self) -> bool:
-        return self.paused_until_us > self.now_us()
+        return self._pause.until_us > self.now_us()
 
     @property
     def holds_all(self) -> bool:
         """CLIENT PAUSE ALL: also what needs no engine waits."""
-        return self.pauses_reads and self.is_paused
+        return self._pause.holds_reads and self.is_paused
 
     def pause_clients(self, pause_us: int, *, writes_only: bool) -> None:
         """CLIENT PAUSE. Of two that overlap the longer one counts, and the stricter one."""
-        self.pauses_reads = self.holds_all or not writes_only
-        self.paused_until_us = max(self.paused_until_us, self.now_us() + pause_us)
+        self._pause.holds_reads = self.holds_all or not writes_only
+        self._pause.until_us = max(self._pause.until_us, self.now_us() + pause_us)
         self.tell_express()
 
     def _end_pause(self) -> None:
-        self.paused_until_us = 0
+        self._pause.until_us = 0
         if self.is_primary:
             self.standstill.tell(paused=False)
 
@@ -399,9 +400,9 @@ class Clients:
     # -- waiting ---------------------------------------------------------------------------------------
 
     def wait_deadline_us(self) -> int:
-        return max(self.now_us(), self.paused_until_us) + self._context.settings.unavailable_wait_us
+        return max(self.now_us(), self._pause.until_us) + self._context.settings.unavailable_wait_us
 
-    def add_waiting(self, session: Connection) -> None:
+    def add_waiting(self, session: Client) -> None:
         conditions = self._conditions()
         if self._waiting and conditions != self._waits_under:
             conditions = None
@@ -456,7 +457,7 @@ class Clients:
         """Of all plain sessions of this user in that database; of everybody where no client needs a name."""
         return self.lanes.shared(route, protocol, self.engine_user(user), database)
 
-    def renew_subscriptions(self, session: EngineClient) -> None:
+    def renew_subscriptions(self, session: Client) -> None:
         self._unsubscribed[session.id] = session
 
     @property

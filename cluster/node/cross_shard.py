@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from azimuth.cluster.errors import NoPermission
-from azimuth.cluster.front.engine_client import EngineClient
+from azimuth.cluster.front.client import Client
 from azimuth.cluster.front.lane import Receiver, ScriptReply
 from azimuth.cluster.front.resp import encode_integer
 from azimuth.cluster.front.session import Session
@@ -52,7 +52,7 @@ class CrossShardEffects:
     # -- PUBLISH ---------------------------------------------------------------------------------------
 
     def publish_from_replica(
-        self, session: EngineClient, words: list[bytes], on_done: Callable[[bytes], None]
+        self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None:
         """Its shard's primary tells the subscribers here, too. As in Redis Cluster, the reply counts only
         those of this node; ours leaves patterns out."""

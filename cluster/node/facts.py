@@ -1,18 +1,46 @@
 """What INFO and CONFIG GET say about a node's clients, of whom its engine knows only the node."""
 
-from typing import TYPE_CHECKING
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 
-from azimuth.cluster.front.info import Counters, Rates
+from azimuth.cluster.front.info import Answered, Counters, Rates
+from azimuth.cluster.front.pausing import Pause
 from azimuth.cluster.front.resp import ParserLimits
+from azimuth.cluster.front.session import Session
 from azimuth.cluster.node.context import NodeContext
 
-if TYPE_CHECKING:
-    from azimuth.cluster.node.clients import Clients
+
+@dataclass(slots=True)
+class Totals:
+    """Since the node started. Open sessions keep their own counts."""
+
+    sessions_opened: int = 0
+    sessions_refused: int = 0
+    commands_of_closed: int = 0
+    bytes_in_of_closed: int = 0
+    bytes_out_of_closed: int = 0
 
 
 class Facts:
-    def __init__(self, clients: "Clients", context: NodeContext) -> None:
-        self._clients = clients
+    def __init__(
+        self,
+        context: NodeContext,
+        sessions: Mapping[int, Session],
+        pause: Pause,
+        commands_seen: Callable[[], int],
+        databases: int,
+        *,
+        cluster_enabled: bool,
+    ) -> None:
+        self.totals = Totals()
+        self.errors = Counter[str]()  # that the front has replied with, by their first word
+        self.answered = Answered()
+        self._sessions = sessions
+        self._pause = pause
+        self._commands_seen = commands_seen
+        self._databases = databases
+        self._cluster_enabled = cluster_enabled
         self._context = context
         self._since_us = context.host.now_us()
         self._rates = Rates(self._since_us)
@@ -21,12 +49,12 @@ class Facts:
     def reset(self) -> None:
         """CONFIG RESETSTAT."""
         self._counters.reset(self.now())
-        self._clients.errors.clear()
-        self._clients.answered.reset()
+        self.errors.clear()
+        self.answered.reset()
 
     def place(self) -> dict[str, object]:
         """The fields that never change."""
-        spec, cluster_enabled = self._context.spec, self._clients.cluster_enabled
+        spec, cluster_enabled = self._context.spec, self._cluster_enabled
         mode = "cluster" if cluster_enabled else "standalone"
         return {
             "server_mode": mode,
@@ -45,8 +73,8 @@ class Facts:
             "availability-zone": spec.az,
             "bind": spec.host,
             "client-query-buffer-limit": str(ParserLimits().query_bytes_max),
-            "cluster-enabled": "yes" if self._clients.cluster_enabled else "no",
-            "databases": str(self._clients.databases),
+            "cluster-enabled": "yes" if self._cluster_enabled else "no",
+            "databases": str(self._databases),
             "maxclients": str(settings.sessions_max),
             "maxmemory-clients": "0",
             "port": str(spec.port),
@@ -57,15 +85,15 @@ class Facts:
 
     def now(self) -> dict[str, object]:
         """Of the engine's fields those that are about clients, as the node's clients see them."""
-        clients, context, spec = self._clients, self._context, self._context.spec
-        sessions, now_us = clients.sessions.values(), clients.now_us()
+        totals, context, spec = self.totals, self._context, self._context.spec
+        sessions, now_us = self._sessions.values(), context.host.now_us()
         special = [one.flags for one in sessions if not one.is_ordinary]
         usages = [session.usage() for session in sessions]
-        commands = clients.commands_seen()
-        bytes_in = clients.bytes_in_of_closed + sum(usage.bytes_in for usage in usages)
-        bytes_out = clients.bytes_out_of_closed + sum(usage.bytes_out for usage in usages)
+        commands = self._commands_seen()
+        bytes_in = totals.bytes_in_of_closed + sum(usage.bytes_in for usage in usages)
+        bytes_out = totals.bytes_out_of_closed + sum(usage.bytes_out for usage in usages)
         uptime_s = (now_us - self._since_us) // 1_000_000
-        paused_ms = max(0, clients.paused_until_us - now_us) // 1000
+        paused_ms = max(0, self._pause.until_us - now_us) // 1000
         facts = {
             **self.place(),
             "aof_enabled": 1,  # as `appendonly` says
@@ -76,7 +104,7 @@ class Facts:
             "total_net_input_bytes": bytes_in,
             "total_net_output_bytes": bytes_out,
             **self._rates.since_last(now_us, commands, bytes_in, bytes_out),
-            "rejected_connections": clients.sessions_refused,
+            "rejected_connections": totals.sessions_refused,
             "connected_clients": len(sessions),
             "maxclients": context.settings.sessions_max,
             "blocked_clients": sum("b" in flags for flags in special),
@@ -84,9 +112,9 @@ class Facts:
             "pubsub_clients": sum("P" in flags for flags in special),
             "watching_clients": sum(one.watched > 0 for one in sessions),
             "paused_reason": "client_pause" if paused_ms else "none",
-            "paused_actions": ("all" if clients.pauses_reads else "write") if paused_ms else "none",
+            "paused_actions": ("all" if self._pause.holds_reads else "write") if paused_ms else "none",
             "paused_timeout_milliseconds": paused_ms,
-            "total_connections_received": clients.sessions_opened,
+            "total_connections_received": totals.sessions_opened,
             "acl_access_denied_auth": context.users.logins_refused,
             "master_last_io_seconds_ago": -1 if context.raft.leader is None else 0,  # heartbeats, not pings
         }

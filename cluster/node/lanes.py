@@ -5,10 +5,9 @@ from functools import partial
 
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine_client import EngineClient
+from azimuth.cluster.front.client import Client
 from azimuth.cluster.front.lane import Blocking, ClientLane, PushingLane, ReplyTo
 from azimuth.cluster.front.leader_front import LeaderFront
-from azimuth.cluster.front.pubsub import Subscriptions
 from azimuth.cluster.front.resp import encode_command
 from azimuth.cluster.front.session import Session
 from azimuth.cluster.front.session_host import Route
@@ -52,11 +51,10 @@ class Lanes:
         """With every right. The reply comes when it is committed, or never."""
         self.shared(Route.PRIMARY, 2, None).submit(ReplyTo(on_reply), encode_command(words))
 
-    def open_own(self, session: EngineClient, route: Route, on_lost: Callable[[], None]) -> ClientLane:
-        """In RESP3 the engine may speak on it unasked. Raises Err when there are too many."""
-        self._check_engine_links()
-        pushes_to = session if session.protocol == 3 or session.redirects_to > 0 else None
-        engine, user = self.engine_of(session)
+    def open_own(
+        self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
+    ) -> ClientLane:
+        engine, user = self.engine_for_link(session)
         if isinstance(engine, LeaderFront):
             session.leader = engine
         return self._open(
@@ -68,7 +66,7 @@ class Lanes:
         self._check_engine_links()
         return self._open(route, 3, None, on_lost, relay, self._context.replica.engine)
 
-    def engine_of(self, session: EngineClient) -> tuple[OpensLanes, str | None]:
+    def engine_of(self, session: Client) -> tuple[OpensLanes, str | None]:
         """What executes its commands, and who it is there."""
         if self.passing is not None and not self._context.is_primary:
             front = self.passing.front(session)
@@ -78,19 +76,10 @@ class Lanes:
         assert engine is not None
         return engine, self._context.users.engine_user(session.user)
 
-    def open_subscriptions(self, session: EngineClient) -> Subscriptions:
-        """Raises Err when there are too many."""
+    def engine_for_link(self, session: Client) -> tuple[OpensLanes, str | None]:
+        """The same, for one more connection. Raises Err when there are too many."""
         self._check_engine_links()
-        engine, user = self.engine_of(session)
-        return Subscriptions(
-            engine,
-            session.protocol,
-            user,
-            on_reply=session.on_subscribed,
-            on_message=session.push,
-            on_lost=session.subscriptions_closed,
-            on_refused=session.disconnect,
-        )
+        return self.engine_of(session)
 
     def _open(
         self,

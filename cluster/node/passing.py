@@ -8,7 +8,7 @@ nothing under way, or has waited too long, goes on to the new one.
 from collections.abc import Mapping
 from typing import Final
 
-from azimuth.cluster.front.engine_client import EngineClient
+from azimuth.cluster.front.client import Client
 from azimuth.cluster.front.leader_front import INTRODUCTION, Connect, LeaderFront, farewell_of, token_of
 from azimuth.cluster.front.resp import encode_command
 from azimuth.cluster.front.session import Session
@@ -50,7 +50,7 @@ class Passing:
         """It was not reached: it may be gone, and we shall hear."""
         self._shut_until_us = self._context.host.now_us() + SHUT_US
 
-    def front(self, session: EngineClient) -> LeaderFront:
+    def front(self, session: Client) -> LeaderFront:
         leader = self._context.raft.leader
         assert leader is not None, "there is a route"
         return LeaderFront(
@@ -62,7 +62,7 @@ class Passing:
             farewell_of(self.token),
         )
 
-    def _greeting(self, session: EngineClient) -> list[bytes]:
+    def _greeting(self, session: Client) -> list[bytes]:
         library = [session.library.get(field, b"") for field in (b"lib-name", b"lib-ver")]
         words = [
             INTRODUCTION,

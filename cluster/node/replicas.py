@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from azimuth.cluster.front.engine_client import EngineClient
+from azimuth.cluster.front.client import Client
 from azimuth.cluster.front.info import ReplicaInfo, Replication
 from azimuth.cluster.front.waiting import Wanted, wanted
 from azimuth.cluster.node.context import NodeContext
@@ -59,7 +59,7 @@ class Replicas:
         matched = raft.match_indexes().items() if raft.is_leader else ()
         return sum(node != self._context.node_id and match >= raft.commit_index for node, match in matched)
 
-    def wait_for(self, session: EngineClient, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
+    def wait_for(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         """WAIT: all that the client has been told is committed, so a majority holds it. For more we wait."""
         how_many = wanted(words)
         until_us = self._context.host.now_us() + how_many.timeout_ms * 1000 if how_many.timeout_ms else None

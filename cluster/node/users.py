@@ -5,8 +5,8 @@ import hmac
 from collections.abc import Callable
 from functools import partial
 
+from azimuth.cluster.front.client import Client
 from azimuth.cluster.front.commands import CommandSpec
-from azimuth.cluster.front.engine_client import EngineClient
 from azimuth.cluster.front.resp import encode_null
 from azimuth.cluster.front.users import DEFAULT, EngineUsers, OnReply, as_described, engine_name, known_users
 from azimuth.cluster.shard.access import Access, User
@@ -101,7 +101,7 @@ class Admission:
     def describe(
         self,
         call_soon: Callable[[Callable[[], None]], None],
-        session: EngineClient,
+        session: Client,
         words: list[bytes],
         on_done: OnReply,
     ) -> None:

@@ -527,7 +527,7 @@ class NodeProcess:
         _, waited, waited_us = (0, 0, 0) if express is None else express.core.counters()
         return {
             "sessions": len(self.node.clients.sessions),
-            "sessions_opened": self.node.clients.sessions_opened,
+            "sessions_opened": self.node.clients.totals.sessions_opened,
             "commands": self.node.clients.commands_seen(),
             "replies_waited": self.node.replica.gate.waited + waited,
             "replies_waited_us": self.node.replica.gate.waited_us + waited_us,

@@ -12,14 +12,12 @@ from typing import Protocol
 from azimuth.cluster.az.topology import ShardSpec, Topology
 from azimuth.cluster.errors import ClusterDown, Err, Moved, ReadOnly
 from azimuth.cluster.front.answers import ANSWERS
+from azimuth.cluster.front.client import Client
 from azimuth.cluster.front.commands import CommandSpec, CommandTable
-from azimuth.cluster.front.connection import Connection
-from azimuth.cluster.front.engine_client import EngineClient
 from azimuth.cluster.front.express import Express
 from azimuth.cluster.front.info import Replication
 from azimuth.cluster.front.lane import Blocking, ClientLane, Receiver
 from azimuth.cluster.front.monitors import Monitors
-from azimuth.cluster.front.pubsub import Subscriptions
 from azimuth.cluster.front.resp import encode_integer
 from azimuth.cluster.front.rewriting import Rewrite
 from azimuth.cluster.front.session import Session
@@ -76,7 +74,7 @@ class AsyncFront:
         self._process = process
         self.turns = Turns(process.call_soon)
         self._lanes: dict[tuple[Route, int], ClientLane] = {}
-        self._waiting: list[Connection] = []
+        self._waiting: list[Client] = []
         self._session_count = 0
 
     def open_session(self, transport: Transport, address: str) -> Session:
@@ -110,7 +108,7 @@ class AsyncFront:
     def wait_deadline_us(self) -> int:
         return self.now_us() + self._process.sim.config.unavailable_wait_us
 
-    def add_waiting(self, session: Connection) -> None:
+    def add_waiting(self, session: Client) -> None:
         self._waiting.append(session)
 
     def retry_waiting(self) -> None:
@@ -158,34 +156,24 @@ class AsyncFront:
             lane = self._lanes[route, protocol] = self._open_lane(route, protocol, self.lose_lanes)
         return lane
 
-    def open_own_lane(self, session: EngineClient, route: Route, on_lost: Callable[[], None]) -> ClientLane:
+    def open_own_lane(
+        self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
+    ) -> ClientLane:
         return self._open_lane(route, session.protocol, on_lost)
 
-    def open_subscriptions(self, session: EngineClient) -> Subscriptions:
+    def engine_for_link(self, session: Client) -> tuple[ModelEngine, None]:
         assert self._node.engine is not None
-        return Subscriptions(
-            self._node.engine,
-            session.protocol,
-            None,
-            on_reply=session.on_subscribed,
-            on_message=session.push,
-            on_lost=session.subscriptions_closed,
-            on_refused=session.disconnect,
-        )
+        return self._node.engine, None
 
-    def find_client(self, number: int) -> EngineClient | None:
-        return None
-
+    def find_client(self, number: int) -> None: ...
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
         raise Err("no workload redirects invalidations")
 
-    def renew_subscriptions(self, session: EngineClient) -> None: ...
+    def renew_subscriptions(self, session: Client) -> None: ...
     def publish_from_replica(
-        self, session: EngineClient, words: list[bytes], on_done: Callable[[bytes], None]
+        self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None: ...
-    def ping_engine(
-        self, session: EngineClient, words: list[bytes], on_done: Callable[[bytes], None]
-    ) -> None: ...
+    def ping_engine(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None: ...
     def script_receiver(self, receiver: Receiver) -> Receiver:
         return receiver
 
@@ -193,18 +181,18 @@ class AsyncFront:
         return Replication()
 
     def wait_for_replicas(
-        self, session: EngineClient, words: list[bytes], on_done: Callable[[bytes], None]
+        self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None:
         self._process.call_soon(lambda: on_done(encode_integer(self._node.replicas_in_step())))
 
-    def ask_leader_too(self, session: EngineClient, args: list[bytes]) -> tuple[bytes, Rewrite]:
+    def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
         raise Err("this is no plain cluster")
 
     def change_functions(
-        self, session: EngineClient, words: list[bytes], on_done: Callable[[bytes], None]
+        self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None: ...
     def describe_user(
-        self, session: EngineClient, words: list[bytes], on_done: Callable[[bytes], None]
+        self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None: ...
     def engine_client(self, session_id: int) -> int:
         return 0
