@@ -101,7 +101,7 @@ def test_the_table_of_live_runs_has_every_scenario_and_is_made_by_the_script() -
 
 
 def test_every_state_is_explained() -> None:
-    from azimuth.cluster.shard.replica import Serving
+    from azimuth.cluster.shard.replica_host import Serving
 
     rows = table_rows(text_of("docs/protocol.md"), "What a node does for clients")
     assert [row[0] for row in rows] == [serving.value for serving in Serving]

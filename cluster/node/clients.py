@@ -35,7 +35,7 @@ from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.passing import Passing
 from azimuth.cluster.node.replicas import Replicas
 from azimuth.cluster.shard.access import Access
-from azimuth.cluster.shard.replica import Serving
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import Offset, Slot
 
 # Of replies that wait for a commit, and effects without one; meanwhile no more commands are executed.

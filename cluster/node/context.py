@@ -3,18 +3,27 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
+from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.node.host import Host, NodeSettings
-from azimuth.cluster.node.lending import Lending
 from azimuth.cluster.node.users import Admission
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.shard.functions import ClusterFunctions
-from azimuth.cluster.shard.replica import Serving, ShardReplica
+from azimuth.cluster.shard.replica import ShardReplica
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.roster import Roster
 from azimuth.cluster.shard.shard_map import ShardMap
 from azimuth.cluster.shard.slot_moves import SlotMoves
-from azimuth.cluster.types import Log, NodeId, ShardId, Term
+from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Term
+
+
+class Lender(Protocol):
+    """Lends the log to the core in C: `Lending`, which the shell sets."""
+
+    def on_calm(self) -> bool: ...
+    def on_boundary(self, offset: Offset) -> None: ...
+    def refresh(self) -> None: ...
 
 
 class NodeContext(ABC):
@@ -36,7 +45,7 @@ class NodeContext(ABC):
         self.roster = Roster(topology, node_id, log)
         self.installing = False  # a snapshot, in place of log and data: nothing is handled meanwhile
         self._generation = 0  # how often one was: tells timers of what was before
-        self.lender: Lending | None = None
+        self.lender: Lender | None = None
         self._use(topology)
 
     def refresh(self) -> None:

@@ -6,7 +6,7 @@ from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.shard.gossip import AccessRecord, Gossip
 from azimuth.cluster.shard.health import Roll
 from azimuth.cluster.shard.members import shard_of
-from azimuth.cluster.shard.replica import Serving
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import NodeId
 
 

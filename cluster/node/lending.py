@@ -17,18 +17,16 @@ import struct
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from azimuth.cluster.front.express import Core
+from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.raft import loan
 from azimuth.cluster.raft.journal import Place
 from azimuth.cluster.raft.journal_format import ENTRY_KINDS
 from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.shard.cutter import StreamEnd
 from azimuth.cluster.types import Index, NodeId, Offset, Term
-
-if TYPE_CHECKING:
-    from azimuth.cluster.node.node import Node
 
 AGAIN_US = 2_000  # after it could not be lent
 PAUSE_MIN_US, PAUSE_MAX_US = 10_000, 1_000_000  # until it is lent again
@@ -130,7 +128,7 @@ class Lending:
 
     def __init__(
         self,
-        node: "Node",
+        node: NodeContext,
         core: Core,
         log: LentLog,
         links: LinksOf,

@@ -53,7 +53,8 @@ from azimuth.cluster.shard.gossip import (
 )
 from azimuth.cluster.shard.members import next_step
 from azimuth.cluster.shard.peer import PeerMessage, SnapshotChunk, SnapshotFetch, SnapshotOffer
-from azimuth.cluster.shard.replica import Serving, ShardReplica
+from azimuth.cluster.shard.replica import ShardReplica
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.slot_messages import MoveAnswer, MoveQuestion, MoveRequest, SlotNews
 from azimuth.cluster.shard.slot_moves import SlotMoves
 from azimuth.cluster.shard.snapshot import Snapshot

@@ -14,7 +14,7 @@ from azimuth.cluster.shard.gossip import (
 )
 from azimuth.cluster.shard.members import shard_of
 from azimuth.cluster.shard.peer import FunctionsMessage
-from azimuth.cluster.shard.replica import Serving
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.slot_messages import SlotMessage, SlotNews
 from azimuth.cluster.types import NodeId, Offset, Slot
 

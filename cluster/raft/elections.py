@@ -1,23 +1,27 @@
 """How a member comes to lead: elections (3.4) with pre-votes (9.6), and how it votes for others.
 
-All that asks, grants or counts a vote is here; term, vote and role are the node's.
+All that asks, grants or counts a vote is here; term, vote and role are in state.py.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from azimuth.cluster.raft.messages import RequestVote, TimeoutNow, VoteResponse
 from azimuth.cluster.raft.quorum import VoteResult
 from azimuth.cluster.raft.roles import Role, RoleEvent
+from azimuth.cluster.raft.state import RaftState
 from azimuth.cluster.types import NodeId, Term
-
-if TYPE_CHECKING:
-    from azimuth.cluster.raft.node import RaftNode
 
 _MORE_PATIENCE_MAX = 3  # whole election timeouts that a candidate adds, one for each term without an answer
 
 
 class Elections:
-    def __init__(self, node: "RaftNode") -> None:
+    def __init__(
+        self,
+        node: RaftState,
+        become_leader: Callable[[], None],
+        become_follower: Callable[[RoleEvent, Term, NodeId | None], None],
+    ) -> None:
+        self._become_leader, self._become_follower = become_leader, become_follower
         self._node = node
         self._request: RequestVote | None = None  # what the campaign under way asks
         self._next_request_ticked_us = 0
@@ -40,91 +44,86 @@ class Elections:
 
     def on_timeout(self) -> None:
         node = self._node
-        node._restart_clock()
+        node.restart_clock()
         node.leader = None
-        if node.is_learner or node._recollection is not None:
+        if node.is_learner or node.recovering:
             return
-        if node._durable_term != node.term:
+        if node.durable_term != node.term:
             # The disk has not even taken our last term. We can win nothing with it; but each further term
             # that we made up would depose the candidates whose disks work.
-            node._events.debug("campaign_withheld", term=node.term, durable_term=node._durable_term)
+            node.events.debug("campaign_withheld", term=node.term, durable_term=node.durable_term)
             return
         if node.role is Role.CANDIDATE:
             self._unanswered_terms += 1
-        node._move(RoleEvent.ELECTION_TIMEOUT)
+        node.move(RoleEvent.ELECTION_TIMEOUT)
         self._votes = {}
         self._in_vain += 1
-        tell = node._events.info if self._in_vain == 1 else node._events.debug
+        tell = node.events.info if self._in_vain == 1 else node.events.debug
         tell("became_pre_candidate", term=node.term)
         self._ask(Term(node.term + 1), pre_vote=True, transfer=False)
         self.record_vote(node.node_id, granted=True)
 
     def _become_candidate(self, event: RoleEvent) -> None:
         node = self._node
-        node._move(event)
-        node._set_term(Term(node.term + 1), node.node_id)
-        node._clock.elapsed_us = 0
+        node.move(event)
+        node.set_term(Term(node.term + 1), node.node_id)
+        node.clock.elapsed_us = 0
         # Votes that take longer to come back than our patience would be for a term that is over; and each
         # vote for us makes its voter wait.
-        node._clock.timeout_us += min(self._unanswered_terms, _MORE_PATIENCE_MAX) * node._clock.patience_us
+        node.clock.timeout_us += min(self._unanswered_terms, _MORE_PATIENCE_MAX) * node.clock.patience_us
         self._votes = {}  # our own vote counts once it is durable, see `persisted`
         self._in_vain = 0
         transfer = node.was_told_to_lead = event is RoleEvent.TIMEOUT_NOW
-        node._events.info("became_candidate", term=node.term, transfer=transfer)
+        node.events.info("became_candidate", term=node.term, transfer=transfer)
         self._ask(node.term, pre_vote=False, transfer=transfer)
 
     def _ask(self, term: Term, *, pre_vote: bool, transfer: bool) -> None:
         node = self._node
-        request = RequestVote(term, node._log.last_index, node._log.last_term, pre_vote, transfer)
+        request = RequestVote(term, node.log.last_index, node.log.last_term, pre_vote, transfer)
         # A real request waits until our own vote, and the log it boasts of, are durable.
-        queue = node._messages if pre_vote else node._after_persist
-        queue.extend((peer, request) for peer in node._peers if peer in node._quorum.voters)
+        queue = node.messages if pre_vote else node.after_persist
+        queue.extend((peer, request) for peer in node.peers if peer in node.quorum.voters)
         self._request = request
-        self._next_request_ticked_us = node._clock.ticked_us + node.config.heartbeat_ms * 1000
+        self._next_request_ticked_us = node.clock.ticked_us + node.config.heartbeat_ms * 1000
 
     def tick(self) -> None:
         """Requests and votes get lost: ask again, as often as a leader would speak (3.4: until there is an
         answer)."""
         node, request = self._node, self._request
-        if request is None or node._clock.ticked_us < self._next_request_ticked_us:
+        if request is None or node.clock.ticked_us < self._next_request_ticked_us:
             return
-        self._next_request_ticked_us = node._clock.ticked_us + node.config.heartbeat_ms * 1000
-        if request.pre_vote or node._durable_term == node.term:
-            voters, votes = node._quorum.voters, self._votes
-            silent = [peer for peer in node._peers if peer in voters and peer not in votes]
-            node._messages.extend((peer, request) for peer in silent)
+        self._next_request_ticked_us = node.clock.ticked_us + node.config.heartbeat_ms * 1000
+        if request.pre_vote or node.durable_term == node.term:
+            voters, votes = node.quorum.voters, self._votes
+            silent = [peer for peer in node.peers if peer in voters and peer not in votes]
+            node.messages.extend((peer, request) for peer in silent)
 
     def record_vote(self, voter: NodeId, *, granted: bool) -> None:
         """Count each voter once, its first word, in the campaign under way."""
         node = self._node
         self._votes.setdefault(voter, granted)
-        result = node._quorum.vote(self._votes)
+        result = node.quorum.vote(self._votes)
         pre_vote = node.role is Role.PRE_CANDIDATE
         if result is VoteResult.WON and pre_vote:
             self._become_candidate(RoleEvent.PRE_VOTE_WON)
         elif result is VoteResult.WON:
             self._unanswered_terms = 0
-            node._become_leader()
+            self._become_leader()
         elif result is VoteResult.LOST:
             event = RoleEvent.PRE_VOTE_LOST if pre_vote else RoleEvent.VOTE_LOST
-            node._become_follower(event, node.term, None)
+            self._become_follower(event, node.term, None)
 
     def on_request_pre_vote(self, from_node: NodeId, message: RequestVote) -> None:
         node = self._node
-        could_lead = node._log.is_up_to_date(message.last_index, message.last_term)
-        granted = (
-            message.term > node.term
-            and node._recollection is None
-            and not node._has_promised()
-            and could_lead
-        )
-        if node.config.reluctant and not could_lead and not node._has_promised():
+        could_lead = node.log.is_up_to_date(message.last_index, message.last_term)
+        granted = message.term > node.term and not node.recovering and not node.has_promised() and could_lead
+        if node.config.reluctant and not could_lead and not node.has_promised():
             # It needs our entries first, and only a leader sends them: no use in leaving it to others.
-            node._clock.timeout_us = min(node._clock.timeout_us, node._clock.patience_us)
+            node.clock.timeout_us = min(node.clock.timeout_us, node.clock.patience_us)
         term = message.term if granted else node.term
-        node._messages.append((from_node, VoteResponse(term, granted, pre_vote=True)))
+        node.messages.append((from_node, VoteResponse(term, granted, pre_vote=True)))
         if granted and node.role is Role.PRE_CANDIDATE and not self._has_yielded:
-            is_ahead = (message.last_term, message.last_index) != (node._log.last_term, node._log.last_index)
+            is_ahead = (message.last_term, message.last_index) != (node.log.last_term, node.log.last_index)
             if is_ahead or from_node < node.node_id:
                 self._yield_once()
 
@@ -133,55 +132,55 @@ class Elections:
         would be lost. Once only: whoever goes first may be one that hears nobody."""
         node = self._node
         self._has_yielded = True
-        node._become_follower(RoleEvent.VOTE_GRANTED, node.term, None)
-        node._restart_clock()
+        self._become_follower(RoleEvent.VOTE_GRANTED, node.term, None)
+        node.restart_clock()
 
     def on_request_vote(self, from_node: NodeId, message: RequestVote) -> None:
         node = self._node
-        if message.term >= node.term and node._has_promised() and not message.transfer:
+        if message.term >= node.term and node.has_promised() and not message.transfer:
             # Not even the term is taken over: a node that cannot win must not depose a working leader
             # (4.2.3).
-            node._events.debug("vote_withheld", term=node.term, candidate=from_node)
+            node.events.debug("vote_withheld", term=node.term, candidate=from_node)
             return
         if message.term > node.term:
-            node._become_follower(RoleEvent.HIGHER_TERM, message.term, None)
+            self._become_follower(RoleEvent.HIGHER_TERM, message.term, None)
         granted = (
             message.term == node.term
-            and node._recollection is None
+            and not node.recovering
             and node.vote in (None, from_node)
-            and node._log.is_up_to_date(message.last_index, message.last_term)
+            and node.log.is_up_to_date(message.last_index, message.last_term)
         )
         if granted and node.vote is None:
             # Not when it asks again, or one that cannot hear us would hold us up.
-            node._become_follower(RoleEvent.VOTE_GRANTED, node.term, None)
+            self._become_follower(RoleEvent.VOTE_GRANTED, node.term, None)
             node.vote = from_node
-            node._clock.elapsed_us = 0
-            node._events.info("vote_granted", term=node.term, candidate=from_node)
-        node._after_persist.append((from_node, VoteResponse(node.term, granted)))
+            node.clock.elapsed_us = 0
+            node.events.info("vote_granted", term=node.term, candidate=from_node)
+        node.after_persist.append((from_node, VoteResponse(node.term, granted)))
 
     def on_pre_vote_response(self, from_node: NodeId, message: VoteResponse) -> None:
         node = self._node
         if not message.granted and message.term > node.term:
             asked = node.role is Role.PRE_CANDIDATE
-            node._become_follower(RoleEvent.HIGHER_TERM, message.term, None)
+            self._become_follower(RoleEvent.HIGHER_TERM, message.term, None)
             if asked:  # it may win, now that it knows the term; a reluctant one has waited already
-                node._clock.ask_again_soon()
+                node.clock.ask_again_soon()
         elif node.role is Role.PRE_CANDIDATE and (not message.granted or message.term == node.term + 1):
             self.record_vote(from_node, granted=message.granted)
 
     def on_vote_response(self, from_node: NodeId, message: VoteResponse) -> None:
         node = self._node
         if message.term > node.term:
-            node._become_follower(RoleEvent.HIGHER_TERM, message.term, None)
+            self._become_follower(RoleEvent.HIGHER_TERM, message.term, None)
         elif node.role is Role.CANDIDATE and message.term == node.term:
             self.record_vote(from_node, granted=message.granted)
 
     def on_timeout_now(self, from_node: NodeId, message: TimeoutNow) -> None:
         node = self._node
-        cannot = node.is_learner or node._recollection is not None
+        cannot = node.is_learner or node.recovering
         if message.term < node.term or cannot or node.role is Role.LEADER:
-            node._events.debug("timeout_now_ignored", term=node.term, from_node=from_node)
+            node.events.debug("timeout_now_ignored", term=node.term, from_node=from_node)
             return
         if message.term > node.term or node.role is not Role.FOLLOWER:
-            node._become_follower(RoleEvent.LEADER_HEARD, message.term, from_node)
+            self._become_follower(RoleEvent.LEADER_HEARD, message.term, from_node)
         self._become_candidate(RoleEvent.TIMEOUT_NOW)

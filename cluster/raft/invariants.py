@@ -13,41 +13,36 @@
 9. An uncommitted entry of our own term exists only after the no-op of that term.
 """
 
-from typing import TYPE_CHECKING
-
+from azimuth.cluster.raft.leadership import Leadership
 from azimuth.cluster.raft.progress import ProgressState
 from azimuth.cluster.raft.roles import Role
-
-if TYPE_CHECKING:
-    from azimuth.cluster.raft.node import RaftNode
+from azimuth.cluster.raft.state import RaftState
 
 
-def check(node: "RaftNode") -> None:
+def check(node: RaftState, leadership: Leadership | None) -> None:
     """AssertionError at the first broken one."""
+    check_roles(node, leadership)
     _check_log(node)
-    _check_role(node)
-    if node.role is Role.LEADER:
-        _check_leader(node)
 
 
-def check_roles(node: "RaftNode") -> None:
-    """All but the entries themselves (3), in constant time: for whoever checks after every step."""
+def check_roles(node: RaftState, leadership: Leadership | None) -> None:
+    """All but the entries themselves (3), in constant time: for a check after every step."""
     _check_indexes(node)
+    assert (leadership is not None) == (node.role is Role.LEADER), "4: leadership without its role"
     _check_role(node)
-    if node.role is Role.LEADER:
-        _check_leader(node)
+    if leadership is not None:
+        _check_leader(node, leadership)
 
 
-def _check_indexes(node: "RaftNode") -> None:
-    log = node._log
+def _check_indexes(node: RaftState) -> None:
+    log = node.log
     assert log.offset() <= log.stable_index <= log.handed_index <= log.last_index, "1: order of indexes"
     assert log.commit_index <= log.last_index, "1: commit past the end"
     assert log.delivered_index <= log.commit_index, "2: applied before it was committed"
 
 
-def _check_log(node: "RaftNode") -> None:
-    log = node._log
-    _check_indexes(node)
+def _check_log(node: RaftState) -> None:
+    log = node.log
     term = log.term(log.offset()) if log.offset() >= log.first_index - 1 else 0
     for place, entry in enumerate(log.window()):
         assert entry.index == log.offset() + 1 + place, "3: gap in the window"
@@ -58,26 +53,23 @@ def _check_log(node: "RaftNode") -> None:
     assert log.last_term <= node.term, "3: entry newer than our term"
 
 
-def _check_role(node: "RaftNode") -> None:
-    leads = node.role is Role.LEADER
-    assert (node._leadership is not None) == leads, "4: leadership without its role"
+def _check_role(node: RaftState) -> None:
     if node.role is Role.CANDIDATE:
         assert node.vote == node.node_id, "6: a candidate voted for itself"
         assert node.leader is None, "6: a candidate knows no leader"
     if node.is_learner:
         assert node.role is Role.FOLLOWER, "7: a learner is a follower"
-    assert node._durable_term <= node._handed_hard_state.term <= node.term, "8: terms"
+    assert node.durable_term <= node.handed_hard_state.term <= node.term, "8: terms"
 
 
-def _check_leader(node: "RaftNode") -> None:
-    log, leadership = node._log, node._leadership
-    assert leadership is not None, "_check_role has seen to it"
+def _check_leader(node: RaftState, leadership: Leadership) -> None:
+    log = node.log
     assert node.leader == node.node_id, "4: leads itself"
     assert node.vote == node.node_id, "4: voted for itself"
-    assert node._durable_term == node.term, "4: its term is durable"
+    assert node.durable_term == node.term, "4: its term is durable"
     if leadership.noop_index >= log.first_index - 1:
         assert log.term(leadership.noop_index) == node.term, "9: no-op of the term"
-    assert sorted(leadership.progress) == list(node._peers), "5: peers"
+    assert sorted(leadership.progress) == list(node.peers), "5: peers"
     for progress in leadership.progress.values():
         assert progress.match_index <= log.last_index, "5: match past our log"
         assert progress.match_index < progress.next_index <= log.last_index + 1, "5: next"

@@ -7,9 +7,7 @@ it is elected and drops it when it follows again, so nothing that was heard in o
 
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.raft.lease import LeaderLease
 from azimuth.cluster.raft.membership import encode_membership, joint, left
 from azimuth.cluster.raft.messages import (
@@ -21,11 +19,8 @@ from azimuth.cluster.raft.messages import (
     TimeoutNow,
 )
 from azimuth.cluster.raft.progress import Progress, ProgressState
-from azimuth.cluster.raft.roles import RoleEvent
+from azimuth.cluster.raft.state import RaftState
 from azimuth.cluster.types import Index, NodeId, Term
-
-if TYPE_CHECKING:
-    from azimuth.cluster.raft.node import RaftNode
 
 _NO_READ_ROUND = 0
 _STALLS_MAX = 3  # whole election timeouts for which a leader waits for its own disk, if it needs it
@@ -41,15 +36,15 @@ class _Transfer:
 
 
 class Leadership:
-    def __init__(self, node: "RaftNode") -> None:
-        """`node` has just been elected."""
+    def __init__(self, node: RaftState) -> None:
+        """The member has just been elected."""
         self._node = node
-        self._log = node._log
-        self._clock = node._clock
-        self._events = node._events
+        self._log = node.log
+        self._clock = node.clock
+        self._events = node.events
         lease_us = node.config.lease_ms * 1000
-        self.lease = LeaderLease(node.node_id, node._peers, node._quorum, lease_us, node._round)
-        self.progress: dict[NodeId, Progress] = {peer: self._new_progress() for peer in node._peers}
+        self.lease = LeaderLease(node.node_id, node.peers, node.quorum, lease_us, node.round)
+        self.progress: dict[NodeId, Progress] = {peer: self._new_progress() for peer in node.peers}
         self.transfer: _Transfer | None = None
         self.send_wanted = False  # there is something to send in the next Ready
         self.read_wanted = False
@@ -57,7 +52,7 @@ class Leadership:
         self.committed_us = 0  # when it last committed something
         self._commit_seen = self._log.commit_index  # when it last moved, and when that was
         self._commit_moved_ticked_us = self._clock.ticked_us
-        self.noop_index = self._append(EntryKind.NOOP, b"")  # the first entry of its term
+        self.noop_index = self.append(EntryKind.NOOP, b"")  # the first entry of its term
 
     def _new_progress(self) -> Progress:
         next_index = Index(self._log.last_index + 1)
@@ -79,7 +74,8 @@ class Leadership:
             sent_us = min(sent_us, progress.sent_at_us)
         return max(0, sent_us + self._node.config.heartbeat_ms * 1000 - self._clock.now_us)
 
-    def tick(self) -> None:
+    def tick(self) -> bool:
+        """False: it has no quorum, and must step down."""
         node, clock = self._node, self._clock
         if self.transfer is not None and clock.ticked_us >= self.transfer.give_up_ticked_us:
             self._events.warning("transfer_aborted", term=node.term, to=self.transfer.to)
@@ -87,15 +83,13 @@ class Leadership:
         self._maybe_leave_joint()
         if self._has_lost_quorum():
             self._events.warning("quorum_lost", term=node.term)
-            node._become_follower(RoleEvent.QUORUM_LOST, node.term, None)
-            return
+            return False
         if self._disk_holds_up():
             self._events.warning("durable_quorum_lost", term=node.term, stable_index=self._log.stable_index)
-            node._become_follower(RoleEvent.QUORUM_LOST, node.term, None)
-            return
+            return False
         heartbeat_us = node.config.heartbeat_ms * 1000
         commit_index, transfer = self._log.commit_index, self.transfer
-        for peer in node._peers:
+        for peer in node.peers:
             progress = self.progress[peer]
             if (
                 progress.sent_at_us is None
@@ -105,7 +99,8 @@ class Leadership:
                 progress.heartbeat_due = True
                 self.send_wanted = True
                 if transfer is not None and transfer.timeout_now_sent and peer == transfer.to:
-                    node._messages.append((peer, TimeoutNow(node.term)))  # it may have been lost
+                    node.messages.append((peer, TimeoutNow(node.term)))  # it may have been lost
+        return True
 
     def _has_lost_quorum(self) -> bool:
         """Check-quorum (6.2): too few members have answered a leader within the patience of a follower."""
@@ -117,7 +112,7 @@ class Leadership:
             return False  # nearly always: nobody is missing, so there is nothing to count
         heard = {peer: progress.heard_ticked_us for peer, progress in self.progress.items()}
         heard[self._node.node_id] = self._clock.ticked_us
-        return self._node._quorum.value(heard) < impatient_before_us
+        return self._node.quorum.value(heard) < impatient_before_us
 
     def _disk_holds_up(self) -> bool:
         """Nothing has been committed for long, though there is something, and our own disk has taken none of
@@ -151,14 +146,7 @@ class Leadership:
 
     # ── entries and members ─────────────────────────────────────────────────────────────────────────────────
 
-    def propose(self, kind: EntryKind, payload: bytes) -> Index:
-        """See `RaftNode.propose`."""
-        if self.transfer is not None:
-            raise NotLeader(f"{self._node.node_id} is handing over to {self.transfer.to}")
-        self._node.take_back()
-        return self._append(kind, payload)
-
-    def _append(self, kind: EntryKind, payload: bytes) -> Index:
+    def append(self, kind: EntryKind, payload: bytes) -> Index:
         index = Index(self._log.last_index + 1)
         self._log.append(Entry(index, self._node.term, kind, payload))
         self.send_wanted = True
@@ -181,15 +169,13 @@ class Leadership:
         return self._append_membership(step)
 
     def _append_membership(self, membership: Membership) -> Index:
-        index = self._append(EntryKind.MEMBERSHIP, encode_membership(membership))
-        self._node._adopt_membership(index, membership)
-        return index
-
-    def follow_membership(self) -> None:
-        """The node goes by another one now."""
+        index = self.append(EntryKind.MEMBERSHIP, encode_membership(membership))
         node, known = self._node, self.progress
-        self.lease.change_quorum(node._peers, node._quorum)
-        self.progress = {peer: known[peer] if peer in known else self._new_progress() for peer in node._peers}
+        node.memberships.append(index, membership)
+        node.go_by_newest_membership()
+        self.lease.change_quorum(node.peers, node.quorum)
+        self.progress = {peer: known[peer] if peer in known else self._new_progress() for peer in node.peers}
+        return index
 
     def _maybe_leave_joint(self) -> None:
         """The joint membership is committed: go on to the new one alone."""
@@ -263,7 +249,7 @@ class Leadership:
         node, now_us = self._node, self._clock.now_us
         matched = {peer: int(progress.match_index) for peer, progress in self.progress.items()}
         matched[node.node_id] = self._log.stable_index
-        index = Index(node._quorum.value(matched))
+        index = Index(node.quorum.value(matched))
         if index <= self._log.commit_index or self._log.term(index) != node.term:
             return
         if now_us - self.committed_us >= self._clock.tick_us:
@@ -286,10 +272,10 @@ class Leadership:
         ):
             self.read_wanted = False
             self._read_sent_round = self.lease.round + 1
-            for peer in node._peers:
-                self.progress[peer].heartbeat_due |= peer in node._quorum.voters
+            for peer in node.peers:
+                self.progress[peer].heartbeat_due |= peer in node.quorum.voters
         last_index = self._log.last_index
-        for peer in node._peers:
+        for peer in node.peers:
             progress = self.progress[peer]
             while progress.next_index <= last_index and progress.can_send():
                 self._send_entries(peer, progress)
@@ -318,7 +304,7 @@ class Leadership:
         round_ = self.lease.draw(peer, now_us)
         prev_term = self._log.term(prev_index) if prev_index else Term(0)
         append = AppendEntries(self._node.term, prev_index, prev_term, entries, commit_index, round_)
-        self._node._messages.append((peer, append))
+        self._node.messages.append((peer, append))
         progress.sent_at_us = now_us
         progress.told_commit = commit_index
         progress.heartbeat_due = False
@@ -398,4 +384,4 @@ class Leadership:
             self.lease.void = True  # before the message leaves, and for the rest of this term
             if self.progress[peer].told_commit < self._log.commit_index:
                 self._send_heartbeat(peer, self.progress[peer])  # then it can begin to serve at once
-            self._node._messages.append((peer, TimeoutNow(self._node.term)))
+            self._node.messages.append((peer, TimeoutNow(self._node.term)))

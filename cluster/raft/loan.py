@@ -12,17 +12,15 @@ to, or this is an AssertionError.
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from azimuth.cluster.raft import invariants
 from azimuth.cluster.raft.leadership import Leadership
 from azimuth.cluster.raft.messages import AppendResponse, Entry, HardState
+from azimuth.cluster.raft.node import RaftNode
 from azimuth.cluster.raft.progress import ProgressState
 from azimuth.cluster.raft.roles import Role
 from azimuth.cluster.types import Index, NodeId, Term
-
-if TYPE_CHECKING:
-    from azimuth.cluster.raft.node import RaftNode
 
 
 class PeerStanding(NamedTuple):
@@ -58,17 +56,17 @@ class News(NamedTuple):
 
 
 def lend(
-    node: "RaftNode", present: Sequence[NodeId], recall: Callable[[], None], lease_until_us: Callable[[], int]
+    node: RaftNode, present: Sequence[NodeId], recall: Callable[[], None], lease_until_us: Callable[[], int]
 ) -> Loan | None:
     """None while anything is under way that a loan does not know. `present`: the peers that can be reached;
     the others keep what they have acknowledged."""
-    log, membership = node._log, node.membership
+    log, membership = node.log, node.membership
     is_calm = (
         node.recall is None
-        and not (node._persists or node._messages or node._after_persist or node.recovering)
+        and not (node._persists or node.messages or node.after_persist or node.recovering)
         and log.stable_index == log.last_index
-        and log.last_term == node.term == node._durable_term
-        and HardState(node.term, node.vote) == node._handed_hard_state
+        and log.last_term == node.term == node.durable_term
+        and HardState(node.term, node.vote) == node.handed_hard_state
         and not (membership.outgoing or membership.learners)
         and node.membership_index <= log.commit_index
         and node.node_id in membership.voters
@@ -89,19 +87,19 @@ def lend(
         last_index=log.last_index,
         commit_index=log.commit_index,
         round=0 if node._leadership is None else node._leadership.lease.round,
-        heard_at_us=node._clock.promise_until_us - node._clock.promise_us,
+        heard_at_us=node.clock.promise_until_us - node.clock.promise_us,
         heartbeat_us=node.config.heartbeat_ms * 1000,
         lease_us=node.config.lease_ms * 1000,
         peers=peers,
     )
 
 
-def _followers(node: "RaftNode", present: Sequence[NodeId]) -> dict[NodeId, PeerStanding] | None:
+def _followers(node: RaftNode, present: Sequence[NodeId]) -> dict[NodeId, PeerStanding] | None:
     """None unless all that is left to do is to append."""
-    log, leadership = node._log, node._leadership
+    log, leadership = node.log, node._leadership
     assert leadership is not None
     if (
-        leadership.lease_until_us() <= node._clock.now_us  # no majority answers, or there is a transfer
+        leadership.lease_until_us() <= node.clock.now_us  # no majority answers, or there is a transfer
         or leadership.read_wanted
         or not leadership.noop_index <= log.commit_index == log.last_index == log.delivered_index
         or not all(leadership.replicates(peer) for peer in present)
@@ -114,10 +112,10 @@ def _followers(node: "RaftNode", present: Sequence[NodeId]) -> dict[NodeId, Peer
     }
 
 
-def absorb(node: "RaftNode", news: News, now_us: int) -> None:
+def absorb(node: RaftNode, news: News, now_us: int) -> None:
     """Take over what has happened, and with `is_over` the log itself."""
-    log = node._log
-    node._clock.see(now_us)
+    log = node.log
+    node.clock.see(now_us)
     log.adopt(news.entries)
     for entry in news.others:
         log.append(entry)
@@ -126,7 +124,7 @@ def absorb(node: "RaftNode", news: News, now_us: int) -> None:
         _hear_followers(node, node._leadership, news)
     else:
         if news.heard_at_us:
-            node._clock.hear_leader(news.heard_at_us)
+            node.clock.hear_leader(news.heard_at_us)
         if news.others:
             assert node.leader is not None
             reply = AppendResponse(node.term, True, log.last_index, node.term, news.round)
@@ -134,16 +132,16 @@ def absorb(node: "RaftNode", news: News, now_us: int) -> None:
     log.maybe_commit(min(news.commit_index, log.last_index))
     if news.is_over:
         node.recall = None
-    invariants.check_roles(node)
+    invariants.check_roles(node, node._leadership)
 
 
-def _hear_followers(node: "RaftNode", leadership: Leadership, news: News) -> None:
-    log, lease = node._log, leadership.lease
+def _hear_followers(node: RaftNode, leadership: Leadership, news: News) -> None:
+    log, lease = node.log, leadership.lease
     reached = {node.node_id: int(log.stable_index)}
     for peer, standing in news.peers.items():
         progress = leadership.progress[peer]
         if standing.round > lease.last_answer(peer)[0]:
-            progress.heard_ticked_us = node._clock.ticked_us
+            progress.heard_ticked_us = node.clock.ticked_us
         reached[peer] = standing.match_index
         progress.match_index = max(progress.match_index, min(standing.match_index, log.last_index))
         if progress.state is ProgressState.REPLICATE:
@@ -151,9 +149,9 @@ def _hear_followers(node: "RaftNode", leadership: Leadership, news: News) -> Non
             progress.next_index = Index(log.last_index + 1)
             is_behind = news.is_over and progress.match_index < log.last_index
             progress.inflight = deque([log.last_index] if is_behind else ())
-            progress.sent_at_us = node._clock.now_us
+            progress.sent_at_us = node.clock.now_us
             progress.told_commit = Index(0) if news.is_over else log.last_index
     lease.adopt(news.round, news.peers)
     if news.is_over:
-        assert news.commit_index <= max(log.commit_index, node._quorum.value(reached)), "committed by too few"
-        leadership.committed_us = node._clock.now_us
+        assert news.commit_index <= max(log.commit_index, node.quorum.value(reached)), "committed by too few"
+        leadership.committed_us = node.clock.now_us

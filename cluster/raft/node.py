@@ -1,8 +1,8 @@
 """One member of one Raft group, sans-IO: messages and time in, a `Ready` out.
 
-Owns term, vote, role, log and membership, what a follower does (3.5), and what is to be done outside. How a
-member comes to lead is in elections.py; what exists only while it does, in leadership.py. The rest shares
-term, vote and log in every method: that is why this file is long.
+Here are the changes of role, what a follower does (3.5), and what is to be done outside. Term, vote, log and
+membership are in state.py; how a member comes to lead, in elections.py; what exists only while it does, in
+leadership.py.
 
 Rules worth knowing before reading on
 * **Promise and patience** decide who may be elected when: election_clock.py.
@@ -30,10 +30,8 @@ from typing import assert_never
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.raft import invariants
 from azimuth.cluster.raft.config import RaftConfig
-from azimuth.cluster.raft.election_clock import ElectionClock
 from azimuth.cluster.raft.elections import Elections
 from azimuth.cluster.raft.leadership import Leadership
-from azimuth.cluster.raft.log import RaftLog
 from azimuth.cluster.raft.membership import MembershipLog, decode_membership
 from azimuth.cluster.raft.messages import (
     AppendEntries,
@@ -50,10 +48,10 @@ from azimuth.cluster.raft.messages import (
     VoteResponse,
 )
 from azimuth.cluster.raft.progress import ProgressState
-from azimuth.cluster.raft.quorum import Quorum
 from azimuth.cluster.raft.ready import PersistQueue, PersistToken, Ready, add_reply
-from azimuth.cluster.raft.recollection import Recollection, maybe_listen, recollect
-from azimuth.cluster.raft.roles import TRANSITIONS, Role, RoleEvent
+from azimuth.cluster.raft.recollection import Recollection
+from azimuth.cluster.raft.roles import Role, RoleEvent
+from azimuth.cluster.raft.state import RaftState
 from azimuth.cluster.raft.storage import LogStorage
 from azimuth.cluster.types import Index, Log, NodeId, Term
 
@@ -61,7 +59,7 @@ _NO_INDEX = Index(0)
 _NO_ROUND = 0  # no message has it
 
 
-class RaftNode:
+class RaftNode(RaftState):
     """The core. Not thread-safe; every method returns at once. Times are microseconds of one monotonic
     clock."""
 
@@ -83,46 +81,20 @@ class RaftNode:
         and is not handed out again. `membership`: what holds until the log says otherwise behind `applied`;
         `membership_index`: of the entry that said so, as far as that is known. `recovering`: see
         recollection.py. ValueError if nobody votes in `membership`."""
-        self.node_id = node_id
-        self.config = config
-        self._events = log
+        memberships = MembershipLog(membership, membership_index)
+        super().__init__(node_id, memberships, config, storage, applied, rng, now_us, log)
         self.recall: Callable[[], None] | None = None  # while the log is lent (loan.py): what takes it back …
         self.lent_lease_until_us: Callable[[], int] = lambda: 0  # … and until when we lead for certain
-        self._log = RaftLog(storage, config.cache_bytes_max, applied)
-        self._memberships = MembershipLog(membership, membership_index)
-        for index in storage.memberships:
-            if index > max(applied, membership_index):
-                (entry,) = storage.entries(index, index, 0)
-                self._memberships.append(index, decode_membership(entry.payload))
-
-        self.role = Role.FOLLOWER
-        self.term = storage.hard_state.term
-        self.vote = storage.hard_state.vote
-        if self._log.last_term > self.term:  # the log was lost, and a snapshot was not
-            self.term, self.vote = self._log.last_term, None
-        self.leader: NodeId | None = None
         self.leader_commit_index = Index(0)  # highest that any leader told in this life of ours
-
-        is_new = self.term == 0 and self._log.last_index == 0
-        self._clock = ElectionClock(config, rng, now_us, is_new=is_new)
-        self._elections = Elections(self)
+        self._elections = Elections(self, self._become_leader, self._become_follower)
         self._leadership: Leadership | None = None  # while it leads
-        self._round = 0  # last round drawn by any of our leaderships
-        self._go_by_newest_membership()
-        self.was_told_to_lead = False  # by who led before, when we last campaigned
-
         self._persists = PersistQueue()
-        self._durable_term = storage.hard_state.term
-        self._handed_hard_state = storage.hard_state
-        self._messages: list[tuple[NodeId, Message]] = []
-        self._after_persist: list[tuple[NodeId, Message]] = []
-        self._recollection: Recollection | None = None  # while recovering
         self._next_recall_ticked_us = 0
         self._listens = not recovering  # False: whoever speaks may have been replaced long ago
         self._recollected: HardState | None = None  # what ends recovering, once it is durable
         self.remembers = not recovering  # and that is durable: it need not start as recovering again
         if recovering:
-            self._recollection = Recollection(node_id, rng.getrandbits(61) + 1, self.membership)
+            self.recollection = Recollection(node_id, rng.getrandbits(61) + 1, self.membership)
 
     # ── what callers look at ────────────────────────────────────────────────────────────────────────────────
 
@@ -130,38 +102,17 @@ class RaftNode:
     def is_leader(self) -> bool:
         return self.role is Role.LEADER
 
-    @property
-    def is_learner(self) -> bool:
-        """It replicates but neither campaigns nor counts (4.2.1). True also for a node outside its
-        membership."""
-        return self.node_id not in self._quorum.voters
-
-    @property
-    def membership_index(self) -> Index:
-        """Of the entry that says `membership`; that may not be committed yet."""
-        return self._memberships.newest_index
-
     def membership_at(self, index: Index) -> tuple[Index, Membership]:
         """What held when that entry was the last, and the index of the entry that says it. Not asked for
         anything before what it was last asked for, or was in a snapshot at the start."""
-        self._memberships.forget(index)
-        return self._memberships.at(index)
+        self.memberships.forget(index)
+        return self.memberships.at(index)
 
     @property
     def inherited_committed(self) -> bool:
         """Of a leader: everything in its log that is of earlier terms is committed."""
         leadership = self._leadership
-        return leadership is not None and self._log.commit_index >= leadership.noop_index - 1
-
-    @property
-    def must_hand_over(self) -> bool:
-        """It leads, and is not to belong to the group any more: the change waits for another leader."""
-        return self.role is Role.LEADER and self.node_id not in self.membership.voters
-
-    @property
-    def recovering(self) -> bool:
-        """It lost its memory: it neither votes nor campaigns (recollection.py)."""
-        return self._recollection is not None
+        return leadership is not None and self.log.commit_index >= leadership.noop_index - 1
 
     @property
     def waits_for_snapshot(self) -> list[NodeId]:
@@ -172,20 +123,20 @@ class RaftNode:
     @property
     def first_index(self) -> Index:
         """The oldest entry that can be read."""
-        return self._log.first_index
+        return self.log.first_index
 
     @property
     def commit_index(self) -> Index:
-        return self._log.commit_index
+        return self.log.commit_index
 
     @property
     def last_index(self) -> Index:
-        return self._log.last_index
+        return self.log.last_index
 
     @property
     def stable_index(self) -> Index:
         """Highest index up to which our present log is durable here."""
-        return self._log.stable_index
+        return self.log.stable_index
 
     @property
     def transferring_to(self) -> NodeId | None:
@@ -195,22 +146,22 @@ class RaftNode:
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
         """Entries low … high inclusive, cut after `bytes_max` payload bytes but never empty if low exists."""
-        return self._log.entries(low, high, bytes_max)
+        return self.log.entries(low, high, bytes_max)
 
     def term_at(self, index: Index) -> Term:
         """Term of an entry; 0 for index 0. KeyError if it is not (or no longer) in the log."""
-        return self._log.term(index)
+        return self.log.term(index)
 
     def match_indexes(self) -> dict[NodeId, Index]:
         """How far each member's log is known durable and equal to ours. Of a follower: only itself."""
         progress = {} if self._leadership is None else self._leadership.progress
         known = {peer: each.match_index for peer, each in progress.items()}
-        return {self.node_id: self._log.stable_index, **known}
+        return {self.node_id: self.log.stable_index, **known}
 
     @property
     def memory_bytes(self) -> int:
         """What the log takes: up to `cache_bytes_max`, and whatever our own disk has not written yet."""
-        return self._log.memory_bytes
+        return self.log.memory_bytes
 
     def lease_valid(self, now_us: int) -> bool:
         """May a leader answer reads at `now_us` without asking anyone? Check it *after* the read was
@@ -243,7 +194,7 @@ class RaftNode:
 
     def check_invariants(self) -> None:
         """AssertionError if any of the numbered invariants in invariants.py is broken."""
-        invariants.check(self)
+        invariants.check(self, self._leadership)
 
     # ── what callers do ─────────────────────────────────────────────────────────────────────────────────────
 
@@ -252,21 +203,22 @@ class RaftNode:
         usual. Whoever then hears something ticks before `step`."""
         if self._leadership is not None:
             return self._leadership.rest_us()
-        if self.role is Role.FOLLOWER and self.leader is not None and self._recollection is None:
-            return self.config.heartbeat_ms * 1000 + self._clock.tick_us  # its next heartbeat comes first
+        if self.role is Role.FOLLOWER and self.leader is not None and self.recollection is None:
+            return self.config.heartbeat_ms * 1000 + self.clock.tick_us  # its next heartbeat comes first
         return 0
 
     def tick(self, now_us: int, rested_us: int = 0) -> None:
         """Time passes. Call about every `tick_ms`, or after a rest as long as `rest_us` said."""
-        clock = self._clock
+        clock = self.clock
         ticked_us = clock.tick(now_us, rested_us)
         if self.recall is not None:
             return
         if self._leadership is not None:
-            self._leadership.tick()
+            if not self._leadership.tick():
+                self._become_follower(RoleEvent.QUORUM_LOST, self.term, None)
             return
-        if self._recollection is not None:
-            recollect(self, self._recollection)
+        if self.recollection is not None:
+            self._recollect(self.recollection)
         clock.elapsed_us += ticked_us
         if clock.elapsed_us >= clock.timeout_us and not clock.has_promised():
             self._elections.on_timeout()
@@ -276,7 +228,7 @@ class RaftNode:
     def step(self, from_node: NodeId, message: Message, now_us: int) -> None:
         """A message from `from_node` came in, not later than `now_us`: promises are counted from there."""
         self.take_back()
-        self._clock.see(now_us)
+        self.clock.see(now_us)
         if not self._listens and not isinstance(message, (Recall, RecallAnswer)):
             return
         match message:
@@ -297,9 +249,9 @@ class RaftNode:
             case Recall():
                 self._on_recall(from_node, message)
             case RecallAnswer():
-                if self._recollection is not None:
-                    self._recollection.hear(from_node, message)
-                    maybe_listen(self, self._recollection)
+                if self.recollection is not None:
+                    self.recollection.hear(from_node, message)
+                    self._maybe_listen(self.recollection)
             case _:
                 assert_never(message)
 
@@ -308,7 +260,11 @@ class RaftNode:
         index returned *and* `term_at` it is still this term. NotLeader if we are not, or while leadership is
         being transferred."""
         assert kind is not EntryKind.MEMBERSHIP, "see change_membership"
-        return self._led().propose(kind, payload)
+        leadership = self._led()
+        if leadership.transfer is not None:
+            raise NotLeader(f"{self.node_id} is handing over to {leadership.transfer.to}")
+        self.take_back()
+        return leadership.append(kind, payload)
 
     def _led(self) -> Leadership:
         if self._leadership is None:
@@ -328,8 +284,8 @@ class RaftNode:
     def learn_membership(self, membership: Membership, index: Index) -> None:
         """Somebody says that this one, which is not joint, is committed since that entry. Only who has lost
         its log makes use of it: it needs to know whom to ask."""
-        if self._recollection is not None:
-            self._recollection.learn(membership, index)
+        if self.recollection is not None:
+            self.recollection.learn(membership, index)
 
     def has_caught_up(self, peer: NodeId) -> bool:
         """Of a leader: it answers, and all that it lacks is on its way to it (4.2.1)."""
@@ -338,7 +294,7 @@ class RaftNode:
     def answering(self) -> list[NodeId]:
         """Of a leader: the peers that have answered within a promise."""
         leadership = self._leadership
-        return [] if leadership is None else [peer for peer in self._peers if leadership.answers(peer)]
+        return [] if leadership is None else [peer for peer in self.peers if leadership.answers(peer)]
 
     def successors(self) -> list[NodeId]:
         """Of a leader: the voters that answer and could take over in time, the most caught up first."""
@@ -349,7 +305,7 @@ class RaftNode:
         else; returns to whom. Given up after one election timeout. The lease ends here, proposals are refused
         until it is decided. ValueError, with the reason as text, if it cannot be begun."""
         self.take_back()
-        self._clock.see(now_us)
+        self.clock.see(now_us)
         if self._leadership is None:
             raise ValueError(f"{self.node_id} is not the leader")
         return self._leadership.hand_over(to, avoid)
@@ -357,36 +313,36 @@ class RaftNode:
     def be_patient(self, with_node: NodeId) -> None:
         """Something large is on its way from there. If that is our leader, it lives."""
         if with_node == self.leader:
-            self._clock.elapsed_us = 0
+            self.clock.elapsed_us = 0
 
     def persisted(self, token: PersistToken, now_us: int) -> None:
         """The write of `token`'s Ready and all earlier ones are durable and can be read through the
         storage."""
-        self._clock.see(now_us)
+        self.clock.see(now_us)
         hard_state, stable_index = self._persists.pop(token)
         if hard_state is not None:
-            self._durable_term = hard_state.term
+            self.durable_term = hard_state.term
             recollected = self._recollected
             if recollected is not None and (hard_state.term > recollected.term or hard_state == recollected):
                 self._recollected, self.remembers = None, True
         if stable_index:
-            self._log.stable_to(stable_index)
+            self.log.stable_to(stable_index)
         if self._leadership is not None:
             self._leadership.maybe_commit()
-        elif self.role is Role.CANDIDATE and self._durable_term == self.term:
+        elif self.role is Role.CANDIDATE and self.durable_term == self.term:
             self._elections.record_vote(self.node_id, granted=True)
 
     def has_ready(self) -> bool:
         """Is there anything to take out? May be True once too often, never too seldom."""
-        log = self._log
+        log = self.log
         return bool(
-            self._messages
-            or self._after_persist
+            self.messages
+            or self.after_persist
             or (self._leadership is not None and self._leadership.send_wanted)
             or log.handed_index < log.last_index
             or log.delivered_index < log.commit_index
-            or self.term != self._handed_hard_state.term
-            or self.vote != self._handed_hard_state.vote
+            or self.term != self.handed_hard_state.term
+            or self.vote != self.handed_hard_state.vote
         )
 
     def ready(self) -> Ready:
@@ -394,9 +350,9 @@ class RaftNode:
         if self._leadership is not None and self._leadership.send_wanted:
             self._leadership.send_appends()
         hard_state = self._take_hard_state()
-        new_entries = self._log.hand_out()
-        messages, after = self._messages, self._after_persist
-        self._messages, self._after_persist = [], []
+        new_entries = self.log.hand_out()
+        messages, after = self.messages, self.after_persist
+        self.messages, self.after_persist = [], []
         token = None
         if hard_state is not None or new_entries or (after and self._persists):
             last_index = new_entries[-1].index if new_entries else Index(0)
@@ -408,12 +364,12 @@ class RaftNode:
             entries=new_entries,
             messages=messages,
             messages_after_persist=after,
-            committed=self._log.deliver(self.config.apply_bytes_max),
+            committed=self.log.deliver(self.config.apply_bytes_max),
             persist=token,
             role=self.role,
             term=self.term,
             leader=self.leader,
-            commit_index=self._log.commit_index,
+            commit_index=self.log.commit_index,
         )
 
     def take_back(self) -> None:
@@ -425,64 +381,48 @@ class RaftNode:
     def _hear_leader(self, leader: NodeId) -> None:
         """A leader of our term spoke: be patient, and keep the promise from now on."""
         self._elections.on_leader_heard()
-        self._clock.hear_leader(self._clock.now_us)
-        if not self._clock.heard_of_leader:
+        self.clock.hear_leader(self.clock.now_us)
+        if not self.clock.heard_of_leader:
             # The first timeout was drawn for a new group (`preferred`, `yield_ms`); from now on it is the
             # usual one.
-            self._clock.heard_of_leader = True
-            self._clock.draw_timeout()
+            self.clock.heard_of_leader = True
+            self.clock.draw_timeout()
         if self.leader != leader:
             assert self.leader is None, "two leaders in one term"
             self.leader = leader
-            self._events.info("leader_known", term=self.term, leader=leader)
-
-    def _has_promised(self) -> bool:
-        """Votes are refused now. A leader refuses them until check-quorum deposes it."""
-        return self.role is Role.LEADER or self._clock.has_promised()
+            self.events.info("leader_known", term=self.term, leader=leader)
 
     # ── roles ───────────────────────────────────────────────────────────────────────────────────────────────
-
-    def _move(self, event: RoleEvent) -> None:
-        self.role = TRANSITIONS[self.role][event]
-
-    def _set_term(self, term: Term, vote: NodeId | None) -> None:
-        assert term > self.term, "terms only rise"
-        self.term = term
-        self.vote = vote
-        self.leader = None
 
     def _become_follower(self, event: RoleEvent, term: Term, leader: NodeId | None) -> None:
         """`leader`: who made us follow, if that is known."""
         was = self.role
-        self._move(event)
+        self.move(event)
         if term > self.term:
-            self._set_term(term, None)
+            self.set_term(term, None)
         if was is not Role.FOLLOWER:
             again = event is RoleEvent.PRE_VOTE_LOST and self._elections.repeats_itself
-            tell = self._events.debug if again else self._events.info
+            tell = self.events.debug if again else self.events.info
             tell("became_follower", term=self.term, was=was.value, why=event.value)
             self._elections.end()
         if event is RoleEvent.PRE_VOTE_LOST and not self.config.reluctant:
-            self._clock.ask_again_soon()  # a voter's promise may outlast our patience by a little
+            self.clock.ask_again_soon()  # a voter's promise may outlast our patience by a little
         if self._leadership is not None:
-            self._round = self._leadership.lease.round
+            self.round = self._leadership.lease.round
             self._leadership, self.leader = None, None
-            self._clock.restart()
+            self.clock.restart()
         if leader is not None:
             self._hear_leader(leader)
 
-    def _restart_clock(self) -> None:
-        self._clock.restart(is_new=self.term == 0 and self._log.last_index == 0)
-
     def _become_leader(self) -> None:
         assert self.vote == self.node_id, "a leader has voted for itself"
-        assert self._durable_term == self.term, "a leader's term is durable"
-        self._move(RoleEvent.VOTE_WON)
+        assert self.durable_term == self.term, "a leader's term is durable"
+        self.move(RoleEvent.VOTE_WON)
         self.leader = self.node_id
         self._elections.end()
-        self._clock.heard_of_leader = True
+        self.clock.heard_of_leader = True
         self._leadership = Leadership(self)
-        self._events.info("became_leader", term=self.term, last_index=self._log.last_index)
+        self.events.info("became_leader", term=self.term, last_index=self.log.last_index)
 
     # ── replication ─────────────────────────────────────────────────────────────────────────────────────────
 
@@ -505,32 +445,32 @@ class RaftNode:
             self._become_follower(RoleEvent.LEADER_HEARD, message.term, from_node)
         else:
             self._hear_leader(from_node)
-        if not self._log.matches(message.prev_index, message.prev_term):
+        if not self.log.matches(message.prev_index, message.prev_term):
             self._reject_append(from_node, message)
             return
         verified = Index(message.prev_index + len(message.entries))
         if message.entries:
             assert message.entries[0].index == message.prev_index + 1, "entries follow prev_index"
             assert message.entries[-1].index == verified, "entries must leave no gap"
-            truncated = self._log.append_matching(message.entries)
+            truncated = self.log.append_matching(message.entries)
             if truncated is not None:
                 self._persists.truncated(truncated)
-                self._events.info("log_truncated", term=self.term, from_index=truncated)
+                self.events.info("log_truncated", term=self.term, from_index=truncated)
             self._follow_memberships(message.entries, truncated)
         self.leader_commit_index = max(self.leader_commit_index, message.commit_index)
-        self._log.maybe_commit(min(message.commit_index, verified))
+        self.log.maybe_commit(min(message.commit_index, verified))
         self._acknowledge(from_node, message, verified)
 
     def _reject_append(self, leader: NodeId, message: AppendEntries) -> None:
-        hint_index, hint_term = self._log.hint(message.prev_index, message.prev_term)
-        self._events.debug("append_rejected", term=self.term, prev_index=message.prev_index, hint=hint_index)
+        hint_index, hint_term = self.log.hint(message.prev_index, message.prev_term)
+        self.events.debug("append_rejected", term=self.term, prev_index=message.prev_index, hint=hint_index)
         reply = AppendResponse(self.term, False, Index(0), Term(0), message.round, hint_index, hint_term)
         self._reply_to_append(leader, reply)
 
     def _acknowledge(self, leader: NodeId, message: AppendEntries, verified: Index) -> None:
         """Entries are acknowledged when they are durable. A heartbeat is answered at once, with what is
         durable already."""
-        log = self._log
+        log = self.log
         index = verified if message.entries else min(verified, log.stable_index)
         # Compacted entries were committed: whoever leads has them, up to where our snapshot ends.
         index = max(index, Index(log.first_index - 1))
@@ -539,47 +479,51 @@ class RaftNode:
 
     def _reply_to_append(self, leader: NodeId, reply: AppendResponse) -> None:
         """At once if what it says is durable already: our term and the log up to match_index."""
-        durable = reply.match_index <= self._log.stable_index and self._durable_term == self.term
-        add_reply(self._messages if durable else self._after_persist, leader, reply)
+        durable = reply.match_index <= self.log.stable_index and self.durable_term == self.term
+        add_reply(self.messages if durable else self.after_persist, leader, reply)
 
     # ── membership ──────────────────────────────────────────────────────────────────────────────────────────
 
     def _follow_memberships(self, entries: Sequence[Entry], truncated: Index | None) -> None:
         """These are in our log now, and what stood from `truncated` on is not."""
-        changed = truncated is not None and self._memberships.truncate(truncated)
+        changed = truncated is not None and self.memberships.truncate(truncated)
         for entry in entries:
-            if entry.kind is EntryKind.MEMBERSHIP and entry.index > self._memberships.newest_index:
-                self._memberships.append(entry.index, decode_membership(entry.payload))
+            if entry.kind is EntryKind.MEMBERSHIP and entry.index > self.memberships.newest_index:
+                self.memberships.append(entry.index, decode_membership(entry.payload))
                 changed = True
         if changed:
-            self._go_by_newest_membership()
-
-    def _adopt_membership(self, index: Index, membership: Membership) -> None:
-        self._memberships.append(index, membership)
-        self._go_by_newest_membership()
-
-    def _go_by_newest_membership(self) -> None:
-        membership = self.membership = self._memberships.newest
-        self._quorum = Quorum(membership)
-        self._peers = tuple(sorted(membership.members - {self.node_id}))
-        if self._memberships.newest_index:
-            self._events.info(
-                "membership",
-                index=self._memberships.newest_index,
-                voters=sorted(membership.voters),
-                outgoing=sorted(membership.outgoing),
-                learners=sorted(membership.learners),
-            )
-        if self._leadership is not None:
-            self._leadership.follow_membership()
+            self.go_by_newest_membership()
 
     # ── a memory that was lost ──────────────────────────────────────────────────────────────────────────────
+
+    def _recollect(self, recollection: Recollection) -> None:
+        """Ask again now and then; vote again when the answers suffice."""
+        held = min(self.log.commit_index, self.log.stable_index)
+        if recollection.suffices(self.term, self.leader, held):
+            self.recollection = None
+            self.vote = self.leader  # in this term we may have voted for anybody
+            self._recollected = HardState(self.term, self.vote)
+            self.events.info("recollected", term=self.term, index=held)
+        elif self.clock.ticked_us >= self._next_recall_ticked_us:
+            self._next_recall_ticked_us = self.clock.ticked_us + self.clock.promise_us
+            recall = Recall(self.term, recollection.life)
+            self.messages.extend((peer, recall) for peer in recollection.others())
+
+    def _maybe_listen(self, recollection: Recollection) -> None:
+        """Once we know a term that nobody whom we must not follow any more can have."""
+        term = recollection.term_known()
+        if self._listens or term is None:
+            return
+        self._listens = True
+        if term > self.term:
+            self._become_follower(RoleEvent.HIGHER_TERM, term, None)
+        self.events.info("listens", term=self.term)
 
     def _on_recall(self, from_node: NodeId, message: Recall) -> None:
         if self._leadership is not None:
             self._leadership.on_recall(from_node, message.life)
-        leads_to = self._log.last_index if self.role is Role.LEADER else None
-        since = self._memberships.newest_index
+        leads_to = self.log.last_index if self.role is Role.LEADER else None
+        since = self.memberships.newest_index
         answer = RecallAnswer(
             self.term,
             message.life,
@@ -588,15 +532,15 @@ class RaftNode:
             self.membership.voters,
             self.membership.outgoing,
             since,
-            since <= self._log.commit_index,
+            since <= self.log.commit_index,
         )
-        self._messages.append((from_node, answer))
+        self.messages.append((from_node, answer))
 
     # ── hard state ──────────────────────────────────────────────────────────────────────────────────────────
 
     def _take_hard_state(self) -> HardState | None:
-        handed = self._handed_hard_state
+        handed = self.handed_hard_state
         if self.term == handed.term and self.vote == handed.vote:
             return None
-        self._handed_hard_state = HardState(self.term, self.vote)
-        return self._handed_hard_state
+        self.handed_hard_state = HardState(self.term, self.vote)
+        return self.handed_hard_state

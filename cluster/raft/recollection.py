@@ -38,14 +38,8 @@ four: rarer than a quorum, but a majority would not do (rule 1). Compare Chandra
 2012, 4.3), whose members never have any durable state.
 """
 
-from typing import TYPE_CHECKING
-
-from azimuth.cluster.raft.messages import HardState, Membership, Recall, RecallAnswer
-from azimuth.cluster.raft.roles import RoleEvent
+from azimuth.cluster.raft.messages import Membership, RecallAnswer
 from azimuth.cluster.types import Index, NodeId, Term
-
-if TYPE_CHECKING:
-    from azimuth.cluster.raft.node import RaftNode
 
 VOTERS_MIN = 3  # of a shard in which a member can recover: a smaller one has not two others to ask
 
@@ -113,28 +107,3 @@ class Recollection:
                 groups |= {answer.voters, answer.outgoing}
         found = [group - {self._node_id} for group in groups if group]
         return sorted((group for group in found if group), key=sorted)
-
-
-def recollect(node: "RaftNode", recollection: Recollection) -> None:
-    """Ask again now and then; vote again when the answers suffice."""
-    held = min(node._log.commit_index, node._log.stable_index)
-    if recollection.suffices(node.term, node.leader, held):
-        node._recollection = None
-        node.vote = node.leader  # in this term we may have voted for anybody
-        node._recollected = HardState(node.term, node.vote)
-        node._events.info("recollected", term=node.term, index=held)
-    elif node._clock.ticked_us >= node._next_recall_ticked_us:
-        node._next_recall_ticked_us = node._clock.ticked_us + node._clock.promise_us
-        recall = Recall(node.term, recollection.life)
-        node._messages.extend((peer, recall) for peer in recollection.others())
-
-
-def maybe_listen(node: "RaftNode", recollection: Recollection) -> None:
-    """Once we know a term that nobody whom we must not follow any more can have."""
-    term = recollection.term_known()
-    if node._listens or term is None:
-        return
-    node._listens = True
-    if term > node.term:
-        node._become_follower(RoleEvent.HIGHER_TERM, term, None)
-    node._events.info("listens", term=node.term)

@@ -28,7 +28,7 @@ from azimuth.cluster.runtime.valkey_snapshot import open_data_file
 from azimuth.cluster.shard import access as users
 from azimuth.cluster.shard.gossip import MembersRecord
 from azimuth.cluster.shard.members import decode_nodes
-from azimuth.cluster.shard.replica import Serving
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.slot_moves import HOLD_US, HOLD_US_MAX
 from azimuth.cluster.shard.slots import parse_slot_range
 from azimuth.cluster.types import NodeId, Offset, ShardId, Slot

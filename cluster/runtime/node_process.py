@@ -78,7 +78,7 @@ from azimuth.cluster.runtime.valkey import ValkeyEngine
 from azimuth.cluster.runtime.valkey_binary import find_engine
 from azimuth.cluster.runtime.wal import Wal
 from azimuth.cluster.shard.peer import PeerMessage
-from azimuth.cluster.shard.replica import Serving
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot import DATA_SUFFIX, Snapshot
 from azimuth.cluster.shard.snapshots import SnapshotPolicy
 from azimuth.cluster.ticks import Ticks

@@ -32,7 +32,6 @@ be seen together.
 """
 
 from collections.abc import Callable, Sequence
-from enum import Enum
 from typing import assert_never
 
 from azimuth.cluster.engine.protocol import Engine
@@ -42,35 +41,12 @@ from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.cutter import ENTRY_BYTES_MAX, EffectCutter, StreamEnd
 from azimuth.cluster.shard.engine_series import UNKNOWN, can_apply, selecting, series_of, series_text
 from azimuth.cluster.shard.gate import ReplyGate
-from azimuth.cluster.shard.replica_host import ReplicaHost
+from azimuth.cluster.shard.replica_host import TRANSITIONS, ReplicaHost, Serving
 from azimuth.cluster.shard.snapshot import DATA_SUFFIX, Snapshot
 from azimuth.cluster.shard.stream import HEADER_BYTES, CommittedStream, decode_header, series_in
 from azimuth.cluster.shard.succession import RETRY_US, Succession
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Clock, Index, Log, NodeId, Offset, Term
-
-
-class Serving(Enum):
-    BOOTING = "booting"
-    REBUILDING = "rebuilding"
-    REPLICA = "replica"
-    PROMOTING = "promoting"
-    PRIMARY = "primary"
-    DEMOTING = "demoting"
-    JOURNAL = "journal"
-
-
-TRANSITIONS: dict[Serving, frozenset[Serving]] = {
-    Serving.BOOTING: frozenset({Serving.REBUILDING, Serving.BOOTING}),
-    Serving.REBUILDING: frozenset({Serving.REPLICA, Serving.BOOTING, Serving.REBUILDING}),
-    Serving.REPLICA: frozenset({Serving.PROMOTING, Serving.BOOTING, Serving.REBUILDING}),
-    Serving.PROMOTING: frozenset(
-        {Serving.PRIMARY, Serving.REPLICA, Serving.REBUILDING, Serving.DEMOTING, Serving.BOOTING}
-    ),
-    Serving.PRIMARY: frozenset({Serving.DEMOTING, Serving.BOOTING}),
-    Serving.DEMOTING: frozenset({Serving.REBUILDING, Serving.BOOTING}),
-    Serving.JOURNAL: frozenset(),
-}
 
 FEED_CHUNK_BYTES = 1 << 20
 OFFSET_POLL_US = 1_000

@@ -1,12 +1,33 @@
-"""The node around a replica, as the replica sees it."""
+"""The states of a replica (replica.py explains them), and the node around it as the replica sees it."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from enum import Enum
+from typing import Protocol
 
 from azimuth.cluster.types import NodeId, Offset
 
-if TYPE_CHECKING:
-    from azimuth.cluster.shard.replica import Serving
+
+class Serving(Enum):
+    BOOTING = "booting"
+    REBUILDING = "rebuilding"
+    REPLICA = "replica"
+    PROMOTING = "promoting"
+    PRIMARY = "primary"
+    DEMOTING = "demoting"
+    JOURNAL = "journal"
+
+
+TRANSITIONS: dict[Serving, frozenset[Serving]] = {
+    Serving.BOOTING: frozenset({Serving.REBUILDING, Serving.BOOTING}),
+    Serving.REBUILDING: frozenset({Serving.REPLICA, Serving.BOOTING, Serving.REBUILDING}),
+    Serving.REPLICA: frozenset({Serving.PROMOTING, Serving.BOOTING, Serving.REBUILDING}),
+    Serving.PROMOTING: frozenset(
+        {Serving.PRIMARY, Serving.REPLICA, Serving.REBUILDING, Serving.DEMOTING, Serving.BOOTING}
+    ),
+    Serving.PRIMARY: frozenset({Serving.DEMOTING, Serving.BOOTING}),
+    Serving.DEMOTING: frozenset({Serving.REBUILDING, Serving.BOOTING}),
+    Serving.JOURNAL: frozenset(),
+}
 
 
 class ReplicaHost(Protocol):
@@ -14,7 +35,7 @@ class ReplicaHost(Protocol):
 
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
 
-    def on_serving_changed(self, serving: "Serving") -> None:
+    def on_serving_changed(self, serving: Serving) -> None:
         """The state changed; lanes to the engine are gone unless it went REBUILDING → REPLICA or REPLICA →
         PROMOTING."""
         ...

@@ -26,10 +26,11 @@ then only what has changed. Its clients would wait for less time where it is ver
 from collections import deque
 from collections.abc import Callable, Sequence
 from enum import Enum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import hiredis
 
+from azimuth.cluster.shard.slot_ledger import Settling, SlotLedger
 from azimuth.cluster.shard.slot_messages import (
     Item,
     MoveAnswer,
@@ -43,9 +44,6 @@ from azimuth.cluster.shard.slot_record import MoveId
 from azimuth.cluster.shard.slots import key_slot, ranges_of
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.types import ShardId, Slot
-
-if TYPE_CHECKING:
-    from azimuth.cluster.shard.slot_moves import Settling, SlotMoves
 
 AGAIN_US: Final = 100_000  # to say a request again
 OFFER_US: Final = 60_000_000  # the target may have to clean up first
@@ -85,7 +83,14 @@ TRANSITIONS: dict[Phase, frozenset[Phase]] = {
 
 class Export:
     def __init__(
-        self, moves: "SlotMoves", move: MoveId, slots: frozenset[Slot], to: ShardId, hold_us: int
+        self,
+        ledger: SlotLedger,
+        move: MoveId,
+        slots: frozenset[Slot],
+        to: ShardId,
+        hold_us: int,
+        on_step_changed: Callable[[], None],
+        on_over: Callable[["Export"], None],
     ) -> None:
         self.move = move
         self.to = to
@@ -95,8 +100,9 @@ class Export:
         self.trouble = ""  # why it ended before all was given
         self.gave_up = False  # and not because we lost our role
         self.step: frozenset[Slot] = frozenset()  # what is held back
-        self._moves = moves
-        self._host = moves.host
+        self._ledger = ledger
+        self._host = ledger.host
+        self._on_step_changed, self._on_over = on_step_changed, on_over
         self._hold_us = hold_us
         self._keys: dict[Slot, dict[bytes, None]] = {}
         self._missed = False  # an effect did not say which keys it changes
@@ -184,12 +190,12 @@ class Export:
         self._proposed = False
         self._enter(Phase.OVER)
         self._release()
-        self._moves.on_export_over(self)
+        self._on_over(self)
 
     def _end(self) -> None:
         self._enter(Phase.END)
         self._until_us = self._host.now_us() + END_US
-        self._ask(MoveOver(self._moves.shard_map.ownership.encode()), lambda: self.stop(""))
+        self._ask(MoveOver(self._ledger.shard_map.ownership.encode()), lambda: self.stop(""))
 
     # -- which keys there are --------------------------------------------------------------------------
 
@@ -257,7 +263,7 @@ class Export:
         self._enter(Phase.HOLD)
         step = self.step = frozenset(chosen)
         self._until_us = self._host.now_us() + self._hold_us
-        self._moves.update_held()
+        self._on_step_changed()
         self._settling = self._host.settle(step, lambda settled: self._on_settled(step, settled))
 
     def _on_settled(self, step: frozenset[Slot], settled: bool) -> None:
@@ -321,11 +327,11 @@ class Export:
     def _decide(self) -> None:
         """Everything of the step is committed in the target."""
         if not self._proposed:
-            self._proposed = self._moves.give(self.step, self.to)
+            self._proposed = self._ledger.give(self.step, self.to)
 
     def on_record(self) -> None:
         """Our log says something new about slots."""
-        ownership = self._moves.record.ownership
+        ownership = self._ledger.record.ownership
         owners = {None if (since := ownership.since(slot)) is None else since.shard for slot in self.step}
         if self.phase is not Phase.DECIDE or owners != {self.to}:
             return
@@ -345,7 +351,7 @@ class Export:
         """Whoever waits for these slots need not any more."""
         if self.step:
             self.step = frozenset()
-            self._moves.update_held()
+            self._on_step_changed()
 
 
 def parsed(reply: bytes) -> tuple[bytes, list[bytes]]:

@@ -13,8 +13,10 @@
    (front/commands.py).
 """
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
+from azimuth.cluster.shard.slot_ledger import Settling, SlotLedger
 from azimuth.cluster.shard.slot_messages import (
     Item,
     MoveAnswer,
@@ -25,12 +27,9 @@ from azimuth.cluster.shard.slot_messages import (
     MoveQuestion,
     MoveRequest,
 )
-from azimuth.cluster.shard.slot_record import Incoming, MoveId, decode_ownership
+from azimuth.cluster.shard.slot_record import Incoming, MoveId, Ownership, decode_ownership
 from azimuth.cluster.shard.slots import key_slot
 from azimuth.cluster.types import NodeId
-
-if TYPE_CHECKING:
-    from azimuth.cluster.shard.slot_moves import Settling, SlotMoves
 
 SILENCE_US: Final = 1_000_000  # of the source, before we ask
 ASK_AGAIN_US: Final = 300_000
@@ -39,9 +38,10 @@ ASK_AGAIN_US: Final = 300_000
 class Import:
     """Of the primary: what a log need not remember. Another one begins with nothing."""
 
-    def __init__(self, moves: "SlotMoves") -> None:
-        self._moves = moves
-        self._host = moves.host
+    def __init__(self, ledger: SlotLedger, learn_news: Callable[[Ownership], None]) -> None:
+        self._learn_news = learn_news
+        self._ledger = ledger
+        self._host = ledger.host
         self.forget()
 
     def forget(self) -> None:
@@ -57,14 +57,14 @@ class Import:
     @property
     def holds_whole(self) -> bool:
         """Rule 6."""
-        return self._has_keys and self._moves.record.incoming is not None
+        return self._has_keys and self._ledger.record.incoming is not None
 
     # -- from the source -------------------------------------------------------------------------------
 
     def on_request(self, sender: NodeId, request: MoveRequest) -> None:
         if self._host.served_term() is None:
             return  # it will be said again
-        incoming = self._moves.record.incoming
+        incoming = self._ledger.record.incoming
         if incoming is not None and incoming.move == request.move:
             self._ask_us = self._host.now_us() + SILENCE_US
         self._last = sender, request
@@ -74,8 +74,8 @@ class Import:
             case MovePiece():
                 self._on_piece(sender, request, request.body)
             case MoveGiven():
-                self._moves.learn_news(decode_ownership(request.body.ownership))
-                if not self._moves.unclaimed:
+                self._learn_news(decode_ownership(request.body.ownership))
+                if not self._ledger.unclaimed:
                     self._has_keys = self._has_keys and not self._is_newest(request)
                     self._answer("")
             case MoveOver():
@@ -98,18 +98,18 @@ class Import:
         self._host.send_slots(sender, MoveAnswer(request.move, request.number, error))
 
     def _on_offer(self, request: MoveRequest, offer: MoveOffer) -> None:
-        record = self._moves.record
+        record = self._ledger.record
         if record.incoming is not None and record.incoming.move == request.move:
             self._answer("")
-        elif any(self._moves.shard_map.owner(slot) == self._moves.own for slot in offer.slots):
+        elif any(self._ledger.shard_map.owner(slot) == self._ledger.own for slot in offer.slots):
             self._answer("it owns some of them already")
         elif record.incoming is None and not record.leftovers & offer.slots:
-            self._knows = self._moves.change(incoming=Incoming(request.move, offer.slots))
+            self._knows = self._ledger.change(incoming=Incoming(request.move, offer.slots))
             self._has_keys = self._has_keys and not self._knows
         # Else the end of another move has to be known first, or its leftovers have to go.
 
     def _on_piece(self, sender: NodeId, request: MoveRequest, piece: MovePiece) -> None:
-        incoming = self._moves.record.incoming
+        incoming = self._ledger.record.incoming
         if self._done is not None and self._done[0] == request.move and request.number <= self._done[1]:
             self._answer("")
         elif self.executing or self._settling is not None:
@@ -134,7 +134,7 @@ class Import:
 
     def _may_take(self, incoming: Incoming, item: Item) -> bool:
         slot = key_slot(item.key)
-        return slot in incoming.slots and self._moves.shard_map.owner(slot) != self._moves.own
+        return slot in incoming.slots and self._ledger.shard_map.owner(slot) != self._ledger.own
 
     def _take(self, sender: NodeId, request: MoveRequest, piece: MovePiece) -> None:
         self.executing = len(piece.items)
@@ -155,14 +155,14 @@ class Import:
             self._host.execute(words, on_reply)
 
     def _on_over(self, request: MoveRequest, over: MoveOver) -> None:
-        moves = self._moves
-        moves.learn_news(decode_ownership(over.ownership))
-        incoming = moves.record.incoming
+        ledger = self._ledger
+        self._learn_news(decode_ownership(over.ownership))
+        incoming = ledger.record.incoming
         if incoming is None or incoming.move != request.move:
             self._answer("")
-        elif not moves.unclaimed and not self.executing and self._settling is None:
-            left = {slot for slot in incoming.slots if moves.shard_map.owner(slot) != moves.own}
-            moves.change(incoming=None, leftovers=moves.record.leftovers | left)
+        elif not ledger.unclaimed and not self.executing and self._settling is None:
+            left = {slot for slot in incoming.slots if ledger.shard_map.owner(slot) != ledger.own}
+            ledger.change(incoming=None, leftovers=ledger.record.leftovers | left)
 
     # -- by itself -------------------------------------------------------------------------------------
 
@@ -170,7 +170,7 @@ class Import:
         now_us = self._host.now_us()
         if self._settling is not None:
             self._settling.look()
-        incoming = self._moves.record.incoming
+        incoming = self._ledger.record.incoming
         if incoming is not None and now_us >= self._ask_us:
             self._ask_us = now_us + ASK_AGAIN_US
             primary = self._host.primary_of(incoming.move.source)

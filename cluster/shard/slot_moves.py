@@ -1,9 +1,8 @@
 """Slots move between shards: what one node of a shard knows, holds back and does about it.
 
 The protocol is in slot_export.py (the source) and slot_import.py (the target), the record that a shard's log
-keeps in slot_record.py. Here is what both need:
+keeps in slot_record.py and slot_ledger.py. This module drives both sides, and owns:
 
-* **the record**: only a primary changes it, one change after the other, each by an entry in its log;
 * **what is held back** (`held`): slots that are being copied away; and slots that are ours, as others have
   told us, while our own log does not say so, or our engine has not yet applied all that it says;
 * **the news**: every node learns who owns what, at once from the primary that commits it, later by gossip;
@@ -11,14 +10,13 @@ keeps in slot_record.py. Here is what both need:
   up. Its primary finds and deletes them, through its engine and so on all replicas.
 """
 
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
-from typing import Any, Final, Protocol
+from collections.abc import Iterable
+from typing import Final
 
-from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.shard.shard_map import ShardMap
 from azimuth.cluster.shard.slot_export import SCAN_KEYS, Export, parsed
 from azimuth.cluster.shard.slot_import import Import
+from azimuth.cluster.shard.slot_ledger import SlotLedger, SlotsHost
 from azimuth.cluster.shard.slot_messages import (
     MoveAnswer,
     MoveOver,
@@ -31,91 +29,30 @@ from azimuth.cluster.shard.slot_record import (
     MoveId,
     Ownership,
     Since,
-    SlotRecord,
     decode_ownership,
     decode_record,
 )
 from azimuth.cluster.shard.slots import key_slot
-from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Slot, Term
+from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Slot
 
 SLOTS_MAX: Final = 1_024  # of one move: the names of their keys are kept in memory
 HOLD_US: Final = 500_000
 HOLD_US_MAX: Final = 60_000_000
 
 
-class Settling(Protocol):
-    def look(self) -> None:
-        """Call it every tick."""
-        ...
-
-
-class SlotsHost(Protocol):
-    @property
-    def orphans(self) -> frozenset[Slot]:
-        """Of shards that are gone: given to somebody long ago (roster.py)."""
-        ...
-
-    def now_us(self) -> int: ...
-    def primary_of(self, shard: ShardId) -> NodeId | None:
-        """As far as we know."""
-        ...
-
-    def send_slots(self, to: NodeId, message: SlotMessage) -> None:
-        """It may get lost."""
-        ...
-
-    def broadcast(self, news: SlotNews) -> None: ...
-
-    def served_term(self) -> Term | None:
-        """The term in which we are our shard's primary; None if we aren't, or hand over."""
-        ...
-
-    def execute(self, words: Sequence[bytes], on_reply: Callable[[bytes], None]) -> None:
-        """With every right. The reply comes when it is committed, or never."""
-        ...
-
-    def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None: ...
-
-    def propose_slots(self, record: bytes) -> None:
-        """An entry of kind SLOTS. Raises NotLeader."""
-        ...
-
-    def settle(self, slots: frozenset[Slot], on_settled: Callable[[bool], None]) -> Settling:
-        """Whatever clients have sent for these slots, and what may change any key, comes to its end and is
-        committed. False: the engine refuses to say. Never called at once."""
-        ...
-
-    def offsets(self) -> tuple[Offset, Offset]:
-        """Of the effect stream: committed, and applied by our engine."""
-        ...
-
-    def on_slots_given(self, slots: frozenset[Slot]) -> None:
-        """They are another shard's from now on."""
-        ...
-
-    def on_route_changed(self) -> None:
-        """Commands that wait may go on."""
-        ...
-
-
-class SlotMoves:
+class SlotMoves(SlotLedger):
     def __init__(self, host: SlotsHost, shard_map: ShardMap, own: ShardId, log: Log) -> None:
-        self.host = host
-        self.shard_map = shard_map
-        self.own = own
-        self.record = SlotRecord()
+        super().__init__(host, shard_map, own)
         self.export: Export | None = None
         self.last: Export | None = None  # the last move from here that has ended
         self.held: frozenset[Slot] = frozenset()
-        self.unclaimed: frozenset[Slot] = frozenset()  # ours, and our log does not say so yet
         self._log = log
         self._number = host.now_us()  # of the last move: another in each life of the node
-        self._proposed = (Term(0), 0)  # a change under way: its term and version
         self._behind: tuple[frozenset[Slot], Offset | None] | None = (
             None  # new ones, when our engine is there
         )
         self._sweeping: object = None
-        self.incoming = Import(self)
+        self.incoming = Import(self, self.learn_news)
 
     # -- the record ------------------------------------------------------------------------------------
 
@@ -160,30 +97,6 @@ class SlotMoves:
             if self.export is not None:
                 self.export.on_record()
             self.incoming.on_record()
-
-    def change(self, **fields: Any) -> bool:
-        """Put a record with these fields into our log. False if that cannot be now: try again."""
-        term = self.host.served_term()
-        if term is None or (self._proposed[0] == term and self._proposed[1] > self.record.version):
-            return False
-        record = replace(self.record, version=self.record.version + 1, **fields)
-        try:
-            self.host.propose_slots(record.encode())
-        except NotLeader:
-            return False
-        self._proposed = term, record.version
-        return True
-
-    def give(self, slots: frozenset[Slot], to: ShardId) -> bool:
-        """The decision: from the commit of this record on they are another shard's."""
-        given = self.record.ownership.merged(self.shard_map.ownership).given(slots, to)
-        return self.change(ownership=given, leftovers=self.record.leftovers | slots)
-
-    def owned(self) -> Iterable[str]:
-        """Our slots as our log has them, as ranges: for a manifest."""
-        logged = ShardMap(self.shard_map.topology)
-        logged.learn_slots(self.record.ownership)
-        return [f"{first}-{last}" for first, last in logged.slots_of(self.own)]
 
     # -- who owns what ---------------------------------------------------------------------------------
 
@@ -266,11 +179,12 @@ class SlotMoves:
         if foreign or self.unclaimed & wanted:
             raise ValueError(f"shard {self.own} does not own slot {foreign[0] if foreign else min(wanted)}")
         self._number += 1
-        self.export = Export(self, MoveId(self.own, term, self._number), wanted, to, hold_us)
+        move = MoveId(self.own, term, self._number)
+        self.export = Export(self, move, wanted, to, hold_us, self.update_held, self._on_export_over)
         self._log.info("move_started", slots=len(wanted), to=to)
         return self.export
 
-    def on_export_over(self, export: Export) -> None:
+    def _on_export_over(self, export: Export) -> None:
         self.export = None
         self.last = export
         self._log.info("move_over", to=export.to, left=len(export.left), trouble=export.trouble)

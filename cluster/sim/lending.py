@@ -92,6 +92,7 @@ class SimLending(Lending):
         assert process.wal is not None
         self._process = process
         self._express = express
+        self._on_peer_messages = node.on_peer_messages
         self._wal: SimWal = process.wal
         self._sim_links: dict[NodeId, SimLink] = {}
         self._due_us = 0  # when the next turn comes by itself; 0: none does
@@ -113,7 +114,7 @@ class SimLending(Lending):
     def count(self, sent: int, received: int) -> None: ...
 
     def deliver(self, peer: NodeId, message: bytes) -> None:
-        self._node.on_peer_messages(peer, [decode_message(message)])
+        self._on_peer_messages(peer, [decode_message(message)])
 
     # -- what comes ------------------------------------------------------------------------------------
 

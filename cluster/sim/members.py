@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import ConfigError, NotLeader
 from azimuth.cluster.shard.members import members_of, newcomer_like
-from azimuth.cluster.shard.replica import Serving
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.process import Ending, Machine
 from azimuth.cluster.types import Az, ShardId
 

@@ -44,7 +44,7 @@ from azimuth.cluster.raft.journal import Written
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState, Membership, TimeoutNow, VoteResponse
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.install import GIVE_UP_US
-from azimuth.cluster.shard.replica import Serving
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot_store import KEPT
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.history import Violation
@@ -276,7 +276,7 @@ class Safety:
     def _check_promise(self, process: "SimProcess", to: NodeId) -> None:
         """A pre-vote was given a turn ago. A promise to a leader that is older than that is broken (7)."""
         raft = self._raft(process)
-        clock = raft._clock
+        clock = raft.clock
         kept_us = clock.promise_us - (clock.promise_ticked_us - clock.ticked_us)
         assert not 2 * clock.tick_us < kept_us < clock.promise_us, (
             f"{process.id} helps {to} to campaign {kept_us // 1000} ms after it heard from a leader"
@@ -324,7 +324,7 @@ class Safety:
         """What looks at this process after every event. Cheap when nothing has changed: it is the hottest
         function of a run."""
         raft = self._raft(process)
-        log = raft._log
+        log = raft.log
         replica = process.node.replica  # type: ignore[union-attr]
         view = self._views[process.id]
         view.term = self._disks[process.id].hard_state.term  # a restart forgets what was not durable
@@ -343,7 +343,7 @@ class Safety:
                 or raft.role is not view.role
                 or not events % ROLES_CHECK_EVERY
             ):
-                invariants.check_roles(raft)
+                invariants.check_roles(raft, raft._leadership)
                 if raft.term != view.term or raft.role is not view.role:
                     self._on_role(process, raft, view)
                 if not events % WINDOW_CHECK_EVERY:
@@ -374,7 +374,7 @@ class Safety:
         known = shard.leaders.setdefault(raft.term, process.id)
         assert known == process.id, f"term {raft.term} has two leaders, {known} and {process.id} (1)"
         votes = {voter: int(shard.votes.get((voter, raft.term)) == process.id) for voter in shard.nodes}
-        assert raft._quorum.value(votes) == 1, (
+        assert raft.quorum.value(votes) == 1, (
             f"{process.id} leads term {raft.term} without a quorum's votes (1)"
         )
         shard.elected_us.setdefault(raft.term, self._sim.world.now)
@@ -427,7 +427,7 @@ class Safety:
                 committed.append(term)
                 shard.committed_in.append(raft.term)
                 if raft.is_leader:
-                    shard.quorum = raft._quorum
+                    shard.quorum = raft.quorum
                 self._check_durable(shard, index)
                 if entry.kind is EntryKind.EFFECTS:
                     assert _is_whole(entry.payload[HEADER_BYTES:]), (

@@ -10,7 +10,8 @@ from azimuth.cluster.node.clients import PARKED_BYTES_MAX
 from azimuth.cluster.node.node import UNWRITTEN_BYTES_MAX
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.shard.access import Access, User
-from azimuth.cluster.shard.replica import DRAIN_LIMIT_US, Serving
+from azimuth.cluster.shard.replica import DRAIN_LIMIT_US
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import NodeId
 from tests.node.world import Member, World
 

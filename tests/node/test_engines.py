@@ -7,7 +7,8 @@ import pytest
 from azimuth.cluster.node import Node
 from azimuth.cluster.raft.roles import RoleEvent
 from azimuth.cluster.shard.peer import PeerMessage
-from azimuth.cluster.shard.replica import Serving, ShardReplica
+from azimuth.cluster.shard.replica import ShardReplica
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.model.replies import Refused
 from azimuth.cluster.types import NodeId
 from tests.node.world import Member, World, text_code

@@ -11,7 +11,7 @@ from azimuth.cluster.node import Node
 from azimuth.cluster.shard.gossip import Gossip, MembersRecord
 from azimuth.cluster.shard.members import members_of
 from azimuth.cluster.shard.peer import PeerMessage
-from azimuth.cluster.shard.replica import Serving
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.slot_record import Ownership, Run, Since
 from azimuth.cluster.shard.slots import key_slot
 from azimuth.cluster.types import NodeId, ShardId
@@ -280,8 +280,8 @@ def test_who_begins_anew_without_its_log_still_knows_the_newest_members() -> Non
     node.hear_members(MembersRecord(node.shard.id, 9, members_of([one, two, four]).encode()))
     node._recovering = True
     node._build(node.replica.engine, [])
-    assert node.raft._recollection is not None
-    assert node.raft._recollection.others() == [two.id, four.id]
+    assert node.raft.recollection is not None
+    assert node.raft.recollection.others() == [two.id, four.id]
 
 
 def test_nobody_is_sent_to_a_member_that_serves_no_clients() -> None:

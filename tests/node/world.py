@@ -19,7 +19,7 @@ from azimuth.cluster.node import Node, NodeSettings
 from azimuth.cluster.raft import MemoryStorage, RaftConfig
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.shard.peer import PeerMessage
-from azimuth.cluster.shard.replica import Serving
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.ticks import Ticks
 from azimuth.cluster.types import Az, NodeId, NullLog

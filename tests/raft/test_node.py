@@ -214,7 +214,7 @@ def test_old_entries_leave_memory_and_are_read_from_storage() -> None:
     for number in range(100):
         peer.node.propose(EntryKind.EFFECTS, b"%d" % number)
         peer.answer(peer.settle())
-    assert len(peer.node._log.window()) < 20
+    assert len(peer.node.log.window()) < 20
     found = peer.node.entries(Index(2), Index(101), 1 << 20)
     assert [entry.payload for entry in found] == [b"%d" % number for number in range(100)]
     assert peer.node.term_at(Index(5)) == 1

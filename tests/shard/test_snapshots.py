@@ -18,7 +18,7 @@ from azimuth.cluster.raft.messages import AppendEntries, Entry, HardState
 from azimuth.cluster.raft.storage import MemoryStorage, SnapshotMark
 from azimuth.cluster.shard import snapshot_store as store
 from azimuth.cluster.shard.peer import PeerMessage
-from azimuth.cluster.shard.replica import Serving
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot import DATA_SUFFIX, Snapshot, snapshot_name
 from azimuth.cluster.shard.snapshots import ShardSnapshots, SnapshotPolicy
 from azimuth.cluster.sim.model.engine import ModelEngine

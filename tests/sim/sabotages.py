@@ -11,8 +11,8 @@ SNAPSHOTS, SNAPSHOT_STORE = "cluster/shard/snapshots.py", "cluster/shard/snapsho
 RECOLLECTION, INSTALL = "cluster/raft/recollection.py", "cluster/shard/install.py"
 STREAM, SHARD_MAP = "cluster/shard/stream.py", "cluster/shard/shard_map.py"
 SLOT_MOVES, SLOT_EXPORT = "cluster/shard/slot_moves.py", "cluster/shard/slot_export.py"
-SLOT_IMPORT = "cluster/shard/slot_import.py"
-SEALING = "cluster/raft/sealing.py"
+SLOT_IMPORT, SLOT_LEDGER = "cluster/shard/slot_import.py", "cluster/shard/slot_ledger.py"
+SEALING, STATE = "cluster/raft/sealing.py", "cluster/raft/state.py"
 SESSION, LANES = "cluster/front/session.py", "cluster/node/lanes.py"
 
 
@@ -42,13 +42,13 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         1,
         ELECTIONS,
-        "        node._after_persist.append((from_node, VoteResponse(node.term, granted)))",
-        "        node._messages.append((from_node, VoteResponse(node.term, granted)))",
+        "        node.after_persist.append((from_node, VoteResponse(node.term, granted)))",
+        "        node.messages.append((from_node, VoteResponse(node.term, granted)))",
         "a vote leaves before it is durable",
     ),
     Mutant(
         1,
-        NODE,
+        STATE,
         "        self.vote = storage.hard_state.vote",
         "        self.vote = None",
         "a restarted node has forgotten its vote",
@@ -91,8 +91,8 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         5,
         NODE,
-        "        durable = reply.match_index <= self._log.stable_index and self._durable_term == self.term",
-        "        durable = self._durable_term == self.term",
+        "        durable = reply.match_index <= self.log.stable_index and self.durable_term == self.term",
+        "        durable = self.durable_term == self.term",
         "a follower acknowledges entries before they are durable",
     ),
     Mutant(
@@ -146,9 +146,9 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         8,
-        RECOLLECTION,
-        "    if recollection.suffices(node.term, node.leader, held):",
-        "    if node._listens:",
+        NODE,
+        "        if recollection.suffices(self.term, self.leader, held):",
+        "        if self._listens:",
         "who has lost its disk votes as soon as it knows the term",
     ),
     Mutant(
@@ -245,8 +245,8 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         15,
         NODE,
-        "        self._log.maybe_commit(min(message.commit_index, verified))",
-        "        self._log.maybe_commit(min(message.commit_index, self._log.last_index))",
+        "        self.log.maybe_commit(min(message.commit_index, verified))",
+        "        self.log.maybe_commit(min(message.commit_index, self.log.last_index))",
         "a follower commits what it has not compared",
     ),
     Mutant(
@@ -267,9 +267,9 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         17,
-        NODE,
-        "        self._quorum = Quorum(membership)",
-        "        self._quorum = Quorum(self._memberships._found[0][1])",
+        STATE,
+        "        self.quorum = Quorum(membership)",
+        "        self.quorum = Quorum(self.memberships._found[0][1])",
         "whoever was removed still counts",
     ),
     Mutant(
@@ -387,14 +387,14 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         25,
         LEADERSHIP,
-        "        return self._node._quorum.value(heard) < impatient_before_us",
+        "        return self._node.quorum.value(heard) < impatient_before_us",
         "        return False",
         "a leader that hears nobody leads on",
     ),
     Mutant(
         25,
         ELECTIONS,
-        "            and not node._has_promised()\n            and could_lead",
+        "            and not node.has_promised()\n            and could_lead",
         "            and could_lead",
         "a pre-vote is granted although a leader is alive",
     ),
@@ -408,7 +408,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         27,
         NODE,
-        "        changed = truncated is not None and self._memberships.truncate(truncated)",
+        "        changed = truncated is not None and self.memberships.truncate(truncated)",
         "        changed = False",
         "a membership that was cut off with its entry still holds",
         sweep=False,
@@ -463,7 +463,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "        index = verified\n"
         "        if not message.entries:\n"
         "            reply = AppendResponse(self.term, True, index, log.term(index), message.round)\n"
-        "            self._messages.append((leader, reply))\n"
+        "            self.messages.append((leader, reply))\n"
         "            return\n",
         "a heartbeat is answered with what is in memory",
     ),
@@ -497,7 +497,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         35,
-        SLOT_MOVES,
+        SLOT_LEDGER,
         "        return self.change(ownership=given, leftovers=self.record.leftovers | slots)",
         "        self.host.broadcast(SlotNews(given.encode()))\n"
         "        return self.change(ownership=given, leftovers=self.record.leftovers | slots)",

@@ -8,7 +8,7 @@ from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.session import Session
 from azimuth.cluster.node import Node, NodeSettings
 from azimuth.cluster.shard.peer import PeerMessage
-from azimuth.cluster.shard.replica import Serving
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.process import SimProcess
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport

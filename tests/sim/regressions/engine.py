@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.shard.replica import Serving
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.stream import encode_effects
 from azimuth.cluster.sim.client import Driver
 from azimuth.cluster.sim.history import Op, Result

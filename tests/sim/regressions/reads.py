@@ -126,7 +126,7 @@ def _core_waits() -> list[str]:
     )
     node = story.group.node("1")
     story.expect(node.is_leader and node.commit_index == 0, "the story has gone wrong")
-    story.expect(not node.read_confirmed(node._round + 1), "a read confirmed before the no-op")
+    story.expect(not node.read_confirmed(node.round + 1), "a read confirmed before the no-op")
     story.expect(not any(node.read_confirmed(number) for number in range(1, 50)), "a read before the no-op")
     story.expect(not node.lease_valid(story.group.now_us), "a lease before the no-op")
     story.tell("release 2; deliver; run 50")

@@ -1,0 +1,112 @@
+"""What a member is in every role: term, vote, log, membership, clock, and the messages it has yet to send.
+
+Elections, a leadership and the invariants work on this. Only this package changes it.
+"""
+
+import random
+
+from azimuth.cluster.raft.config import RaftConfig
+from azimuth.cluster.raft.election_clock import ElectionClock
+from azimuth.cluster.raft.log import RaftLog
+from azimuth.cluster.raft.membership import MembershipLog, decode_membership
+from azimuth.cluster.raft.messages import (
+    Message,
+)
+from azimuth.cluster.raft.quorum import Quorum
+from azimuth.cluster.raft.recollection import Recollection
+from azimuth.cluster.raft.roles import TRANSITIONS, Role, RoleEvent
+from azimuth.cluster.raft.storage import LogStorage
+from azimuth.cluster.types import Index, Log, NodeId, Term
+
+
+class RaftState:
+    def __init__(
+        self,
+        node_id: NodeId,
+        memberships: MembershipLog,
+        config: RaftConfig,
+        storage: LogStorage,
+        applied: Index,
+        rng: random.Random,
+        now_us: int,
+        events: Log,
+    ) -> None:
+        self.node_id = node_id
+        self.config = config
+        self.events = events
+        self.log = RaftLog(storage, config.cache_bytes_max, applied)
+        self.memberships = memberships
+        known_index = max(applied, memberships.newest_index)
+        for index in storage.memberships:
+            if index > known_index:
+                (entry,) = storage.entries(index, index, 0)
+                self.memberships.append(index, decode_membership(entry.payload))
+
+        self.role = Role.FOLLOWER
+        self.term = storage.hard_state.term
+        self.vote = storage.hard_state.vote
+        if self.log.last_term > self.term:  # the log was lost, and a snapshot was not
+            self.term, self.vote = self.log.last_term, None
+        self.leader: NodeId | None = None
+
+        is_new = self.term == 0 and self.log.last_index == 0
+        self.clock = ElectionClock(config, rng, now_us, is_new=is_new)
+        self.round = 0  # last round drawn by any of our leaderships
+        self.go_by_newest_membership()
+        self.was_told_to_lead = False  # by the last leader, when we last campaigned
+
+        self.durable_term = storage.hard_state.term
+        self.handed_hard_state = storage.hard_state
+        self.messages: list[tuple[NodeId, Message]] = []
+        self.after_persist: list[tuple[NodeId, Message]] = []
+        self.recollection: Recollection | None = None  # while recovering
+
+    @property
+    def is_learner(self) -> bool:
+        """It replicates but neither campaigns nor counts (4.2.1). True also for a node outside its
+        membership."""
+        return self.node_id not in self.quorum.voters
+
+    @property
+    def membership_index(self) -> Index:
+        """Of the entry that says `membership`; that may not be committed yet."""
+        return self.memberships.newest_index
+
+    @property
+    def must_hand_over(self) -> bool:
+        """It leads, and is not to belong to the group any more: the change waits for another leader."""
+        return self.role is Role.LEADER and self.node_id not in self.membership.voters
+
+    @property
+    def recovering(self) -> bool:
+        """It lost its memory: it neither votes nor campaigns (recollection.py)."""
+        return self.recollection is not None
+
+    def has_promised(self) -> bool:
+        """Votes are refused now. A leader refuses them until check-quorum deposes it."""
+        return self.role is Role.LEADER or self.clock.has_promised()
+
+    def move(self, event: RoleEvent) -> None:
+        self.role = TRANSITIONS[self.role][event]
+
+    def set_term(self, term: Term, vote: NodeId | None) -> None:
+        assert term > self.term, "terms only rise"
+        self.term = term
+        self.vote = vote
+        self.leader = None
+
+    def restart_clock(self) -> None:
+        self.clock.restart(is_new=self.term == 0 and self.log.last_index == 0)
+
+    def go_by_newest_membership(self) -> None:
+        membership = self.membership = self.memberships.newest
+        self.quorum = Quorum(membership)
+        self.peers = tuple(sorted(membership.members - {self.node_id}))
+        if self.memberships.newest_index:
+            self.events.info(
+                "membership",
+                index=self.memberships.newest_index,
+                voters=sorted(membership.voters),
+                outgoing=sorted(membership.outgoing),
+                learners=sorted(membership.learners),
+            )
