@@ -251,30 +251,48 @@ def verify(name: str, engine: str | None, directory: Path, store: str | None, as
 def export(name: str, target: Path, directory: Path, store: str | None, as_json: bool) -> None:
     """Write a snapshot as RDB files, one for each shard.
 
-    Valkey and Redis load them from version 7.2 on. Files with hash fields that expire need Valkey 9, and
-    those with functions that say `server.…` need Valkey 8; the command warns of these.
+    Valkey and Redis load them from version 7.2 on. Files with hash fields that expire need Valkey 9.
+    Functions that say `server.…`, which only Valkey knows, are written with `redis.…`; the command warns.
 
     \b
     Example:
         azimuth snapshot export before-upgrade --to rdb
     """
-    from azimuth.cluster.control.snapshots.functions import only_for_valkey
+    from azimuth.cluster.control.snapshots.functions import make_portable
     from azimuth.cluster.control.snapshots.sets import export_set
-    from azimuth.cluster.runtime.valkey_binary import find_engine
 
+    libraries: dict[str, bool] = {}
     with bar() as report:
-        paths = export_set(open_store(store, directory), name, target, report, key_provider(directory))
-    libraries = only_for_valkey(find_engine(None), paths[0])  # every shard has all functions
+        paths = export_set(
+            open_store(store, directory),
+            name,
+            target,
+            report,
+            key_provider(directory),
+            lambda path: libraries.update(make_portable(path)),
+        )
+    rewritten = sorted(library for library, is_portable in libraries.items() if is_portable)
     if as_json:
         files = [str(path.absolute()) for path in paths]
-        print_json({"name": name, "files": files, "functions_only_for_valkey": libraries})
+        print_json(
+            {
+                "name": name,
+                "files": files,
+                "functions_only_for_valkey": sorted(libraries),
+                "functions_rewritten": rewritten,
+            }
+        )
     else:
         for path in paths:
             click.echo(path)
-    if libraries:
+    for library in sorted(libraries):
+        outcome = (
+            "the files say `redis.…` instead"
+            if library in rewritten
+            else "write `redis.…` there, or Redis may refuse these files"
+        )
         click.echo(
-            f"azimuth: the functions of {', '.join(libraries)} say `server.…`: only Valkey from 8 on loads "
-            "these files (with `redis.…` instead, all do)",
+            f"azimuth: warning: the functions of {library} say `server.…`, which needs Valkey 8: {outcome}",
             err=True,
         )
 

@@ -14,8 +14,8 @@ Dispositions:
 | LOCAL | the front: state of the connection, what needs no data |
 | TRANSACTION | the front gathers, the engine executes at EXEC |
 | PLAIN | the engine, on the lane that all sessions share |
-| BLOCKING | the engine, on a lane of the session's own: the reply may take for ever, or must overtake a
-busy script | | PUBSUB | the engine, on a connection for what comes unasked (pubsub.py) |
+| BLOCKING | the engine, on the session's own lane: it may wait for ever, or must overtake a script |
+| PUBSUB | the engine, on a connection for what comes unasked (pubsub.py) |
 | REFUSED | nobody; `CommandSpec.refusal` says why |
 
 XREAD and XREADGROUP block only with BLOCK, and COPY is refused only towards another database: for these
@@ -38,6 +38,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import CrossSlot, EngineError, Err
+from azimuth.cluster.front.lua import COMMENT_OR_STRING
 from azimuth.cluster.front.resp import strict_integer
 from azimuth.cluster.shard.slots import key_slot, tag_prefix
 from azimuth.cluster.types import Slot
@@ -173,14 +174,15 @@ _ABOUT_CLUSTERS: Final = frozenset({"asking", "cluster"})  # libraries ask these
 _UNKNOWN: Final = "unknown to this version of azimuth"
 _WRITES_WITHOUT_FLAG: Final = _names("eval evalsha fcall pfcount publish spublish")
 # In a script: what may lose writes, and everything in which the same words say nothing.
-_LOSES_WRITES: Final = re.compile(rb"set_repl|flushall|flushdb|select|swapdb|\bmove\b", re.IGNORECASE)
-_LUA_TEXT: Final = re.compile(
-    rb"--\[(=*)\[.*?\]\1\]|--[^\n]*|\[(=*)\[.*?\]\2\]|\"(?:\\.|[^\"\\\n])*\"|'(?:\\.|[^'\\\n])*'", re.DOTALL
+_LOSES_WRITES: Final = re.compile(
+    rb"set_repl|flushall|flushdb|select|swapdb|\b(?:move|copy|db)\b", re.IGNORECASE
 )
+_LUA_TEXT: Final = re.compile(COMMENT_OR_STRING, re.DOTALL)
 _LUA_KEEPS_WRITES: Final = re.compile(rb"[.:]\s*set_repl\b|\[\s*\"set_repl\"")
 _LUA_FLUSHES: Final = re.compile(rb"\bp?call\s*\(?\s*\"(?i:flushall|flushdb)\"")
 _LUA_SELECTS: Final = re.compile(rb"\bp?call\s*\(?\s*\"(?i:select)\"\s*,(?!\s*\"?0\"?\s*\))")
 _LUA_MOVES: Final = re.compile(rb"\bp?call\s*\(?\s*\"(?i:swapdb|move)\"")
+_LUA_COPIES: Final = re.compile(rb"\bp?call\s*\(\s*\"(?i:copy)\"[^)]*\"(?i:db)\"\s*,(?!\s*\"?0\"?\s*[,)])")
 _SPELLINGS_MAX: Final = 4096  # remembered spellings of names; the usual two of each are always there
 
 
@@ -420,7 +422,7 @@ def _loses_writes(args: Sequence[bytes]) -> bool:
     """A script that keeps its effects from replicas, or that deletes all there is: also what another shard is
     giving to this one just now; or that writes where no client comes, and no move of slots. Hidden well
     enough it gets through."""
-    return _says(args, _LUA_KEEPS_WRITES, _LUA_FLUSHES, _LUA_SELECTS, _LUA_MOVES)
+    return _says(args, _LUA_KEEPS_WRITES, _LUA_FLUSHES, _LUA_SELECTS, _LUA_MOVES, _LUA_COPIES)
 
 
 def _keeps_writes(args: Sequence[bytes]) -> bool:
@@ -449,9 +451,9 @@ def _with_variant(spec: CommandSpec) -> CommandSpec:
     match spec.full_name:
         case "eval" | "script|load" | "function|load":
             refusal = (
-                f"'{spec.full_name}' is refused: a script's set_repl keeps writes from the log, SELECT, MOVE "
-                "and SWAPDB lead them to where no client is, and FLUSHALL or FLUSHDB could take keys that "
-                "another shard is giving to this one"
+                f"'{spec.full_name}' is refused: a script's set_repl keeps writes from the log, SELECT, "
+                "MOVE, SWAPDB and COPY with DB lead them to where no client is, and FLUSHALL or FLUSHDB "
+                "could take keys that another shard is giving to this one"
             )
             variant = replace(spec, disposition=Disposition.REFUSED, refusal=refusal)
             return replace(spec, variant=variant, varies=_keeps_writes if spec.together else _loses_writes)

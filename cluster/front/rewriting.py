@@ -41,15 +41,19 @@ def rewrite_elements(reply: bytes, rewrites: Mapping[int, Rewrite]) -> bytes:
     """The reply to EXEC: an array, unless it was refused."""
     if is_busy(reply):
         return ABORTED + reply[1:]
-    if reply[:1] != b"*" or not rewrites:
+    return change_elements(reply, lambda place, one: rewrites.get(place, bytes)(one)) if rewrites else reply
+
+
+def change_elements(reply: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
+    """Of an array: `change` gets each element after its place. Other replies stay."""
+    if reply[:1] != b"*":
         return reply
     position = reply.index(b"\r\n") + 2
     pieces = [reply[:position]]
     place = 0
     while position < len(reply):
         end = reply_end(reply, position)
-        element = reply[position:end]
-        pieces.append(rewrites[place](element) if place in rewrites else element)
+        pieces.append(change(place, reply[position:end]))
         position = end
         place += 1
     return b"".join(pieces)

@@ -1,10 +1,7 @@
 """Scripts in a cluster, although the engine that runs them is a single server.
 
 * The flags in a script's first line count for EVALSHA as for EVAL, so those that matter here are remembered.
-* A script that names INFO gets a prelude, by which it reads there what clients read about the node's place.
-  The engine knows it by another digest then, which no client sees.
-
-Left out: functions. Their text is data: it stands in the log and in snapshots, which other servers load.
+* A script that calls INFO is edited (lua.py). The engine knows it by another digest, which no client sees.
 """
 
 import hashlib
@@ -14,11 +11,12 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import Err
+from azimuth.cluster.front import lua
 from azimuth.cluster.front.commands import CommandSpec
 from azimuth.cluster.front.resp import Command, encode_bulk, encode_command
-from azimuth.cluster.front.rewriting import Rewrite
+from azimuth.cluster.front.rewriting import Rewrite, change_elements, change_pairs
 
-KNOWN_MAX: Final = 4096  # of one with a prelude that is forgotten, clients hear NOSCRIPT and load it again
+KNOWN_MAX: Final = 4096  # of an edited one that is forgotten, clients hear NOSCRIPT and load it again
 _TEXT_AT: Final = {"eval": 1, "eval_ro": 1, "script|load": 2}
 _DIGESTS_AT: Final = {
     "evalsha": slice(1, 2),
@@ -28,20 +26,6 @@ _DIGESTS_AT: Final = {
 }
 ABOUT_SCRIPTS: Final = frozenset({*_TEXT_AT, *_DIGESTS_AT})
 _FLAGS: Final = re.compile(rb"#![^\n]*\bflags=(\S*)")
-_INFO: Final = re.compile(rb"""call\s*\(?\s*(?:["']|\[\[)(?i:info)\b""")
-_PRELUDE: Final = (
-    b"local redis = (function(engine, facts) "
-    b"local function fact(name) return facts[name] and '\\n' .. name .. ':' .. facts[name] end "
-    b"local function told(text) return (text:gsub('\\n([%%w_]+):[^\\r\\n]*', fact)) end "
-    b"local function through(call) return function(...) "
-    b"local reply = call(...) "
-    b"if tostring((...)):lower() ~= 'info' then return reply end "
-    b"if type(reply) == 'string' then return told(reply) end "
-    b"if reply.verbatim_string then reply.verbatim_string.string = told(reply.verbatim_string.string) end "
-    b"return reply end end "
-    b"return setmetatable({call = through(engine.call), pcall = through(engine.pcall)}, {__index = engine}) "
-    b"end)(redis, {%b}); local server = redis; "
-)
 
 
 class _Known(NamedTuple):
@@ -53,7 +37,7 @@ class Scripts:
     def __init__(self, place: Callable[[], Mapping[str, object]]) -> None:
         """`place`: fields of INFO that never change."""
         self._place = place
-        self._known: dict[bytes, _Known] = {}  # by the clients' digest; only those with flags or a prelude
+        self._known: dict[bytes, _Known] = {}  # by the clients' digest; only those with flags or edits
 
     def may_write(self, command: Command, spec: CommandSpec) -> bool:
         """Of any command. Raises Err for a script that says that it is not for clusters."""
@@ -65,7 +49,7 @@ class Scripts:
             known = self._known.get(command.args[1].lower())
             flags = known.flags if known else []
         if b"no-cluster" in flags and not spec.together:
-            raise Err("Can not run script on cluster, 'no-cluster' flag is set.")
+            raise Err(lua.NO_CLUSTER)
         return spec.is_write and b"no-writes" not in flags
 
     def for_engine(self, command: Command, spec: CommandSpec) -> tuple[bytes, Rewrite | None]:
@@ -83,7 +67,7 @@ class Scripts:
                 return command.raw, None
             theirs, ours = command.args[digests][0].lower(), args[digests][0]
         if spec.full_name == "script|show":
-            return encode_command(args), self._without_prelude
+            return encode_command(args), _as_written
         return encode_command(args), partial(_with_digest, theirs, ours)
 
     def _engines(self, digest: bytes) -> bytes:
@@ -92,24 +76,25 @@ class Scripts:
 
     def _learn(self, text: bytes) -> bytes:
         """Returns what the engine runs."""
-        flags, runs = _flags_of(text), text
-        if _INFO.search(text):
-            at = text.find(b"\n") + 1 if text.startswith(b"#!") else 0
-            runs = text[:at] + self._prelude() + text[at:]
+        flags, runs = _flags_of(text), lua.script_for_engine(text, self._place)
         if flags or runs is not text:
             self._known[_digest(text)] = _Known(flags, _digest(runs))
             if len(self._known) > KNOWN_MAX:
                 del self._known[next(iter(self._known))]
         return runs
 
-    def _prelude(self) -> bytes:
-        facts = (f"{name} = [==[{value}]==]" for name, value in self._place().items())
-        return _PRELUDE % ", ".join(facts).encode()
 
-    def _without_prelude(self, reply: bytes) -> bytes:
-        if reply[:1] != b"$":
-            return reply
-        return encode_bulk(reply.partition(b"\r\n")[2][:-2].replace(self._prelude(), b"", 1))
+def libraries_as_written(reply: bytes) -> bytes:
+    """The reply to FUNCTION LIST."""
+
+    def field(name: bytes, head: bytes, value: bytes) -> bytes:
+        return head + (_as_written(value) if name == b"library_code" else value)
+
+    return change_elements(reply, lambda place, library: change_pairs(library, field))
+
+
+def _as_written(reply: bytes) -> bytes:
+    return encode_bulk(lua.as_written(reply.partition(b"\r\n")[2][:-2])) if reply[:1] == b"$" else reply
 
 
 def _flags_of(text: bytes) -> list[bytes]:

@@ -7,7 +7,7 @@ from azimuth.cluster.front.commands import CommandSpec
 from azimuth.cluster.front.connection import OK
 from azimuth.cluster.front.resp import Command, encode_command, strict_integer
 from azimuth.cluster.front.rewriting import Rewrite
-from azimuth.cluster.front.scripts import ABOUT_SCRIPTS
+from azimuth.cluster.front.scripts import ABOUT_SCRIPTS, libraries_as_written
 from azimuth.cluster.front.session_host import Likeness, SessionHost
 
 
@@ -19,6 +19,8 @@ def translated(
     rewrite: Rewrite | None = None
     if name in ABOUT_SCRIPTS:
         raw, rewrite = likeness.scripts.for_engine(command, spec)
+    elif name == "function|list":
+        rewrite = libraries_as_written
     elif name in cursors.CURSOR_AT:
         raw = cursors.for_engine(args, cursors.CURSOR_AT[name], host.engine_mark)
         rewrite = partial(cursors.for_client, mark=host.engine_mark)

@@ -16,6 +16,7 @@ from azimuth.cluster.front.commands import PLAIN_DATABASES, CommandSpec, Command
 from azimuth.cluster.front.express import Express
 from azimuth.cluster.front.lane import ClientLane
 from azimuth.cluster.front.leader_front import Connect, farewell_of
+from azimuth.cluster.front.lua import library_for_engine
 from azimuth.cluster.front.monitors import Monitors
 from azimuth.cluster.front.parameters import TIMEOUT
 from azimuth.cluster.front.pausing import Pause, Standstill
@@ -291,6 +292,8 @@ class Clients:
         return ask_leader_too(self.sessions[session.id], args, self)
 
     def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
+        if words[1].lower() == b"load":
+            words = [*words[:-1], library_for_engine(words[-1], cluster_enabled=self.cluster_enabled)]
         self._context.functions.ask(words, on_done)
 
     # -- where a command goes --------------------------------------------------------------------------

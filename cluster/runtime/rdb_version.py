@@ -33,20 +33,24 @@ def claim_common_version(path: Path) -> None:
         if old not in NEW_HEADS:
             return
         end = os.fstat(file.fileno()).st_size - CHECKSUM_BYTES
-        checksum = int.from_bytes(os.pread(file.fileno(), CHECKSUM_BYTES, end), "little")
-        if checksum:
-            # CRCs without initial value are linear: that of the difference is the difference of the CRCs.
-            difference = bytes(a ^ b for a, b in zip(old, COMMON_HEAD, strict=True))
-            checksum ^= _multiply(crc64(difference), _power(_BYTE, end - len(COMMON_HEAD)))
-            os.pwrite(file.fileno(), checksum.to_bytes(CHECKSUM_BYTES, "little"), end)
+        checksum = os.pread(file.fileno(), CHECKSUM_BYTES, end)
+        os.pwrite(file.fileno(), with_other_head(checksum, old, COMMON_HEAD, end - len(old)), end)
         os.pwrite(file.fileno(), COMMON_HEAD, 0)
 
 
+def with_other_head(checksum: bytes, old: bytes, new: bytes, rest_bytes: int) -> bytes:
+    """The checksum of a file that begins with `new` instead of `old`, without reading the rest."""
+    value = int.from_bytes(checksum, "little")
+    if value:  # CRCs without initial value are linear: that of the difference is the difference of the CRCs
+        value ^= _multiply(crc64(old) ^ crc64(new), _power(_BYTE, rest_bytes))
+    return value.to_bytes(CHECKSUM_BYTES, "little")
+
+
 def crc64(data: bytes) -> int:
-    """CRC-64/Jones, as engines compute it. For a few bytes."""
+    """CRC-64/Jones, as engines compute it. For the head of a file."""
     crc = 0
     for byte in data:
-        crc = _multiply(crc ^ byte, _BYTE)
+        crc = _multiply(_BYTE, crc ^ byte)
     return crc
 
 

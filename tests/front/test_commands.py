@@ -438,6 +438,8 @@ def test_sort_refuses_patterns_that_may_name_keys_of_other_slots(
         (b"redis.call('select', ARGV[1])", True),
         (b"redis.call('select', 0)", False),
         (b"redis.call('SwapDB', 0, 1)", True),
+        (b"redis.call('COPY', KEYS[1], KEYS[2], 'DB', 1)", True),
+        (b"redis.call('COPY', KEYS[1], KEYS[2], 'DB', 0) redis.call('SET', 'db', 1)", False),
         (b"redis.pcall('move', KEYS[1], 1)", True),
         (b"table.remove(t); redis.call('lmove', KEYS[1], KEYS[1], 'left', 'left') -- move", False),
         (b"return redis.call('get', 'select')", False),

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from azimuth.cluster.front import lua
 from azimuth.cluster.front.commands import CommandTable
 from azimuth.cluster.front.resp import CommandParser, encode_bulk, encode_command
 from azimuth.cluster.front.scripts import Scripts
@@ -40,6 +41,8 @@ def call() -> Iterator[Call]:
         "return redis.call('info')",
         '#!lua flags=no-writes\nreturn server.pcall("INFO", "server", "cluster")',
         "local rcall = redis.call; redis.setresp(3); return rcall 'info'",
+        "return ''..redis . call('info')",
+        "local function log_call() end log_call('info') return redis.call('info') -- call('info')",
         "(function() end)() return redis.call([[info]])",
     ],
 )
@@ -57,3 +60,30 @@ def test_other_replies_and_errors_are_the_engines(call: Call) -> None:
     echoes = "redis.call('info') return redis.call('echo', ARGV[1])"
     assert call("EVAL", echoes, "0", text) == encode_bulk(text.encode())
     assert b"user_script:2: no" in call("EVAL", "redis.call('info')\nerror('no')", "0")
+    assert b"user_script:2." in call("EVAL", "redis.call('info')\nredis.call('get')", "0")
+    assert call("EVAL", "return [[redis.call('info')]]", "0") == encode_bulk(b"redis.call('info')")
+
+
+LIBRARY = b"""#!lua name=lib
+local register = redis.register_function
+register('where', function(keys, args) redis.setresp(args[1]) return server.call('INFO', 'cluster') end)
+register{function_name = 'alone', flags = {'no-writes', 'no-cluster'}, callback = function() return 7 end}
+"""
+
+
+def test_a_library_sees_a_cluster_only_on_the_engine_of_a_node() -> None:
+    edited = lua.library_for_engine(LIBRARY, cluster_enabled=True)
+    assert lua.as_written(edited) == LIBRARY
+    assert lua.library_for_engine(edited, cluster_enabled=True) == edited
+    with stock_engine(valkey_binary()) as engine, engine.connect() as connection:
+        assert connection.call(b"FUNCTION", b"LOAD", edited) == b"lib"
+        for place, enabled, alone in (
+            ("az-a", 0, "7"),
+            (lua.place_text({"cluster_enabled": 1}), 1, f"ERR {lua.NO_CLUSTER}"),
+        ):
+            connection.call(b"CONFIG", b"SET", lua.PLACE_SETTING.encode(), place.encode())
+            for protocol in (b"2", b"3"):
+                assert f"cluster_enabled:{enabled}" in str(
+                    connection.call(b"FCALL", b"where", b"0", protocol)
+                )
+            assert str(connection.call(b"FCALL_RO", b"alone", b"0")) == alone

@@ -1,29 +1,39 @@
-"""Functions that only Valkey knows are found in a data file, and nothing else is taken for them."""
+"""An exported file has its functions as Redis knows them."""
 
 from collections.abc import Callable
-from pathlib import Path
 
-from azimuth.cluster.control.snapshots.functions import functions_alone, only_for_valkey
+from azimuth.cluster.control.snapshots.data_files import DataFile
+from azimuth.cluster.control.snapshots.functions import make_portable
+from azimuth.cluster.control.snapshots.scratch import loaded
+from azimuth.cluster.front.lua import library_for_engine
 from azimuth.cluster.runtime.valkey_binary import find_engine
 from tests.snapshots.conftest import Valkey
 
 LIBRARIES = {
     "old": "redis.register_function('old', function() return redis.call('GET', 'server.name') end)",
     "new": "server.register_function('new', function() return 1 end)",
-    "long": "redis.register_function('long', function() return server.call('PING') end)"
+    "long": "redis.register_function('long', function() return server.call('INFO') end)"
     + "\n-- words" * 3000,
     "both": "local server = redis\nserver.register_function('both', function() return 1 end)",
+    "hidden": "server.register_function('hidden', function(server) return server.n end)",
 }
 
 
-def test_functions_that_only_valkey_knows_are_found(tmp_path: Path, valkey: Callable[..., Valkey]) -> None:
+def test_functions_that_only_valkey_knows_are_rewritten(valkey: Callable[..., Valkey]) -> None:
     server = valkey()
     server.client.set("key", "x" * 100_000)
     server.client.save()
     dump = server.directory / "dump.rdb"
-    assert functions_alone(dump) is None
-    for name, code in LIBRARIES.items():
-        server.client.function_load(f"#!lua name={name}\n{code}")
+    before = dump.stat().st_ino
+    assert make_portable(dump) == {} and dump.stat().st_ino == before
+    written = {name: f"#!lua name={name}\n{code}".encode() for name, code in LIBRARIES.items()}
+    for code in written.values():
+        server.client.function_load(library_for_engine(code, cluster_enabled=True))
     server.client.save()
-    assert len(functions_alone(dump) or b"") < 10_000, "only the functions are read"
-    assert only_for_valkey(find_engine(None), dump) == ["long", "new"]
+    assert make_portable(dump) == {"long": True, "new": True, "hidden": False}
+    for name in ("long", "new"):
+        written[name] = written[name].replace(b"server.", b"redis.")
+    assert written["long"] in dump.read_bytes() and dump.read_bytes()[-8:] != bytes(8), "with a checksum"
+    with loaded(find_engine(None), DataFile(dump), dump.name) as scratch:
+        assert scratch.functions() == written
+        assert scratch.client.strlen("key") == 100_000

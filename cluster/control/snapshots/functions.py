@@ -1,67 +1,94 @@
-"""Which functions of an RDB file Redis does not know.
+"""The functions in an exported RDB file, made fit for other servers.
 
 Valkey 8 and later call their API `server` as well as `redis`. A library that says `server.…` where it
-registers its functions makes Redis, and Valkey before 8, refuse the whole file.
+registers its functions makes Redis, and Valkey before 8, refuse the whole file. So an export says `redis.…`
+instead, and leaves out what a node has added to a library (front/lua.py).
 
-Functions stand at the head of a file. So only that is read, whatever the size of the rest, and given to an
-engine as a file of its own.
+Functions stand at the head of a file. Only that is parsed, and the rest is copied only if a library changes.
 """
 
 import mmap
+import os
 import re
-import tempfile
 from pathlib import Path
 from typing import Final
 
-from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.scratch import loaded
+from azimuth.cluster.control.snapshots.repository import CHUNK_BYTES, open_new, write_all
+from azimuth.cluster.front import lua
+from azimuth.cluster.runtime.rdb_version import CHECKSUM_BYTES, COMMON_HEAD, with_other_head
 
-HEAD_BYTES: Final = 9  # magic and version
-AUX, FUNCTION, END = 0xFA, 0xF5, 0xFF
-_USES_SERVER: Final = re.compile(rb"(?<![\w.:'\"])server\s*[.\[]")
-_OWN_SERVER: Final = re.compile(rb"\blocal\s+server\b")
-
-
-def only_for_valkey(binary: Path, rdb: Path) -> list[str]:
-    """Names of the libraries that Redis would not know. `binary` is an engine that loads the file."""
-    functions = functions_alone(rdb)
-    if functions is None:
-        return []
-    with tempfile.TemporaryDirectory(prefix="azimuth-functions-") as directory:
-        path = Path(directory, "functions.rdb")
-        path.write_bytes(functions)
-        with loaded(binary, DataFile(path), rdb.name) as scratch:
-            found = scratch.functions()
-    return sorted(
-        name for name, code in found.items() if _USES_SERVER.search(code) and not _OWN_SERVER.search(code)
-    )
+AUX, FUNCTION = 0xFA, 0xF5
+_LENGTH_32: Final = 0x80
+_NAME: Final = re.compile(rb"\bname=[\"']?(\w+)", re.IGNORECASE)
 
 
-def functions_alone(rdb: Path) -> bytes | None:
-    """An RDB file with nothing but the functions of this one; None if it has none."""
+def make_portable(rdb: Path) -> dict[str, bool]:
+    """Rewrite the file. Returns the libraries that were written for Valkey only, and whether Redis knows each
+    of them now. Raises OSError."""
+    found = {}
     with open(rdb, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-        kept, at = [data[:HEAD_BYTES]], HEAD_BYTES
+        at = len(COMMON_HEAD)
+        head = data[:at]
         while data[at] in (AUX, FUNCTION):
-            end = _string_end(data, at + 1)
+            stored, end = _string(data, at + 1)
+            code = stored
             if data[at] == AUX:  # a name and a value
-                end = _string_end(data, end)
+                _, end = _string(data, end)
             else:
-                kept.append(data[at:end])
+                written = lua.as_written(stored)
+                portable = lua.for_redis(written)
+                if portable != written:
+                    found[_NAME.findall(written)[0].decode()] = portable is not None
+                code = portable or written
+            head += (
+                data[at:end]
+                if code == stored
+                else bytes([FUNCTION, _LENGTH_32]) + len(code).to_bytes(4) + code
+            )
             at = end
-    return b"".join([*kept, bytes([END]), bytes(8)]) if len(kept) > 1 else None  # checksum 0: there is none
+        if head != data[:at]:
+            _replace_head(rdb, data, at, head)
+    return found
 
 
-def _string_end(data: mmap.mmap, at: int) -> int:
-    """Behind the string that begins there."""
+def _replace_head(rdb: Path, data: mmap.mmap, head_bytes: int, head: bytes) -> None:
+    end = len(data) - CHECKSUM_BYTES
+    beside = rdb.with_suffix(".new")
+    with open_new(beside) as descriptor:
+        write_all(descriptor, head)
+        for at in range(head_bytes, end, CHUNK_BYTES):
+            write_all(descriptor, data[at : min(at + CHUNK_BYTES, end)])
+        write_all(descriptor, with_other_head(data[end:], data[:head_bytes], head, end - head_bytes))
+        os.fsync(descriptor)
+        beside.replace(rdb)
+
+
+def _string(data: mmap.mmap, at: int) -> tuple[bytes, int]:
+    """The string that begins there, and where it ends."""
     if data[at] >> 6 < 3:
         size, at = _length(data, at)
-        return at + size
+        return data[at : at + size], at + size
     encoding = data[at] & 0x3F
-    if encoding < 3:  # an integer of 1, 2 or 4 bytes
-        return at + 1 + (1 << encoding)
-    compressed, at = _length(data, at + 1)
+    if encoding < 3:  # an integer of 1, 2 or 4 bytes, which no library is
+        return b"", at + 1 + (1 << encoding)
+    size, at = _length(data, at + 1)
     _, at = _length(data, at)
-    return at + compressed
+    return _unpacked(data[at : at + size]), at + size
+
+
+def _unpacked(lzf: bytes) -> bytes:
+    """LZF is a series of literal runs, and of references to what was unpacked before."""
+    text, source = bytearray(), iter(lzf)
+    for control in source:
+        size, low_bits = divmod(control, 32)
+        if size == 0:
+            text.extend(next(source) for _ in range(low_bits + 1))
+            continue
+        size += next(source) if size == 7 else 0
+        distance = (low_bits << 8) + next(source) + 1
+        for _ in range(size + 2):
+            text.append(text[-distance])
+    return bytes(text)
 
 
 def _length(data: mmap.mmap, at: int) -> tuple[int, int]:

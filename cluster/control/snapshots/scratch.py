@@ -24,6 +24,7 @@ from azimuth.cluster.control.snapshots.sets import Report, no_report
 from azimuth.cluster.control.snapshots.shard_link import Words, ask_raw
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError, SnapshotInvalid
+from azimuth.cluster.front.lua import as_written
 from azimuth.cluster.runtime.valkey_binary import GUARD, SOCKET_PATH_BYTES_MAX, guarded, last_words
 
 POLL_S = 0.01
@@ -127,7 +128,7 @@ class Scratch:
             pairs = (
                 library if isinstance(library, dict) else dict(zip(library[::2], library[1::2], strict=True))
             )
-            found[pairs[b"library_name"].decode()] = bytes(pairs[b"library_code"])
+            found[pairs[b"library_name"].decode()] = as_written(bytes(pairs[b"library_code"]))
         return found
 
     def same_value(self, key: bytes, payload: bytes) -> bool:

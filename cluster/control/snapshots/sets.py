@@ -489,10 +489,15 @@ def put_piece(store: SnapshotRepository, name: str, piece: Piece, path: Path, re
 
 
 def export_set(
-    store: SnapshotRepository, name: str, directory: Path, report: Report, provider: str = ""
+    store: SnapshotRepository,
+    name: str,
+    directory: Path,
+    report: Report,
+    provider: str = "",
+    finish: Callable[[Path], None] = lambda path: None,
 ) -> Sequence[Path]:
     """One `NAME-SHARD.rdb` a shard, not encrypted, in a directory that is made if need be. Returns them.
-    ConfigError if one of them is there already. `provider`: as for `open_key`.
+    ConfigError if one of them is there already. `provider`: as for `open_key`. `finish` may rewrite a file.
     """
     from azimuth.cluster.control.snapshots.repository import open_new, write_all
 
@@ -512,6 +517,7 @@ def export_set(
                 source.copy_to(partial(write_all, descriptor))
                 os.fsync(descriptor)
                 made.append(path)
+            finish(path)
         sync_directory(directory)
     except BaseException as error:
         for path in made:
