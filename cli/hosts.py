@@ -1,28 +1,73 @@
 """`azimuth node plan`, `run` and `ready`: a cluster over several hosts, where a supervisor runs each node."""
 
 import sys
+from collections.abc import Iterable, Sequence
 from pathlib import Path
+from shlex import quote
 
 import click
 
 from azimuth.cli.options import GivenPath, json_option
 from azimuth.cli.output import print_json
+from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.hosts import plan_hosts, write_out
+from azimuth.cluster.control.hosts import DATA, pack, plan_hosts, unit_name, write_out
+from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.overview import SERVING_ROLES
 from azimuth.cluster.control.ports import node_here
 from azimuth.cluster.control.up import DEFAULT_PORT
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import load, render
+from azimuth.cluster.runtime.markers import NEW_NAME
 from azimuth.cluster.runtime.tls import caller
 from azimuth.cluster.types import Az, NodeId
 
 READY_TIMEOUT_S = 3.0
 # As root. The unit stays where it was copied to.
-START = (
-    "useradd --system azimuth; chown -R azimuth /etc/azimuth; "
-    "systemctl enable --now /etc/azimuth/azimuth*.service"
-)
+PREPARE = "useradd --system azimuth; chown -R azimuth /etc/azimuth"
+START = f"{PREPARE}; systemctl enable --now /etc/azimuth/azimuth*.service"
+
+
+def hosts_by_zone(places: Iterable[str]) -> dict[Az, list[str]]:
+    hosts: dict[Az, list[str]] = {}
+    for place in places:
+        az, equals, host = place.partition("=")
+        if not (az and equals and host):
+            raise ConfigError(f"{place!r} is not AZ=HOST, such as az-a=10.0.1.5")
+        hosts.setdefault(Az(az), []).append(host)
+    return hosts
+
+
+def say_how_to_start(launcher: Launcher, node: NodeSpec) -> None:
+    """Of a node that joins. The mark of a new one goes at its first start, so the unit needs no `--new`."""
+    packed, data = pack(launcher.config_path, node.host), f"{DATA}/{node.id}"
+    start = (
+        f"{PREPARE}; install -d -o azimuth -m 700 {DATA} {data} && touch {data}/{NEW_NAME} && "
+        f"systemctl enable --now /etc/azimuth/{unit_name(node.id)}"
+    )
+    print(  # not click.echo: a progress bar has taken the place of stderr, and would paint over the lines
+        f"{node.id} is to run on {node.host}. Without systemd, start it once with `azimuth node run "
+        f"--node {node.id} --new`. With systemd, type in another terminal:\n"
+        f"    ssh root@{node.host} mkdir -p /etc/azimuth\n"
+        f"    scp -r {quote(str(packed))}/* root@{node.host}:/etc/azimuth/\n"
+        f"    ssh root@{node.host} {quote(start)}",
+        file=sys.stderr,
+    )
+
+
+def last_steps(launcher: Launcher, gone: Iterable[NodeSpec]) -> list[str]:
+    """What to type after members have changed, where systemd runs the nodes."""
+    described = quote(str(launcher.config_path))
+    hosts = sorted({node.host for node in launcher.topology.nodes})
+    return [
+        *(f"ssh root@{node.host} systemctl disable --now {unit_name(node.id)}" for node in gone),
+        *(f"scp {described} root@{host}:/etc/azimuth/" for host in hosts),
+    ]
+
+
+def say_last_steps(lines: Sequence[str]) -> None:
+    if lines:
+        click.echo("\n    ".join(["The hosts have to follow this change. Now type:", *lines]))
 
 
 @click.command("plan")
@@ -63,12 +108,7 @@ def plan(
         azimuth node plan az-a=10.0.1.5 az-b=10.0.2.5 az-c=10.0.3.5 --out demo
         scp -r demo/hosts/10.0.1.5 root@10.0.1.5:/etc/azimuth       likewise to the others
     """
-    hosts: dict[Az, list[str]] = {}
-    for place in places:
-        az, equals, host = place.partition("=")
-        if not (az and equals and host):
-            raise ConfigError(f"{place!r} is not AZ=HOST, such as az-a=10.0.1.5")
-        hosts.setdefault(Az(az), []).append(host)
+    hosts = hosts_by_zone(places)
     config = plan_hosts(hosts, shards, port=port, tls=not no_tls, plain=plain, encryption=encrypt or "")
     packed_for = {} if out is None else {packed.name: str(packed) for packed in write_out(config, out)}
     if as_json:

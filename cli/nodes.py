@@ -7,15 +7,12 @@ ends it. Commands say so, with exit code 1.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from shlex import quote
 
 import click
 
-from azimuth.cli.hosts import START, plan, ready, run_node
+from azimuth.cli.hosts import last_steps, plan, ready, run_node, say_how_to_start, say_last_steps
 from azimuth.cli.options import dir_option, json_option, node_argument, zone_argument
 from azimuth.cli.output import print_json, progress
-from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.control.hosts import pack
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.starting import resume, start
 from azimuth.cluster.types import NodeId
@@ -176,7 +173,7 @@ def heal(zone: str, directory: Path, as_json: bool) -> None:
     "--host",
     help="The host on which you start the new node, under a supervisor.  [default: it is started here]",
 )
-@click.option("--dry-run", is_flag=True, help="Only say who would come.")
+@click.option("--dry-run", is_flag=True, help="Only say which node would come.")
 @dir_option
 @json_option
 def replace_command(
@@ -219,6 +216,7 @@ def replace_command(
     old = launcher.node(node_id)
     with progress(f"replacing {node_id}") as say:
         done = replace_node(launcher, node_id, say, host, lambda spec: say_how_to_start(launcher, spec))
+    then = [] if host is None else last_steps(launcher, [old])
     address = "no clients" if done.node.journal_only else f"{done.node.host}:{done.node.port}"
     if as_json:
         print_json(
@@ -228,40 +226,12 @@ def replace_command(
                 "az": done.node.az,
                 "address": None if done.node.journal_only else address,
                 "seconds": round(done.seconds, 3),
-                "then": [] if host is None else after_replacing(launcher, old),
+                "then": then,
             }
         )
     else:
         click.echo(f"{done.node.id} ({address}) has replaced {done.gone} in {done.seconds:.1f} s")
-        if host is not None:
-            click.echo(
-                f"{done.gone} is not needed any more, and all hosts need the new description. Now type:"
-            )
-            click.echo("\n".join(f"    {line}" for line in after_replacing(launcher, old)))
-
-
-def say_how_to_start(launcher: Launcher, spec: NodeSpec) -> None:
-    is_alone = sum(node.host == spec.host for node in launcher.topology.nodes) == 1
-    packed = pack(launcher.config_path, spec.host, joins=is_alone)
-    run = f"azimuth node run --config /etc/azimuth/cluster.toml --node {spec.id} --new"
-    into = "/etc/azimuth" if is_alone else "/etc/azimuth/"  # which is there already
-    click.echo(
-        f"{spec.id} is to run on {spec.host}. Within an hour, type:\n"
-        f"    scp -r {quote(str(packed))}{'' if is_alone else '/.'} root@{spec.host}:{into}\n"
-        f"    ssh root@{spec.host} {quote(START if is_alone else run)}",
-        err=True,
-    )
-
-
-def after_replacing(launcher: Launcher, gone: NodeSpec) -> list[str]:
-    """What to type where systemd runs the nodes."""
-    left = [node.host for node in launcher.topology.nodes]
-    unit = f"azimuth-{gone.id}" if gone.host in left else "azimuth"
-    described = quote(str(launcher.config_path))
-    return [
-        f"ssh root@{gone.host} systemctl disable --now {unit}",
-        *(f"scp {described} root@{host}:/etc/azimuth/" for host in sorted(set(left))),
-    ]
+        say_last_steps(then)
 
 
 for command in (plan, run_node, ready):

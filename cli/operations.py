@@ -4,11 +4,13 @@ and what happened to it: `azimuth events`."""
 import re
 import time
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 import click
 
+from azimuth.cli.hosts import hosts_by_zone, last_steps, say_how_to_start, say_last_steps
 from azimuth.cli.nodes import az
 from azimuth.cli.options import complete, complete_shard, dir_option, json_option, zone_argument
 from azimuth.cli.output import print_json, progress
@@ -200,18 +202,36 @@ def replica_command(name: str, by: Literal[1, -1], text: str) -> None:
     @click.argument("shard", metavar="[SHARD]", required=False, shell_complete=complete_shard)
     @click.option("--all", "every", is_flag=True, help="Every shard, one after another.")
     @click.option("--az", "zone", metavar="AZ", help="In this zone.  [default: the best one for the balance]")
+    @click.option(
+        "--host",
+        "places",
+        metavar="AZ=HOST",
+        multiple=True,
+        help="Under a supervisor: the host for a new member in that zone.  [default: one that the zone has]",
+    )
     @click.option("--dry-run", is_flag=True, help="Only say what would come and go.")
     @dir_option
     @json_option
     def command(
-        shard: str | None, every: bool, zone: str | None, dry_run: bool, directory: Path, as_json: bool
+        shard: str | None,
+        every: bool,
+        zone: str | None,
+        places: tuple[str, ...],
+        dry_run: bool,
+        directory: Path,
+        as_json: bool,
     ) -> None:
-        from azimuth.cluster.control.replicas import change_each, plan_change
+        from azimuth.cluster.control.replicas import Supervised, change_each, plan_change
 
         if (shard is None) != every:
             raise click.UsageError("name a shard, or give --all")
         launcher = Launcher(directory)
         shards = [shard] if shard else [each.id for each in launcher.topology.shards]
+        hosts, before, supervised = hosts_by_zone(places), launcher.topology.nodes, None
+        for named in hosts:
+            launcher.nodes_of_az(named)
+        if not dry_run and (hosts or launcher.supervised()):
+            supervised = Supervised(hosts, partial(say_how_to_start, launcher))
         changes: list[dict[str, Any]] = []
         came: list[dict[str, Any]]
         if dry_run:
@@ -221,17 +241,20 @@ def replica_command(name: str, by: Literal[1, -1], text: str) -> None:
                 changes.append({"shard": each, "came": came, "gone": [node.id for node in plan.goes]})
         else:
             with progress("changing replicas") as say:
-                for done in change_each(launcher, shards, by, zone, say):
+                for done in change_each(launcher, shards, by, zone, say, supervised):
                     came = [{"node": n.id, "az": n.az, "journal_only": n.journal_only} for n in done.came]
                     now = {"replicas": done.replicas, "seconds": round(done.seconds, 3)}
                     changes.append(
                         {"shard": done.shard, "came": came, "gone": [n.id for n in done.gone], **now}
                     )
+        gone = [node for node in before if node.id not in launcher.node_ids()]
+        then = last_steps(launcher, gone) if supervised else []
         if as_json:
-            print_json({"done": not dry_run, "shards": changes})
+            print_json({"done": not dry_run, "shards": changes, "then": then})
             return
         for change in changes:
             say_replicas(change, dry_run=dry_run)
+        say_last_steps(then)
 
 
 def say_replicas(change: dict[str, Any], *, dry_run: bool) -> None:
@@ -252,6 +275,8 @@ replica_command(
 
     The new node copies all data first. Members that only keep the log come and go by themselves, so that the
     shard always survives the loss of a zone. If the command is interrupted, run it again: it finishes.
+
+    Where a supervisor runs the nodes, it says what to type to start each new member, and waits for it.
 
     \b
     Examples:
@@ -277,9 +302,14 @@ replica_command(
 @click.command()
 @click.option("--engine", metavar="PATH", help="From now on use this Valkey.  [default: the one in use]")
 @click.option("--all", "everybody", is_flag=True, help="Also restart nodes that run this version already.")
+@click.option(
+    "--restart",
+    metavar="COMMAND",
+    help="Under a supervisor: the shell command that restarts one node. {node} and {host} are filled in.",
+)
 @dir_option
 @json_option
-def upgrade(engine: str | None, everybody: bool, directory: Path, as_json: bool) -> None:
+def upgrade(engine: str | None, everybody: bool, restart: str | None, directory: Path, as_json: bool) -> None:
     """Restart node after node with the version that is installed now, while clients go on working.
 
     Install the new version first. Replicas restart first. Each primary hands over before its turn. If the
@@ -291,11 +321,12 @@ def upgrade(engine: str | None, everybody: bool, directory: Path, as_json: bool)
         pip install --upgrade azimuth-db && azimuth upgrade
         azimuth upgrade --engine /opt/valkey-9.2/bin/valkey-server
         azimuth upgrade --all       restart everything, one node at a time
+        azimuth upgrade --restart 'ssh root@{host} systemctl restart azimuth-{node}'
     """
     from azimuth.cluster.control.upgrade import upgrade as upgrade_cluster
 
     with progress("upgrading") as say:
-        done = upgrade_cluster(Launcher(directory), engine, say, everybody=everybody)
+        done = upgrade_cluster(Launcher(directory), engine, say, everybody=everybody, restart=restart)
     if as_json:
         moved = [described(each) for each in done.moved]
         print_json(

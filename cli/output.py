@@ -27,7 +27,7 @@ def make_console() -> Console:
 def progress(text: str) -> Iterator[Callable[[str], None]]:
     """A spinner with a changing text on stderr, if that is a terminal; a bar and an estimate once it is known
     how far the work is."""
-    console = Console(stderr=True)
+    console = Console(stderr=True, soft_wrap=True)  # commands printed above the bar stay one line
     if not console.is_terminal:
         yield lambda text: None
         return

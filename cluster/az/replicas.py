@@ -10,7 +10,7 @@ one is wanted, and else has to go.
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -70,6 +70,14 @@ def plan_replicas(
     waiting = [node for node in nodes if node.joining]
     comes = [_taken(place, waiting) for place in coming]
     return Plan(tuple(comes), (*going, *journals, *waiting))
+
+
+def on_hosts(plan: Plan, hosts: Mapping[Az, Sequence[str]]) -> Plan:
+    """A member that was to join on another host than those now named for its zone is given up."""
+    waiting = [place.taken for place in plan.comes if place.taken is not None]
+    misplaced = [node for node in waiting if node.host not in hosts.get(node.az, [node.host])]
+    comes = [Place(it.az, it.journal_only) if it.taken in misplaced else it for it in plan.comes]
+    return Plan(tuple(comes), (*plan.goes, *misplaced))
 
 
 def check_plan(nodes: Sequence[NodeSpec], plan: Plan) -> None:

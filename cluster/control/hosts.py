@@ -5,7 +5,7 @@ a host needs is put into a directory of its own, so that there is one thing to c
 
     DIR/cluster.toml, DIR/tls/    stay with the operator: the keys of the authority and of `azimuth`
     DIR/hosts/HOST/               goes to /etc/azimuth there: the description, this host's certificates, and
-                                  the unit that starts its node
+                                  a unit for each of its nodes
 """
 
 import secrets
@@ -24,7 +24,6 @@ from azimuth.cluster.control.up import DEFAULT_PORT, DEFAULT_REPLICAS
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig, load, save
 from azimuth.cluster.runtime.files import make_directories
-from azimuth.cluster.runtime.markers import is_new
 from azimuth.cluster.runtime.master_keys import checked_provider
 from azimuth.cluster.runtime.tls import AUTHORITY
 from azimuth.cluster.types import Az, NodeId
@@ -32,7 +31,8 @@ from azimuth.cluster.types import Az, NodeId
 ZONES_LEAST = 3
 DESCRIPTION_NAME, HOSTS_NAME = "cluster.toml", "hosts"
 NEW_FOR = timedelta(hours=1)
-ONLY_NODE = "--data /var/lib/azimuth/node"  # in the unit
+DATA = "/var/lib/azimuth"
+ONLY_NODE = f"--data {DATA}/node"  # in the unit
 UNIT = Path(azimuth.__file__).parent / "deploy" / "systemd" / "azimuth.service"
 
 
@@ -57,7 +57,7 @@ def plan_hosts(
         shards=count,
         replicas=DEFAULT_REPLICAS,
         azs=sorted(hosts),
-        host="localhost",  # until it is known who goes where
+        host="localhost",  # until the nodes are placed
         base_port=port,
     )
     on_host: Counter[str] = Counter()
@@ -104,32 +104,27 @@ def write_out(config: ClusterConfig, directory: Path) -> list[Path]:
         raise ConfigError(f"{error.filename}: {error.strerror}") from None
 
 
-def pack(described: Path, host: str, *, joins: bool = False) -> Path:
-    """What this host needs, beside the description. `joins`: its only node comes to a cluster that runs, and
-    has no log yet. OSError."""
+def pack(described: Path, host: str) -> Path:
+    """What this host needs, beside the description. OSError."""
     config, directory = load(described), described.absolute().parent
     packed = directory / HOSTS_NAME / host
     make_directories(packed)
-    if joins:
-        save(replace(config, new_until=_in_future(NEW_FOR)), packed / DESCRIPTION_NAME)
-    else:
-        shutil.copy(described, packed)
+    shutil.copy(described, packed)
     own = [node.id for node in config.topology.nodes if node.host == host]
     if config.tls:
         make_directories(packed / TLS_NAME)
         for name in (f"{AUTHORITY}.crt", *(f"{node}.{kind}" for node in own for kind in ("crt", "key"))):
             shutil.copy(config.tls_in(directory) / name, packed / TLS_NAME)
-    if joins or is_new(config.new_until):  # else a node may run there already, by a unit of its own
-        _write_units(packed, own)
+    for stale in packed.glob(unit_name(NodeId("*"))):
+        stale.unlink()
+    # Each unit names its node, so that it still starts when the host has got another one.
+    unit = UNIT.read_text(encoding="utf-8")
+    assert ONLY_NODE in unit
+    for node in own:
+        its = unit.replace(ONLY_NODE, f"--node {node} --data {DATA}/{node}")
+        (packed / unit_name(node)).write_text(its, encoding="utf-8")
     return packed
 
 
-def _write_units(packed: Path, nodes: Sequence[NodeId]) -> None:
-    unit = UNIT.read_text(encoding="utf-8")
-    if len(nodes) == 1:
-        (packed / UNIT.name).write_text(unit, encoding="utf-8")
-        return
-    assert ONLY_NODE in unit
-    for node in nodes:
-        its = unit.replace(ONLY_NODE, f"--node {node} --data /var/lib/azimuth/{node}")
-        (packed / f"{UNIT.stem}-{node}{UNIT.suffix}").write_text(its, encoding="utf-8")
+def unit_name(node: NodeId) -> str:
+    return f"azimuth-{node}.service"

@@ -1,18 +1,18 @@
 """`azimuth replica add` and `remove`, while clients work. cluster/az/replicas.py says what has to come and
 go.
 
-Who comes copies the data first, and votes last. All come and go in one change, so there is no moment in
+A new member copies the data first, and votes last. All come and go in one change, so there is no moment in
 which the loss of a zone could stop the shard. After an interruption the same command finishes what was begun:
 the shard's own log says how far that is, and a note of the numbers at the beginning which shards are done.
 """
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import zip_longest
 from typing import Literal
 
-from azimuth.cluster.az.replicas import Place, Plan, check_plan, plan_replicas
+from azimuth.cluster.az.replicas import Place, Plan, check_plan, on_hosts, plan_replicas
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, voters_needed
 from azimuth.cluster.control.failover import check_shard
 from azimuth.cluster.control.launcher import Launcher, LaunchError, Progress
@@ -32,8 +32,21 @@ class Changed:
     seconds: float
 
 
+@dataclass(frozen=True, slots=True)
+class Supervised:
+    """A supervisor runs the nodes, so the operator starts new members, and we wait for them."""
+
+    hosts: Mapping[Az, Sequence[str]]  # for new members; other zones use the hosts that they have
+    on_described: Callable[[NodeSpec], None]
+
+
 def change_each(
-    launcher: Launcher, shard_ids: Sequence[str], by: Literal[1, -1], az: str | None, on_progress: Progress
+    launcher: Launcher,
+    shard_ids: Sequence[str],
+    by: Literal[1, -1],
+    az: str | None,
+    on_progress: Progress,
+    supervised: Supervised | None,
 ) -> Iterator[Changed]:
     """`change_replicas` for each, but not for those that the same command had changed when it was
     interrupted."""
@@ -53,7 +66,7 @@ def change_each(
             yield Changed(shard, replicas, (), (), 0.0)
         else:
             say = within(on_progress, f"shard {shard}", number, len(shards))
-            yield change_replicas(launcher, shard, by, az, say)
+            yield change_replicas(launcher, shard, by, az, say, supervised)
     launcher.note_begun(command, {})
 
 
@@ -62,21 +75,35 @@ def _replicas(launcher: Launcher, shard: ShardId) -> int:
 
 
 def change_replicas(
-    launcher: Launcher, shard_id: str, by: Literal[1, -1], az: str | None, on_progress: Progress
+    launcher: Launcher,
+    shard_id: str,
+    by: Literal[1, -1],
+    az: str | None,
+    on_progress: Progress,
+    supervised: Supervised | None = None,
 ) -> Changed:
     """Returns when the shard has one replica more, or one less. Raises ConfigError, LaunchError."""
     begin = time.monotonic()
     with launcher.locked(on_progress):
         plan = plan_change(launcher, shard_id, by, az)
         shard = ShardId(shard_id)
-        launcher.check_unsupervised(node.id for node in launcher.topology.shard(shard).nodes)
-        comes = [_described(launcher, shard, place) for place in plan.comes]
-        launcher.start([node.id for node in comes])
+        if supervised is None:
+            launcher.check_unsupervised(node.id for node in launcher.topology.shard(shard).nodes)
+            comes = [_described(launcher, shard, place, ()) for place in plan.comes]
+            launcher.start([node.id for node in comes])
+        else:
+            plan = on_hosts(plan, supervised.hosts)
+            comes = [_described(launcher, shard, it, supervised.hosts.get(it.az, ())) for it in plan.comes]
+            answering = launcher.supervised(node.id for node in comes)
+            for node in comes:
+                if node.id not in answering:
+                    supervised.on_described(node)
         if launcher.state().isolated:
             launcher.apply_isolation()
     # This may take long: the cluster is not locked.
     with launcher.admin() as admin:
-        change_members(launcher, admin, shard, comes, [node.id for node in plan.goes], on_progress)
+        goes = [node.id for node in plan.goes]
+        change_members(launcher, admin, shard, comes, goes, on_progress, ours=supervised is None)
         for gone in plan.goes:
             let_clients_go(admin, gone)
         with launcher.locked(on_progress):
@@ -100,7 +127,7 @@ def plan_change(launcher: Launcher, shard_id: str, by: Literal[1, -1], az: str |
 
 
 def _ask_primary(launcher: Launcher, shard: ShardId) -> NodeId:
-    """Who it is. Afterwards the description has the members that it has."""
+    """Its id. Afterwards the description has the members that it has."""
     with launcher.locked(), launcher.admin() as admin:
         primary = find_primary(admin, launcher, shard)
         if primary is None:
@@ -122,13 +149,16 @@ def _catch_up(launcher: Launcher, shard: ShardSpec, voters: Sequence[NodeId]) ->
         write_down(launcher, shard.id, *came, *gone)
 
 
-def _described(launcher: Launcher, shard_id: ShardId, place: Place) -> NodeSpec:
-    """Who takes the place, as cluster.toml has it from now on."""
+def _described(launcher: Launcher, shard_id: ShardId, place: Place, hosts: Sequence[str]) -> NodeSpec:
+    """The member that takes the place, as cluster.toml has it from now on. It gets the host with the fewest
+    nodes: of `hosts`, or else of its zone."""
     if place.taken is not None:
         return place.taken
-    shard = launcher.topology.shard(shard_id)
+    shard, nodes = launcher.topology.shard(shard_id), launcher.topology.nodes
     like = replace(shard.nodes[0], az=place.az, journal_only=place.journal_only)
-    with launcher.admin() as admin:  # one that knows who came before
-        node = newcomer(launcher, admin, shard, like, like.host)
+    hosts = hosts or [node.host for node in nodes if node.az == place.az] or [like.host]
+    host = min(hosts, key=lambda host: sum(node.host == host for node in nodes))
+    with launcher.admin() as admin:  # a new client, which knows the members that came before
+        node = newcomer(launcher, admin, shard, like, host)
     launcher.add(node)
     return node

@@ -36,7 +36,7 @@ def test_each_host_gets_the_description_and_its_own_certificates(tmp_path: Path)
         assert {path.name for path in (packed / "tls").iterdir()} == wanted
         units = [path.read_text() for path in sorted(packed.glob("azimuth*.service"))]
         named = [node for node in sorted(own) for unit in units if f"--node {node} --data" in unit]
-        assert named == (sorted(own) if len(own) > 1 else []) and len(units) == len(own)
+        assert named == sorted(own) and len(units) == len(own)
     with pytest.raises(ConfigError, match="describes another cluster: choose a new directory"):
         plan(*PLACES, "--out", str(directory))
 

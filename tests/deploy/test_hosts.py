@@ -1,13 +1,13 @@
 """Three hosts, each a network namespace, that run what deploy/ says and nothing else."""
 
 import json
-import re
-import shlex
+import os
 import shutil
-import signal
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +16,13 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from azimuth.cli.hosts import START
 from azimuth.cluster.live.fixture_cluster import connect
 from azimuth.cluster.live.netns import NetnsNetwork
+from azimuth.cluster.runtime.config import load, save
 from azimuth.cluster.runtime.processes import identify, kill_families
 from azimuth.cluster.types import Az
+from tests.deploy.remote import command_of_unit
 from tests.deploy.test_files import DEPLOY, TOOLS, check
 from tests.e2e.working import Worker
 from tests.live.test_netns import AZS, needs_root
@@ -31,57 +34,77 @@ AZIMUTH = TOOLS / "azimuth"
 PASSWORD = "a password of sixteen"
 
 
-def command_of_unit() -> list[str]:
-    unit = (DEPLOY / "systemd" / "azimuth.service").read_text()
-    found = re.search(r"^ExecStart=(.+)$", unit, re.MULTILINE)
-    assert found is not None
-    return shlex.split(found[1])
-
-
 class Hosts:
-    """What the unit file calls /etc/azimuth and /var/lib/azimuth is a directory of each host's own."""
+    """The operator's shell, whose `ssh` and `scp` are those of remote.py."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.network = NetnsNetwork(AZS)
-        self.processes: dict[Az, subprocess.Popen[bytes]] = {}
+        self.environment = {**os.environ, "PATH": f"{directory / 'bin'}:{os.environ['PATH']}"}
 
     def install(self) -> None:
         """As docs/operations.md says."""
         self.network.create()
         places = [f"{az}={self.network.address(az)}" for az in AZS]
         check(AZIMUTH, "node", "plan", *places, "--out", self.directory)
+        (self.directory / "bin").mkdir()
+        for tool in ("ssh", "scp", "systemctl", "useradd", "chown"):
+            script, remote = self.directory / "bin" / tool, Path(__file__).with_name("remote.py")
+            script.write_text(f'#!/bin/sh\nexec {sys.executable} {remote} {self.directory} {tool} "$@"\n')
+            script.chmod(0o700)
         for az in AZS:
-            shutil.copytree(self.directory / "hosts" / self.network.address(az), self.directory / az / "etc")
-            (self.directory / az / "var").mkdir()
+            host = self.network.address(az)
+            (self.directory / host).mkdir()
+            (self.directory / host / "enter").write_text(json.dumps(self.network.argv(az, [])))
+            self.type(f"scp -r {self.directory}/hosts/{host} root@{host}:/etc/azimuth")
+            self.type(f"ssh root@{host} '{START}'")
+        self.azimuth("status", "--wait")
+        (self.directory / "password").write_text(PASSWORD)
+        self.azimuth("user", "create", "admin", "--password-file", str(self.directory / "password"))
 
-    def argv(self, az: Az, words: list[str]) -> list[str]:
-        """In the host's own network, with its own directories."""
-        places = {
-            "/opt/azimuth/bin": str(TOOLS),
-            "/etc/azimuth": str(self.directory / az / "etc"),
-            "/var/lib/azimuth": str(self.directory / az / "var"),
-        }
-        for there, here in places.items():
-            words = [word.replace(there, here) for word in words]
-        return self.network.argv(az, words)
+    def type(self, line: str) -> None:
+        subprocess.run(line, shell=True, env=self.environment, check=True)
 
-    def start(self, az: Az) -> None:
-        with open(self.directory / az / "journal", "ab") as journal:
-            self.processes[az] = subprocess.Popen(
-                self.argv(az, command_of_unit()), stdout=journal, stderr=journal, start_new_session=True
-            )
+    def azimuth(self, *words: str) -> Any:
+        """What it prints with --json. Every line that it says to type is typed."""
+        argv, heard = [str(AZIMUTH), *words, "--dir", str(self.directory), "--json"], ""
+        pipe = subprocess.PIPE
+        with subprocess.Popen(argv, env=self.environment, stdout=pipe, stderr=pipe, text=True) as command:
+            assert command.stdout is not None and command.stderr is not None
+            try:
+                for line in command.stderr:
+                    heard += line
+                    if line.startswith(("    ssh ", "    scp ")):
+                        self.type(line)
+                assert command.wait() == 0, heard
+            finally:
+                command.kill()
+            done = json.load(command.stdout)
+        for line in done.get("then", ()):
+            self.type(line)
+        return done
 
     def is_ready(self, az: Az) -> bool:
         probe = ["azimuth", "node", "ready", "--config", "/etc/azimuth/cluster.toml"]
         assert f"[{', '.join(probe)}]" in (DEPLOY / "kubernetes" / "azimuth.yaml").read_text()
-        return subprocess.run(self.argv(az, [str(AZIMUTH), *probe[1:]]), capture_output=True).returncode == 0
+        argv = ["ssh", f"root@{self.network.address(az)}", str(AZIMUTH), *probe[1:]]
+        return subprocess.run(argv, env=self.environment, capture_output=True).returncode == 0
+
+    def pids(self) -> dict[str, int]:
+        """Of the units that run, by node."""
+        return {
+            it.stem.removeprefix("azimuth-"): int(it.read_text()) for it in self.directory.glob("*/*.pid")
+        }
+
+    def login(self) -> dict[str, Any]:
+        authority = str(self.directory / "tls" / "ca.crt")
+        return {"username": "admin", "password": PASSWORD, "ssl": True, "ssl_ca_certs": authority}
+
+    def client(self) -> Any:
+        return connect([(self.network.address(az), 7001) for az in AZS], **self.login())
 
     def close(self) -> None:
-        for process in self.processes.values():
-            if (ref := identify(process.pid)) is not None:
-                kill_families([ref])
-            process.wait()
+        kill_families([ref for ref in map(identify, self.pids().values()) if ref is not None])
         self.network.close()
 
 
@@ -100,37 +123,55 @@ def hosts() -> Iterator[Hosts]:
 def test_the_image_runs_what_the_unit_runs() -> None:
     text = (DEPLOY / "container" / "Containerfile").read_text()
     command = next(line for line in text.splitlines() if line.startswith("CMD "))
-    assert json.loads(command.removeprefix("CMD ")) == command_of_unit()[1:]
+    unit = (DEPLOY / "systemd" / "azimuth.service").read_text()
+    assert json.loads(command.removeprefix("CMD ")) == command_of_unit(unit)[1:]
 
 
 def test_three_hosts_serve_and_restart_one_by_one_without_an_error(hosts: Hosts) -> None:
-    for az in AZS:
-        hosts.start(az)
-    for az in AZS:
-        wait_until(lambda: hosts.is_ready(az), f"{az} is ready")  # noqa: B023  # in this turn
-    subprocess.run(
-        [AZIMUTH, "user", "create", "admin", "--password-file", "-", "--dir", hosts.directory],
-        input=PASSWORD, text=True, check=True, capture_output=True,
-    )  # fmt: skip
-    addresses = [(hosts.network.address(az), 7001) for az in AZS]
-    authority = str(hosts.directory / "tls" / "ca.crt")
-    client = connect(addresses, username="admin", password=PASSWORD, ssl=True, ssl_ca_certs=authority)
-    with Worker(client) as worker:
+    with hosts.client() as client:
+        with Worker(client) as worker:
+            for node in load(hosts.directory / "cluster.toml").topology.nodes:
+                worker.go_on()
+                hosts.type(f"ssh root@{node.host} systemctl stop azimuth-{node.id}")
+                assert not hosts.is_ready(node.az)
+                worker.go_on()
+                hosts.type(f"ssh root@{node.host} systemctl start azimuth-{node.id}")
+                wait_until(lambda: hosts.is_ready(node.az), "it is ready again")  # noqa: B023  # in this turn
+        worker.check(client)
+    check_networks(hosts, AZS[0], **hosts.login())
+
+
+def test_hosts_get_replicas_an_upgrade_and_a_replacement_without_an_error(hosts: Hosts) -> None:
+    def change(*words: str) -> int:
+        """How many nodes run afterwards."""
+        hosts.azimuth(*words)
         worker.go_on()
-        for az in AZS:
-            process = hosts.processes[az]
-            process.send_signal(signal.SIGTERM)
-            assert process.wait(30) == 0, "the unit's TimeoutStopSec"
-            worker.go_on()
-            hosts.start(az)
-            wait_until(lambda: hosts.is_ready(az), f"{az} is ready again")  # noqa: B023
-    worker.check(client)
-    client.close()
-    check_networks(hosts, AZS[0], ssl=True, ssl_ca_certs=authority, username="admin", password=PASSWORD)
+        described = load(hosts.directory / "cluster.toml")
+        assert hosts.pids().keys() == {node.id for node in described.topology.nodes}
+        for node in described.topology.nodes:
+            assert node.host == hosts.network.address(node.az)
+            assert load(hosts.directory / node.host / "etc" / "cluster.toml") == described
+        return len(described.topology.nodes)
+
+    restart = "ssh root@{host} systemctl restart azimuth-{node}"
+    for path in hosts.directory.glob("**/cluster.toml"):  # the cluster's first hour is over
+        save(replace(load(path), new_until=""), path)
+    with hosts.client() as client:
+        with Worker(client) as worker:
+            assert change("replica", "add", "0001") == 5
+            before, primary = hosts.pids(), hosts.azimuth("status")["shards"][0]["primary"]
+            with pytest.raises(AssertionError, match="failed: exit code 1"):
+                hosts.azimuth("upgrade", "--all", "--restart", f"test {{node}} != {primary} && {restart}")
+            assert hosts.azimuth("upgrade", "--all", "--restart", restart)["restarted"] == [primary]
+            assert not before.items() & hosts.pids().items()
+            assert [change("replica", what, "0001") for what in ("remove", "remove", "add")] == [3, 3, 3]
+            old = load(hosts.directory / "cluster.toml").topology.nodes[0]
+            assert change("node", "replace", old.id, "--host", old.host) == 3
+        worker.check(client)
 
 
 def check_networks(hosts: Hosts, az: Az, **login: Any) -> None:
-    """Who may come from where is decided at once, for connections that stand, too."""
+    """A rule about networks holds at once, for open connections, too."""
 
     def ask(client: "redis.Redis") -> bool:
         try:
@@ -139,7 +180,7 @@ def check_networks(hosts: Hosts, az: Az, **login: Any) -> None:
             return False
 
     def change(word: str, network: str) -> None:
-        check(AZIMUTH, "network", word, network, "--dir", hosts.directory / az / "etc")
+        check(AZIMUTH, "network", word, network, "--dir", hosts.directory / hosts.network.address(az) / "etc")
 
     def connect() -> "redis.Redis":
         return redis.Redis(hosts.network.address(az), 7001, retry=Retry(NoBackoff(), 0), **login)
@@ -150,4 +191,4 @@ def check_networks(hosts: Hosts, az: Az, **login: Any) -> None:
         wait_until(lambda: not ask(standing), "an open connection is closed")
         assert not ask(later)
         change("allow", here)
-        wait_until(lambda: ask(later), "who is allowed comes in")
+        wait_until(lambda: ask(later), "an allowed client comes in")

@@ -150,7 +150,15 @@ def test_commands_leave_the_supervisor_its_nodes_and_replace_them(
     for node in ("0001-001", "0001-002", "0001-003"):
         start_node("--new", node=node)
     assert azimuth(directory, "status", "--wait").returncode == 0
-    refused = ("az kill az-a", "node pause 0001-001", "up", "down", "down --wipe", "node replace 0001-003")
+    refused = (
+        "az kill az-a",
+        "node pause 0001-001",
+        "up",
+        "down",
+        "down --wipe",
+        "node replace 0001-003",
+        "upgrade",
+    )
     for words in refused:
         done = azimuth(directory, *words.split())
         assert done.returncode == 1 and "a supervisor runs 0001-00" in done.stderr, words
@@ -166,6 +174,26 @@ def test_commands_leave_the_supervisor_its_nodes_and_replace_them(
     assert "systemctl disable --now azimuth-0001-003" in done.stdout
     assert f"scp {directory / 'cluster.toml'} root@127.0.0.1:/etc/azimuth/" in done.stdout
     assert (directory / "nodes" / "0001-003").exists(), "its process may still run"
+
+
+def test_a_new_member_on_a_mistyped_host_is_given_up_for_the_right_one(
+    directory: Path, start_node: StartNode
+) -> None:
+    for node in ("0001-001", "0001-002", "0001-003"):
+        start_node("--new", node=node)
+    assert azimuth(directory, "status", "--wait").returncode == 0
+    argv = [sys.executable, "-P", "-m", "azimuth.cli.main", "replica", "add", "0001", "--dir", str(directory)]
+    for host, nodes in (("127.0.0.2", ()), ("127.0.0.1", ("0001-005", "0001-006"))):
+        with subprocess.Popen([*argv, "--host", f"az-a={host}"], stderr=subprocess.PIPE, text=True) as adding:
+            try:
+                assert adding.stderr is not None and f"is to run on {host}" in adding.stderr.readline()
+                for node in nodes:
+                    start_node("--new", node=node)
+                assert not nodes or adding.wait(DEADLINE_S) == 0
+            finally:
+                adding.kill()
+    members = load(directory / "cluster.toml").topology.nodes
+    assert [(node.host, node.joining) for node in members] == [("127.0.0.1", False)] * 5
 
 
 def test_supervised_nodes_are_encrypted_one_after_the_other(directory: Path, start_node: StartNode) -> None:
