@@ -13,9 +13,9 @@ BATCH := 1000
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
 
-$(VENV)/.installed: pyproject.toml constraints.txt setup.py $(wildcard cluster/native/*.[ch])
+$(VENV)/.installed: pyproject.toml constraints.txt setup.py cluster/native/build.py $(wildcard cluster/native/*.[ch])
 	$(PYTHON) -m venv $(VENV)
-	$(PIP_INSTALL) setuptools
+	$(PIP_INSTALL) setuptools cffi
 	$(PIP_INSTALL) --no-build-isolation --editable .
 	@$(BIN)/python -c "from azimuth.cluster.native import core; \
 		core or print('azimuth: no C compiler, so nodes run as plain Python (slower, otherwise the same)')"

@@ -8,9 +8,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from setuptools import Distribution, Extension, setup
+from setuptools import Distribution, setup
 
-NATIVE = Path("cluster/native")
 PROBE = "#include <Python.h>\n#include <pthread.h>\nint main(void) { return 0; }\n"
 
 
@@ -34,14 +33,7 @@ def missing_tool() -> str:
     return ""
 
 
-extension = Extension(
-    "azimuth.cluster.native._native",
-    sources=sorted(str(path) for path in NATIVE.glob("*.c")),
-    depends=sorted(str(path) for path in NATIVE.glob("*.h")),
-    extra_compile_args=["-std=gnu11", "-O2", "-Wall", "-Wextra"],
-    optional=True,
-)
 missing = missing_tool()
 if missing:
     print(f"azimuth: without the native path, nodes run as plain Python: {missing}", file=sys.stderr)
-setup(ext_modules=[] if missing else [extension])
+setup(cffi_modules=[] if missing else ["cluster/native/build.py:builder"])

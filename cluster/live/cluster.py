@@ -85,7 +85,7 @@ class FaultTools:
         if self.small_disks:
             found.append(f"node directories are tmpfs of {DISK_MB} MB, to be filled for real")
         if self.shim:
-            found.append("file and clock calls of the nodes go through a shim; no FUSE, and no path in C")
+            found.append("file and clock calls of the nodes go through a shim; no FUSE")
         return found
 
 

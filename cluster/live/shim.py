@@ -22,7 +22,7 @@ What cannot be modelled stops the node (AssertionError): hard links, renames acr
 out of an engine's) and of directories, descriptors duplicated. What would slip past is named in `READS` and
 `WRITES`, and a test holds the log's code to these.
 
-The node runs its Python path. The C path gets disk and clock faults in the simulator.
+The core in C writes and reads its clock through `cluster/native/faults.h`, so it gets the same faults.
 
 Left out: the engine process, which sees the real disk and clocks (it keeps nothing on disk with us, and its
 expiries are the primary's decisions); a read that fails or rots (simulator).
@@ -468,6 +468,11 @@ def _bytes_of(buffers: Sequence[Any]) -> int:
     return sum(memoryview(buffer).nbytes for buffer in buffers)
 
 
+def _write_for_core(file: int, data: bytes, position: int, syncs: bool) -> int:
+    """The core has a disk thread only on Linux."""
+    return os.pwritev(file, [data], position, os.RWF_DSYNC if syncs else 0)
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the node; its exit code. 64 if the shim cannot be put in, 74 if its own disk is really full."""
     arguments = list(sys.argv[1:] if argv is None else argv)
@@ -488,9 +493,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         stderr.write(f"azimuth: --data {data}: {error.strerror}\n")
         return EXIT_DISK
     shim.install()
-    # C calls the system directly, so no fault would reach it. AZIMUTH_NATIVE=0 would come too late: a node
-    # may be forked from a process that has loaded the extension.
-    native.core = None  # type: ignore[misc]
+    if native.core is not None:
+        native.core.inject_faults(_write_for_core, *shim.control.clock_fields)
     stderr.write(json.dumps({"event": "shim_installed", "level": "info", "data": str(data)}) + "\n")
     return run_node(arguments)
 

@@ -211,6 +211,11 @@ class ShimControl:
         return self._fields[_slot(changes) + 2] if changes else 0
 
     @property
+    def clock_fields(self) -> tuple[memoryview, memoryview]:
+        """The count of changes, and their ring: the core in C reads them itself."""
+        return self._fields[_CLOCK_CHANGES:], self._fields[_RING:]
+
+    @property
     def seen(self) -> Seen:
         return Seen(self._fields[_PID], self._fields[_REFUSED], self._fields[_STALLED])
 

@@ -1,12 +1,11 @@
 """The common path of clients' commands in C, where it was built; everything else, and elsewhere, is Python.
 
-`core` is the extension, or None: there was no compiler when the package was installed, or AZIMUTH_NATIVE=0
+`core` is `binding.py`, or None: there was no compiler when the package was installed, or AZIMUTH_NATIVE=0
 says that nodes shall run as plain Python. AZIMUTH_NATIVE=1 insists on it. Both ways give the same answers;
 `azimuth status` says which one a node runs.
 """
 
 import os
-import ssl  # noqa: F401  # the core uses the OpenSSL that comes with it
 from types import ModuleType
 from typing import Final
 
@@ -24,7 +23,7 @@ def _load() -> ModuleType | None:
     if wanted == "0":
         return None
     try:
-        from azimuth.cluster.native import _native
+        from azimuth.cluster.native import binding
     except ImportError as error:
         if wanted == "1":
             raise ConfigError(
@@ -32,15 +31,15 @@ def _load() -> ModuleType | None:
                 "azimuth again, or unset it"
             ) from None
         return None
-    return _native
+    return binding
 
 
 core: Final = _load()
-HAS_TLS: Final = bool(core and core.has_tls)  # it can go on where Python has shaken hands
+HAS_TLS: Final = bool(core and core.HAS_OPENSSL)  # it can go on where Python has shaken hands
 
 
 def make_core(command_bytes_max: int = COMMON_BYTES_MAX) -> Core:
-    assert core is not None, "somebody has asked whether there is one"
+    assert core is not None, "the caller has checked that there is one"
     front: Core = core.Front(min(command_bytes_max, COMMON_BYTES_MAX))
     return front
 

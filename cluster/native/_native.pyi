@@ -1,6 +1,4 @@
-from azimuth.cluster.front.express import Core
+from typing import Any
 
-has_tls: int
-
-def Front(command_bytes_max: int) -> Core: ...
-def key_slot(key: bytes) -> int: ...
+ffi: Any
+lib: Any

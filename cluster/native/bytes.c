@@ -1,13 +1,6 @@
 #include "bytes.h"
 
-#include <stdlib.h>
-#include <string.h>
-
 enum { SMALLEST_CAPACITY = 512, LARGEST_CAPACITY_KEPT = 1 << 20, DIGITS_MAX = 9 };
-
-size_t buffer_size(const Buffer *buffer) { return buffer->end - buffer->begin; }
-
-const char *buffer_start(const Buffer *buffer) { return buffer->data == NULL ? "" : buffer->data + buffer->begin; }
 
 char *buffer_room(Buffer *buffer, size_t size) {
     size_t held = buffer_size(buffer), capacity = buffer->capacity;
@@ -33,14 +26,13 @@ char *buffer_room(Buffer *buffer, size_t size) {
     return buffer->data + held;
 }
 
-void buffer_added(Buffer *buffer, size_t size) { buffer->end += size; }
-
-void buffer_append(Buffer *buffer, const char *data, size_t size) {
+bool buffer_append(Buffer *buffer, const void *data, size_t size) {
     char *room = size > 0 ? buffer_room(buffer, size) : NULL;
     if (room != NULL) {
         memcpy(room, data, size);
         buffer->end += size;
     }
+    return room != NULL || size == 0;
 }
 
 void buffer_take(Buffer *buffer, size_t size) {
@@ -63,45 +55,31 @@ void buffer_free(Buffer *buffer) {
 
 enum { NO_NUMBER = -1, HALF_A_NUMBER = -2 };
 
-/* A length as clients write it: digits without a leading zero, then CRLF. `*after` is where the next line begins. */
-static long read_number(const char *data, const char *end, const char **after) {
-    const char *at = data;
+/* A length as clients write it: `kind`, digits without a leading zero, CRLF. Moves `*line` to the next line. */
+static inline long read_length(char kind, const char **line, const char *end) {
+    if (*line == end || **line != kind)
+        return *line == end ? HALF_A_NUMBER : NO_NUMBER;
+    const char *digits = *line + 1, *at = digits;
     long value = 0;
-    while (at < end && *at >= '0' && *at <= '9' && at - data < DIGITS_MAX)
+    while (at < end && *at >= '0' && *at <= '9' && at - digits < DIGITS_MAX)
         value = value * 10 + (*at++ - '0');
-    if (at == end)
-        return HALF_A_NUMBER;
-    if (at == data || (*data == '0' && at - data > 1) || *at != '\r')
+    if (at < end && (at == digits || (*digits == '0' && at - digits > 1) || *at != '\r'))
         return NO_NUMBER;
-    if (at + 1 == end)
+    if (end - at < 2)
         return HALF_A_NUMBER;
-    if (at[1] != '\n')
-        return NO_NUMBER;
-    *after = at + 2;
-    return value;
+    *line = at + 2;
+    return at[1] == '\n' ? value : NO_NUMBER;
 }
 
 long command_length(const char *data, size_t size, Slice *args, int args_max, int *count) {
     const char *at = data, *end = data + size;
-    if (size == 0)
-        return INCOMPLETE;
-    if (*at != '*')
-        return NOT_RESP;
-    long args_count = read_number(at + 1, end, &at);
-    if (args_count == HALF_A_NUMBER)
-        return INCOMPLETE;
+    long args_count = read_length('*', &at, end);
     if (args_count < 1)
-        return NOT_RESP;
+        return args_count == HALF_A_NUMBER ? INCOMPLETE : NOT_RESP;
     for (long i = 0; i < args_count; i++) {
-        if (at == end)
-            return INCOMPLETE;
-        if (*at != '$')
-            return NOT_RESP;
-        long length = read_number(at + 1, end, &at);
-        if (length == HALF_A_NUMBER)
-            return INCOMPLETE;
-        if (length == NO_NUMBER)
-            return NOT_RESP;
+        long length = read_length('$', &at, end);
+        if (length < 0)
+            return length == HALF_A_NUMBER ? INCOMPLETE : NOT_RESP;
         if (end - at < length + 2)
             return INCOMPLETE;
         if (at[length] != '\r' || at[length + 1] != '\n')

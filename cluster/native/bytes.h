@@ -3,14 +3,14 @@
    What a client sends is hostile. So nothing here reads beyond the `size` it was given, and no length that a
    client only claims makes us reserve memory. */
 
-#ifndef AZIMUTH_BYTES_H
-#define AZIMUTH_BYTES_H
+#pragma once
 
 #include <stdbool.h>
-#include <stddef.h>
 #include <stdint.h>
+#include <stdlib.h>
+#include <string.h>
 
-/* Holds data[begin .. end). When memory runs out it becomes `failed` and stays empty: whoever owns it looks at
+/* Holds data[begin .. end). When memory runs out it becomes `failed`: its owner looks at
    that once a turn, and gives up what it was for, not the process. */
 typedef struct {
     char *data;
@@ -18,13 +18,14 @@ typedef struct {
     bool failed;
 } Buffer;
 
-size_t buffer_size(const Buffer *buffer);
-const char *buffer_start(const Buffer *buffer);
+static inline size_t buffer_size(const Buffer *buffer) { return buffer->end - buffer->begin; }
+static inline char *buffer_start(const Buffer *buffer) { return buffer->data ? buffer->data + buffer->begin : ""; }
 /* Room for `size` more bytes behind the end; NULL if there is no memory. `buffer_added` says how many came. */
 char *buffer_room(Buffer *buffer, size_t size);
-void buffer_added(Buffer *buffer, size_t size);
-void buffer_append(Buffer *buffer, const char *data, size_t size);
+static inline void buffer_added(Buffer *buffer, size_t size) { buffer->end += size; }
+bool buffer_append(Buffer *buffer, const void *data, size_t size); /* false: no memory */
 void buffer_take(Buffer *buffer, size_t size); /* away from the front */
+static inline void buffer_clear(Buffer *buffer) { buffer_take(buffer, buffer_size(buffer)); }
 void buffer_free(Buffer *buffer);
 
 typedef struct {
@@ -51,5 +52,3 @@ typedef struct {
 long reply_length(ReplyScan *scan, const char *data, size_t size);
 
 int key_slot(const char *key, size_t size); /* as cluster/shard/slots.py */
-
-#endif

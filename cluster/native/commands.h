@@ -1,8 +1,7 @@
 /* The commands that the common path knows: those of a single piece, with keys at fixed places. What each is,
    Python reads from the engine (cluster/front/commands.py) and says here once. */
 
-#ifndef AZIMUTH_COMMANDS_H
-#define AZIMUTH_COMMANDS_H
+#pragma once
 
 #include "bytes.h"
 
@@ -25,10 +24,8 @@ typedef struct {
 
 typedef struct {
     CommandSpec places[COMMANDS_MAX]; /* by a hash of the name */
-    int count;
+    int count;                        /* at most half of them: a search ends at an empty place */
 } CommandTable;
 
-bool table_add(CommandTable *table, const CommandSpec *spec); /* false: no room */
+size_t table_place(const CommandTable *table, const char *name, size_t size); /* where it is, or belongs */
 const CommandSpec *table_find(const CommandTable *table, const char *name, size_t size);
-
-#endif

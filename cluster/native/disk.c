@@ -1,100 +1,52 @@
-#define _GNU_SOURCE
 #include "disk.h"
 
-#include <errno.h>
-#include <fcntl.h>
-#include <string.h>
-#include <sys/uio.h>
-#include <time.h>
-#include <unistd.h>
+#include "system.h"
 
 /* As in journal.py: a sync of blocks that were never written costs twice as much. The next sync waits for the
    zeros as well, so steps are short. While batches are large there are none: writing all twice costs more than it saves. */
 enum { PAGE_BYTES = 4096, ZERO_STEP_BYTES = 128 << 10, LARGE_BATCH_BYTES = 16 << 10 };
 static char ZEROS[ZERO_STEP_BYTES]; /* not const: then they would take as much of the program's file */
 
-static int write_durable(int file, const char *data, size_t size, uint64_t position) {
-    while (size > 0) {
-#ifdef RWF_DSYNC
-        struct iovec piece = {(void *)data, size};
-        ssize_t written = pwritev2(file, &piece, 1, (off_t)position, RWF_DSYNC);
-#else
-        ssize_t written = pwrite(file, data, size, (off_t)position);
-        if (written > 0 && fsync(file) != 0)
-            return errno;
-#endif
+/* Returns an errno, or 0. */
+static int write_whole(int file, const char *data, size_t size, uint64_t position, bool syncs) {
+    for (size_t done = 0; done < size;) {
+        ssize_t written = write_at(file, data + done, size - done, position + done, syncs);
         if (written < 0 && errno != EINTR)
-            return errno;
-        if (written > 0) {
-            data += written;
-            position += (uint64_t)written;
-            size -= (size_t)written;
-        }
+            return errno != 0 ? errno : EIO;
+        done += written > 0 ? (size_t)written : 0;
     }
     return 0;
 }
 
-/* Begin to write them. Nobody waits until they are on the disk: what was never written reads as zeros, too. */
-static int write_zeros(int file, size_t size, uint64_t position) {
-#ifdef SYNC_FILE_RANGE_WRITE
-    while (size > 0) {
-        ssize_t written = pwrite(file, ZEROS, size, (off_t)position);
-        if (written < 0 && errno != EINTR)
-            return errno;
-        if (written > 0) {
-            sync_file_range(file, (off_t)position, written, SYNC_FILE_RANGE_WRITE);
-            position += (uint64_t)written;
-            size -= (size_t)written;
-        }
-    }
-    return 0;
-#else
-    return write_durable(file, ZEROS, size, position);
-#endif
-}
-
-/* Without the lock, which whoever gives the next batch needs. `data`: NULL for zeros. */
-static void write_unlocked(Disk *disk, const char *data, size_t size, uint64_t position) {
+/* Writing goes without the lock, which the data thread needs in every turn. */
+static void begin_writing(Disk *disk) {
     disk->writes = true;
     pthread_mutex_unlock(&disk->lock);
-    int error = data == NULL ? write_zeros(disk->file, size, position) : write_durable(disk->file, data, size, position);
-    pthread_mutex_lock(&disk->lock);
-    disk->writes = false;
-    disk->error = error;
 }
 
-/* The batch is a copy: whoever gave it keeps it plain. */
-static bool seal_unlocked(Disk *disk) {
-    if (disk->seal == NULL)
-        return true;
-    disk->writes = true;
-    pthread_mutex_unlock(&disk->lock);
-    bool is_sealed = seal_batch(disk->seal, (char *)buffer_start(&disk->batch), buffer_size(&disk->batch), disk->seed);
+static void end_writing(Disk *disk, int error) {
     pthread_mutex_lock(&disk->lock);
     disk->writes = false;
-    return is_sealed;
+    disk->error = disk->error != 0 ? disk->error : error;
 }
 
 static void write_batch(Disk *disk) {
-    uint64_t one = 1, end = disk->position + buffer_size(&disk->batch);
-    struct timespec before, after;
-    clock_gettime(CLOCK_MONOTONIC, &before);
-    if (seal_unlocked(disk))
-        write_unlocked(disk, buffer_start(&disk->batch), buffer_size(&disk->batch), disk->position);
-    else
-        disk->error = EIO; /* nothing plain is written */
-    clock_gettime(CLOCK_MONOTONIC, &after);
+    char *batch = buffer_start(&disk->batch); /* a copy: the log keeps it plain */
+    size_t size = buffer_size(&disk->batch);
+    int64_t begin_us = now_us();
+    begin_writing(disk);
+    bool may_write = disk->seal == NULL || seal_batch(disk->seal, batch, size, disk->seed);
+    end_writing(disk, may_write ? write_whole(disk->file, batch, size, disk->position, true) : EIO);
     disk->batches++;
-    disk->usual_bytes = (3 * disk->usual_bytes + buffer_size(&disk->batch)) / 4;
-    disk->write_us += (uint64_t)((after.tv_sec - before.tv_sec) * 1000000 + (after.tv_nsec - before.tv_nsec) / 1000);
-    buffer_take(&disk->batch, buffer_size(&disk->batch));
-    end = (end + PAGE_BYTES - 1) / PAGE_BYTES * PAGE_BYTES;
+    disk->usual_bytes = (3 * disk->usual_bytes + size) / 4;
+    disk->write_us += (uint64_t)(now_us() - begin_us);
+    buffer_clear(&disk->batch);
+    uint64_t end = (disk->position + size + PAGE_BYTES - 1) / PAGE_BYTES * PAGE_BYTES;
     disk->zeroed = end > disk->zeroed ? end : disk->zeroed;
     disk->has_batch = false;
     disk->is_written = true;
     pthread_mutex_unlock(&disk->lock); /* the data thread needs it as soon as it wakes */
-    ssize_t told = write(disk->tells, &one, sizeof one);
-    (void)told; /* it can only fail when it was told often enough */
+    signal_event(disk->tells);
     pthread_mutex_lock(&disk->lock);
 }
 
@@ -103,12 +55,13 @@ static bool needs_zeros(const Disk *disk) {
            disk->zeroed < disk->position + ZERO_STEP_BYTES;
 }
 
-/* A piece of what is better done now than when somebody waits. */
+/* Without a sync: what was never written reads as zeros, too. */
 static void zero_ahead(Disk *disk) {
     uint64_t begin = disk->zeroed, left = disk->segment_end - begin;
     size_t size = left < ZERO_STEP_BYTES ? (size_t)left : ZERO_STEP_BYTES;
     disk->zeroed += size;
-    write_unlocked(disk, NULL, size, begin);
+    begin_writing(disk);
+    end_writing(disk, write_whole(disk->file, ZEROS, size, begin, false));
 }
 
 static void *run(void *argument) {
@@ -198,7 +151,7 @@ int disk_let_go(Disk *disk, uint64_t *zeroed) {
         pthread_cond_wait(&disk->changed, &disk->lock);
     disk->file = -1;
     disk->has_batch = false;
-    buffer_take(&disk->batch, buffer_size(&disk->batch));
+    buffer_clear(&disk->batch);
     *zeroed = disk->zeroed;
     int error = disk->error;
     pthread_mutex_unlock(&disk->lock);

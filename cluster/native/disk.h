@@ -1,7 +1,6 @@
 /* The thread that writes the log while the data thread has it: one batch at a time, on the disk when it is done. */
 
-#ifndef AZIMUTH_DISK_H
-#define AZIMUTH_DISK_H
+#pragma once
 
 #include <pthread.h>
 
@@ -33,5 +32,3 @@ bool disk_is_written(Disk *disk);                            /* true once for ea
 /* Until it does nothing any more; then it has no file. `zeroed`: up to where there are zeros, from the last batch on.
    Returns `error`. */
 int disk_let_go(Disk *disk, uint64_t *zeroed);
-
-#endif

@@ -1,16 +1,7 @@
 #include "front.h"
 
-#include <stdlib.h>
-#include <string.h>
-
 static const char ROLE[] = "*1\r\n$4\r\nROLE\r\n";
 static const char IS_PRIMARY[] = "*3\r\n$6\r\nmaster\r\n:";
-
-bool front_init(Front *front) {
-    memset(front, 0, sizeof *front);
-    front->slow_us = INT64_MAX;
-    return uncommitted_init(&front->uncommitted);
-}
 
 void front_free(Front *front) {
     front_lose(front, (Slice){"", 0}, (Slice){"", 0}); /* nothing is in flight: so each client is freed at once */
@@ -18,33 +9,24 @@ void front_free(Front *front) {
         if (front->clients[place] != NULL)
             client_gone(front, front->clients[place]);
     free(front->clients);
-    free(front->replies.places);
-    uncommitted_free(&front->uncommitted);
+    front->clients = NULL;
+    front->clients_capacity = 0;
+    buffer_free(&front->with_news);
+    buffer_free(&front->uncommitted.unread);
 }
-
-size_t front_waiting_bytes(const Front *front) { return buffer_size(&front->heard); }
 
 /* -- the queue of replies -------------------------------------------------------------------------------- */
 
 static Reply *reply_at(const Front *front, uint64_t number) {
-    return &front->replies.places[number & (front->replies.capacity - 1)];
+    return (Reply *)buffer_start(&front->replies.queue) + (number - front->replies.left);
 }
 
+/* False: there is no memory, and the front is broken. */
 static bool expect_reply(Front *front, Reply reply) {
-    Replies *replies = &front->replies;
-    if (replies->sent - replies->left == replies->capacity) {
-        uint64_t capacity = replies->capacity == 0 ? 256 : replies->capacity * 2;
-        Reply *places = calloc(capacity, sizeof *places);
-        if (places == NULL)
-            return false;
-        for (uint64_t number = replies->left; number < replies->sent; number++)
-            places[number & (capacity - 1)] = *reply_at(front, number);
-        free(replies->places);
-        replies->places = places;
-        replies->capacity = capacity;
-    }
-    *reply_at(front, replies->sent++) = reply;
-    return true;
+    bool has_room = buffer_append(&front->replies.queue, &reply, sizeof reply);
+    front->replies.sent += has_room;
+    front->broken = front->broken || !has_room;
+    return has_room;
 }
 
 /* -- clients --------------------------------------------------------------------------------------------- */
@@ -88,8 +70,8 @@ Client *client_find(const Front *front, uint64_t id) {
 }
 
 static void free_if_done(Client *client) {
-    if (client->gone && client->inflight == 0 && !client->has_news) {
-        buffer_free(&client->in);
+    if (client->gone && client->inflight == 0) {
+        buffer_free(&client->input);
         buffer_free(&client->out);
         buffer_free(&client->greeting);
         free(client);
@@ -97,15 +79,6 @@ static void free_if_done(Client *client) {
 }
 
 void client_gone(Front *front, Client *client) {
-    for (Client **place = &front->with_news; client->has_news; place = &(*place)->next_with_news) {
-        if (*place == client) {
-            *place = client->next_with_news;
-            if (*place == NULL)
-                front->news_end = place;
-            client->has_news = false;
-            break;
-        }
-    }
     front->clients[(uint32_t)client->id] = NULL;
     front->clients_count--;
     client->gone = true;
@@ -113,20 +86,21 @@ void client_gone(Front *front, Client *client) {
 }
 
 void client_has_news(Front *front, Client *client) {
-    if (!client->has_news && !client->gone) {
-        client->has_news = true;
-        client->next_with_news = NULL;
-        *(front->with_news == NULL ? &front->with_news : front->news_end) = client;
-        front->news_end = &client->next_with_news;
-    }
+    if (!client->has_news && !client->gone)
+        client->has_news = buffer_append(&front->with_news, &client->id, sizeof client->id);
+}
+
+Client *client_next(const Front *front, Buffer *ids) {
+    Client *client = NULL;
+    for (; client == NULL && buffer_size(ids) > 0; buffer_take(ids, sizeof(uint64_t)))
+        client = client_find(front, *(uint64_t *)buffer_start(ids));
+    return client;
 }
 
 Client *front_next_news(Front *front) {
-    Client *client = front->with_news;
-    if (client != NULL) {
-        front->with_news = client->next_with_news;
+    Client *client = client_next(front, &front->with_news);
+    if (client != NULL)
         client->has_news = false;
-    }
     return client;
 }
 
@@ -153,10 +127,8 @@ static void answer(Front *front, Client *client, const char *data, size_t size) 
 /* -- commands -------------------------------------------------------------------------------------------- */
 
 static void add_role(Front *front) {
-    if (!expect_reply(front, (Reply){0})) {
-        front->broken = true;
+    if (!expect_reply(front, (Reply){0}))
         return;
-    }
     buffer_append(&front->gathered, ROLE, sizeof ROLE - 1);
     front->commands_gathered = 0;
     front->bytes_gathered = 0;
@@ -198,7 +170,7 @@ static void greet(Front *front, const Client *client) {
     const char *greeting = buffer_start(&client->greeting);
     if (size == buffer_size(&front->greeting) && memcmp(greeting, buffer_start(&front->greeting), size) == 0)
         return;
-    buffer_take(&front->greeting, buffer_size(&front->greeting));
+    buffer_clear(&front->greeting);
     buffer_append(&front->greeting, greeting, size);
     buffer_append(&front->gathered, greeting, size);
     front->broken = front->broken || front->greeting.failed || !expect_reply(front, (Reply){.greets = true});
@@ -214,10 +186,8 @@ static void execute(Front *front, Client *client, const CommandSpec *spec, const
     };
     greet(front, client);
     reply.said = buffer_size(&front->gathered);
-    if (!expect_reply(front, reply)) {
-        front->broken = true;
+    if (!expect_reply(front, reply))
         return;
-    }
     if (reply.writes)
         front->replies.last_write = front->replies.sent;
     client->inflight++;
@@ -235,8 +205,8 @@ void front_take_commands(Front *front, Client *client) {
     Slice args[ARGS_SEEN];
     int count = 0;
     while (client->holder == HERE && client->inflight < INFLIGHT_MAX && !client->choked) {
-        const char *data = buffer_start(&client->in);
-        size_t size = buffer_size(&client->in);
+        const char *data = buffer_start(&client->input);
+        size_t size = buffer_size(&client->input);
         long length = command_length(data, size, args, ARGS_SEEN, &count);
         bool too_large = (length > 0 ? (size_t)length : size) > front->command_bytes_max;
         if (length == INCOMPLETE && !too_large && !client->ended)
@@ -249,14 +219,14 @@ void front_take_commands(Front *front, Client *client) {
         execute(front, client, spec, args, (Slice){data, (size_t)length});
         if (front->broken)
             return;
-        buffer_take(&client->in, (size_t)length);
+        buffer_take(&client->input, (size_t)length);
     }
 }
 
 void front_sweep(Front *front) {
     for (uint32_t place = 0; place < front->clients_capacity; place++) {
         Client *client = front->clients[place];
-        if (client != NULL && client->holder == HERE && client->inflight == 0 && buffer_size(&client->in) > 0)
+        if (client != NULL && client->holder == HERE && client->inflight == 0 && buffer_size(&client->input) > 0)
             lend(front, client);
     }
 }
@@ -276,7 +246,7 @@ bool front_flush(Front *front, Buffer *out, int64_t now_us) {
     Buffer said = front->gathered; /* kept without a copy: the next batch takes the place of the last one */
     front->gathered = front->said;
     front->said = said;
-    buffer_take(&front->gathered, buffer_size(&front->gathered));
+    buffer_clear(&front->gathered);
     return true;
 }
 
@@ -312,7 +282,7 @@ static void note_slow(Front *front) {
         if (reply->client == NULL || reply->has_left)
             continue;
         uint64_t head[] = {reply->client->id, reply->said_size};
-        buffer_append(&front->slow, (const char *)head, sizeof head);
+        buffer_append(&front->slow, head, sizeof head);
         buffer_append(&front->slow, buffer_start(&front->said) + reply->said, reply->said_size);
     }
 }
@@ -329,9 +299,7 @@ static void on_role(Front *front, Reply *role, int64_t now_us) {
     front->roles_awaited--;
     role->has_left = true;
     if (told) {
-        uint64_t offset = 0;
-        for (const char *digit = text + head; *digit >= '0' && *digit <= '9'; digit++)
-            offset = offset * 10 + (uint64_t)(*digit - '0');
+        uint64_t offset = strtoull(text + head, NULL, 10); /* a whole reply: CRLF ends the digits */
         if (offset > front->boundary)
             front->boundary = offset;
     } else {
@@ -354,9 +322,8 @@ static void on_greeted(Front *front, Reply *reply) {
     front->broken = front->broken || *text_of(front, reply) == '-';
 }
 
-void front_heard(Front *front, size_t size, int64_t now_us) {
+void front_heard(Front *front, int64_t now_us) {
     Replies *replies = &front->replies;
-    buffer_added(&front->heard, size);
     uint64_t end = front->heard_before + buffer_size(&front->heard);
     uint64_t position = front->heard_before;
     if (replies->answered > replies->left) {
@@ -403,8 +370,7 @@ static bool hand_over(Front *front, Reply *reply) {
     Buffer *heard = &front->heard, *out = &reply->client->out, rest = {0};
     if (reply->size < HUGE_BYTES || reply->client->gone || buffer_size(out) > 0)
         return false;
-    buffer_append(&rest, buffer_start(heard) + reply->size, buffer_size(heard) - reply->size);
-    if (rest.failed)
+    if (!buffer_append(&rest, buffer_start(heard) + reply->size, buffer_size(heard) - reply->size))
         return false;
     buffer_free(out);
     *out = *heard;
@@ -419,6 +385,7 @@ static void release_in_order(Front *front, bool leased, int64_t now_us) {
     Replies *replies = &front->replies;
     while (replies->left < replies->stamped) {
         Reply *reply = reply_at(front, replies->left);
+        size_t kept = reply->size; /* in `heard` */
         if (!reply->has_left) {
             if (reply->offset > front->uncommitted.committed || !(leased || replies->left < front->proven))
                 return;
@@ -426,15 +393,14 @@ static void release_in_order(Front *front, bool leased, int64_t now_us) {
                 front->waited++;
                 front->waited_us += (uint64_t)(now_us - reply->answered_us);
             }
-            if (hand_over(front, reply)) {
-                front->heard_before += reply->size;
-                replies->left++;
-                continue;
-            }
-            let_out(front, reply);
+            if (hand_over(front, reply))
+                kept = 0;
+            else
+                let_out(front, reply);
         }
         front->heard_before += reply->size;
-        buffer_take(&front->heard, reply->size);
+        buffer_take(&front->heard, kept);
+        buffer_take(&replies->queue, sizeof *reply);
         replies->left++;
     }
 }
@@ -462,7 +428,7 @@ void front_release(Front *front, int64_t now_us) {
 
 /* -- terms of service ------------------------------------------------------------------------------------ */
 
-static void lose_replies(Front *front, const Client *only, Slice in_doubt, Slice try_again) {
+void front_lose_replies(Front *front, const Client *only, Slice in_doubt, Slice try_again) {
     Replies *replies = &front->replies;
     for (uint64_t number = replies->left; number < replies->sent; number++) {
         Reply *reply = reply_at(front, number);
@@ -475,14 +441,11 @@ static void lose_replies(Front *front, const Client *only, Slice in_doubt, Slice
     }
 }
 
-void front_lose_client(Front *front, Client *client, Slice in_doubt, Slice try_again) {
-    lose_replies(front, client, in_doubt, try_again);
-}
-
 void front_lose(Front *front, Slice in_doubt, Slice try_again) {
-    lose_replies(front, NULL, in_doubt, try_again);
-    front->replies.left = front->replies.looked_at = front->replies.stamped = front->replies.answered =
-        front->replies.sent = front->replies.last_write = front->batch = front->batch_gathered = front->proven = 0;
+    front_lose_replies(front, NULL, in_doubt, try_again);
+    buffer_free(&front->replies.queue);
+    front->replies = (Replies){0};
+    front->batch = front->batch_gathered = front->proven = 0;
     buffer_free(&front->gathered);
     buffer_free(&front->heard);
     buffer_free(&front->greeting);

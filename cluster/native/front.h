@@ -1,5 +1,5 @@
 /* The common path of clients' commands, without I/O: bytes of clients, of the engine and of its effects come in,
-   bytes for both go out. The thread (thread.c) and Python (module.c) drive the same object.
+   bytes for both go out. The thread (thread.c) and Python (binding.py) drive the same object.
 
    It does what session.py, lane.py and gate.py do for a plain command: find out what it is and whether its slot
    is ours, send it to the engine with ROLE behind each batch, split the replies, and let each out when nothing it
@@ -8,8 +8,7 @@
    A client's bytes are with one side only. At any command that is not common its client is held until the replies
    before have left, and then lent to Python, which gives it back when nothing of its own is left there. */
 
-#ifndef AZIMUTH_FRONT_H
-#define AZIMUTH_FRONT_H
+#pragma once
 
 #include "secure.h"
 #include "uncommitted.h"
@@ -29,7 +28,7 @@ typedef enum {
     LENT,    /* Python has it */
 } Holder;
 
-typedef struct Client {
+typedef struct {
     uint64_t id;
     Holder holder;
     uint32_t inflight; /* commands of its that have not been answered */
@@ -39,8 +38,7 @@ typedef struct Client {
     bool ended;        /* it has said that it will send no more */
     bool gone;         /* freed as soon as nothing is in flight */
     bool has_news;     /* in the list of those with replies to send, or to be lent */
-    struct Client *next_with_news;
-    Buffer in;  /* begins with the first command that was not taken */
+    Buffer input; /* begins with the first command that was not taken */
     Buffer out; /* replies that it has not been sent */
     Buffer greeting; /* makes the engine take us for it: its user, its version of RESP */
     bool told;         /* Python knows that it has it, and has not asked for more of its bytes */
@@ -69,8 +67,7 @@ typedef struct {
 /* Replies in the order of the commands. Each of these counts from the beginning of service:
    left <= looked_at <= stamped <= answered <= sent. */
 typedef struct {
-    Reply *places;
-    uint64_t capacity; /* a power of two */
+    Buffer queue;       /* of `Reply`, from `left` on */
     uint64_t left;      /* every one before has left */
     uint64_t looked_at; /* … was looked at, whether it may leave before those in front of it */
     uint64_t stamped;   /* … has its offset */
@@ -110,35 +107,32 @@ typedef struct {
     uint64_t commands, waited, waited_us; /* ever */
     Client **clients; /* by the lower half of their ids; the upper half tells who had the place before */
     uint32_t clients_capacity, clients_count, clients_opened;
-    Client *with_news, **news_end; /* a queue: the client that has waited longest is served first */
+    Buffer with_news; /* a queue of ids: the client that has waited longest is served first */
 } Front;
 
-bool front_init(Front *front); /* false: no memory */
 void front_free(Front *front);
 
 /* The connection to the engine is gone, or nobody may use it any more. All that is in flight is answered: with
    `in_doubt` what may have written, else with `try_again`. */
 void front_lose(Front *front, Slice in_doubt, Slice try_again);
-void front_lose_client(Front *front, Client *client, Slice in_doubt, Slice try_again);
+void front_lose_replies(Front *front, const Client *only, Slice in_doubt, Slice try_again); /* NULL: of all */
 
 Client *client_open(Front *front); /* NULL: no memory */
 Client *client_find(const Front *front, uint64_t id); /* NULL: it has gone */
 /* Never touch it afterwards: it is freed now or later. */
 void client_gone(Front *front, Client *client);
 void client_has_news(Front *front, Client *client);
+Client *client_next(const Front *front, Buffer *ids); /* takes the first one that has not gone; or NULL */
 Client *front_next_news(Front *front); /* away from the list; NULL: there is no more */
-void front_take_commands(Front *front, Client *client); /* from its `in` */
+void front_take_commands(Front *front, Client *client); /* from its `input` */
 /* Who keeps us waiting for the rest of a command is Python's: it knows for how long one may. */
 void front_sweep(Front *front);
 
 /* A batch for the engine is moved to `out`; nothing while it has not answered the one before. */
 bool front_flush(Front *front, Buffer *out, int64_t now_us);
 void front_ask_role(Front *front);
-void front_heard(Front *front, size_t size, int64_t now_us); /* the engine said so much more, now in `heard` */
+void front_heard(Front *front, int64_t now_us); /* the engine has said more, which is in `heard` */
 void front_effects(Front *front, const char *data, size_t size);
 void front_committed(Front *front, uint64_t offset);
 /* Let out what may leave at `now_us`: a time when all that was heard had been heard. */
 void front_release(Front *front, int64_t now_us);
-size_t front_waiting_bytes(const Front *front);
-
-#endif

@@ -1,8 +1,5 @@
 #include "log.h"
 
-#include <stdlib.h>
-#include <string.h>
-
 #include "seal.h"
 
 enum { DATA = 0, WINDOW_UPDATE = 8, CREDIT_BYTES = 8 << 20, EFFECTS_HEAD_BYTES = 16, EFFECTS_FORMAT = 1,
@@ -12,7 +9,7 @@ static const char NO_MEMORY[] = "no memory";
 
 void log_free(Log *log) {
     for (int i = 0; i < log->peers_count; i++) {
-        buffer_free(&log->peers[i].in);
+        buffer_free(&log->peers[i].input);
         buffer_free(&log->peers[i].out);
     }
     buffer_free(&log->records);
@@ -63,7 +60,7 @@ static void say(Log *log, Peer *peer, Head *head, Slice payload) {
     heads[FRAME_HEAD_BYTES] = 0; /* not compressed */
     put_big_endian(heads + FRAME_HEAD_BYTES + 1, 4, size - PREFIX_BYTES);
     buffer_append(&peer->out, heads, sizeof heads);
-    buffer_append(&peer->out, (const char *)head->bytes + head->at, written);
+    buffer_append(&peer->out, head->bytes + head->at, written);
     buffer_append(&peer->out, payload.data, payload.size);
     if (peer->out.failed)
         log->stops = NO_MEMORY;
@@ -101,7 +98,7 @@ Slice log_unwritten(Log *log) {
     size_t size = buffer_size(&log->records) - log->durable;
     if (size == 0)
         return (Slice){"", 0};
-    char *start = log->records.data + log->records.begin + log->durable;
+    char *start = buffer_start(&log->records) + log->durable;
     end_batch(start, size, log->seed, log->position + log->durable);
     return (Slice){start, size};
 }
@@ -222,8 +219,7 @@ static void propose(Log *log, uint64_t end, int64_t now_us) {
     log->crc = crc32c(log->crc, buffer_start(&log->effects), size);
     buffer_take(&log->effects, size);
     log->proposed = end;
-    log->inflight[log->inflight_count].index = entry.index;
-    log->inflight[log->inflight_count++].end = end;
+    log->inflight[log->inflight_count++] = (Proposal){entry.index, end};
     tell_followers(log, append, &entry, now_us);
     free(payload);
 }
@@ -383,8 +379,8 @@ static bool hear_frame(Log *log, Peer *peer, Slice frame, int64_t now_us) {
 }
 
 void log_hear(Log *log, Peer *peer, int64_t now_us) {
-    while (!log->stops && buffer_size(&peer->in) >= FRAME_HEAD_BYTES) {
-        const char *head = buffer_start(&peer->in), *body = head + FRAME_HEAD_BYTES;
+    while (!log->stops && buffer_size(&peer->input) >= FRAME_HEAD_BYTES) {
+        const char *head = buffer_start(&peer->input), *body = head + FRAME_HEAD_BYTES;
         size_t size = (size_t)big_endian(head, 3);
         uint32_t stream = (uint32_t)big_endian(head + 5, 4);
         bool is_message = head[3] == DATA && head[4] == 0 && stream == peer->stream && size >= PREFIX_BYTES;
@@ -392,7 +388,7 @@ void log_hear(Log *log, Peer *peer, int64_t now_us) {
             log->stops = "another frame";
             return;
         }
-        if (buffer_size(&peer->in) < FRAME_HEAD_BYTES + size)
+        if (buffer_size(&peer->input) < FRAME_HEAD_BYTES + size)
             return;
         if (is_message) {
             Slice frame = {body + PREFIX_BYTES, size - PREFIX_BYTES};
@@ -406,6 +402,6 @@ void log_hear(Log *log, Peer *peer, int64_t now_us) {
         } else {
             *(stream == 0 ? &peer->connection_window : &peer->call_window) += (int64_t)big_endian(body, 4);
         }
-        buffer_take(&peer->in, FRAME_HEAD_BYTES + size);
+        buffer_take(&peer->input, FRAME_HEAD_BYTES + size);
     }
 }

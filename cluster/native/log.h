@@ -5,8 +5,7 @@
    when `stops` says that something came which is not in here. Nothing was done about that yet. Why the rules are what
    they are stands with Python's: shard/cutter.py, raft/node.py, raft/quorum.py, raft/lease.py. */
 
-#ifndef AZIMUTH_LOG_H
-#define AZIMUTH_LOG_H
+#pragma once
 
 #include "messages.h"
 #include "secure.h"
@@ -36,12 +35,16 @@ typedef struct {
     uint64_t session, frames_said, frames_heard;
     int64_t call_window, connection_window;
     uint64_t taken; /* bytes for which it has got no credit back */
-    Buffer in, out;
+    Buffer input, out;
     /* Of a leader's peer */
     uint64_t match;
     uint64_t round;     /* the newest that it has answered … */
     int64_t sent_us;    /* … and when that was sent */
 } Peer;
+
+typedef struct {
+    uint64_t index, end; /* of an entry: in the log, and in the stream of effects */
+} Proposal;
 
 typedef struct {
     bool runs, leads;
@@ -75,9 +78,7 @@ typedef struct {
     int boundaries_count;
     uint32_t crc; /* of the stream before `proposed` */
     char series[3];
-    struct {
-        uint64_t index, end;
-    } inflight[INFLIGHT_MAX_ENTRIES];
+    Proposal inflight[INFLIGHT_MAX_ENTRIES];
     int inflight_count;
     uint64_t usual_bytes;
     /* Commands, as the front counts them: the newest write, the newest whose effects are here, and the one that the
@@ -88,7 +89,7 @@ typedef struct {
 } Log;
 
 void log_free(Log *log); /* and begin anew, with zeros */
-void log_hear(Log *log, Peer *peer, int64_t now_us); /* what has come stands in `peer->in` */
+void log_hear(Log *log, Peer *peer, int64_t now_us); /* what has come stands in `peer->input` */
 void log_say(Log *log, Peer *peer, Slice message); /* a whole `Message` of Python's */
 void log_boundary(Log *log, uint64_t offset);
 void log_begin(Log *log); /* all fields of the loan are set */
@@ -100,5 +101,3 @@ int64_t log_due_us(const Log *log);      /* … and when something will be, if n
 bool log_write(Log *log, Slice *batch, uint64_t *position);
 void log_written(Log *log);
 Slice log_unwritten(Log *log); /* all records that are not durable, as one batch */
-
-#endif

@@ -1,8 +1,7 @@
 /* Bytes that others read: the two messages of a stable term as proto/raft.proto has them, on gRPC's stream, and the
    records of the log (cluster/raft/journal_format.py). Pure, and as distrustful as bytes.h. */
 
-#ifndef AZIMUTH_MESSAGES_H
-#define AZIMUTH_MESSAGES_H
+#pragma once
 
 #include "bytes.h"
 
@@ -52,5 +51,3 @@ void write_number(char *data, int size, uint64_t value);
 void add_record(Buffer *records, uint64_t position, const Entry *entry, bool has_room);
 /* They are one batch, written with one sync: begins at `position`. */
 void end_batch(char *records, size_t size, uint32_t seed, uint64_t position);
-
-#endif

@@ -1,18 +1,32 @@
-/* Functions of the OpenSSL that Python has loaded: so none of its headers are needed to build this, and what one side
-   has made the other can use. */
+/* Functions of the OpenSSL that Python has loaded, as its headers declare them since 1.1. So those headers are not
+   needed to build this, and what one side has made the other can use. binding.py looks them up by these names. */
 
-#ifndef AZIMUTH_OPENSSL_H
-#define AZIMUTH_OPENSSL_H
+#pragma once
 
-#include <stdbool.h>
-#include <stddef.h>
+#include <stdint.h>
 
 typedef struct {
-    void *place; /* of the pointer to it */
-    const char *name;
-} NeededFunction;
+    void *(*SSL_get_ex_data)(const void *tls, int index);
+    void *(*SSL_get_rbio)(const void *tls); /* what comes in */
+    void *(*SSL_get_wbio)(const void *tls); /* what goes out */
+    int (*SSL_read)(void *tls, void *data, int size);
+    int (*SSL_write)(void *tls, const void *data, int size);
+    int (*SSL_get_error)(const void *tls, int result);
+    int (*SSL_shutdown)(void *tls);
+    int (*SSL_up_ref)(void *tls);
+    void (*SSL_free)(void *tls);
+    int (*BIO_read)(void *memory, void *data, int size);
+    int (*BIO_write)(void *memory, const void *data, int size);
+    long (*BIO_ctrl)(void *memory, int what, long number, void *answer);
+    void (*ERR_clear_error)(void); /* of this thread */
+    void *(*EVP_CIPHER_CTX_new)(void);
+    void (*EVP_CIPHER_CTX_free)(void *cipher);
+    int (*EVP_CIPHER_CTX_ctrl)(void *cipher, int type, int size, void *data);
+    const void *(*EVP_aes_256_gcm)(void);
+    int (*EVP_EncryptInit_ex)(void *cipher, const void *kind, void *engine, const uint8_t *key, const uint8_t *nonce);
+    int (*EVP_EncryptUpdate)(void *cipher, uint8_t *out, int *out_size, const uint8_t *in, int in_size);
+    int (*EVP_EncryptFinal_ex)(void *cipher, uint8_t *out, int *out_size);
+    int (*RAND_bytes)(uint8_t *data, int size);
+} OpenSsl;
 
-/* `library`: as "libcrypto.so". False: it is not loaded, or lacks one. */
-bool openssl_find(const char *library, const NeededFunction *needed, size_t count);
-
-#endif
+extern OpenSsl openssl;

@@ -1,34 +1,9 @@
 #include "seal.h"
 
-#include <stdlib.h>
-#include <string.h>
-
 #include "messages.h"
 #include "openssl.h"
 
 enum { NONCE_BYTES = 12, CONTEXT_BYTES = 24, GET_TAG = 0x10 /* EVP_CTRL_AEAD_GET_TAG */ };
-
-/* As openssl/evp.h and openssl/rand.h declare them, since 1.1. */
-static struct {
-    void *(*ctx_new)(void);
-    void (*ctx_free)(void *ctx);
-    const void *(*aes_256_gcm)(void);
-    int (*init)(void *ctx, const void *cipher, void *engine, const uint8_t *key, const uint8_t *nonce);
-    int (*update)(void *ctx, uint8_t *out, int *out_size, const uint8_t *in, int in_size);
-    int (*final)(void *ctx, uint8_t *out, int *out_size);
-    int (*ctrl)(void *ctx, int type, int size, void *data);
-    int (*random)(uint8_t *data, int size);
-} crypto;
-
-bool seal_prepare(void) {
-    const NeededFunction needed[] = {
-        {&crypto.ctx_new, "EVP_CIPHER_CTX_new"},  {&crypto.ctx_free, "EVP_CIPHER_CTX_free"},
-        {&crypto.aes_256_gcm, "EVP_aes_256_gcm"}, {&crypto.init, "EVP_EncryptInit_ex"},
-        {&crypto.update, "EVP_EncryptUpdate"},    {&crypto.final, "EVP_EncryptFinal_ex"},
-        {&crypto.ctrl, "EVP_CIPHER_CTX_ctrl"},    {&crypto.random, "RAND_bytes"},
-    };
-    return openssl_find("libcrypto.so", needed, sizeof needed / sizeof *needed);
-}
 
 /* RAND_bytes takes three times as long as sealing a record: so one salt is random, and the next ones count on. */
 struct Seal {
@@ -37,12 +12,13 @@ struct Seal {
 };
 
 Seal *seal_begin(const uint8_t *key) {
-    Seal *seal = crypto.ctx_new == NULL ? NULL : calloc(1, sizeof *seal);
+    Seal *seal = calloc(1, sizeof *seal);
     if (seal == NULL)
         return NULL;
-    seal->cipher = crypto.ctx_new();
-    if (seal->cipher != NULL && crypto.init(seal->cipher, crypto.aes_256_gcm(), NULL, key, NULL) == 1 &&
-        crypto.random((uint8_t *)&seal->salt, SEAL_SALT_BYTES) == 1)
+    seal->cipher = openssl.EVP_CIPHER_CTX_new();
+    if (seal->cipher != NULL &&
+        openssl.EVP_EncryptInit_ex(seal->cipher, openssl.EVP_aes_256_gcm(), NULL, key, NULL) == 1 &&
+        openssl.RAND_bytes((uint8_t *)&seal->salt, SEAL_SALT_BYTES) == 1)
         return seal;
     seal_end(seal);
     return NULL;
@@ -50,7 +26,7 @@ Seal *seal_begin(const uint8_t *key) {
 
 void seal_end(Seal *seal) {
     if (seal != NULL)
-        crypto.ctx_free(seal->cipher);
+        openssl.EVP_CIPHER_CTX_free(seal->cipher);
     free(seal);
 }
 
@@ -62,11 +38,11 @@ static bool seal_record(void *cipher, const uint8_t *salt, char *record, size_t 
     memcpy(nonce + 4, salt, SEAL_SALT_BYTES);
     memcpy(context, record + 12, 4);      /* kind */
     memcpy(context + 4, record + 20, 20); /* batch, index, term */
-    return crypto.init(cipher, NULL, NULL, NULL, nonce) == 1 &&
-           crypto.update(cipher, NULL, &done, context, CONTEXT_BYTES) == 1 &&
-           crypto.update(cipher, text, &done, text, text_size) == 1 && done == text_size &&
-           crypto.final(cipher, text + text_size, &done) == 1 &&
-           crypto.ctrl(cipher, GET_TAG, SEAL_TAG_BYTES, text + text_size) == 1;
+    return openssl.EVP_EncryptInit_ex(cipher, NULL, NULL, NULL, nonce) == 1 &&
+           openssl.EVP_EncryptUpdate(cipher, NULL, &done, context, CONTEXT_BYTES) == 1 &&
+           openssl.EVP_EncryptUpdate(cipher, text, &done, text, text_size) == 1 && done == text_size &&
+           openssl.EVP_EncryptFinal_ex(cipher, text + text_size, &done) == 1 &&
+           openssl.EVP_CIPHER_CTX_ctrl(cipher, GET_TAG, SEAL_TAG_BYTES, text + text_size) == 1;
 }
 
 bool seal_batch(Seal *seal, char *records, size_t size, uint32_t seed) {

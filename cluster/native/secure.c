@@ -1,59 +1,28 @@
 #include "secure.h"
 
-#include <errno.h>
-#include <sys/socket.h>
-#include <unistd.h>
-
 #include "openssl.h"
 #include "system.h"
 
 enum {
     WANT_READ = 2,   /* SSL_ERROR_… */
-    OUR_OBJECT = 0,  /* where Python's ssl keeps it */
     MEMORY_INFO = 3, /* BIO_CTRL_… */
     RECORD_BYTES = 16 << 10,
+    SEND_BYTES_MAX = 1 << 20, /* in a turn */
 };
 
-/* As openssl/ssl.h and openssl/bio.h declare them, since 1.1. */
-static struct {
-    void *(*object_of)(const void *tls, int index);
-    void *(*incoming)(const void *tls);
-    void *(*outgoing)(const void *tls);
-    int (*read)(void *tls, void *data, int size);
-    int (*write)(void *tls, const void *data, int size);
-    int (*error)(const void *tls, int result);
-    int (*shutdown)(void *tls);
-    int (*keep)(void *tls);
-    void (*release)(void *tls);
-    int (*memory_read)(void *memory, void *data, int size);
-    int (*memory_write)(void *memory, const void *data, int size);
-    long (*memory_ask)(void *memory, int what, long number, void *answer);
-    void (*forget_errors)(void); /* of this thread */
-} ssl;
-
-bool tls_prepare(void) {
-    const NeededFunction needed[] = {
-        {&ssl.object_of, "SSL_get_ex_data"}, {&ssl.incoming, "SSL_get_rbio"},      {&ssl.outgoing, "SSL_get_wbio"},
-        {&ssl.read, "SSL_read"},             {&ssl.write, "SSL_write"},            {&ssl.error, "SSL_get_error"},
-        {&ssl.shutdown, "SSL_shutdown"},     {&ssl.memory_read, "BIO_read"},       {&ssl.memory_write, "BIO_write"},
-        {&ssl.memory_ask, "BIO_ctrl"},       {&ssl.forget_errors, "ERR_clear_error"}, {&ssl.keep, "SSL_up_ref"}, {&ssl.release, "SSL_free"},
-    };
-    return openssl_find("libssl.so", needed, sizeof needed / sizeof *needed);
-}
-
-bool tls_is_of(const void *tls, const void *object) { return tls != NULL && ssl.object_of(tls, OUR_OBJECT) == object; }
+OpenSsl openssl;
 
 static size_t held_in(void *memory, char **data) {
-    long size = ssl.memory_ask(memory, MEMORY_INFO, 0, data);
+    long size = openssl.BIO_ctrl(memory, MEMORY_INFO, 0, data);
     return size > 0 ? (size_t)size : 0;
 }
 
 /* What it has encrypted and not sent. */
-static size_t unsent(const Wire *wire, char **data) { return held_in(ssl.outgoing(wire->tls), data); }
+static size_t unsent(const Wire *wire, char **data) { return held_in(openssl.SSL_get_wbio(wire->tls), data); }
 
-bool wire_holds(const Wire *wire) {
+bool wire_has_unsent(const Wire *wire, const Buffer *out) {
     char *data;
-    return wire->tls != NULL && unsent(wire, &data) > 0;
+    return buffer_size(out) > 0 || (wire->tls != NULL && unsent(wire, &data) > 0);
 }
 
 /* False: the socket does not take all of it now; errno says why. */
@@ -64,24 +33,37 @@ static bool flush(const Wire *wire) {
         if (count < 0 && errno != EINTR)
             return false;
         if (count > 0)
-            ssl.memory_read(ssl.outgoing(wire->tls), sent, (int)count); /* they are not needed any more */
+            openssl.BIO_read(openssl.SSL_get_wbio(wire->tls), sent, (int)count); /* they are not needed any more */
     }
     return true;
 }
 
-ssize_t wire_send(const Wire *wire, const char *data, size_t size) {
+static ssize_t send_some(const Wire *wire, const char *data, size_t size) {
     if (wire->tls == NULL)
         return send(wire->socket, data, size, MSG_NOSIGNAL | MSG_DONTWAIT);
     if (!flush(wire))
         return -1;
-    ssl.forget_errors();
-    int taken = size > 0 ? ssl.write(wire->tls, data, (int)size) : 0;
+    openssl.ERR_clear_error();
+    int taken = size > 0 ? openssl.SSL_write(wire->tls, data, (int)size) : 0;
     if (taken < 0 || (size > 0 && taken == 0)) {
         errno = EPROTO;
         return -1;
     }
     flush(wire); /* what is left goes the next time */
     return taken;
+}
+
+static bool may_try_again(void) { return errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR; }
+
+bool wire_send(const Wire *wire, Buffer *out) {
+    for (size_t left = SEND_BYTES_MAX; left > 0 && wire_has_unsent(wire, out);) {
+        ssize_t sent = send_some(wire, buffer_start(out), buffer_size(out) < left ? buffer_size(out) : left);
+        if (sent < 0)
+            return may_try_again();
+        buffer_take(out, (size_t)sent);
+        left -= (size_t)sent;
+    }
+    return true;
 }
 
 static ssize_t receive_plain(const Wire *wire, Buffer *buffer, size_t size) {
@@ -93,23 +75,21 @@ static ssize_t receive_plain(const Wire *wire, Buffer *buffer, size_t size) {
     return count;
 }
 
-ssize_t wire_receive(const Wire *wire, Buffer *buffer, size_t size) {
-    if (wire->tls == NULL)
-        return receive_plain(wire, buffer, size);
+static ssize_t receive_encrypted(const Wire *wire, Buffer *buffer, size_t size) {
     char encrypted[4 * RECORD_BYTES], *room, *rest;
-    void *incoming = ssl.incoming(wire->tls);
+    void *incoming = openssl.SSL_get_rbio(wire->tls);
     size_t before = buffer_size(buffer);
     ssize_t count = recv(wire->socket, encrypted, size < sizeof encrypted ? size : sizeof encrypted, MSG_DONTWAIT);
     int error = errno, result = 0;
     if (count > 0)
-        ssl.memory_write(incoming, encrypted, (int)count);
-    ssl.forget_errors();
+        openssl.BIO_write(incoming, encrypted, (int)count);
+    openssl.ERR_clear_error();
     do { /* a record at a time */
         room = buffer_room(buffer, RECORD_BYTES);
-        result = room == NULL ? -1 : ssl.read(wire->tls, room, RECORD_BYTES);
+        result = room == NULL ? -1 : openssl.SSL_read(wire->tls, room, RECORD_BYTES);
         buffer_added(buffer, result > 0 ? (size_t)result : 0);
     } while (result > 0 && held_in(incoming, &rest) > 0);
-    bool goes_on = result > 0 || (room != NULL && ssl.error(wire->tls, result) == WANT_READ);
+    bool goes_on = result > 0 || (room != NULL && openssl.SSL_get_error(wire->tls, result) == WANT_READ);
     flush(wire); /* TLS may have answered something itself */
     if (buffer_size(buffer) > before)
         return (ssize_t)(buffer_size(buffer) - before);
@@ -117,23 +97,28 @@ ssize_t wire_receive(const Wire *wire, Buffer *buffer, size_t size) {
     return count == 0 ? 0 : -1;
 }
 
+WireState wire_receive(const Wire *wire, Buffer *buffer, size_t size) {
+    ssize_t count = wire->tls == NULL ? receive_plain(wire, buffer, size) : receive_encrypted(wire, buffer, size);
+    return count == 0 ? WIRE_ENDED : count > 0 || may_try_again() ? WIRE_OPEN : WIRE_BROKEN;
+}
+
 void wire_end(const Wire *wire) {
     if (wire->tls != NULL) {
-        ssl.forget_errors();
-        ssl.shutdown(wire->tls);
+        openssl.ERR_clear_error();
+        openssl.SSL_shutdown(wire->tls);
         flush(wire);
     }
 }
 
 void wire_keep(const Wire *wire) {
     if (wire->tls != NULL)
-        ssl.keep(wire->tls);
+        openssl.SSL_up_ref(wire->tls);
 }
 
 void wire_close(Wire *wire) {
     wire_end(wire);
     if (wire->tls != NULL)
-        ssl.release(wire->tls);
+        openssl.SSL_free(wire->tls);
     if (wire->socket >= 0)
         close(wire->socket);
     *wire = (Wire){-1, NULL};

@@ -1,19 +1,19 @@
-/* epoll and its relatives. Where a system has none of them the thread cannot start, and says so; the rest of the
+/* What the threads need of the system. Where it has no epoll they cannot start, and say so; the rest of the
    core works all the same. */
 
-#ifndef AZIMUTH_SYSTEM_H
-#define AZIMUTH_SYSTEM_H
+#pragma once
 
+#include <errno.h>
 #include <sys/socket.h>
 #include <time.h>
+#include <unistd.h>
+
+#include "faults.h"
 
 #ifdef __linux__
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
 #else
-#include <errno.h>
-#include <stdint.h>
-
 enum { EPOLLIN = 1, EPOLLOUT = 4, EPOLLERR = 8, EPOLLHUP = 16 };
 enum { EPOLL_CTL_ADD, EPOLL_CTL_DEL, EPOLL_CTL_MOD, EPOLL_CLOEXEC = 0, EFD_CLOEXEC = 0, EFD_NONBLOCK = 0 };
 
@@ -41,4 +41,7 @@ static inline int missing(void) {
 #define CLOCK_BOOTTIME CLOCK_MONOTONIC
 #endif
 
-#endif
+int64_t now_us(void); /* as Python's clock in runtime/process_setup.py: it goes on while the process is stopped */
+/* As pwrite. With `syncs` the bytes are on the disk when it returns. */
+ssize_t write_at(int file, const char *data, size_t size, uint64_t position, bool syncs);
+void signal_event(int descriptor); /* of an eventfd */

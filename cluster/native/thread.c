@@ -1,19 +1,16 @@
 #define _GNU_SOURCE
 #include "thread.h"
 
-#include <errno.h>
 #include <poll.h>
 #include <sched.h>
-#include <stdlib.h>
-#include <string.h>
-#include <unistd.h>
 
 #include "system.h"
 
 enum {
     EVENTS_MAX = 64, /* a turn: others wait for the lock meanwhile */
     READ_BYTES_MAX = 16 << 10, /* of one client in a turn */
-    SEND_BYTES_MAX = 1 << 20,  /* to one client in a turn */
+    LOG_READ_BYTES_MAX = 64 << 10,
+    ENGINE_READ_BYTES_MAX = 256 << 10,
     UNTAKEN_BYTES_MAX = 128 << 10, /* of commands that wait: then nothing more of that client is read */
     CHOKED_BYTES = 1 << 20,        /* of replies that it does not take: then no more commands of it are taken */
     GIVEN_UP_BYTES = 256 << 20,
@@ -27,6 +24,7 @@ void thread_init(DataThread *thread) {
     pthread_mutexattr_destroy(&recursive);
     thread->engine = thread->epoll = thread->wakes_us = thread->wakes_python = thread->tap = -1;
     thread->wanted = UINT64_MAX;
+    thread->front.slow_us = INT64_MAX;
 }
 
 void thread_lock(DataThread *thread) {
@@ -36,19 +34,6 @@ void thread_lock(DataThread *thread) {
 }
 
 void thread_unlock(DataThread *thread) { pthread_mutex_unlock(&thread->lock); }
-
-/* As Python's clock in runtime/main.py: it goes on while the process is stopped. */
-static int64_t now_us(void) {
-    struct timespec now;
-    clock_gettime(CLOCK_BOOTTIME, &now);
-    return (int64_t)now.tv_sec * 1000000 + now.tv_nsec / 1000;
-}
-
-static void signal_event(int eventfd) {
-    uint64_t one = 1;
-    ssize_t written = write(eventfd, &one, sizeof one);
-    (void)written; /* it can only fail when it was signalled often enough */
-}
 
 void thread_wake(DataThread *thread) {
     if (thread->runs && !thread->are_woken) {
@@ -67,7 +52,7 @@ static void wake_python(DataThread *thread) {
 static void note(DataThread *thread, Client *client) {
     if (!client->noted && !client->gone) {
         client->noted = true;
-        buffer_append(&thread->noted, (const char *)&client->id, sizeof client->id);
+        buffer_append(&thread->noted, &client->id, sizeof client->id);
         wake_python(thread);
     }
 }
@@ -86,10 +71,10 @@ static void lose_client(DataThread *thread, Client *client) {
 static bool may_read(const Client *client) {
     if (client->ended || client->closing)
         return false;
-    return client->holder == LENT ? !client->told : buffer_size(&client->in) < UNTAKEN_BYTES_MAX;
+    return client->holder == LENT ? !client->told : buffer_size(&client->input) < UNTAKEN_BYTES_MAX;
 }
 
-static bool has_unsent(const Client *client) { return buffer_size(&client->out) > 0 || wire_holds(&client->wire); }
+static bool has_unsent(const Client *client) { return wire_has_unsent(&client->wire, &client->out); }
 
 static void update_interest(DataThread *thread, Client *client) {
     uint32_t wanted = (may_read(client) ? EPOLLIN : 0) | (has_unsent(client) ? EPOLLOUT : 0);
@@ -102,40 +87,28 @@ static void update_interest(DataThread *thread, Client *client) {
 
 /* Send what there is for it, as far as it takes that. */
 static void send_replies(DataThread *thread, Client *client) {
-    while (!client->lost && has_unsent(client)) {
-        size_t size = buffer_size(&client->out) < SEND_BYTES_MAX ? buffer_size(&client->out) : SEND_BYTES_MAX;
-        ssize_t sent = wire_send(&client->wire, buffer_start(&client->out), size);
-        if (sent >= 0) {
-            buffer_take(&client->out, (size_t)sent);
-            client->bytes_out += (uint64_t)sent;
-            if (sent == SEND_BYTES_MAX)
-                break; /* the others have a turn */
-        } else if (errno == EAGAIN || errno == EWOULDBLOCK) {
-            break;
-        } else if (errno != EINTR) {
-            lose_client(thread, client);
-        }
-    }
+    size_t before = buffer_size(&client->out);
+    if (!client->lost && !wire_send(&client->wire, &client->out))
+        lose_client(thread, client);
     size_t left = buffer_size(&client->out);
+    client->bytes_out += before - left;
     if (client->choked != (left > CHOKED_BYTES)) {
         client->choked = left > CHOKED_BYTES;
         note(thread, client);
         client_has_news(&thread->front, client); /* its commands may go on */
     }
-    if (left > GIVEN_UP_BYTES || client->out.failed || client->in.failed || (client->closing && !has_unsent(client)))
+    if (left > GIVEN_UP_BYTES || client->out.failed || client->input.failed || (client->closing && !has_unsent(client)))
         lose_client(thread, client);
 }
 
 static void receive(DataThread *thread, Client *client) {
-    ssize_t size = wire_receive(&client->wire, &client->in, READ_BYTES_MAX);
-    if (size > 0) {
-        client->bytes_in += (uint64_t)size;
-        client->heard_us = now_us();
-    } else if (size == 0) {
-        client->ended = true;
-    } else if (errno != EAGAIN && errno != EWOULDBLOCK && errno != EINTR) {
+    size_t before = buffer_size(&client->input);
+    WireState state = wire_receive(&client->wire, &client->input, READ_BYTES_MAX);
+    client->bytes_in += buffer_size(&client->input) - before;
+    client->heard_us = now_us();
+    client->ended = state == WIRE_ENDED;
+    if (state == WIRE_BROKEN)
         lose_client(thread, client);
-    }
 }
 
 static void on_client(DataThread *thread, Client *client, uint32_t events) {
@@ -152,7 +125,7 @@ static void on_client(DataThread *thread, Client *client, uint32_t events) {
 static void serve_client(DataThread *thread, Client *client) {
     front_take_commands(&thread->front, client);
     send_replies(thread, client);
-    if (client->holder == LENT && !client->told && (buffer_size(&client->in) > 0 || client->ended))
+    if (client->holder == LENT && !client->told && (buffer_size(&client->input) > 0 || client->ended))
         note(thread, client);
     update_interest(thread, client);
 }
@@ -160,35 +133,18 @@ static void serve_client(DataThread *thread, Client *client) {
 /* -- the engine --------------------------------------------------------------------------------------------- */
 
 static void hear_engine(DataThread *thread) {
-    static const size_t PIECE = 256 << 10;
-    Buffer *heard = &thread->front.heard;
-    char *room = buffer_room(heard, PIECE);
-    ssize_t size = room == NULL ? 0 : recv(thread->engine, room, PIECE, MSG_DONTWAIT);
-    if (size > 0)
-        front_heard(&thread->front, (size_t)size, now_us());
-    else if (size == 0 || (errno != EAGAIN && errno != EWOULDBLOCK && errno != EINTR))
+    if (wire_receive(&(Wire){thread->engine, NULL}, &thread->front.heard, ENGINE_READ_BYTES_MAX) == WIRE_OPEN)
+        front_heard(&thread->front, now_us());
+    else
         thread->front.broken = true;
 }
 
 static void tell_engine(DataThread *thread) {
-    Buffer *out = &thread->for_engine;
     if (thread->engine < 0)
         return;
-    front_flush(&thread->front, out, now_us());
-    while (buffer_size(out) > 0) {
-        ssize_t sent = send(thread->engine, buffer_start(out), buffer_size(out), MSG_NOSIGNAL | MSG_DONTWAIT);
-        if (sent > 0) {
-            buffer_take(out, (size_t)sent);
-        } else if (errno != EINTR) {
-            thread->front.broken = thread->front.broken || (errno != EAGAIN && errno != EWOULDBLOCK);
-            break;
-        }
-    }
-}
-
-void thread_connect(DataThread *thread, int engine) {
-    thread->engine = engine;
-    thread_wake(thread); /* to look at it as well */
+    front_flush(&thread->front, &thread->for_engine, now_us());
+    if (!wire_send(&(Wire){thread->engine, NULL}, &thread->for_engine))
+        thread->front.broken = true;
 }
 
 void thread_disconnect(DataThread *thread) {
@@ -202,31 +158,20 @@ void thread_disconnect(DataThread *thread) {
 
 static const char CLOSED[] = "a peer has closed";
 
-/* False: the other side has closed, or the connection is broken. */
-static bool read_into(Buffer *buffer, const Wire *wire) {
-    ssize_t size = wire_receive(wire, buffer, 64 << 10);
-    return size > 0 || (size < 0 && (errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR));
-}
-
 static void hear_tap(DataThread *thread) {
     Buffer *effects = &thread->log.effects;
     size_t before = buffer_size(effects);
-    if (!read_into(effects, &(Wire){thread->tap, NULL}))
+    if (wire_receive(&(Wire){thread->tap, NULL}, effects, LOG_READ_BYTES_MAX) != WIRE_OPEN)
         thread->log.stops = "the engine has closed";
     front_effects(&thread->front, buffer_start(effects) + before, buffer_size(effects) - before);
 }
 
-static void tell_peer(Log *log, Peer *peer) {
-    while (peer->wire.socket >= 0 && (buffer_size(&peer->out) > 0 || wire_holds(&peer->wire))) {
-        ssize_t sent = wire_send(&peer->wire, buffer_start(&peer->out), buffer_size(&peer->out));
-        if (sent >= 0) {
-            buffer_take(&peer->out, (size_t)sent);
-        } else if (errno != EINTR) {
-            if (errno != EAGAIN && errno != EWOULDBLOCK)
-                log->stops = CLOSED;
-            return;
-        }
-    }
+static void hear_peer(Log *log, Peer *peer) {
+    WireState state = wire_receive(&peer->wire, &peer->input, LOG_READ_BYTES_MAX);
+    log->heard_us = now_us(); /* also by a part of something large */
+    log_hear(log, peer, log->heard_us);
+    if (state != WIRE_OPEN)
+        log->stops = CLOSED;
 }
 
 bool thread_log_calls(const DataThread *thread, int64_t now_us) {
@@ -264,7 +209,8 @@ static void turn_log(DataThread *thread) {
         log_written(log);
     thread_turn_log(thread, now);
     for (int i = 0; i < log->peers_count; i++)
-        tell_peer(log, &log->peers[i]);
+        if (log->peers[i].wire.socket >= 0 && !wire_send(&log->peers[i].wire, &log->peers[i].out))
+            log->stops = CLOSED;
     if (log->stops == NULL && log_write(log, &batch, &position))
         disk_write(&thread->disk, batch, position);
     if (thread_log_calls(thread, now))
@@ -297,7 +243,7 @@ static void watch(DataThread *thread, struct pollfd *watched) {
     watched[TAP].fd = has_log ? thread->tap : -1;
     for (int i = 0; i < PEERS_MAX; i++) {
         watched[PEERS + i].fd = has_log && i < log->peers_count ? log->peers[i].wire.socket : -1;
-        bool has_more = buffer_size(&log->peers[i].out) > 0 || (has_log && wire_holds(&log->peers[i].wire));
+        bool has_more = has_log && wire_has_unsent(&log->peers[i].wire, &log->peers[i].out);
         watched[PEERS + i].events = (short)(POLLIN | (has_more ? POLLOUT : 0));
     }
 }
@@ -313,13 +259,8 @@ static void take_events(DataThread *thread, const struct pollfd *watched) {
     if (log->runs && thread->tap >= 0 && thread->tap == watched[TAP].fd && watched[TAP].revents != 0)
         hear_tap(thread);
     for (int i = 0; log->runs && i < log->peers_count; i++)
-        if (log->peers[i].wire.socket == watched[PEERS + i].fd && watched[PEERS + i].revents & ~POLLOUT) {
-            bool is_open = read_into(&log->peers[i].in, &log->peers[i].wire);
-            log->heard_us = now_us(); /* also by a part of something large */
-            log_hear(log, &log->peers[i], now_us());
-            if (!is_open)
-                log->stops = CLOSED;
-        }
+        if (log->peers[i].wire.socket == watched[PEERS + i].fd && watched[PEERS + i].revents & ~POLLOUT)
+            hear_peer(log, &log->peers[i]);
     int count = epoll_wait(thread->epoll, events, EVENTS_MAX, 0);
     for (int i = 0; i < count; i++) {
         Client *client = client_find(&thread->front, events[i].data.u64);
@@ -404,6 +345,7 @@ void thread_stop(DataThread *thread) {
         if (descriptors[i] >= 0)
             close(descriptors[i]);
     buffer_free(&thread->noted);
+    front_free(&thread->front);
     pthread_mutex_destroy(&thread->lock);
 }
 
@@ -434,12 +376,6 @@ void thread_write(DataThread *thread, Client *client, const char *data, size_t s
     update_interest(thread, client);
 }
 
-void thread_read_on(DataThread *thread, Client *client) {
-    client->told = false;
-    client_has_news(&thread->front, client);
-    thread_wake(thread);
-}
-
 void thread_finish(DataThread *thread, Client *client, bool at_once) {
     client->closing = client->told = true;
     client->holder = LENT; /* no more of its commands is taken */
@@ -455,16 +391,13 @@ void thread_finish(DataThread *thread, Client *client, bool at_once) {
     update_interest(thread, client);
 }
 
-int thread_take_noted(DataThread *thread, uint64_t noted[NEWS_MAX]) {
+void thread_heard(DataThread *thread) {
     uint64_t times;
-    ssize_t ignored = thread->runs ? read(thread->wakes_python, &times, sizeof times) : 0;
-    (void)ignored;
-    size_t size = buffer_size(&thread->noted), most = NEWS_MAX * sizeof *noted;
-    size = size < most ? size : most;
-    memcpy(noted, buffer_start(&thread->noted), size);
-    buffer_take(&thread->noted, size);
-    thread->python_is_woken = false;
-    if (buffer_size(&thread->noted) > 0)
-        wake_python(thread);
-    return (int)(size / sizeof *noted);
+    if (buffer_size(&thread->noted) == 0 && read(thread->wakes_python, &times, sizeof times) > 0)
+        thread->python_is_woken = false;
+}
+
+bool client_has_unread(const Client *client) {
+    char first;
+    return buffer_size(&client->input) > 0 || recv(client->wire.socket, &first, 1, MSG_PEEK | MSG_DONTWAIT) > 0;
 }

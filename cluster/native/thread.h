@@ -5,8 +5,7 @@
    what epoll told, never while it waits; Python holds it during a call. So what a call has taken back stays taken
    back: no reply leaves after it. Either side wakes the other through an eventfd. */
 
-#ifndef AZIMUTH_THREAD_H
-#define AZIMUTH_THREAD_H
+#pragma once
 
 #include <pthread.h>
 #include <stdatomic.h>
@@ -14,8 +13,6 @@
 #include "disk.h"
 #include "front.h"
 #include "log.h"
-
-enum { NEWS_MAX = 64 }; /* for Python at a time: its loop has others to serve */
 
 typedef struct {
     Front front;
@@ -36,26 +33,22 @@ typedef struct {
     Buffer noted; /* clients of whom Python has to hear: their ids; some may have gone */
 } DataThread;
 
-void thread_init(DataThread *thread);
+void thread_init(DataThread *thread); /* it is all zeros */
 void thread_lock(DataThread *thread);
 void thread_unlock(DataThread *thread);
 
 /* All of these with the lock held, except for `thread_stop`. */
 bool thread_start(DataThread *thread); /* false: errno says why */
 void thread_wake(DataThread *thread);
-void thread_connect(DataThread *thread, int engine); /* owns the descriptor from now on */
 void thread_disconnect(DataThread *thread);
 Client *thread_adopt(DataThread *thread, Wire wire); /* NULL: no memory, or no room with epoll */
 void thread_close_client(DataThread *thread, Client *client);
 void thread_write(DataThread *thread, Client *client, const char *data, size_t size);
-void thread_read_on(DataThread *thread, Client *client);
 void thread_finish(DataThread *thread, Client *client, bool at_once);
-/* The next clients of whom Python has to hear, and how many they are. It is woken again for the others. */
-int thread_take_noted(DataThread *thread, uint64_t noted[NEWS_MAX]);
-void thread_stop(DataThread *thread);
+void thread_heard(DataThread *thread); /* Python has looked. It stays woken while clients are `noted` */
+bool client_has_unread(const Client *client);
+void thread_stop(DataThread *thread); /* and free all that it holds */
 void thread_turn_log(DataThread *thread, int64_t now_us); /* do what is due, and tell the front what holds */
 bool thread_log_calls(const DataThread *thread, int64_t now_us); /* for Python to fetch what there is */
 /* The log is Python's again; disk_let_go is still due. */
 void thread_return_log(DataThread *thread);
-
-#endif

@@ -1,8 +1,5 @@
 #include "uncommitted.h"
 
-#include <stdlib.h>
-#include <string.h>
-
 enum { PLACES_TRIED = 16 };
 
 /* FNV-1a. */
@@ -13,36 +10,20 @@ uint64_t key_hash(const char *key, size_t size) {
     return hash | 1;
 }
 
-bool uncommitted_init(Uncommitted *uncommitted) {
-    memset(uncommitted, 0, sizeof *uncommitted);
-    uncommitted->keys = calloc(CHANGED_KEYS, sizeof *uncommitted->keys);
-    return uncommitted->keys != NULL;
-}
-
-void uncommitted_free(Uncommitted *uncommitted) {
-    buffer_free(&uncommitted->unread);
-    free(uncommitted->keys);
-}
-
 void uncommitted_reset(Uncommitted *uncommitted, uint64_t offset) {
-    ChangedKey *keys = uncommitted->keys;
-    memset(keys, 0, CHANGED_KEYS * sizeof *keys);
     buffer_free(&uncommitted->unread);
     memset(uncommitted, 0, sizeof *uncommitted);
-    uncommitted->keys = keys;
     uncommitted->tapped = uncommitted->committed = uncommitted->all_until = offset;
 }
 
 /* A place is looked for behind the hash's own; one whose change is committed is free. */
-static ChangedKey *place_of(const Uncommitted *uncommitted, uint64_t key, int tried) {
-    return &uncommitted->keys[((key >> 16) + (uint64_t)tried) % CHANGED_KEYS];
-}
+static size_t place_of(uint64_t key, int tried) { return ((key >> 16) + (uint64_t)tried) % CHANGED_KEYS; }
 
 bool uncommitted_is_clean(const Uncommitted *uncommitted, uint64_t key) {
     if (uncommitted->all_until > uncommitted->committed)
         return false;
     for (int tried = 0; tried < PLACES_TRIED; tried++) {
-        const ChangedKey *place = place_of(uncommitted, key, tried);
+        const ChangedKey *place = &uncommitted->keys[place_of(key, tried)];
         if (place->key == key && place->until > uncommitted->committed)
             return false;
     }
@@ -51,7 +32,7 @@ bool uncommitted_is_clean(const Uncommitted *uncommitted, uint64_t key) {
 
 static void key_changed(Uncommitted *uncommitted, uint64_t key, uint64_t until) {
     for (int tried = 0; tried < PLACES_TRIED; tried++) {
-        ChangedKey *place = place_of(uncommitted, key, tried);
+        ChangedKey *place = &uncommitted->keys[place_of(key, tried)];
         if (place->key == key || place->until <= uncommitted->committed) {
             *place = (ChangedKey){key, until};
             return;

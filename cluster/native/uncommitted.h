@@ -3,8 +3,7 @@
    Keys are known by a hash of 64 bits. Two keys with the same one make a read wait without need, never the
    other way round. */
 
-#ifndef AZIMUTH_UNCOMMITTED_H
-#define AZIMUTH_UNCOMMITTED_H
+#pragma once
 
 #include "commands.h"
 
@@ -16,7 +15,7 @@ typedef struct {
 } ChangedKey;
 
 typedef struct {
-    ChangedKey *keys;
+    ChangedKey keys[CHANGED_KEYS];
     uint64_t tapped;    /* how much of the stream of effects is known */
     uint64_t committed; /* how much of it is */
     uint64_t all_until; /* before that offset is committed, any key may have changed */
@@ -24,13 +23,9 @@ typedef struct {
     ReplyScan scan;     /* … and how far we have looked for its end */
 } Uncommitted;
 
-bool uncommitted_init(Uncommitted *uncommitted); /* false: no memory */
-void uncommitted_free(Uncommitted *uncommitted);
 /* Everything before `offset` is committed, and there is no more. */
 void uncommitted_reset(Uncommitted *uncommitted, uint64_t offset);
 /* The next bytes of the stream, cut anywhere. False: no memory. */
 bool uncommitted_effects(Uncommitted *uncommitted, const CommandTable *table, const char *data, size_t size);
 uint64_t key_hash(const char *key, size_t size);
 bool uncommitted_is_clean(const Uncommitted *uncommitted, uint64_t key);
-
-#endif

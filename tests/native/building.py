@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import azimuth
+from azimuth.cluster.native.build import builder
 
 COMPILER = os.environ.get("CC", "cc")
 
@@ -31,6 +32,7 @@ def run_built(
         text = (sources / name).read_text()
         assert text.count(old) == 1, f"{name} has changed: {old}"
         (sources / name).write_text(text.replace(old, new))
+    builder(sources).emit_c_code(str(sources / "_native.c"))
     built = sources / f"_native{sysconfig.get_config_var('EXT_SUFFIX')}"
     include = f"-I{sysconfig.get_paths()['include']}"
     options = ["-std=gnu11", "-shared", "-fPIC", "-pthread", *flags, include]

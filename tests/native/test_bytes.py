@@ -1,6 +1,8 @@
 """What C and Python both know must be the same."""
 
 import random
+import re
+from pathlib import Path
 
 import pytest
 
@@ -14,4 +16,10 @@ def test_a_key_has_the_same_slot_in_both_languages() -> None:
     rng = random.Random(1)
     for _ in range(20_000):
         key = bytes(rng.choice(b"ab{}\x00\xff") for _ in range(rng.randrange(9)))
-        assert native.core.key_slot(key) == key_slot(key), key
+        assert native.core.lib.key_slot(key, len(key)) == key_slot(key), key
+
+
+def test_the_second_language_stays_small() -> None:
+    sources = [path for path in Path(native.__file__).parent.glob("*.[ch]") if path.stem != "_native"]
+    code = re.sub(r"(?s)/\*.*?\*/", "", "".join(path.read_text(encoding="utf-8") for path in sources))
+    assert 0 < sum(bool(line.strip()) for line in code.splitlines()) < 2_500

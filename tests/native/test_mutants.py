@@ -64,7 +64,7 @@ LOG_MUTANTS = {
     ),
     "two records have one nonce": (
         "seal.c",
-        "crypto.random((uint8_t *)&seal->salt, SEAL_SALT_BYTES) == 1",
+        "openssl.RAND_bytes((uint8_t *)&seal->salt, SEAL_SALT_BYTES) == 1",
         "seal->salt == 0",
     ),
     "two batches have one salt": ("seal.c", "    seal->salt++;\n", ""),
@@ -89,3 +89,12 @@ def test_a_broken_rule_of_the_log_is_noticed(name: str, tmp_path: Path) -> None:
         tmp_path, "tests/native/test_log_bytes.py", "tests/native/test_seal.py", changed=LOG_MUTANTS[name]
     )
     assert done.returncode == 1, f"nobody noticed: {name}\n{done.stdout[-2_000:]}"
+
+
+@pytest.mark.e2e
+@pytest.mark.skipif(native.core is None, reason="the native path is not built")
+def test_a_power_cut_notices_a_disk_thread_that_does_not_sync(tmp_path: Path) -> None:
+    test = "tests/live/test_shim.py::test_after_power_cuts_of_everything_each_acknowledged_write_is_there"
+    changed = "disk.c", "disk->position, true)", "disk->position, false)"
+    done = run_built(tmp_path, test, "-m", "e2e", changed=changed)
+    assert done.returncode == 1 and "sectors lost" in done.stdout, done.stdout[-2_000:]

@@ -29,6 +29,14 @@ def opened(disk: MemoryDisk) -> Journal:
     return Journal.open(disk, IDENTITY, 1 << 20, keys=file_keys())
 
 
+def seal(place: Place, batch: bytes) -> bytes:
+    """What the disk's thread does to a batch."""
+    ffi, lib, copy = native.core.ffi, native.core.lib, bytearray(batch)
+    with ffi.gc(lib.seal_begin(place.key), lib.seal_end) as cipher:
+        assert lib.seal_batch(cipher, ffi.from_buffer(copy), len(copy), place.seed)
+    return bytes(copy)
+
+
 def test_a_lent_log_is_read_by_python_and_shows_nothing() -> None:
     disk, rng = MemoryDisk(), random.Random(3)
     journal = opened(disk)
@@ -45,8 +53,7 @@ def test_a_lent_log_is_read_by_python_and_shows_nothing() -> None:
     position, batch, _, _ = core.turn_log(False, 2)
     assert [record.payload for record in place.decode(batch, position)] == [one.payload for one in new]
 
-    sealed = native.core.sealed(place.key, place.seed, batch)
-    assert sealed is not None, "there is a cipher"
+    sealed = seal(place, batch)
     assert b"marked" not in sealed and len(sealed) == len(batch)
     disk.names[segment_name(1)].write_durable(position, sealed)
     written = journal.adopt(batch)
@@ -54,7 +61,7 @@ def test_a_lent_log_is_read_by_python_and_shows_nothing() -> None:
     found = opened(disk).recovered
     assert found.positions.last_index == 39
     assert found.hard_state.term == TERM
-    again = native.core.sealed(place.key, place.seed, batch)
+    again = seal(place, batch)
     assert again != sealed, "another nonce each time"
 
 
@@ -62,7 +69,6 @@ def test_without_a_cipher_nothing_is_written() -> None:
     core = native.make_core()
     assert core.use_key(b"", 0)
     assert not core.use_key(b"short", 0)
-    assert native.core.sealed(b"short", 0, b"") is None
 
 
 def test_the_thread_that_writes_an_encrypted_log_writes_nothing_plain(tmp_path: Path) -> None:

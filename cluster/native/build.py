@@ -1,0 +1,44 @@
+"""Tells cffi how to make the extension `_native`: it offers Python what the headers here declare."""
+
+import re
+from pathlib import Path
+
+from cffi import FFI
+
+# Each header comes after those that it includes.
+HEADERS = ("bytes", "commands", "uncommitted", "openssl", "secure", "seal", "messages", "front", "log",
+           "disk", "thread", "faults")  # fmt: skip
+PREAMBLE = """
+#include "faults.h"
+#include "openssl.h"
+#include "thread.h"
+/* Calls are short, and keep the interpreter's lock. The caller holds the data thread's lock, so that thread
+   would have to wait for the interpreter as well. */
+#undef Py_BEGIN_ALLOW_THREADS
+#undef Py_END_ALLOW_THREADS
+#define Py_BEGIN_ALLOW_THREADS
+#define Py_END_ALLOW_THREADS
+"""
+
+
+def declarations(header: Path) -> str:
+    """As cffi reads them: without directives, bodies of functions, and fields of the system's types."""
+    text = re.sub(r"(?m)^#.*", "", header.read_text(encoding="utf-8"))
+    text = re.sub(r"(?m)^static inline (.*?) \{.*", r"\1;", text)
+    return re.sub(r"(?m)^ +(pthread|atomic)_.*", "...;", text)
+
+
+def builder(sources: Path = Path("cluster/native")) -> FFI:
+    ffi = FFI()
+    ffi.cdef("".join(declarations(sources / f"{name}.h") for name in HEADERS))
+    ffi.set_source(
+        "azimuth.cluster.native._native",
+        PREAMBLE,
+        sources=sorted(map(str, sources.glob("*.c"))),
+        depends=sorted(map(str, sources.glob("*.h"))),
+        include_dirs=[str(sources)],
+        extra_compile_args=["-std=gnu11", "-O2", "-Wall", "-fvisibility=hidden"],
+        optional=True,
+        py_limited_api=False,
+    )
+    return ffi
