@@ -3,7 +3,8 @@
 #include "system.h"
 
 /* As in journal.py: a sync of blocks that were never written costs twice as much. The next sync waits for the
-   zeros as well, so steps are short. While batches are large there are none: writing all twice costs more than it saves. */
+   zeros as well, so steps are short. While batches are large there are none: writing all twice
+   costs more than it saves. */
 enum { PAGE_BYTES = 4096, ZERO_STEP_BYTES = 128 << 10, LARGE_BATCH_BYTES = 16 << 10 };
 static char ZEROS[ZERO_STEP_BYTES]; /* not const: then they would take as much of the program's file */
 

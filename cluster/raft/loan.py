@@ -132,6 +132,8 @@ def absorb(node: RaftNode, news: News, now_us: int) -> None:
     log.maybe_commit(min(news.commit_index, log.last_index))
     if news.is_over:
         node.recall = None
+        if node._leadership is not None:  # the borrower waits for our own disk, and we need not
+            node._leadership.maybe_commit()
     invariants.check_roles(node, node._leadership)
 
 

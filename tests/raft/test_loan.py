@@ -1,0 +1,22 @@
+"""What a leader does with a log that comes back from the core in C."""
+
+from azimuth.cluster.raft import loan
+from azimuth.cluster.raft.config import RaftConfig
+from azimuth.cluster.raft.messages import Entry, EntryKind
+from azimuth.cluster.raft.storage import MemoryStorage
+from tests.raft.harness import Cluster, FixedRng, Member
+
+
+def test_an_entry_that_both_followers_have_is_committed_while_our_disk_stands() -> None:
+    """No later answer would make the leader count: the followers have nothing more to acknowledge."""
+    timeouts_ms = {"1": 150, "2": 200, "3": 250}
+    group = Cluster([Member(n, MemoryStorage(), RaftConfig(), FixedRng(ms)) for n, ms in timeouts_ms.items()])
+    for name in timeouts_ms:
+        group.start(name)
+    group.run(400)
+    leader = group.node("1")
+    lent = loan.lend(leader, ["2", "3"], lambda: None, lambda: 0)
+    entry = Entry(lent.last_index + 1, lent.term, EntryKind.EFFECTS, b"x")
+    peers = {peer: standing._replace(match_index=entry.index) for peer, standing in lent.peers.items()}
+    loan.absorb(leader, loan.News([], [entry], lent.commit_index, lent.round, 0, peers, True), group.now_us)
+    assert leader.log.stable_index < leader.log.commit_index == entry.index
