@@ -131,11 +131,12 @@ long reply_length(ReplyScan *scan, const char *data, size_t size) {
 
 /* -- slots ----------------------------------------------------------------------------------------------- */
 
-/* CRC16/XMODEM, four bits at a time: a table that one can read. */
-static const uint16_t CRC_OF_NIBBLE[16] = {
-    0x0000, 0x1021, 0x2042, 0x3063, 0x4084, 0x50a5, 0x60c6, 0x70e7,
-    0x8108, 0x9129, 0xa14a, 0xb16b, 0xc18c, 0xd1ad, 0xe1ce, 0xf1ef,
-};
+/* CRC16/XMODEM of one byte more. Its polynomial, x^16 + x^12 + x^5 + 1, has so few terms that it needs no table. */
+static uint16_t crc16(uint16_t crc, uint8_t byte) {
+    unsigned quotient = crc >> 8 ^ byte;
+    quotient ^= quotient >> 4;
+    return (uint16_t)((unsigned)crc << 8 ^ quotient << 12 ^ quotient << 5 ^ quotient);
+}
 
 int key_slot(const char *key, size_t size) {
     const char *opening = size > 0 ? memchr(key, '{', size) : NULL;
@@ -147,10 +148,7 @@ int key_slot(const char *key, size_t size) {
         }
     }
     uint16_t crc = 0;
-    for (size_t i = 0; i < size; i++) {
-        uint8_t byte = (uint8_t)key[i];
-        crc = (uint16_t)(crc << 4) ^ CRC_OF_NIBBLE[(crc >> 12) ^ (byte >> 4)];
-        crc = (uint16_t)(crc << 4) ^ CRC_OF_NIBBLE[(crc >> 12) ^ (byte & 15)];
-    }
+    for (size_t i = 0; i < size; i++)
+        crc = crc16(crc, (uint8_t)key[i]);
     return crc & 16383;
 }

@@ -7,7 +7,8 @@
 
 #include "commands.h"
 
-enum { CHANGED_KEYS = 1 << 16 }; /* known at a time; beyond, all reads wait for the next commit */
+/* Known at a time; beyond, all reads wait for the next commit. So few stay in the processor's cache. */
+enum { CHANGED_KEYS = 1 << 13 };
 
 typedef struct {
     uint64_t key;

@@ -24,6 +24,9 @@ REDIS_VERSION_MIN = (7, 0)  # the first with key specs in COMMAND, which the rou
 SOCKET_PATH_BYTES_MAX = 100  # sun_path holds 108 bytes on Linux, 104 on macOS, with the final NUL
 MAXCLIENTS = 10_000
 BACKLOG = "10mb"
+# The engine parses a whole batch of ours before it executes any of it. By default glibc keeps only 7 free
+# blocks of each size at hand, and the others cost a primary a third of its time. This keeps at most 17 MB.
+ENGINE_ENVIRONMENT = {"GLIBC_TUNABLES": "glibc.malloc.tcache_count=2048:glibc.malloc.tcache_max=512"}
 GUARD = "signal" if sys.platform == "linux" else "pipe"  # see guard.py
 BULK_BYTES_MAX = 64 * 1024 * 1024  # a value; also the cap of a log entry
 

@@ -17,6 +17,7 @@ from typing import IO
 from azimuth.cluster.runtime.line_file import old_of
 from azimuth.cluster.runtime.socket_directory import make_socket_directory, remove_socket_directory
 from azimuth.cluster.runtime.valkey_binary import (
+    ENGINE_ENVIRONMENT,
     SOCKET_PATH_BYTES_MAX,
     be_nice,
     describe_exit,
@@ -66,6 +67,7 @@ class EngineProcess:
                 stdout=output,
                 stderr=output,
                 close_fds=True,
+                env={**ENGINE_ENVIRONMENT, **os.environ},
                 umask=0o077,  # its snapshots are for us alone
                 start_new_session=nice > 0,  # see `be_nice`
             )
