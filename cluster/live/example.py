@@ -1,12 +1,13 @@
 """Runs an example while a zone is lost, and says what its users saw.
 
-An example is a folder in `examples/` with the application (`app.py`), its simulated users (`users.py`) and a
+An example is a folder in `examples/` with the application (`app.*`), its simulated users (`users.py`) and a
 README. `users.py` defines
 
     PROMISE = "..."      # what must hold at the end
     KEY = "..."          # optional: one that matters most. The zone that serves it is lost
     PLAIN = True         # if the program needs a single Redis instead of a cluster
     PAUSE_S = 0.5        # optional: of a user, between two requests
+    PROGRAMS = "node"    # optional: what must be on the PATH
 
     class Users:
         def visit(self, user: int, turn: int) -> None: ...    # one request; raises if it was not served
@@ -20,6 +21,7 @@ programs do. So at the end everything that was asked for must be there, once.
 import ast
 import importlib.util
 import os
+import shutil
 import threading
 import time
 from collections import Counter
@@ -93,9 +95,13 @@ def constants(name: str) -> dict[str, Any]:
 
 
 def check_packages(name: str) -> None:
-    """ConfigError if a package is missing that the example imports."""
-    for file in ("app.py", "users.py"):
-        for each in ast.walk(ast.parse((resources.files("azimuth.examples") / name / file).read_bytes())):
+    """ConfigError if a package or a program is missing that the example needs."""
+    for program in constants(name).get("PROGRAMS", "").split():
+        if shutil.which(program) is None:
+            raise ConfigError(f"{name} needs the program {program}: install it, or add it to the PATH")
+    files = (resources.files("azimuth.examples") / name).iterdir()
+    for file in (file for file in files if file.name.endswith(".py")):
+        for each in ast.walk(ast.parse(file.read_bytes())):
             if isinstance(each, ast.ImportFrom) and each.module and not each.level:
                 package = each.module.partition(".")[0]
                 if importlib.util.find_spec(package) is None:

@@ -2,6 +2,7 @@
 
 import importlib
 import os
+import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -18,7 +19,10 @@ from azimuth.cluster.runtime.valkey_binary import find_engine
 from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2] / "examples"
-STOCK = {False: ["--cluster-enabled", "yes"], True: []}  # by whether the example needs a plain Redis
+# By whether the example needs a plain Redis.
+STOCK = {False: ["--cluster-enabled", "yes", "--cluster-announce-ip", "127.0.0.1"], True: []}
+DOWNLOADS = [pytest.mark.e2e, pytest.mark.skipif(not shutil.which("npm"), reason="needs node and npm")]
+EXAMPLES = [pytest.param(name, marks=DOWNLOADS if "PROGRAMS" in constants(name) else []) for name in names()]
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +53,7 @@ def answers(client: redis.Redis) -> bool:
         return False
 
 
-@pytest.mark.parametrize("name", names())
+@pytest.mark.parametrize("name", EXAMPLES)
 def test_an_example_keeps_its_promise_and_notices_a_loss(
     name: str, servers: dict[bool, redis.Redis], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -73,14 +77,16 @@ def test_an_example_is_small_and_has_a_page() -> None:
     found = sorted(path.parent.name for path in ROOT.glob("*/users.py"))
     assert list(names()) == found and len(found) >= 9
     for name in found:
-        assert len((ROOT / name / "app.py").read_text().splitlines()) < 100
+        assert len(next((ROOT / name).glob("app.*")).read_text().splitlines()) < 100
         assert f"azimuth example run {name} --kill-az" in (ROOT / name / "README.md").read_text()
 
 
 def test_what_is_missing_is_said_before_anything_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     find = importlib.util.find_spec
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None if name == "django" else find(name))
+    monkeypatch.setenv("PATH", "")
     for name, zone, why in (
+        ("mails", None, "the program node"),
         ("sessions", None, r"azimuth-db\[examples\]"),
         ("jobs", "az-x", "az-a"),
         ("x", None, "jobs"),
@@ -100,7 +106,7 @@ def test_a_broken_promise_is_said_and_is_the_exit_code(monkeypatch: pytest.Monke
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("name", names())
+@pytest.mark.parametrize("name", EXAMPLES)
 def test_an_example_keeps_its_promise_when_a_zone_is_lost(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a process of its own: a program connects when it is imported."""
     done = subprocess.run(
