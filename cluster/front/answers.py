@@ -59,8 +59,6 @@ class NodeView(ClientsView, Protocol):
         """Does this user log in with tokens (iam.py)?"""
         ...
 
-    def now_us(self) -> int: ...
-
     @property
     def cluster_enabled(self) -> bool:
         """As in SessionHost."""
@@ -150,7 +148,7 @@ def hello(session: Session, args: list[bytes], view: NodeView) -> bytes:
     credentials: tuple[str, bytes] | None = None
     if len(args) > 1:
         if args[1] not in (b"2", b"3"):
-            if not args[1].lstrip(b"-").isdigit():
+            if strict_integer(args[1]) is None:
                 raise Err("Protocol version is not an integer or out of range")
             raise NoProto("unsupported protocol version")
         protocol = int(args[1])

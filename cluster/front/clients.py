@@ -15,9 +15,10 @@ from azimuth.cluster.front.resp import (
     encode_command,
     encode_integer,
     encode_null,
+    encode_verbatim,
     strict_integer,
 )
-from azimuth.cluster.front.rewriting import Rewrite
+from azimuth.cluster.front.rewriting import Rewrite, change_text
 from azimuth.cluster.front.session import Session
 from azimuth.cluster.front.users import known_users
 from azimuth.cluster.shard.access import Access
@@ -58,7 +59,7 @@ def checked_name(name: bytes, what: str = "Client names") -> bytes:
     return name
 
 
-def describe(session: Session, view: ClientsView) -> bytes:
+def describe(session: Session, view: ClientsView, asker: Session | None = None) -> bytes:
     """One line of CLIENT LIST."""
     subscriptions = session.subscriptions
     usage = session.usage()
@@ -98,7 +99,7 @@ def describe(session: Session, view: ClientsView) -> bytes:
         "lib-ver": _library(session, b"lib-ver"),
         "tot-net-in": usage.bytes_in,
         "tot-net-out": usage.bytes_out,
-        "tot-cmds": usage.commands,
+        "tot-cmds": usage.commands - (session is asker),  # a command counts when it has ended
     }
     return " ".join(f"{name}={value}" for name, value in fields.items()).encode()
 
@@ -271,10 +272,9 @@ def ask_leader_too(session: Session, args: list[bytes], view: ClientsView) -> tu
     all nodes, but not those that have said nothing yet. Returns what it is asked, and what becomes of its
     reply."""
     if args[1].lower() == b"list":
-        lines = [describe(one, view) + b"\n" for one in chosen(session, args[2:], view, skip_me=False)]
-        return encode_command(args), partial(
-            _with_lines, lines, {one.address for one in view.sessions.values()}
-        )
+        addresses = {one.address for one in view.sessions.values()}
+        merged = partial(_with_lines, _listed(session, args, view), addresses)
+        return encode_command(args), partial(change_text, change=merged)
     if len(args) == 3:
         ended = [one for one in view.sessions.values() if one.address.encode() == args[2]]
     else:
@@ -291,15 +291,17 @@ def ask_leader_too(session: Session, args: list[bytes], view: ClientsView) -> tu
     return encode_command(asked), on_reply
 
 
-def _with_lines(own: list[bytes], addresses: set[str], reply: bytes) -> bytes:
+def _listed(session: Session, args: list[bytes], view: ClientsView) -> list[bytes]:
+    return [describe(one, view, session) + b"\n" for one in chosen(session, args[2:], view, skip_me=False)]
+
+
+def _with_lines(own: list[bytes], addresses: set[str], text: bytes) -> bytes:
     """The leader's list, with ours instead of what it knows of our clients."""
-    if reply[:1] != b"$":
-        return reply
-    theirs = reply.partition(b"\r\n")[2][:-2].splitlines(keepends=True)
+    theirs = text.splitlines(keepends=True)
     ours = {b" addr=%b " % address.encode() for address in addresses}
     others = [line for line in theirs if not any(address in line for address in ours)]
     numbered = [(int(line[3 : line.index(b" ")]), line) for line in (*others, *own)]
-    return encode_bulk(b"".join(line for _, line in sorted(numbered)))
+    return b"".join(line for _, line in sorted(numbered))
 
 
 def client(session: Session, args: list[bytes], view: ClientsView) -> bytes:
@@ -318,10 +320,9 @@ def client(session: Session, args: list[bytes], view: ClientsView) -> bytes:
             session.library[attribute] = checked_name(args[3], attribute.decode())
             return OK
         case b"info":
-            return encode_bulk(describe(session, view) + b"\n")
+            return encode_verbatim(describe(session, view, asker=session) + b"\n", session.protocol)
         case b"list":
-            lines = [describe(one, view) + b"\n" for one in chosen(session, args[2:], view, skip_me=False)]
-            return encode_bulk(b"".join(lines))
+            return encode_verbatim(b"".join(_listed(session, args, view)), session.protocol)
         case b"kill":
             return kill(session, args[2:], view)
         case b"reply":
@@ -340,9 +341,10 @@ def client(session: Session, args: list[bytes], view: ClientsView) -> bytes:
         case b"unpause":
             view.unpause_clients()
             return OK
-        case b"no-evict":  # no client is ended for the memory that it takes in the engine
+        case b"no-evict":
             if args[2].lower() not in (b"on", b"off"):
                 raise Err("syntax error")
+            session.no_evict = args[2].lower() == b"on"
             return OK
         case _:
             name = args[1].decode(errors="replace")

@@ -123,7 +123,7 @@ class ClusterView:
         return encode_array([row for _, row in sorted(rows)])
 
     def _slots_node(self, node: NodeSpec) -> bytes:
-        metadata = encode_map([], self.protocol)
+        metadata = self._map({b"availability-zone": encode_bulk(node.az.encode())})
         host, port = encode_bulk(node.host.encode()), encode_integer(node.port)
         return encode_array([host, port, encode_bulk(self.redis_id(node).encode()), metadata])
 
@@ -153,6 +153,7 @@ class ClusterView:
             b"role": encode_bulk(role),
             b"replication-offset": encode_integer(0),
             b"health": encode_bulk(self.health(node).value.encode()),
+            b"availability-zone": encode_bulk(node.az.encode()),
         }
         return self._map(fields)
 
@@ -198,7 +199,11 @@ class ClusterView:
     # -- INFO and the small ones ---------------------------------------------------------------------------
 
     def info(self, args: list[bytes]) -> bytes:
+        return encode_verbatim(self.info_text().encode(), self.protocol)
+
+    def info_text(self) -> str:
         shards = self.topology.shards
+        members = [node for shard in shards for node in self.members(shard)]
         led = [shard for shard in shards if self.shard_map.leader(shard.id) is not None]
         slots_led = sum(
             last - first + 1 for shard in led for first, last in self.shard_map.slots_of(shard.id)
@@ -209,7 +214,9 @@ class ClusterView:
             "cluster_slots_ok": slots_led,
             "cluster_slots_pfail": 0,
             "cluster_slots_fail": SLOT_COUNT - slots_led,
-            "cluster_known_nodes": sum(len(self.members(shard)) for shard in shards),
+            "cluster_nodes_pfail": 0,
+            "cluster_nodes_fail": sum(self.health(node) is Health.FAIL for node in members),
+            "cluster_known_nodes": len(members),
             "cluster_size": len(shards),
             "cluster_current_epoch": self.shard_map.current_epoch,
             "cluster_my_epoch": self.shard_map.config_epoch(self.me.shard),
@@ -217,8 +224,7 @@ class ClusterView:
             "cluster_stats_messages_received": 0,
             "total_cluster_links_buffer_limit_exceeded": 0,
         }
-        text = "".join(f"{key}:{value}\r\n" for key, value in fields.items())
-        return encode_verbatim(text.encode(), self.protocol)
+        return "".join(f"{key}:{value}\r\n" for key, value in fields.items())
 
     def keyslot(self, args: list[bytes]) -> bytes:
         return encode_integer(key_slot(args[2]))

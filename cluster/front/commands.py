@@ -551,6 +551,13 @@ class CommandTable:
             return spec.variant
         return spec
 
+    def name_of(self, args: Sequence[bytes]) -> str:
+        """The full name, also if the number of arguments is wrong; "" if there is no such command."""
+        spec = self._spellings.get(args[0].lower())
+        if spec is not None and spec.subcommands and len(args) > 1:
+            spec = spec.subcommands.get(args[1].lower())
+        return "" if spec is None else spec.full_name
+
     def _lookup_spelling(self, args: Sequence[bytes]) -> CommandSpec:
         name = args[0].lower()
         spec = self._spellings.get(name)

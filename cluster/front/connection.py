@@ -83,6 +83,7 @@ class Connection(Client):
         super().__init__(session_id, address, host.first_user())
         self.readonly = False
         self.commands = 0
+        self.rejected = 0  # of them, before they were executed
         self.since_us = host.now_us()
         self.seconds_idle = 0
         self.bytes_in = self.bytes_out = 0
@@ -101,6 +102,7 @@ class Connection(Client):
         self._paused = False
         self._choked = False
         self.unread_bytes = 0  # since the client stopped reading
+        self.overflowed = False  # it was disconnected for that
         # Messages that came while replies were due, and how many of these come first.
         self._late_pushes: deque[tuple[int, bytes]] = deque()
         self._leaving = False  # after the reply that is being made
@@ -285,6 +287,10 @@ class Connection(Client):
     def only_blocks(self) -> bool:
         return self._blocks is not None and self._may_wait_long and len(self._inflight) == 1
 
+    @property
+    def blocked_by(self) -> Command | None:
+        return self._blocks if self.only_blocks else None
+
     def _take_back(self, reply: bytes) -> bool:
         """Unblocked, a command was not executed: it waits for the new primary as if it had just come. False
         if it got something before."""
@@ -311,6 +317,7 @@ class Connection(Client):
             self._late_pushes.append((len(self._inflight), data))
         else:
             self._transport.write(data)
+        self.bytes_out += len(data)
 
     def _push_late(self, answered: int) -> None:
         """So many replies have left since this was last called."""
@@ -326,6 +333,7 @@ class Connection(Client):
         """False if the client has been given up."""
         self.unread_bytes += size
         if self.unread_bytes > limit:
+            self.overflowed = True
             self._transport.abort()
         return self.unread_bytes <= limit
 

@@ -26,7 +26,7 @@ from azimuth.cluster.front.resp import Command, encode_bulk, encode_command, str
 from azimuth.cluster.front.rewriting import Noted, Rewrite, Rewritten, is_busy
 from azimuth.cluster.front.session_host import HostAnswer, Likeness, Route, SessionHost, Transport
 from azimuth.cluster.front.slot_scan import SlotScan
-from azimuth.cluster.front.translating import translated
+from azimuth.cluster.front.translating import at_this_port, translated
 from azimuth.cluster.shard.slots import key_slot
 from azimuth.cluster.types import Slot
 
@@ -50,6 +50,7 @@ class EngineClient(Connection):
         self.likeness = Likeness()
         self.capabilities = ""  # CLIENT CAPA
         self.knows_doubt = False  # … the error INDOUBT, also in a plain cluster
+        self.no_evict = False  # only shown: no client is ended for the memory that it takes in the engine
         self._own: ClientLane | None = None
         self._own_route: Route | None = None
         self._watching = False
@@ -84,6 +85,8 @@ class EngineClient(Connection):
         elif spec.full_name in kinds.OF_ALL_NODES:
             raw, rewrite = self._host.ask_leader_too(self, command.args)
             receiver = Rewritten(self, rewrite)
+        elif spec.name == "info":
+            receiver = Rewritten(self, partial(at_this_port, self._host))
         can_be_said_again = (spec.is_read and not spec.is_blocking) or spec.name == "select"
         self._inflight.append(command if can_be_said_again else Mark.WRITE)
         own.submit_block(receiver, self._caching + raw, skipped=bool(self._caching))

@@ -7,6 +7,7 @@ nothing else:
     connected_slaves, slave0 …              → the shard's replicas: to the engine only its node is one
     master_host, master_port, master_link_status    → the shard's primary: to the engine that is its node
     redis_mode, cluster_enabled, tcp_port, connected_clients, availability_zone …   → see `Facts`
+    process_id, used_cpu_user, tls_… , rdb_saves …    → see cluster/runtime/process_facts.py
     errorstat_ERR, total_error_replies …     → with the errors that the node has said itself
     cmdstat_role, cmdstat_replconf …        → what the node has answered, instead of what it has asked
 
@@ -20,19 +21,25 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
-from typing import Final
+from typing import Final, NamedTuple
 
 from azimuth.cluster.front.commands import Disposition, policy
 from azimuth.cluster.front.resp import encode_bulk, encode_integer, encode_map
-from azimuth.cluster.front.rewriting import change_pairs
+from azimuth.cluster.front.rewriting import change_pairs, change_text
 
 _REPLICAS: Final = re.compile(rb"^connected_slaves:\d+\r?\n(?:slave\d+:[^\n]*\n)*", re.M)
 _OF_COMMAND: Final = re.compile(rb"^(?:cmdstat|latency_percentiles_usec)_([a-z|-]+):[^\n]*\n?", re.M)
-_FIELD: Final = re.compile(rb"^([a-z_0-9]+):[^\r\n]*", re.M)
+_COMMANDS: Final = re.compile(rb"^# Commandstats\r\n((?:cmdstat_[^\n]*\n)*)", re.M)
+_FIELD: Final = re.compile(rb"^([a-z_0-9]+):([^\r\n]*)", re.M)
 _ERRORS: Final = re.compile(rb"^# Errorstats\r\n(?:errorstat_[^\n]*\n)*", re.M)
 _ERROR: Final = re.compile(rb"^errorstat_([^:\r\n]+):count=(\d+)", re.M)
-_ERRORS_TOTAL: Final = re.compile(rb"^(total_error_replies:)(\d+)", re.M)
 _PRIMARY: Final = re.compile(rb"^master_host:[^\n]*\nmaster_port:[^\n]*\nmaster_link_status:[^\n]*\n", re.M)
+
+
+class Plus(NamedTuple):
+    """A fact that is added to the engine's value, instead of replacing it."""
+
+    amount: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +65,7 @@ class Counters:
     _NAMES: Final = (
         "acl_access_denied_auth", "rejected_connections", "total_commands_processed",
         "total_connections_received", "total_net_input_bytes", "total_net_output_bytes",
+        "client_output_buffer_limit_disconnections",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -74,7 +82,7 @@ class Counters:
 
 
 class Answered:
-    """Commands that the node has answered itself, counted as the engine counts the others."""
+    """Commands that the node has answered or rejected itself, counted as the engine counts the others."""
 
     def __init__(self) -> None:
         self.reset()
@@ -83,19 +91,27 @@ class Answered:
         self._calls = defaultdict[str, Counter[int]](Counter)  # by µs, rounded up to a power of two
         self._took_us = Counter[str]()
         self.failed = Counter[str]()
+        self.rejected = Counter[str]()
 
     def add(self, name: str, took_us: int) -> None:
         self._calls[name][1 << max(took_us - 1, 0).bit_length()] += 1
         self._took_us[name] += took_us
 
-    def lines(self) -> bytes:
-        """For INFO commandstats."""
-        return "".join(
-            f"cmdstat_{name}:calls={calls.total()},usec={self._took_us[name]},"
-            f"usec_per_call={self._took_us[name] / calls.total():.2f},"
-            f"rejected_calls=0,failed_calls={self.failed[name]}\r\n"
-            for name, calls in sorted(self._calls.items())
-        ).encode()
+    def added_to(self, engines: bytes) -> bytes:
+        """The lines of INFO commandstats."""
+        lines = dict(line.removeprefix("cmdstat_").split(":") for line in engines.decode().splitlines())
+        for name in {*self._calls, *self.rejected}:
+            theirs = Counter(
+                {field: int(count) for field, count in re.findall(r"(\w+)=(\d+)", lines.get(name, ""))}
+            )
+            calls = theirs["calls"] + self._calls.get(name, Counter()).total()
+            took_us = theirs["usec"] + self._took_us[name]
+            lines[name] = (
+                f"calls={calls},usec={took_us},usec_per_call={took_us / max(calls, 1):.2f},"
+                f"rejected_calls={theirs['rejected_calls'] + self.rejected[name]},"
+                f"failed_calls={theirs['failed_calls'] + self.failed[name]}"
+            )
+        return "".join(f"cmdstat_{name}:{lines[name]}\r\n" for name in sorted(lines)).encode()
 
     def histograms(self, asked: Sequence[bytes], protocol: int) -> list[bytes]:
         """For LATENCY HISTOGRAM: each behind its name."""
@@ -152,22 +168,28 @@ def as_node(
     replication: Replication,
     facts: Mapping[str, object],
     errors: Mapping[str, int],
-    answered: bytes = b"",
+    answered: Answered,
 ) -> bytes:
     """One whole reply to INFO, rewritten. `facts`: fields of which the engine knows only its own side.
-    `errors`: how often the node itself has said them, by their first word. `answered`: see `Answered`."""
-    if reply[:1] not in (b"$", b"=") or reply[1:2] == b"-":
-        return reply
-    head = reply.index(b"\r\n")
-    body = reply[head + 2 : -2]
-    body = _REPLICAS.sub(lambda found: _replica_lines(replication), body)
-    body = _PRIMARY.sub(lambda found: _primary_lines(replication), body)
-    body = _OF_COMMAND.sub(_of_clients, body)
-    body = body.replace(b"# Commandstats\r\n", b"# Commandstats\r\n" + answered)
-    body = _ERRORS.sub(partial(_all_errors, errors), body)
-    body = _ERRORS_TOTAL.sub(lambda found: found[1] + b"%d" % (int(found[2]) + sum(errors.values())), body)
-    body = _FIELD.sub(partial(_field, facts), body)
-    return b"%b%d\r\n%b\r\n" % (reply[:1], len(body), body)
+    `errors`: how often the node itself has said them, by their first word."""
+
+    def change(body: bytes) -> bytes:
+        body = _REPLICAS.sub(lambda found: _replica_lines(replication), body)
+        body = _PRIMARY.sub(lambda found: _primary_lines(replication), body)
+        body = _OF_COMMAND.sub(_of_clients, body)
+        body = _COMMANDS.sub(lambda found: b"# Commandstats\r\n" + answered.added_to(found[1]), body)
+        body = body.replace(
+            b"# Cluster Info\r\n", f"# Cluster Info\r\n{facts.get('cluster_info', '')}".encode()
+        )
+        return _ERRORS.sub(partial(_all_errors, errors), body)
+
+    return with_facts(
+        {**facts, "total_error_replies": Plus(sum(errors.values()))}, change_text(reply, change)
+    )
+
+
+def with_facts(facts: Mapping[str, object], reply: bytes) -> bytes:
+    return change_text(reply, partial(_FIELD.sub, partial(_field, facts)))
 
 
 def _all_errors(errors: Mapping[str, int], found: re.Match[bytes]) -> bytes:
@@ -198,4 +220,7 @@ def _field(facts: Mapping[str, object], found: re.Match[bytes]) -> bytes:
     name = found[1].decode()
     if name.startswith("listener"):  # the engine has one, and clients can't reach it
         name = "listener0"
-    return found[0] if name not in facts else f"{name}:{facts[name]}".encode()
+    fact = facts.get(name)
+    if isinstance(fact, Plus):
+        fact = f"{float(found[2]) + fact.amount:.{6 if b'.' in found[2] else 0}f}"
+    return found[0] if fact is None else f"{name}:{fact}".encode(errors="surrogateescape")

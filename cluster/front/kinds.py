@@ -17,6 +17,6 @@ ON_ITS_CONNECTION = REMEMBERED | {"client|getredir", "client|trackinginfo"}
 # About the connection itself: also a node that passes its clients' commands on answers these.
 ON_THE_SPOT = frozenset({
     "asking", "auth", "azimuth.client", "client|capa", "client|getname", "client|id", "client|info",
-    "client|reply", "client|setinfo", "client|setname", "echo", "hello", "monitor", "ping", "quit",
-    "readonly", "readwrite", "reset", "select",
+    "client|no-evict", "client|reply", "client|setinfo", "client|setname", "echo", "hello", "monitor", "ping",
+    "quit", "readonly", "readwrite", "reset", "select",
 })  # fmt: skip

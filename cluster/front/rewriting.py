@@ -73,6 +73,15 @@ class Noted:
         self.receiver.deliver(data, count)
 
 
+def change_text(reply: bytes, change: Callable[[bytes], bytes]) -> bytes:
+    """Of a bulk string or a verbatim one. Other replies stay."""
+    if reply[:1] not in (b"$", b"=") or reply[1:2] == b"-":
+        return reply
+    body, start = reply.partition(b"\r\n")[2][:-2], len(b"txt:") if reply[:1] == b"=" else 0
+    body = body[:start] + change(body[start:])
+    return b"%b%d\r\n%b\r\n" % (reply[:1], len(body), body)
+
+
 def change_pairs(
     reply: bytes, change: Callable[[bytes, bytes, bytes], bytes], more: Sequence[bytes] = ()
 ) -> bytes:

@@ -14,7 +14,7 @@ from azimuth.cluster.errors import Err
 from azimuth.cluster.front import lua
 from azimuth.cluster.front.commands import CommandSpec
 from azimuth.cluster.front.resp import Command, encode_bulk, encode_command
-from azimuth.cluster.front.rewriting import Rewrite, change_elements, change_pairs
+from azimuth.cluster.front.rewriting import Rewrite, change_elements, change_pairs, change_text
 
 KNOWN_MAX: Final = 4096  # of an edited one that is forgotten, clients hear NOSCRIPT and load it again
 _TEXT_AT: Final = {"eval": 1, "eval_ro": 1, "script|load": 2}
@@ -94,7 +94,7 @@ def libraries_as_written(reply: bytes) -> bytes:
 
 
 def _as_written(reply: bytes) -> bytes:
-    return encode_bulk(lua.as_written(reply.partition(b"\r\n")[2][:-2])) if reply[:1] == b"$" else reply
+    return change_text(reply, lua.as_written)
 
 
 def _flags_of(text: bytes) -> list[bytes]:

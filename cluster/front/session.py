@@ -43,6 +43,7 @@ from azimuth.cluster.front.resp import COMMAND_BYTES_MAX, Command, encode_comman
 from azimuth.cluster.front.rewriting import ABORTED, Rewrite, Rewritten, is_busy
 from azimuth.cluster.front.session_host import Route, SessionHost, Transport
 from azimuth.cluster.front.transaction import QUEUED, Transaction
+from azimuth.cluster.front.translating import at_this_port
 from azimuth.cluster.front.waiting import wanted
 
 EXEC_ALONE = "EXEC without MULTI"
@@ -103,7 +104,7 @@ class Session(EngineClient):
 
     def usage(self) -> Usage:
         own = Usage(
-            self.commands - self.is_blocked,
+            self.commands - self.rejected - self.is_blocked,
             self.last_command,
             self.bytes_in,
             self.bytes_out,
@@ -144,6 +145,7 @@ class Session(EngineClient):
             "B": tracking is not None and b"bcast" in tracking[0].lower(),
             "d": self._watch_lost,
             "r": self.readonly,
+            "e": self.no_evict,
             "T": "client|no-touch" in self._remembered,
         }
         return "".join(flag for flag, held in holds.items() if held) or "N"
@@ -185,6 +187,10 @@ class Session(EngineClient):
         if self._transaction is not None:
             self._transaction.failed = True
         self._host.errors[error.code] += 1
+        self.rejected += 1
+        table = self._host.table
+        if command is not None and table is not None and (name := table.name_of(command.args)):
+            self.likeness.answered.rejected[name] += 1
         self._reply(error.resp())
 
     def _give_up(self, command: Command) -> None:
@@ -241,6 +247,12 @@ class Session(EngineClient):
             case Disposition.PLAIN:
                 redirects = spec.full_name == "client|tracking" and redirect_at(command.args)
                 if redirects and not self._is_redirected(command):
+                    return
+                if (
+                    spec.full_name == "client|unblock"
+                    and self._host.route(None, write=False, readonly=True) is not Route.WAIT
+                ):
+                    self._ask_host(command, self._host.unblock)
                     return
                 if spec.full_name == "acl|getuser":
                     if self._may(command, spec):
@@ -315,7 +327,7 @@ class Session(EngineClient):
         self._use_caching(spec)
         if spec.name == "quit":
             self._stop_listening()
-        self._reply(self._host.answer(self, spec, command.args))
+        self._reply(self._own_answer(command, spec))
         if spec.full_name in ("client|setinfo", "client|setname") and self.leader is not None:
             self._tell_leader(command)
         if spec.name == "quit" or self._leaving:
@@ -367,7 +379,7 @@ class Session(EngineClient):
         self._remembered = {}
         self.database = 0
         self._caching = b""
-        self._watching = self._watch_lost = self.readonly = False
+        self._watching = self._watch_lost = self.readonly = self.no_evict = False
         self._silent = self._skips_next = self._skipping = False
         self.name = b""
         self._close_own_lane()
@@ -412,21 +424,24 @@ class Session(EngineClient):
             elif spec.full_name in kinds.REMEMBERED or self._selects(spec):
                 rewrite = partial(self._remember_in_turn, command, spec)
             elif spec.disposition is Disposition.LOCAL and (here or spec.full_name in kinds.ON_THE_SPOT):
-                raw, rewrite = _STANDS_IN, partial(self._answer_in_turn, command, spec)
+                raw, rewrite = _STANDS_IN, partial(self._own_answer, command, spec)
                 if spec.full_name == "client|pause" and self._host.engine_user(self.user) is None:
                     raw = self.likeness.standstill.in_transaction()  # a user need not have the right to it
             elif here:
                 raw, rewrite = self._translated(command, spec)
+            elif spec.name == "info":
+                rewrite = partial(at_this_port, self._host)
             commands.append(raw)
             if rewrite is not None:
                 rewritten[place] = rewrite
         return commands, rewritten
 
-    def _answer_in_turn(self, command: Command, spec: CommandSpec, stand_in: bytes) -> bytes:
-        """What the front answers by itself, in the reply to EXEC."""
+    def _own_answer(self, command: Command, spec: CommandSpec, stand_in: bytes = b"") -> bytes:
+        """What the front answers by itself. In the reply to EXEC it replaces `stand_in`."""
         try:
             return self._host.answer(self, spec, command.args)
         except ReplyError as error:
+            self._host.errors[error.code] += 1
             return error.resp()
 
     def _remember_in_turn(self, command: Command, spec: CommandSpec, reply: bytes) -> bytes:

@@ -165,6 +165,10 @@ class SessionHost(Protocol):
         """ACL GETUSER; `on_done` as above."""
         ...
 
+    def unblock(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
+        """CLIENT UNBLOCK, while an engine serves; `on_done` as above."""
+        ...
+
     def engine_client(self, session_id: int) -> int:
         """What the engine calls the connection of a session's own; 0 if it has none."""
         ...

@@ -30,6 +30,8 @@ def translated(
         raw = encode_command([b"ping", *args[1:]])  # in capitals, slow_log.py takes it for the node's own
     elif name == "info":
         rewrite = partial(_info, host, likeness)
+    elif name == "lastsave":
+        rewrite = partial(_last_save, host)
     elif name == "latency|histogram":
         rewrite = partial(info.of_clients, answered=likeness.answered.histograms(args[2:], protocol))
     elif name == "config|get":
@@ -46,7 +48,20 @@ def translated(
 
 
 def _info(host: SessionHost, likeness: Likeness, reply: bytes) -> bytes:
-    return info.as_node(reply, host.replication(), host.facts(), host.errors, likeness.answered.lines())
+    return info.as_node(reply, host.replication(), host.facts(), host.errors, likeness.answered)
+
+
+def _last_save(host: SessionHost, reply: bytes) -> bytes:
+    saved = host.facts().get("rdb_last_save_time")
+    return f":{saved}\r\n".encode() if saved and reply[:1] == b":" else reply
+
+
+def at_this_port(host: SessionHost, reply: bytes) -> bytes:
+    """The leader's reply to INFO, for a client of another node of a plain cluster."""
+    about_port = ("tcp_port", "listener0", "availability_zone", "tls_")
+    return info.with_facts(
+        {name: fact for name, fact in host.facts().items() if name.startswith(about_port)}, reply
+    )
 
 
 def _reset(host: SessionHost, reply: bytes) -> bytes:

@@ -35,12 +35,13 @@ from azimuth.cluster.node.lanes import Lanes
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.passing import Passing
 from azimuth.cluster.node.replicas import Replicas
+from azimuth.cluster.node.unblocking import unblock
 from azimuth.cluster.shard.access import Access
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import Offset, Slot
 
-# Of replies that wait for a commit, and effects without one; meanwhile no more commands are executed.
 SILENT_US = 100_000  # an engine that has not answered for so long may have a script that runs long
+# Of replies that wait for a commit, and effects without one; meanwhile no more commands are executed.
 PARKED_BYTES_MAX = 64 << 20
 NAME_CHARS_MAX = 200  # of whoever cannot log in
 
@@ -90,7 +91,7 @@ class Clients:
             self._first_number = [node.id for node in context.topology.nodes].index(context.node_id) << 32
         self._dismisses = False
         self._pause = Pause()
-        self._facts = Facts(
+        self.info = Facts(
             context,
             self.sessions,
             self._pause,
@@ -98,12 +99,12 @@ class Clients:
             self.databases,
             cluster_enabled=self.cluster_enabled,
         )
-        self.totals, self.errors, self.answered = self._facts.totals, self._facts.errors, self._facts.answered
-        self.facts, self.reset_statistics = self._facts.now, self._facts.reset
+        self.totals, self.errors, self.answered = self.info.totals, self.info.errors, self.info.answered
+        self.facts, self.reset_statistics = self.info.now, self.info.reset
         self._waiting: list[Client] = []
         self._waits_under: object = None  # their `_conditions`; None: not all under the same
         self._unsubscribed: dict[int, Client] = {}  # the engine has forgotten their subscriptions
-        scripts = Scripts(self._facts.place)
+        scripts = Scripts(self.info.place)
         self.standstill = Standstill(users.engine)
         self._likeness = Likeness(scripts, self.answered, self.standstill, self._logs_all, self._memory_check)
 
@@ -137,12 +138,9 @@ class Clients:
         return ""
 
     def close_session(self, session: Session) -> None:
-        usage = session.usage()
-        self.totals.bytes_in_of_closed += usage.bytes_in
-        self.totals.bytes_out_of_closed += usage.bytes_out
+        self.totals.add_closed(session)
         session.connection_lost()
         self.monitors.remove(session)
-        self.totals.commands_of_closed += session.commands
         if self.sessions.pop(session.id, None) is not None:
             self._count_host(session.address, -1)
 
@@ -232,7 +230,7 @@ class Clients:
 
     def take_parameters(self, parameters: Mapping[str, str]) -> None:
         """`[engine.parameters]`, complete."""
-        self.parameters.read(parameters, self._facts.settings())
+        self.parameters.read(parameters, self.info.settings())
 
     # -- what sessions and answers ask of the node -----------------------------------------------------
 
@@ -287,6 +285,10 @@ class Clients:
     def engine_client(self, session_id: int) -> int:
         session = self.sessions.get(session_id)
         return 0 if session is None else session.engine_client
+
+    def unblock(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
+        lane = self.shared_lane(Route.PRIMARY if self.is_primary else Route.REPLICA, 2, session.user, 0)
+        unblock(lane, self.sessions, self.replicas_with_all, words, on_done)
 
     def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
         return ask_leader_too(self.sessions[session.id], args, self)

@@ -4,6 +4,8 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from azimuth.cluster.az.topology import redis_shard_id
+from azimuth.cluster.front.cluster_replies import ClusterView
 from azimuth.cluster.front.info import Answered, Counters, Rates
 from azimuth.cluster.front.pausing import Pause
 from azimuth.cluster.front.resp import ParserLimits
@@ -20,6 +22,14 @@ class Totals:
     commands_of_closed: int = 0
     bytes_in_of_closed: int = 0
     bytes_out_of_closed: int = 0
+    overflowed: int = 0
+
+    def add_closed(self, session: Session) -> None:
+        usage = session.usage()
+        self.commands_of_closed += session.commands
+        self.bytes_in_of_closed += usage.bytes_in
+        self.bytes_out_of_closed += usage.bytes_out
+        self.overflowed += session.overflowed
 
 
 class Facts:
@@ -36,6 +46,7 @@ class Facts:
         self.totals = Totals()
         self.errors = Counter[str]()  # that the front has replied with, by their first word
         self.answered = Answered()
+        self.of_process: Callable[[], Mapping[str, object]] = dict  # given by the shell
         self._sessions = sessions
         self._pause = pause
         self._commands_seen = commands_seen
@@ -117,5 +128,17 @@ class Facts:
             "total_connections_received": totals.sessions_opened,
             "acl_access_denied_auth": context.users.logins_refused,
             "master_last_io_seconds_ago": -1 if context.raft.leader is None else 0,  # heartbeats, not pings
+            "master_replid": redis_shard_id(
+                context.topology.cluster_id, spec.shard
+            ),  # a shard has one history
+            "master_replid2": "0" * 40,
+            "second_repl_offset": -1,
+            "client_recent_max_input_buffer": max((one.buffered for one in sessions), default=0),
+            "client_recent_max_output_buffer": max((one.unread_bytes for one in sessions), default=0),
+            "client_output_buffer_limit_disconnections": totals.overflowed,
+            **self.of_process(),
         }
+        if self._cluster_enabled and context.topology.find(spec.id) is not None:
+            facts["cluster_connections"] = 2 * len(context.peers)  # Valkey's estimate
+            facts["cluster_info"] = ClusterView(context.topology, context.shard_map, spec.id, 2).info_text()
         return self._counters.since_reset(facts)

@@ -175,12 +175,21 @@ class Reloaded:
         self._log = log
         self._seen = own.changed()
         self._context = make()
+        self._certificates = self._load()
+
+    def certificates(self) -> "tuple[x509.Certificate, x509.Certificate]":
+        """That the next connection gets: its own, and the authority's."""
+        self()
+        return self._certificates
+
+    def _load(self) -> "tuple[x509.Certificate, x509.Certificate]":
+        return load_certificate(self._own.certificate), load_certificate(self._own.authority)
 
     def __call__(self) -> ssl.SSLContext:
         if (now := self._own.changed()) != self._seen:
             self._seen = now
             try:
-                self._context = self._make()
+                self._context, self._certificates = self._make(), self._load()
                 self._log.info("tls_reloaded", expires=self._own.expires().isoformat())
             except ConfigError as error:
                 self._log.error("tls_not_reloaded", reason=str(error))

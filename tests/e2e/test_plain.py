@@ -24,7 +24,7 @@ def test_one_redis_at_every_port_outlives_its_leader(
     leader = cluster.primary()
     others = [address for address in cluster.addresses if address != cluster.address(leader)]
     first, second = (plain_client(cluster, address, **options) for address in others)
-    assert first.info()["cluster_enabled"] == 0
+    assert first.info()["cluster_enabled"] == 0 and first.info()["tcp_port"] == others[0][1]
     assert first.mset({"a": 1, "b": 2}) and second.mget("a", "b") == [b"1", b"2"]
     messages = second.pubsub()
     messages.subscribe("news")

@@ -15,7 +15,7 @@ NODE = ENGINE.replace(b"standalone", b"cluster").replace(b"enabled:0", b"enabled
 
 
 def as_node(reply: bytes, replication: Replication = Replication()) -> bytes:  # noqa: B008  # it is frozen
-    return info.as_node(reply, replication, CLUSTER, {"MOVED": 2, "ERR": 1})
+    return info.as_node(reply, replication, CLUSTER, {"MOVED": 2, "ERR": 1}, info.Answered())
 
 
 def bulk(body: bytes, kind: bytes = b"$") -> bytes:
@@ -71,7 +71,7 @@ def test_only_what_clients_say_is_counted() -> None:
 def test_fields_about_clients_are_the_nodes() -> None:
     engine = b"tcp_port:0\r\navailability_zone:\r\nlistener1:name=unix,bind=/x/engine.sock\r\nhz:10\r\n"
     facts = {"tcp_port": 7001, "availability_zone": "az-a", "listener0": "name=tcp,bind=h,port=7001"}
-    assert info.as_node(bulk(engine), Replication(), facts, {}) == bulk(
+    assert info.as_node(bulk(engine), Replication(), facts, {}, info.Answered()) == bulk(
         b"tcp_port:7001\r\navailability_zone:az-a\r\nlistener0:name=tcp,bind=h,port=7001\r\nhz:10\r\n"
     )
 
@@ -82,3 +82,8 @@ def test_histograms_leave_out_what_only_the_node_says(head: str, count: int) -> 
     reply = f"{head}{2 * count}\r\n$4\r\nrole\r\n{histogram}$3\r\nset\r\n{histogram}"
     assert of_clients(reply.encode()) == f"{head}{count}\r\n$3\r\nset\r\n{histogram}".encode()
     assert of_clients(b"-ERR x\r\n") == b"-ERR x\r\n"
+
+
+def test_processor_time_is_that_of_node_and_engine_together() -> None:
+    told = info.with_facts({"used_cpu_sys": info.Plus(1.5)}, bulk(b"used_cpu_sys:0.250000\r\n"))
+    assert told == bulk(b"used_cpu_sys:1.750000\r\n")

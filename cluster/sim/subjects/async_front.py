@@ -194,6 +194,7 @@ class AsyncFront:
     def describe_user(
         self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None: ...
+    def unblock(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None: ...
     def engine_client(self, session_id: int) -> int:
         return 0
 
