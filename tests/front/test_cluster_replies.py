@@ -242,6 +242,8 @@ def clustered() -> Iterator[Connection]:
     """A real one-node cluster that owns every slot."""
     bus = str(free_port())
     options = [
+        "--availability-zone",
+        "az-a",
         "--cluster-enabled",
         "yes",
         "--bind",
