@@ -77,8 +77,8 @@ def serve(
     from azimuth.cluster.control.slowness import given, measured
     from azimuth.cluster.service.app import make_app
     from azimuth.cluster.service.guards import LOOPBACK_NAMES, Entry
-    from azimuth.cluster.service.registry import Service
     from azimuth.cluster.service.server import GRACE_S, Server
+    from azimuth.cluster.service.service import Service
 
     is_open = host not in LOOPBACK_NAMES
     if is_open and not (certificate and key and password_file):

@@ -3,7 +3,8 @@
     app.py        one port: who may come in, and where a request goes
     server.py     uvicorn, and how it ends
     guards.py     Host, Origin, token, login
-    registry.py   `Service`: which clusters there are, and what is being done to them
+    registry.py   which clusters there are
+    service.py    the registry, and the jobs that change its clusters
     records.py    what is remembered, in SQLite
     jobs.py       long work, one piece after the other for a cluster
     work.py       what that work is: functions of cluster/control/ under a name

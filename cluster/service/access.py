@@ -8,7 +8,6 @@ a record of its own (cluster/shard/access.py), which this brings in line. Users 
 from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from azimuth.cluster.control.access_change import change_access, read_access
 from azimuth.cluster.control.acts import RECORDS_NAME
@@ -17,25 +16,23 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime import iam_keys
 from azimuth.cluster.runtime.iam import IamKey
 from azimuth.cluster.service.records import Records
+from azimuth.cluster.service.registry import Registry
 from azimuth.cluster.shard.access import OPEN_ACCESS
 
-if TYPE_CHECKING:
-    from azimuth.cluster.service.registry import Service
 
-
-def apply_acl(service: "Service", launcher: Launcher, acl: str, gone: Iterable[str]) -> None:
+def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[str]) -> None:
     """From now on those on the list may log in, and nobody else. Can be repeated."""
     known = read_access(launcher)
     if acl == OPEN_ACCESS:
         if not known.is_open:
             change_access(launcher, "acl apply", {"name": acl})
     else:
-        listed = service.records.thing("acl", acl)
+        listed = registry.records.thing("acl", acl)
         if listed is None:
             raise ConfigError(f"there is no ACL {acl}")
-        _let_tokens_in(service, launcher)
+        _let_tokens_in(registry, launcher)
         for name in sorted(listed["users"]):
-            user = service.records.thing("user", name)
+            user = registry.records.thing("user", name)
             if user is not None:
                 action = "user update" if name in known.users else "user create"
                 fields = {"name": name, "rules": user["access"], "passwords": user["passwords"]}
@@ -47,9 +44,9 @@ def apply_acl(service: "Service", launcher: Launcher, acl: str, gone: Iterable[s
         change_access(launcher, "user delete", {"name": name})
 
 
-def _let_tokens_in(service: "Service", launcher: Launcher) -> None:
+def _let_tokens_in(registry: Registry, launcher: Launcher) -> None:
     """Who may sign requests to us may sign tokens for our clusters."""
-    with iam_keys.changing(service.root) as ours, iam_keys.changing(launcher.directory) as theirs:
+    with iam_keys.changing(registry.root) as ours, iam_keys.changing(launcher.directory) as theirs:
         theirs.update(ours)
 
 

@@ -10,7 +10,8 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.service.api.endpoint import routes as api_routes
 from azimuth.cluster.service.console.routes import routes as console_routes
 from azimuth.cluster.service.guards import Entry, Guard
-from azimuth.cluster.service.registry import NoSuchCluster, Service
+from azimuth.cluster.service.registry import NoSuchCluster
+from azimuth.cluster.service.service import Service
 
 
 def make_app(service: Service, entry: Entry) -> Starlette:

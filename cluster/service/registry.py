@@ -25,15 +25,15 @@ import re
 import secrets
 import shutil
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 import psutil
 
-from azimuth.cluster.control.acts import RECORDS_NAME, Asker, act, asker, on_behalf
+from azimuth.cluster.control.acts import RECORDS_NAME
 from azimuth.cluster.control.cluster_directory import CONFIG_NAME, STATE_NAME
 from azimuth.cluster.control.events import Event
 from azimuth.cluster.control.launcher import NODE_COMMAND, Launcher
@@ -42,11 +42,8 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import TLS_NAME
 from azimuth.cluster.runtime.files import make_directories
 from azimuth.cluster.runtime.tls import AUTHORITY
-from azimuth.cluster.service.audit import ASKED, without_passwords
-from azimuth.cluster.service.jobs import Jobs, Progress
 from azimuth.cluster.service.look import Look
-from azimuth.cluster.service.records import ClusterRecord, Job, Records, now_ms
-from azimuth.cluster.service.work import SNAPSHOTS, WORK, Task
+from azimuth.cluster.service.records import ClusterRecord, Records
 
 log = logging.getLogger(__name__)
 
@@ -59,14 +56,6 @@ NAME: Final = re.compile(r"[a-z](-?[a-z0-9])*")
 
 class NoSuchCluster(AzimuthError):
     """Nobody of that name."""
-
-
-class Busy(AzimuthError):
-    """Something else is being done to it."""
-
-
-class NameTaken(AzimuthError):
-    """There is a cluster of that name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +93,7 @@ class Cluster:
         return self.look.events()
 
 
-class Service:
+class Registry:
     """Raises AzimuthError if the directory cannot be used, or another service works there."""
 
     def __init__(self, root: Path, adopted: list[Path] | None = None, host: str = "") -> None:
@@ -121,21 +110,12 @@ class Service:
         self._looks: dict[Path, Look] = {}
         self._ports: dict[str, range] = {}  # by name: given to one that may not be described yet
         self._port_lock = threading.Lock()
-        self.farewells: list[Callable[[], None]] = []  # ends what watches clusters for open pages
-        self.jobs = Jobs(self.records, self._do, self._on_over)
         self.take_in(config.parent for config in (self.root / "clusters").glob(f"*/{CONFIG_NAME}"))
         for directory in adopted or []:
             self.adopt(directory)
-        self.jobs.go_on()
-
-    def take_leave(self) -> None:
-        """Nobody is told anything any more."""
-        while self.farewells:
-            self.farewells.pop()()
 
     def close(self) -> None:
-        """Clusters go on; so does unfinished work, next time."""
-        self.take_leave()
+        """The clusters keep running."""
         for look in self._looks.values():
             look.close()
         self.records.close()
@@ -214,30 +194,7 @@ class Service:
             self.records.drop_cluster(cluster.name)
             self.records.drop_thing("tags", f"cluster/{cluster.name}")
 
-    # -- what is done to them ------------------------------------------------------------------------------
-
-    def create(
-        self,
-        name: str,
-        options: UpOptions,
-        details: Mapping[str, Any] | None = None,
-        **begin_with: Any,
-    ) -> Cluster:
-        """Returns while it is being made. `details` are remembered; `begin_with`: see `work.create`. Whom
-        others can reach has TLS, whatever was said. Raises ConfigError, NameTaken."""
-        name = check_name(name)
-        with self.records.changing():
-            if self.records.cluster(name) is not None:
-                raise NameTaken(f"there is a cluster {name} already")
-            directory = self.root / "clusters" / name
-            record = ClusterRecord(name, directory, now_ms(), "creating", details=details or {})
-            self.records.put_cluster(record)
-            self.records.add_event("cluster", name, "Cluster creation started")
-            options = replace(options, name=name, store=str(self.snapshots))
-            if self.host:
-                options = replace(options, host=self.host, tls=True)
-            self.begin(name, "create", {"options": asdict(options), **begin_with})
-        return self._cluster(record)
+    # -- room for a new one --------------------------------------------------------------------------------
 
     def prepare(self, directory: Path, *, tls: bool) -> None:
         """A place for a new cluster. All that are made here have one authority, so that clients need to know
@@ -266,52 +223,6 @@ class Service:
                     self._ports[str(options.name)] = ports
                     return first
         raise ConfigError("no free range of ports found")
-
-    def begin(
-        self, name: str, work: str, arguments: Mapping[str, Any] | None = None, *, alone: bool = False
-    ) -> int:
-        """Long work (work.py) in the background; returns the job's number. Raises NoSuchCluster, and with
-        `alone` Busy if anything else is being done to the cluster."""
-        with self.records.changing():
-            if name != SNAPSHOTS:
-                cluster = self.cluster(name)
-                name = cluster.name
-                if alone and cluster.record.status != "available":
-                    raise Busy(f"Cluster {name} is {cluster.record.status}, not available.")
-            if work == "delete" or not self.records.jobs(name, unfinished=True, last=1):
-                self.records.set_status(name, WORK[work].status)
-            asked = {ASKED: asdict(asker())} if asker().by else {}
-            return self.jobs.begin(name, work, {**(arguments or {}), **asked})
-
-    def _do(self, job: Job, on_progress: Progress) -> None:
-        record = self.records.cluster(job.cluster)
-        directory = record.directory if record is not None else self.root
-        given = without_passwords(job.arguments)
-        try:
-            with on_behalf(Asker(**job.arguments.get(ASKED, {}))), act(directory, job.work, given):
-                WORK[job.work].do(Task(self, job.cluster, job.arguments, on_progress, job.begun_ms))
-        finally:
-            record = self.records.cluster(job.cluster)
-            if record is not None:
-                self._cluster(record).look.renew()
-
-    def _on_over(self, job: Job, trouble: str) -> None:
-        """The cluster is available again, unless more is to be done: then its status is that of the next."""
-        title = WORK[job.work].title
-        message = f"{title} failed: {trouble}" if trouble else f"{title} completed"
-        if job.cluster == SNAPSHOTS:  # the API knows no events of snapshots, only of their clusters
-            source = self.records.thing("snapshot", job.arguments["source"]) or {}
-            name = source.get("configuration", {}).get("Name", job.arguments["source"])
-            self.records.add_event("cluster", name, message)
-            return
-        jobs = self.records.jobs(job.cluster, last=-1)
-        waiting = [each.work for each in jobs if not each.is_over]
-        failed = next((each for each in jobs if (each.work, each.state) == ("create", "failed")), None)
-        status = "create-failed" if failed else "available"
-        if waiting:
-            status = WORK["delete" if "delete" in waiting else waiting[0]].status
-        self.records.set_status(job.cluster, status, failed.said if failed else trouble)
-        self.records.add_event("cluster", job.cluster, message)
 
 
 def _is_gone(record: ClusterRecord) -> bool:

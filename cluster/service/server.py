@@ -8,7 +8,7 @@ from typing import Final
 
 import uvicorn
 
-from azimuth.cluster.service.registry import Service
+from azimuth.cluster.service.service import Service
 
 GRACE_S: Final = 1  # for what is being answered
 

@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.control.failover import fail_over
 from azimuth.cluster.control.launcher import Launcher
@@ -23,10 +23,8 @@ from azimuth.cluster.control.upgrade import upgrade
 from azimuth.cluster.control.zones import drain, undrain
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.service.access import apply_acl
+from azimuth.cluster.service.registry import Registry
 from azimuth.cluster.types import ShardId, Slot
-
-if TYPE_CHECKING:
-    from azimuth.cluster.service.registry import Service
 
 HOLD_MS: Final = 500  # as `azimuth slots rebalance`
 
@@ -35,14 +33,14 @@ HOLD_MS: Final = 500  # as `azimuth slots rebalance`
 class Task:
     """What a function here is given."""
 
-    service: "Service"
+    registry: Registry
     target: str  # a cluster's name; of work on snapshots alone, SNAPSHOTS
     arguments: Mapping[str, Any]
     say: Callable[[str], None]
     begun_ms: int = 0  # wall clock, when it was asked for
 
     def launcher(self) -> Launcher:
-        return self.service.cluster(self.target).launcher()
+        return self.registry.cluster(self.target).launcher()
 
     def report(self, what: str, done: int, total: int) -> None:
         self.say(f"{what}: {done:,} of {total:,}" if total else what)
@@ -70,18 +68,18 @@ def options_of(told: Mapping[str, Any]) -> UpOptions:
 
 def create(task: Task) -> None:
     """`options` as of `azimuth up`; `snapshot` to begin with; `acl`, `parameters`, `days`: as below."""
-    launcher, service = task.launcher(), task.service
+    launcher, registry = task.launcher(), task.registry
     options = options_of(task.arguments["options"])
     if launcher.exists() and launcher.half_restored:  # we were killed meanwhile
         down(launcher, wipe=True)
     if launcher.exists():
         up(launcher, options, task.say)
     else:
-        service.prepare(launcher.directory, tls=bool(options.tls))
-        store, snapshot = open_repository(str(service.snapshots)), task.arguments.get("snapshot")
+        registry.prepare(launcher.directory, tls=bool(options.tls))
+        store, snapshot = open_repository(str(registry.snapshots)), task.arguments.get("snapshot")
         if snapshot:
             options = like_snapshot(options, load_set(store, snapshot))
-        options = replace(options, port=options.port or service.free_port(options))
+        options = replace(options, port=options.port or registry.free_port(options))
         if snapshot:
             restore_set(store, snapshot, launcher, options, task.report)
         else:
@@ -103,9 +101,9 @@ def like_snapshot(options: UpOptions, snapshot: SnapshotSet) -> UpOptions:
 def start(task: Task) -> None:
     launcher = task.launcher()
     up(launcher, UpOptions(), task.say)
-    acl = task.service.cluster(task.target).record.details.get("ACLName")
+    acl = task.registry.cluster(task.target).record.details.get("ACLName")
     if acl:  # users may have changed meanwhile
-        apply_acl(task.service, launcher, acl, ())
+        apply_acl(task.registry, launcher, acl, ())
 
 
 def stop(task: Task) -> None:
@@ -114,23 +112,23 @@ def stop(task: Task) -> None:
 
 def delete(task: Task) -> None:
     """`snapshot`: the name of a last one, without which nothing is deleted."""
-    cluster = task.service.cluster(task.target)
+    cluster = task.registry.cluster(task.target)
     launcher = cluster.launcher()
     if launcher.exists():
         if task.arguments.get("snapshot"):
             make_snapshot(task)
         cluster_id = launcher.topology.cluster_id
         down(launcher, wipe=True)
-        delete_daily_snapshots(task.service, cluster_id)
-    if task.service.is_ours(cluster.directory):
+        delete_daily_snapshots(task.registry, cluster_id)
+    if task.registry.is_ours(cluster.directory):
         shutil.rmtree(cluster.directory, ignore_errors=True)
-    task.service.forget(cluster)
+    task.registry.forget(cluster)
 
 
-def delete_daily_snapshots(service: "Service", cluster_id: str) -> None:
+def delete_daily_snapshots(registry: Registry, cluster_id: str) -> None:
     """They go with their cluster, as at MemoryDB; those that somebody made stay."""
-    store = open_repository(str(service.snapshots))
-    if service.snapshots.is_dir():
+    store = open_repository(str(registry.snapshots))
+    if registry.snapshots.is_dir():
         for each in list_sets(store).sets:
             if each.automatic and each.cluster_id == cluster_id:
                 delete_set(store, each.name)
@@ -234,7 +232,7 @@ def set_parameters(task: Task) -> None:
 
 def set_access(task: Task) -> None:
     """`acl`: a list that the service knows; `gone`: users who are no more."""
-    apply_acl(task.service, task.launcher(), task.arguments["acl"], task.arguments.get("gone", ()))
+    apply_acl(task.registry, task.launcher(), task.arguments["acl"], task.arguments.get("gone", ()))
 
 
 def set_retention(task: Task) -> None:
@@ -245,7 +243,7 @@ def set_retention(task: Task) -> None:
             launcher.config.snapshots,
             retention_days=told["days"],
             daily_at=told["daily_at"],
-            store=str(task.service.snapshots),
+            store=str(task.registry.snapshots),
         )
         launcher.change(replace(launcher.config, snapshots=settings))
 
@@ -256,7 +254,7 @@ def set_retention(task: Task) -> None:
 def make_snapshot(task: Task) -> None:
     """Under the name `snapshot`; `encryption`: with another key than the cluster's."""
     launcher, name = task.launcher(), task.arguments["snapshot"]
-    store = open_repository(str(task.service.snapshots))
+    store = open_repository(str(task.registry.snapshots))
     made = next((each for each in list_sets(store).sets if each.name == name), None)
     ours = made is not None and made.cluster_id == launcher.topology.cluster_id
     if made is not None and ours and made.created_ms >= task.begun_ms:
@@ -268,7 +266,7 @@ def make_snapshot(task: Task) -> None:
 
 def copy_snapshot(task: Task) -> None:
     """`source` as `snapshot`, in the same place or in the store `to`; `encryption`: with a key of its own."""
-    store = open_repository(str(task.service.snapshots))
+    store = open_repository(str(task.registry.snapshots))
     target = open_repository(task.arguments["to"]) if task.arguments.get("to") else store
     source = load_set(store, task.arguments["source"])
     wanted = task.arguments["snapshot"], source.cluster_id, source.created_ms

@@ -23,7 +23,7 @@ from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.service.app import make_app
 from azimuth.cluster.service.guards import Entry
 from azimuth.cluster.service.jobs import Jobs
-from azimuth.cluster.service.registry import Service
+from azimuth.cluster.service.service import Service
 from azimuth.cluster.types import Az
 
 CREDENTIALS = {"aws_access_key_id": "any", "aws_secret_access_key": "any", "region_name": "eu-west-1"}

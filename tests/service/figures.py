@@ -22,7 +22,7 @@ from azimuth.cluster.control.up import UpOptions
 from azimuth.cluster.live.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.runtime.processes import family
 from azimuth.cluster.service.console import watch
-from azimuth.cluster.service.registry import Service
+from azimuth.cluster.service.service import Service
 from tests.service.browser import chromium
 from tests.service.conftest import serving
 

@@ -17,7 +17,7 @@ from azimuth.cluster.runtime import iam_keys
 from azimuth.cluster.service.api.call import OPERATIONS
 from azimuth.cluster.service.api.endpoint import page_of
 from azimuth.cluster.service.api.model import at, pages, service_model
-from azimuth.cluster.service.registry import Service
+from azimuth.cluster.service.service import Service
 from tests.service.conftest import client_of, serving
 from tests.service.test_guards import SIGNED
 

@@ -12,7 +12,7 @@ from botocore.exceptions import ClientError
 
 from azimuth.cluster.control.acts import asker
 from azimuth.cluster.runtime import iam_keys
-from azimuth.cluster.service.registry import Service
+from azimuth.cluster.service.service import Service
 from azimuth.cluster.service.work import WORK, Task, Work
 from tests.cli.test_cli import azimuth
 from tests.service.conftest import client_of, serving

@@ -15,7 +15,7 @@ from azimuth.cluster.service.console import scenarios
 from azimuth.cluster.service.console.routes import PLACE
 from azimuth.cluster.service.console.scenarios import Scenarios
 from azimuth.cluster.service.guards import TOKEN_HEADER
-from azimuth.cluster.service.registry import Service
+from azimuth.cluster.service.service import Service
 from tests.service.conftest import serving
 from tests.waiting import wait_until
 

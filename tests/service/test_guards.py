@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.service.guards import TOKEN_HEADER
-from azimuth.cluster.service.registry import Service
+from azimuth.cluster.service.service import Service
 from tests.service.conftest import serving
 
 SIGNED = (

@@ -17,7 +17,8 @@ from azimuth.cluster.control.up import UpOptions, down
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime import iam_keys
 from azimuth.cluster.service.records import ClusterRecord, Records
-from azimuth.cluster.service.registry import NameTaken, Service, running_clusters
+from azimuth.cluster.service.registry import running_clusters
+from azimuth.cluster.service.service import NameTaken, Service
 from azimuth.cluster.service.work import SNAPSHOTS, WORK, Task, Work
 from tests.waiting import DEADLINE_S, wait_until
 

@@ -13,7 +13,7 @@ import pytest
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.service.console import watch
 from azimuth.cluster.service.console.watch import History, Rates, zones_of
-from azimuth.cluster.service.registry import Service
+from azimuth.cluster.service.service import Service
 from azimuth.cluster.types import NodeId
 from tests.service.console_samples import cluster
 

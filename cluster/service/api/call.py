@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
 from azimuth.cluster.service.api.faults import Fault
-from azimuth.cluster.service.registry import Busy, Cluster, NoSuchCluster, Service
+from azimuth.cluster.service.registry import Cluster, NoSuchCluster
+from azimuth.cluster.service.service import Busy, Service
 
 ACCOUNT: Final = "000000000000"
 _ARN: Final = re.compile(r"arn:[a-z-]+:memorydb:[a-z0-9-]*:\d{12}:([a-z]+)/(.+)")

@@ -26,7 +26,8 @@ from azimuth.cluster.service.api.model import at, tags_of
 from azimuth.cluster.service.api.snapshots import check_free, encryption_of, remember
 from azimuth.cluster.service.api.snapshots import find as find_snapshot
 from azimuth.cluster.service.kms_keys import key_of
-from azimuth.cluster.service.registry import Cluster, NameTaken, check_name
+from azimuth.cluster.service.registry import Cluster, check_name
+from azimuth.cluster.service.service import NameTaken
 from azimuth.cluster.shard.access import OPEN_ACCESS
 
 NODES_MAX: Final = 90  # of a cluster: the service's own quota, and more than a laptop likes

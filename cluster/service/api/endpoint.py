@@ -24,7 +24,7 @@ from azimuth.cluster.service.api.model import checked_request, operation_model, 
 from azimuth.cluster.service.api.protocols import Wire, wire_of
 from azimuth.cluster.service.api.signing import Refused, Signed, check_signed
 from azimuth.cluster.service.audit import by_key, note_refused, without_passwords
-from azimuth.cluster.service.registry import Service
+from azimuth.cluster.service.service import Service
 
 REQUEST_BYTES_MAX: Final = 1 << 20
 PAGE_MAX: Final = 100

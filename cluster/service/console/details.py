@@ -10,7 +10,7 @@ from azimuth.cluster.control.snapshots.places import open_repository
 from azimuth.cluster.control.snapshots.sets import delete_set, list_sets
 from azimuth.cluster.control.up import UpOptions
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.service.registry import Service
+from azimuth.cluster.service.service import Service
 from azimuth.cluster.shard.access import ALL_USERS, OPEN_ACCESS
 
 Row = dict[str, Any]

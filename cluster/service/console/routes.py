@@ -36,7 +36,8 @@ from azimuth.cluster.service.console.details import (
 )
 from azimuth.cluster.service.console.scenarios import Scenarios
 from azimuth.cluster.service.console.watch import Watch, nodes_of
-from azimuth.cluster.service.registry import Cluster, Service
+from azimuth.cluster.service.registry import Cluster
+from azimuth.cluster.service.service import Service
 from azimuth.cluster.types import SLOT_COUNT
 
 FILES: Final = Path(__file__).parent / "static"

@@ -37,7 +37,8 @@ from azimuth.cluster.runtime.event_file import read_events
 from azimuth.cluster.runtime.tls import AUTHORITY
 from azimuth.cluster.runtime.valkey_binary import parse_info
 from azimuth.cluster.service.console.proof import PAUSE_MS, Proof, job_for
-from azimuth.cluster.service.registry import NoSuchCluster, Service
+from azimuth.cluster.service.registry import NoSuchCluster
+from azimuth.cluster.service.service import Service
 from azimuth.cluster.types import NodeId
 
 LOOK_S: Final = 1.0

@@ -1,0 +1,110 @@
+"""The registry of clusters, and the jobs that change them."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+from azimuth.cluster.control.acts import Asker, act, asker, on_behalf
+from azimuth.cluster.control.up import UpOptions
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.service.audit import ASKED, without_passwords
+from azimuth.cluster.service.jobs import Jobs, Progress
+from azimuth.cluster.service.records import ClusterRecord, Job, now_ms
+from azimuth.cluster.service.registry import Cluster, Registry, check_name
+from azimuth.cluster.service.work import SNAPSHOTS, WORK, Task
+
+
+class Busy(AzimuthError):
+    """Something else is being done to it."""
+
+
+class NameTaken(AzimuthError):
+    """There is a cluster of that name."""
+
+
+class Service(Registry):
+    def __init__(self, root: Path, adopted: list[Path] | None = None, host: str = "") -> None:
+        super().__init__(root, adopted, host)
+        self.farewells: list[Callable[[], None]] = []  # ends what watches clusters for open pages
+        self.jobs = Jobs(self.records, self._do, self._on_over)
+        self.jobs.go_on()
+
+    def close(self) -> None:
+        """Unfinished jobs continue at the next start."""
+        self.take_leave()
+        super().close()
+
+    def take_leave(self) -> None:
+        """Nobody is told anything any more."""
+        while self.farewells:
+            self.farewells.pop()()
+
+    def create(
+        self,
+        name: str,
+        options: UpOptions,
+        details: Mapping[str, Any] | None = None,
+        **begin_with: Any,
+    ) -> Cluster:
+        """Returns while it is being made. `details` are remembered; `begin_with`: see `work.create`. Whom
+        others can reach has TLS, whatever was said. Raises ConfigError, NameTaken."""
+        name = check_name(name)
+        with self.records.changing():
+            if self.records.cluster(name) is not None:
+                raise NameTaken(f"there is a cluster {name} already")
+            directory = self.root / "clusters" / name
+            record = ClusterRecord(name, directory, now_ms(), "creating", details=details or {})
+            self.records.put_cluster(record)
+            self.records.add_event("cluster", name, "Cluster creation started")
+            options = replace(options, name=name, store=str(self.snapshots))
+            if self.host:
+                options = replace(options, host=self.host, tls=True)
+            self.begin(name, "create", {"options": asdict(options), **begin_with})
+        return self._cluster(record)
+
+    def begin(
+        self, name: str, work: str, arguments: Mapping[str, Any] | None = None, *, alone: bool = False
+    ) -> int:
+        """Long work (work.py) in the background; returns the job's number. Raises NoSuchCluster, and with
+        `alone` Busy if anything else is being done to the cluster."""
+        with self.records.changing():
+            if name != SNAPSHOTS:
+                cluster = self.cluster(name)
+                name = cluster.name
+                if alone and cluster.record.status != "available":
+                    raise Busy(f"Cluster {name} is {cluster.record.status}, not available.")
+            if work == "delete" or not self.records.jobs(name, unfinished=True, last=1):
+                self.records.set_status(name, WORK[work].status)
+            asked = {ASKED: asdict(asker())} if asker().by else {}
+            return self.jobs.begin(name, work, {**(arguments or {}), **asked})
+
+    def _do(self, job: Job, on_progress: Progress) -> None:
+        record = self.records.cluster(job.cluster)
+        directory = record.directory if record is not None else self.root
+        given = without_passwords(job.arguments)
+        try:
+            with on_behalf(Asker(**job.arguments.get(ASKED, {}))), act(directory, job.work, given):
+                WORK[job.work].do(Task(self, job.cluster, job.arguments, on_progress, job.begun_ms))
+        finally:
+            record = self.records.cluster(job.cluster)
+            if record is not None:
+                self._cluster(record).look.renew()
+
+    def _on_over(self, job: Job, trouble: str) -> None:
+        """The cluster is available again, unless more is to be done: then its status is that of the next."""
+        title = WORK[job.work].title
+        message = f"{title} failed: {trouble}" if trouble else f"{title} completed"
+        if job.cluster == SNAPSHOTS:  # the API knows no events of snapshots, only of their clusters
+            source = self.records.thing("snapshot", job.arguments["source"]) or {}
+            name = source.get("configuration", {}).get("Name", job.arguments["source"])
+            self.records.add_event("cluster", name, message)
+            return
+        jobs = self.records.jobs(job.cluster, last=-1)
+        waiting = [each.work for each in jobs if not each.is_over]
+        failed = next((each for each in jobs if (each.work, each.state) == ("create", "failed")), None)
+        status = "create-failed" if failed else "available"
+        if waiting:
+            status = WORK["delete" if "delete" in waiting else waiting[0]].status
+        self.records.set_status(job.cluster, status, failed.said if failed else trouble)
+        self.records.add_event("cluster", job.cluster, message)
