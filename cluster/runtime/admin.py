@@ -11,18 +11,21 @@ import asyncio
 import json
 import re
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import grpc
 
 from azimuth import __version__
 from azimuth.cluster.errors import AzimuthError, ConfigError, NotLeader
-from azimuth.cluster.front.users import EngineUsers
 from azimuth.cluster.runtime.audit import Audited
-from azimuth.cluster.runtime.log_reading import labels_of, slow_lines
+from azimuth.cluster.runtime.event_file import read_events
+from azimuth.cluster.runtime.log_reading import labels_of, read_files, slow_lines
+from azimuth.cluster.runtime.node_process import NodeProcess
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.runtime.valkey_snapshot import open_data_file
 from azimuth.cluster.shard import access as users
@@ -34,10 +37,6 @@ from azimuth.cluster.shard.slots import parse_slot_range
 from azimuth.cluster.types import NodeId, Offset, ShardId, Slot
 
 if TYPE_CHECKING:
-    from azimuth.cluster.runtime.node_process import NodeProcess
-
-
-if TYPE_CHECKING:
     Context = grpc.aio.ServicerContext[Any, Any]
 
 CHUNK_BYTES: Final = 1 << 20  # of a data file; gRPC's own limit for a message is 4 MB
@@ -46,6 +45,7 @@ CONFIRMED_S: Final = 0.5
 INFO_S: Final = 1.0
 CHANGE_TIMEOUT_S: Final = 5.0
 CHANGE_POLL_S: Final = 0.005
+T = TypeVar("T")
 
 
 class AdminService(admin_pb2_grpc.AdminServicer):
@@ -121,13 +121,11 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self, request: admin_pb2.EngineInfoRequest, context: Context
     ) -> admin_pb2.EngineInfoReply:
         await self._admit(context)
-        engine, host = self._process.engine, await asyncio.to_thread(self._process.host_figures)
+        engine, host = self._process.engine, await asyncio.to_thread(_host_figures, self._process.data)
         if engine is None or not engine.pid:
             return admin_pb2.EngineInfoReply(host=host)
-        answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        engine.ask_info(lambda info: None if answer.done() else answer.set_result(info))
         try:
-            info = await asyncio.wait_for(answer, INFO_S)
+            info = await _answer(engine.ask_info, INFO_S)
         except TimeoutError:
             return admin_pb2.EngineInfoReply(host=host)
         return admin_pb2.EngineInfoReply(info=info, categories=self._categories(info), host=host)
@@ -211,7 +209,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
     async def Events(self, request: admin_pb2.EventsRequest, context: Context) -> admin_pb2.EventsReply:
         await self._admit(context)
-        return admin_pb2.EventsReply(lines=await asyncio.to_thread(self._process.read_events))
+        return admin_pb2.EventsReply(lines=await asyncio.to_thread(read_events, self._process.data))
 
     async def Logs(self, request: admin_pb2.LogsRequest, context: Context) -> admin_pb2.LogsReply:
         await self._admit(context)
@@ -219,7 +217,10 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             if request.log == "slow":
                 lines, position = await self._slow_log(request.after)
             else:
-                lines, position = await asyncio.to_thread(self._process.read_log, request.log, request.after)
+                data, labels = self._process.data, labels_of(self._process.spec)
+                lines, position = await asyncio.to_thread(
+                    read_files, data, request.log, request.after, labels
+                )
         except (KeyError, ValueError, OSError) as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"log {request.log!r}: {error}")
             raise AssertionError from None
@@ -230,10 +231,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         engine, node = self._process.engine, self._process.node
         if engine is None or not engine.pid:
             return b"", after
-        answer: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
-        engine.ask_slow_log(lambda entries: None if answer.done() else answer.set_result(entries))
         try:
-            entries = await asyncio.wait_for(answer, INFO_S)
+            entries = await _answer(engine.ask_slow_log, INFO_S)
         except TimeoutError:
             return b"", after
         clients = node.clients.lanes.slow_clients
@@ -335,7 +334,9 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             return before
         for name, user in wanted.users.items():
             if user != before.users.get(name):
-                await self._check_rules(node.users.engine, user.access)
+                reason: str = await _answer(partial(node.users.engine.probe, user.access), CHANGE_TIMEOUT_S)
+                if reason:
+                    raise ConfigError(f"access string: {reason}")
         node.propose_access(wanted)
         async with asyncio.timeout(CHANGE_TIMEOUT_S):
             while node.users.access.version < wanted.version:  # noqa: ASYNC110  # some ms; the node has no event
@@ -346,13 +347,18 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             )
         return wanted
 
-    async def _check_rules(self, engine: EngineUsers, access: str) -> None:
-        answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        engine.probe(access, lambda reason: None if answer.done() else answer.set_result(reason))
-        async with asyncio.timeout(CHANGE_TIMEOUT_S):
-            reason = await answer
-        if reason:
-            raise ConfigError(f"access string: {reason}")
+
+async def _answer(ask: Callable[[Callable[[T], None]], None], timeout_s: float) -> T:
+    """Waits until `ask` calls back. Raises TimeoutError."""
+    answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    ask(lambda value: None if answer.done() else answer.set_result(value))
+    return await asyncio.wait_for(answer, timeout_s)
+
+
+def _host_figures(data: Path) -> dict[str, float]:
+    from azimuth.cluster.runtime.host import host_figures  # psutil, which nothing else in a node needs
+
+    return host_figures(data)
 
 
 class _Latest:
@@ -369,5 +375,6 @@ class _Latest:
         return progress
 
 
-def register_admin(server: grpc.aio.Server, service: Audited) -> None:
+def register_admin(process: NodeProcess, server: grpc.aio.Server) -> None:
+    service = Audited(AdminService(process), process.log, process.history, process.transport.caller)
     admin_pb2_grpc.add_AdminServicer_to_server(service, server)  # type: ignore[no-untyped-call]  # generated

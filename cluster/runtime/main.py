@@ -6,6 +6,7 @@ import gc
 import signal
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +14,7 @@ import grpc
 import uvloop
 
 from azimuth.cluster.errors import AzimuthError, ConfigError, WalCorrupt
+from azimuth.cluster.runtime.admin import register_admin
 from azimuth.cluster.runtime.config import ClusterConfig, check_exposure, check_survives_a_zone, load
 from azimuth.cluster.runtime.markers import is_new
 from azimuth.cluster.runtime.node_process import NodeProcess
@@ -33,7 +35,7 @@ async def serve(config: ClusterConfig, config_path: Path, node_id: NodeId, data:
         if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
             loop.add_signal_handler(number, process.leave if number == signal.SIGTERM else process.stop)
     try:
-        await process.start()
+        await process.start(partial(register_admin, process))
         # What exists now lives as long as the process: keep it out of every later collection.
         gc.collect()
         gc.freeze()

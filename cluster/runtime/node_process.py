@@ -22,6 +22,8 @@ import traceback
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+import grpc
+
 from azimuth import __version__
 from azimuth.cluster import native
 from azimuth.cluster.az.topology import Topology
@@ -36,9 +38,7 @@ from azimuth.cluster.node.lending import Lending
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.sealing import FileKeys
 from azimuth.cluster.raft.storage import SnapshotMark
-from azimuth.cluster.runtime.admin import AdminService, register_admin
 from azimuth.cluster.runtime.admin_port import AdminPort
-from azimuth.cluster.runtime.audit import Audited
 from azimuth.cluster.runtime.caretaker import Caretaker
 from azimuth.cluster.runtime.client_connection import ClientConnection
 from azimuth.cluster.runtime.client_thread import ThreadExpress
@@ -49,12 +49,11 @@ from azimuth.cluster.runtime.config import (
 )
 from azimuth.cluster.runtime.daily import DailySnapshots
 from azimuth.cluster.runtime.door import Door, bind, listen
-from azimuth.cluster.runtime.event_file import History, read_events
+from azimuth.cluster.runtime.event_file import History
 from azimuth.cluster.runtime.front_links import FrontLinks
 from azimuth.cluster.runtime.iam import verifies
 from azimuth.cluster.runtime.iam_keys import KeyFile
 from azimuth.cluster.runtime.leaving import leave
-from azimuth.cluster.runtime.log_reading import labels_of, read_files
 from azimuth.cluster.runtime.network import Admitted
 from azimuth.cluster.runtime.node_keys import NodeKeys
 from azimuth.cluster.runtime.opening import SNAPSHOTS_NAME, OpenedData, open_data
@@ -121,7 +120,7 @@ class NodeProcess:
         self.exit_code = 0
         self.isolated_from: tuple[str, ...] = ()
         self.engine: ValkeyEngine | None = None
-        self._data = data
+        self.data = data
         self._new = new
         self._process_age_us = process_age_us()
         self._serving_after_us = 0  # from the start of the process until it first served
@@ -173,7 +172,7 @@ class NodeProcess:
         WalFailed."""
         settings = self.config.snapshots
         opened = self._opened = open_data(
-            self._data,
+            self.data,
             cluster_id=self.topology.cluster_id,
             node=self.spec.id,
             shard=self.spec.shard,
@@ -188,7 +187,7 @@ class NodeProcess:
         if self.keys is not None:
             leave_no_core()
         self.snapshots = ProcessSnapshots(
-            data=self._data,
+            data=self.data,
             files=SnapshotWorker(opened.directory, self.loop.call_soon_threadsafe, self.file_keys),
             wal=self.wal,
             keys=self.file_keys,
@@ -234,12 +233,12 @@ class NodeProcess:
         def make_engine(node: Node) -> ValkeyEngine:
             self.engine = ValkeyEngine(
                 binary=self._binary,
-                directory=self._data / "engine",
+                directory=self.data / "engine",
                 replication_id=replication_id(self.topology.cluster_id, self.spec.shard),
                 events=node,
                 log=self.log,
                 loop=self.loop,
-                snapshot_directory=self._data / SNAPSHOTS_NAME,
+                snapshot_directory=self.data / SNAPSHOTS_NAME,
                 maxclients=sessions_max + ENGINE_CLIENTS_BESIDE,
                 crc32c_of=self._crc32c_of,
                 parameters=for_engine(parameters),
@@ -331,23 +330,11 @@ class NodeProcess:
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None:
         self.loop.call_later(delay_us / 1e6, callback)
 
-    def host_figures(self) -> dict[str, float]:
-        from azimuth.cluster.runtime.host import host_figures  # psutil, which nothing else here needs
-
-        return host_figures(self._data)
-
-    def read_events(self) -> bytes:
-        return read_events(self._data)
-
-    def read_log(self, log: str, after: str) -> tuple[bytes, str]:
-        return read_files(self._data, log, after, labels_of(self.spec))
-
     # -- life ------------------------------------------------------------------------------------------
 
-    async def start(self) -> None:
+    async def start(self, register_admin: Callable[[grpc.aio.Server], None]) -> None:
         """Raises ConfigError, WalCorrupt, WalFailed; `close` is due in any case."""
         self.loop.set_exception_handler(self._on_loop_exception)
-        admin = Audited(AdminService(self), self.log, self.history, self.transport.caller)
         # Bound only: clients go elsewhere while the log is being opened.
         clients = None if self.spec.journal_only else bind(self.spec.host, self.spec.port)
         try:
@@ -359,9 +346,7 @@ class NodeProcess:
             if clients is not None:
                 clients.close()
             raise
-        await self.transport.start(
-            AdminPort(self._data / "admin", lambda server: register_admin(server, admin))
-        )
+        await self.transport.start(AdminPort(self.data / "admin", register_admin))
         self.node.start()
         self._ticks.tick()
         self._daily_run = self.loop.create_task(self._daily.run())

@@ -23,86 +23,24 @@ node itself is SIGKILLed, a socket directory made by mkdtemp (for long paths onl
 boot in the same directory. An engine that spins in a digest, a dump or a load is not noticed.
 """
 
-import asyncio
-import re
 import socket
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from azimuth.cluster.engine.protocol import EngineEvents, Lane, checked_name
+from azimuth.cluster.engine.protocol import Lane, checked_name
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.raft.sealing import FileKeys
-from azimuth.cluster.runtime.valkey_binary import BACKLOG, GUARD, MAXCLIENTS
 from azimuth.cluster.runtime.valkey_life import Life
 from azimuth.cluster.runtime.valkey_links import LaneLink, Tap
-from azimuth.cluster.types import Log, Offset
+from azimuth.cluster.runtime.valkey_state import EngineState
+from azimuth.cluster.types import Offset
 
 
-class ValkeyEngine:
-    """An `Engine` that is a real process. One loop, one thread; `boot` needs the main thread (rule 5).
+class ValkeyEngine(EngineState):
+    """An `Engine` that is a real process. One loop, one thread; `boot` needs the main thread (rule 5)."""
 
-    `replication_id` is 40 lower-case hex digits, one for the shard's whole life: a new one would make every
-    engine that holds data look foreign. `directory` is made, 0700, and belongs to this engine alone.
-    `hung_after_s`: a process that answers nothing for this long is killed; `busy_timeout_s`: so is one that
-    answers only that a script keeps it busy, which it says after the script's first 5 s. A node may replace
-    `events`.
-    `snapshot_directory`: where snapshots are; it must be there before they are. `nice`: how much of its share
-    of the processor the process leaves to others.
-    `crc32c_of` a snapshot's file, by name: it is compared here while it is sent, on another core than the
-    engine's. The engine then does not compare the RDB's own checksum, which takes it 40 % of a load, and its
-    dumps have none. EngineError for a name it does not know.
-    `keys`: snapshots are encrypted, and the engine writes no data to any disk.
-    """
-
-    def __init__(
-        self,
-        *,
-        binary: Path,
-        directory: Path,
-        replication_id: str,
-        events: EngineEvents,
-        log: Log,
-        loop: asyncio.AbstractEventLoop,
-        hung_after_s: float = 10.0,
-        busy_timeout_s: float = 30.0,
-        boot_timeout_s: float = 30.0,
-        ping_interval_s: float = 1.0,
-        maxclients: int = MAXCLIENTS,
-        backlog: str = BACKLOG,
-        guard: str = GUARD,
-        snapshot_directory: Path | None = None,
-        nice: int = 0,
-        crc32c_of: Callable[[str], int] | None = None,
-        parameters: Mapping[str, str] | None = None,
-        keys: FileKeys | None = None,
-    ) -> None:
-        """`parameters`: as CONFIG SET takes them."""
-        self.parameters = dict(parameters or {})
-        if not re.fullmatch(r"[0-9a-f]{40}", replication_id):
-            raise EngineError("a replication id is 40 lower-case hex digits")
-        self.binary = binary.absolute()
-        self.directory = directory.absolute()
-        self.replication_id = replication_id
-        self.events = events
-        self.log = log
-        self.loop = loop
-        self.hung_after_s = hung_after_s
-        self.busy_timeout_s = busy_timeout_s
-        self.boot_timeout_s = boot_timeout_s
-        self.ping_interval_s = ping_interval_s
-        self.maxclients = maxclients
-        self.backlog = backlog
-        self.guard = guard
-        self.snapshot_directory = snapshot_directory
-        self.nice = nice
-        self.crc32c_of = crc32c_of
-        self.keys = keys
-        self.busy_reply = b""
-        self.trouble = ""  # why it last died; "" once it has booted again
-        self.deaths_in_a_row = 0  # without having booted in between
-        self._life: Life | None = None
-        self._last_life: Life | None = None  # for wait_ended
+    _life: Life | None = None
+    _last_life: Life | None = None  # for wait_ended
 
     @property
     def pid(self) -> int | None:
@@ -112,7 +50,7 @@ class ValkeyEngine:
     def boot(self) -> None:
         assert self._life is None, "boot of an engine that is running"
         self.busy_reply = b""
-        self._life = self._last_life = Life(self)
+        self._life = self._last_life = Life(self, self._on_life_over)
         self._life.start()
 
     def set_parameters(self, parameters: Mapping[str, str]) -> None:
@@ -204,7 +142,7 @@ class ValkeyEngine:
         if self._last_life is not None:
             await self._last_life.process.ended
 
-    def on_life_over(self, life: Life, reason: str) -> None:
+    def _on_life_over(self, life: Life, reason: str) -> None:
         """From a life that ended by itself."""
         if self._life is life:
             self._life = None

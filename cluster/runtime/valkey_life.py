@@ -19,7 +19,7 @@ import socket
 from collections.abc import Awaitable, Callable
 from enum import Enum
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import hiredis
 
@@ -31,10 +31,8 @@ from azimuth.cluster.runtime.valkey_binary import EMPTY_RDB, command_line, parse
 from azimuth.cluster.runtime.valkey_links import Admin, Feed, LaneLink, Tap
 from azimuth.cluster.runtime.valkey_process import DUMP_NAME, EngineProcess
 from azimuth.cluster.runtime.valkey_snapshot import receive_dump, send_snapshot, take_dump
+from azimuth.cluster.runtime.valkey_state import EngineState
 from azimuth.cluster.types import Offset
-
-if TYPE_CHECKING:
-    from azimuth.cluster.runtime.valkey import ValkeyEngine
 
 STANDING_RETRY_S = 0.002
 LOADS_MAX = 3  # that an engine breaks off before its snapshot is not to its taste
@@ -53,7 +51,8 @@ class State(Enum):
 class Life:
     """From one start of the process to its end."""
 
-    def __init__(self, engine: "ValkeyEngine") -> None:
+    def __init__(self, engine: EngineState, on_over: Callable[["Life", str], None]) -> None:
+        self._on_over = on_over
         self.engine = engine
         self.loop = engine.loop
         self.log = engine.log
@@ -637,7 +636,7 @@ class Life:
             return
         self.end()
         self.log.error("engine_died", reason=reason)
-        self.loop.call_soon(self.engine.on_life_over, self, reason)
+        self.loop.call_soon(self._on_over, self, reason)
 
     def end(self) -> None:
         """End this life, silently. Idempotent."""
