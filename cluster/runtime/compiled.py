@@ -42,7 +42,8 @@ HOT: Final = (
     "cluster/shard/cutter.py", "cluster/shard/gate.py", "cluster/shard/replica.py",
     "cluster/shard/shard_map.py", "cluster/shard/slots.py", "cluster/sim/client.py", "cluster/sim/clock.py",
     "cluster/sim/disk.py", "cluster/sim/network.py", "cluster/sim/process.py",
-    "cluster/sim/process_engine.py", "cluster/sim/safety.py",
+    "cluster/sim/process_engine.py", "cluster/sim/safety.py", "cluster/sim/cluster.py",
+    "cluster/sim/environment.py",
     "cluster/sim/scenario_run.py", "cluster/sim/simulation.py", "cluster/sim/wal.py", "cluster/sim/world.py",
     "cluster/sim/subjects/azimuth.py", "cluster/sim/subjects/syncobj_files.py",
 )  # fmt: skip

@@ -1,13 +1,11 @@
 """When each shard of a simulated cluster was served, and when its clients waited."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
+from azimuth.cluster.sim.environment import Environment
 from azimuth.cluster.sim.history import Op, Result
 from azimuth.cluster.sim.workloads import LISTEN
 from azimuth.cluster.types import ShardId
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.simulation import Simulation
 
 BUCKET_US = 100_000
 OUTAGE_POLL_US = 20_000
@@ -15,7 +13,8 @@ PATIENT = (LISTEN, "TAKE")  # they wait for what another client does
 
 
 class Availability:
-    def __init__(self, sim: "Simulation") -> None:
+    def __init__(self, sim: Environment, has_primary: Callable[[ShardId], bool]) -> None:
+        self._has_primary = has_primary
         self._sim = sim
         self._served: dict[ShardId, set[int]] = {shard.id: set() for shard in sim.topology.shards}
         self._waited: dict[ShardId, set[int]] = {shard.id: set() for shard in sim.topology.shards}
@@ -37,7 +36,7 @@ class Availability:
         sim = self._sim
         now = sim.world.now
         for shard in sim.topology.shards:
-            if sim.primary_of(shard.id) is not None:
+            if self._has_primary(shard.id):
                 began = self._outage_began.pop(shard.id, now)
             else:
                 began = self._outage_began.setdefault(shard.id, now)

@@ -17,19 +17,17 @@ RESP both ways, through the product's own parser and front.
 import random
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import hiredis
 
+from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.history import Op, Result
 from azimuth.cluster.sim.process import Machine, SimProcess
 from azimuth.cluster.sim.subjects import ClientSession
 from azimuth.cluster.sim.workload import DEFINITE, REDIRECTS_MAX, RETRY_US, Request, Workload
 from azimuth.cluster.sim.workloads import LISTEN, LISTEN_S, MESSAGES
 from azimuth.cluster.types import NodeId, ShardId
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.simulation import Simulation
 
 
 class Pending:
@@ -52,7 +50,7 @@ class Pending:
 class Caller(Protocol):
     """Whose connection it is."""
 
-    sim: "Simulation"
+    sim: SimCluster
     number: int
 
     def delay(self) -> int: ...
@@ -239,7 +237,7 @@ class Listener(Connection):
 class SimClient:
     """Sends operations, keeps what it believes of the cluster, records what it sees."""
 
-    def __init__(self, sim: "Simulation", number: int, rng: random.Random) -> None:
+    def __init__(self, sim: SimCluster, number: int, rng: random.Random) -> None:
         self.sim = sim
         self.number = number
         self.rng = rng
@@ -356,6 +354,8 @@ class SimClient:
             return
         if machine.id in self.sim.cut_off:
             self.sim.minority_acked += 1
+        if self.sim.safety is None:
+            return
         process = machine.process
         assert process is not None
         values = self.sim.workload_of(pending.op).values_shown(pending.op, reply)

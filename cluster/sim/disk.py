@@ -212,6 +212,7 @@ class SimDisk:
         self.fail_syncs = 0
         self.stall_until = 0
         self.misdirect_next = False
+        self.misread_next = False  # the next piece of a snapshot is not what the disk holds
         self.damages = 0  # how often synced bytes were destroyed here, since the disk was last known as sound
         self.flips = 0  # how many of these were single bits
 

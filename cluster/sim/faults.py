@@ -11,14 +11,11 @@ wiped, and a loss is a bug.
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
+from azimuth.cluster.sim.environment import Environment
 from azimuth.cluster.sim.model.engine import NEWER_VERSION
 from azimuth.cluster.sim.process import KILL_POINTS, Ending, Machine
 from azimuth.cluster.types import ShardId
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.simulation import Simulation
 
 TOPPLE_POLL_US = 300  # less than a message takes
 ELECTED_US = 600_000  # by then the others have a leader
@@ -38,8 +35,9 @@ def _undo(acts: list[Undo]) -> None:
 
 
 class Faults:
-    def __init__(self, sim: "Simulation") -> None:
+    def __init__(self, sim: Environment, members: list[Machine]) -> None:
         self.sim = sim
+        self._members = members  # changes as nodes come and go
 
     # -- processes -------------------------------------------------------------------------------------
 
@@ -91,7 +89,7 @@ class Faults:
     def flip(self, machine: Machine) -> Undo:
         """A bit flips in its memory: the next entry that it applies says to begin somewhere else."""
         process = machine.process
-        if process is not None and process.node is not None and self.sim.subject.name == "azimuth":
+        if process is not None and process.node is not None and self.sim.is_azimuth:
             process.node.flip()  # type: ignore[attr-defined]  # of Azimuth's nodes only
             process.flipped = True
         return nothing
@@ -99,7 +97,7 @@ class Faults:
     def change_engine(self, machines: Sequence[Machine], version: str = NEWER_VERSION) -> Undo:
         """Their nodes are stopped and come back with an engine of that version, beside the others with
         theirs. Undone: they get back what they had, although it may not understand what was written since."""
-        if self.sim.subject.name != "azimuth":
+        if not self.sim.is_azimuth:
             return nothing  # the others promise nothing about it
         self.sim.newest_engine = max(self.sim.newest_engine, version)
         before = [(machine, machine.engine_version) for machine in machines]
@@ -146,7 +144,7 @@ class Faults:
         """Whoever comes to lead the shard is cut off at once or soon, though not from its clients. The one
         before is back among the others `lag_us` later."""
         rng = random.Random(f"topple {self.sim.config.seed} {self.sim.world.now}")
-        members = [machine for machine in self.sim.machines_in_order if machine.shard == shard]
+        members = [machine for machine in self._members if machine.shard == shard]
         led: set[str] = set()
         over = False
         mend = nothing
@@ -181,7 +179,7 @@ class Faults:
         """Two are cut off together, and what the follower acknowledges is stuck on its way. The others elect;
         the old leader comes back and is given its place again. Only then do those acknowledgements arrive."""
         network = self.sim.network
-        members = [machine for machine in self.sim.machines_in_order if machine.shard == leader.shard]
+        members = [machine for machine in self._members if machine.shard == leader.shard]
         rest = [machine for machine in members if machine not in (leader, follower)]
         network.clog(follower.id, leader.id)
         stuck = [lambda: network.unclog(follower.id, leader.id)]
@@ -327,11 +325,11 @@ class Faults:
     def misread(self, machines: Sequence[Machine]) -> Undo:
         """The next piece that each reads of a snapshot has a flipped bit, and nobody there knows."""
         for machine in machines:
-            machine.misread_next = True
+            machine.disk.misread_next = True
 
         def forget() -> None:
             for machine in machines:
-                machine.misread_next = False
+                machine.disk.misread_next = False
 
         return forget
 

@@ -103,7 +103,7 @@ class SimLending(Lending):
 
     def link(self, peer: NodeId) -> SimLink | None:
         """A new one for each life of the peer."""
-        machine = self._process.sim.machines[peer]
+        machine = self._process.machine.peers[peer]
         if machine.process is None or peer == self._process.id:
             return None
         link = self._sim_links.get(peer)

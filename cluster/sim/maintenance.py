@@ -2,14 +2,11 @@
 upgrade` (upgrade.py there)."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
+from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults import Undo
 from azimuth.cluster.sim.model.engine import MODEL_VERSION, NEWER_VERSION
 from azimuth.cluster.sim.process import Ending, Machine
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.simulation import Simulation
 
 POLL_US = 20_000
 DOWN_US = 200_000
@@ -17,18 +14,18 @@ UPGRADE_POLL_US = 100_000
 FAREWELL_US = 1_000_000  # as there
 
 
-def _leads(sim: "Simulation", machine: Machine) -> bool:
+def _leads(sim: SimCluster, machine: Machine) -> bool:
     return machine in (sim.leader_of(machine.shard), sim.primary_of(machine.shard))
 
 
-def _is_needed(sim: "Simulation", machine: Machine, away: Sequence[Machine]) -> bool:
+def _is_needed(sim: SimCluster, machine: Machine, away: Sequence[Machine]) -> bool:
     """Its shard does not stand without it and those that are `away`."""
     mates = [mate for mate in sim.machines_in_order if mate.shard == machine.shard]
     nodes = [mate.node for mate in mates if mate is not machine and mate not in away]
     return any(node is None or not node.settled for node in nodes)
 
 
-def drain(sim: "Simulation", machines: Sequence[Machine]) -> Undo:
+def drain(sim: SimCluster, machines: Sequence[Machine]) -> Undo:
     """Primaries leave, clients hear of it, and then each machine stops whose shard stands without the zone.
     Undone: all start."""
     left, is_over, stop_at_us = list(machines), False, sim.world.now
@@ -59,7 +56,7 @@ def drain(sim: "Simulation", machines: Sequence[Machine]) -> Undo:
     return come_back
 
 
-def upgrade(sim: "Simulation", machines: Sequence[Machine]) -> Undo:
+def upgrade(sim: SimCluster, machines: Sequence[Machine]) -> Undo:
     """One after the other they stop and start with a newer engine, primaries last, once they have handed
     over."""
     left, stop_at_us = list(machines), sim.world.now
@@ -85,17 +82,17 @@ def upgrade(sim: "Simulation", machines: Sequence[Machine]) -> Undo:
     return lambda: None
 
 
-def finish_upgrades(sim: "Simulation", machines: Sequence[Machine]) -> None:
+def finish_upgrades(sim: SimCluster, machines: Sequence[Machine]) -> None:
     """Where these have only engines that are too old to serve, they get the newest. Elsewhere the older stay,
     and have to leave it to the newer."""
-    leave = {replacement.goes.id for replacement in sim.replacements if not replacement.over}
+    leave = {goes.id for goes in sim.replacing.values()}
     for nodes in sim.serving_nodes.values():
         mine = [machine for machine in machines if machine.id in nodes and machine.id not in leave]
         if not any(machine.engine_version == sim.newest_engine for machine in mine):
             sim.faults.change_engine(mine, sim.newest_engine)
 
 
-def upgrade_outdated(sim: "Simulation") -> None:
+def upgrade_outdated(sim: SimCluster) -> None:
     """From now on whoever meets what is too new for its engine gets the newest. The others keep theirs, and
     must hold the same data."""
     if sim.newest_engine == MODEL_VERSION:

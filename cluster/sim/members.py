@@ -10,37 +10,16 @@ stopped afterwards, or left running, or comes back later as if nothing had happe
 """
 
 import random
-from typing import TYPE_CHECKING
 
-from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import ConfigError, NotLeader
-from azimuth.cluster.shard.members import members_of, newcomer_like
 from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.process import Ending, Machine
 from azimuth.cluster.types import Az, ShardId
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.simulation import Simulation
 
 ASK_US = 30_000
 STOPPED_AFTER_US = 50_000
 BACK_AFTER_US = 700_000
-
-
-def plan_spares(topology: Topology, azs: tuple[Az, ...]) -> list[NodeSpec]:
-    """One for each shard and each of these AZs, where it has a node."""
-    port = max(node.port for node in topology.nodes)
-    spares: list[NodeSpec] = []
-    for shard in topology.shards:
-        used = members_of(shard.nodes).numbers_used
-        for az in azs:
-            gone = next((node for node in shard.nodes if node.az == az), None)
-            if gone is not None:
-                port, used = port + 1, used + 1
-                spares.append(
-                    newcomer_like(gone, used - 1, host=gone.host, port=port, peer_port=port + 10_000)
-                )
-    return spares
 
 
 def can_serve(machine: Machine) -> bool:
@@ -54,17 +33,13 @@ def can_serve(machine: Machine) -> bool:
 class Replacement:
     """One node for another."""
 
-    def __init__(self, sim: "Simulation", comes: Machine, goes: Machine, rng: random.Random) -> None:
+    def __init__(self, sim: SimCluster, comes: Machine, goes: Machine, rng: random.Random) -> None:
         self._sim = sim
         self._comes = comes
         self.goes = goes
         self._rng = rng
         self.over = False
-
-    @property
-    def can_end(self) -> bool:
-        """Not with a newcomer that refuses to start for good: an operator would give it up."""
-        return not self._comes.corrupt
+        sim.replacing[comes] = goes
 
     def begin(self, *, lost: bool) -> None:
         sim, comes, goes = self._sim, self._comes, self.goes
@@ -104,6 +79,7 @@ class Replacement:
     def _finish(self) -> None:
         sim, goes = self._sim, self.goes
         self.over = True
+        del sim.replacing[self._comes]
         sim.trace.fault(f"{self._comes.id} has replaced {goes.id}")
         shard = sim.topology.shard(goes.shard)
         old = sim.topology
@@ -127,10 +103,10 @@ class Replacement:
         machine.end(Ending.KILLED)
 
 
-def replace_one(sim: "Simulation", shard: ShardId, az: Az, rng: random.Random) -> Replacement | None:
+def replace_one(sim: SimCluster, shard: ShardId, az: Az, rng: random.Random) -> Replacement | None:
     """Begin to replace the shard's node in that AZ, if a machine stands ready and nothing else is under
     way."""
-    if any(not one.over for one in sim.replacements if one._comes.shard == shard):
+    if any(comes.shard == shard for comes in sim.replacing):
         return None
     spares = [machine for machine in sim.spares if machine.shard == shard and machine.az == az]
     member = next((node for node in sim.topology.shard(shard).nodes if node.az == az), None)
@@ -140,7 +116,6 @@ def replace_one(sim: "Simulation", shard: ShardId, az: Az, rng: random.Random) -
     sim.spares.remove(comes)
     try:
         replacement = Replacement(sim, comes, goes, rng)
-        sim.replacements.append(replacement)
         victim = az == sim.config.azs[sim.config.victim]
         replacement.begin(lost=victim and goes.keeps_snapshots and rng.random() < 0.5)
     except ConfigError as error:  # our plan is wrong

@@ -7,28 +7,23 @@ target is as random as in any other fault. Only plots plan them (plots.py).
 """
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from azimuth.cluster.shard.snapshot import DATA_SUFFIX
 from azimuth.cluster.shard.snapshot_store import KEPT
+from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.config import PlannedFault
 from azimuth.cluster.sim.disk import PLENTY_BYTES, SimFile
+from azimuth.cluster.sim.environment import INVARIANT
 from azimuth.cluster.sim.faults import Undo, nothing
 from azimuth.cluster.sim.history import Violation
 from azimuth.cluster.sim.process import Machine
 from azimuth.cluster.sim.process_files import BESIDE
-from azimuth.cluster.sim.safety import INVARIANT
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.simulation import Simulation
 
 LOOK_US = 300
 OFF_US = 10_000  # how long a machine stays off after a power cut
 
 
-def when(
-    sim: "Simulation", fault: PlannedFault, holds: Callable[[], bool], act: Callable[[], object]
-) -> None:
+def when(sim: SimCluster, fault: PlannedFault, holds: Callable[[], bool], act: Callable[[], object]) -> None:
     """`act` once `holds`; never, if that takes longer than the fault lasts."""
     until = sim.world.now + fault.duration_us
 
@@ -43,7 +38,7 @@ def when(
     look()
 
 
-def tear(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+def tear(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     """The power fails while the disk of one of these is in the middle of something: a batch of the log, the
     first one of a segment, or several changes of names."""
 
@@ -60,7 +55,7 @@ def tear(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) ->
     return nothing
 
 
-def rot_log(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+def rot_log(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     """A bit flips in the segment in use, with more than one batch behind it; then the process is killed, and
     has to notice."""
 
@@ -85,7 +80,7 @@ def _holds(file: SimFile) -> bool:
     return file.data_end() > 1_000
 
 
-def lose_snapshots(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+def lose_snapshots(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     """Bits flip in all the snapshots that a node keeps; then its engine dies, and needs one."""
 
     def data_files(machine: Machine) -> list[str]:
@@ -104,7 +99,7 @@ def lose_snapshots(sim: "Simulation", machines: Sequence[Machine], fault: Planne
     return nothing
 
 
-def crowd(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+def crowd(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     """A foreign file leaves a leader's disk room for one more segment of the log, and hardly anything
     besides. Until the log has taken that, no other file may."""
     if not machines or not machines[0].keeps_snapshots:
@@ -144,7 +139,7 @@ def crowd(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -
     return nothing
 
 
-def overtake(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+def overtake(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     """While a follower that was away gets a snapshot, another leads, whose disk had no room for snapshots of
     its own. So its log still has everything the follower lacks, and may be faster."""
     if not machines or not machines[0].keeps_snapshots:
@@ -170,7 +165,7 @@ def overtake(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault
     return end
 
 
-def forget(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+def forget(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     """One of these loses its disk just when what it knew matters most: the others are a leader and a member
     that lacks what the leader has committed, or a member that was replaced and does not know it."""
     for lost in machines:
@@ -183,13 +178,13 @@ def forget(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) 
     return nothing
 
 
-def _lose_disk(sim: "Simulation", machine: Machine) -> None:
+def _lose_disk(sim: SimCluster, machine: Machine) -> None:
     start = sim.faults.wipe(machine)
     sim.world.after(1_000, start)
 
 
 def _lacking(
-    sim: "Simulation", fault: PlannedFault, lost: Machine, leader: Machine, others: Sequence[Machine]
+    sim: SimCluster, fault: PlannedFault, lost: Machine, leader: Machine, others: Sequence[Machine]
 ) -> Undo:
     """The others hear nothing of the leader for a while; the disk is lost, and while it is filled again the
     leader dies."""
@@ -211,7 +206,7 @@ def _lacking(
 
 
 def _replaced(
-    sim: "Simulation", fault: PlannedFault, lost: Machine, leader: Machine, others: Sequence[Machine]
+    sim: SimCluster, fault: PlannedFault, lost: Machine, leader: Machine, others: Sequence[Machine]
 ) -> Undo:
     """A leader is cut off, and others commit without it. Before it knows, it is back, and of those others one
     has lost its disk and the rest are down."""

@@ -13,7 +13,7 @@ import random
 from collections.abc import Callable, Sequence
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Protocol
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.engine.protocol import EngineEvents
@@ -29,15 +29,14 @@ from azimuth.cluster.shard.snapshots import SnapshotPolicy
 from azimuth.cluster.shard.stream import StreamDiverged
 from azimuth.cluster.sim.clock import NodeClock, WallClock
 from azimuth.cluster.sim.disk import SimDisk
+from azimuth.cluster.sim.environment import INVARIANT, Environment
+from azimuth.cluster.sim.history import Violation
 from azimuth.cluster.sim.model.engine import MODEL_VERSION
 from azimuth.cluster.sim.process_engine import SimEngine
 from azimuth.cluster.sim.process_files import ProcessFiles
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport, SubjectNode
 from azimuth.cluster.sim.wal import SimWal
-from azimuth.cluster.types import Index, NodeId, Term
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.simulation import Simulation
+from azimuth.cluster.types import Index, NodeId, Offset, Term
 
 Callback = Callable[[], object]
 
@@ -65,8 +64,20 @@ class Ending(Enum):
 class Machine:
     """A node's place: its disk, its clocks, and the process on it now, if any."""
 
-    def __init__(self, sim: "Simulation", spec: NodeSpec, clock: NodeClock, disk: SimDisk) -> None:
+    def __init__(
+        self,
+        sim: Environment,
+        spec: NodeSpec,
+        clock: NodeClock,
+        disk: SimDisk,
+        subject: "Subject",
+        watcher: "Watcher",
+        peers: dict[NodeId, "Machine"],
+    ) -> None:
         self.sim = sim
+        self.subject = subject
+        self.watcher = watcher
+        self.peers = peers
         self.id = spec.id
         self.spec = spec
         self.az = spec.az
@@ -86,13 +97,10 @@ class Machine:
         self.new = True  # no log was ever opened here
         self.recovering = False  # a durable mark: log and vote were lost, see cluster/raft/recollection.py
         voters = len(sim.topology.shard(spec.shard).nodes)
-        self.keeps_snapshots = (
-            bool(sim.config.snapshot_bytes) and sim.subject.name == "azimuth" and voters >= VOTERS_MIN
-        )
+        self.keeps_snapshots = bool(sim.config.snapshot_bytes) and sim.is_azimuth and voters >= VOTERS_MIN
         self.kill_at: str | None = None  # a kill point at which its process will die
         self.kill_loses = False
         self.engine_version = MODEL_VERSION
-        self.misread_next = False  # the next piece of a snapshot is not what the disk holds
 
     @property
     def alive(self) -> bool:
@@ -125,7 +133,7 @@ class Machine:
     def _lost_log(self) -> None:
         """What was damaged is gone, or can be told (a snapshot). What is damaged from now on counts."""
         self.disk.damages = self.disk.flips = 0
-        self.sim.safety.on_lost(self.id)
+        self.watcher.on_lost(self.id)
 
     def end(self, ending: Ending) -> None:
         process, self.process = self.process, None
@@ -144,7 +152,13 @@ class Machine:
             self._lost_log()
         else:
             self.corrupt = self.corrupt or ending is Ending.CORRUPT
-        self.sim.on_process_ended(self, process, ending)
+        self.sim.trace.event(self.id, "process_ended", {"how": ending.value})
+        is_heard = ending is not Ending.POWER and process.rng.random() < 0.8
+        reset = is_heard or ending is Ending.STOPPED
+        for transport, _ in process.sessions:
+            transport.on_process_ended(reset=reset)  # type: ignore[attr-defined]  # all are client.Connection
+        if self.wanted and (ending is not Ending.BUG or not self.sim.is_azimuth):
+            self.sim.world.after(self.sim.config.restart_us, lambda: self.boot() if self.wanted else None)
 
 
 class SimProcess:
@@ -153,6 +167,7 @@ class SimProcess:
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self.sim = machine.sim
+        self.watcher = machine.watcher
         self.id = machine.id
         self.spec = machine.spec
         self.world = self.sim.world
@@ -176,7 +191,9 @@ class SimProcess:
         self._engine_hung_until = 0
         self._tick_us = self.sim.raft_config(machine.spec).tick_ms * 1000
         self._ticks_left = 0
-        self.files = ProcessFiles(self)
+        self.files = ProcessFiles(
+            machine.disk, machine.keys, self.sim.config.chunk_bytes, self.point, self.when_disk_done
+        )
         self.keeping: Keeping | None = None
         self._observe: Callback | None = None  # looks at the node after every event
         # Asked for so often that they are made once.
@@ -204,10 +221,10 @@ class SimProcess:
             on_opened=self._open_snapshots,
             keys=self.machine.keys,
         )
-        self.sim.safety.on_recovered(self)
+        self.watcher.on_recovered(self)
 
     def _open_snapshots(self) -> None:
-        self.sim.safety.on_opened(self)
+        self.watcher.on_opened(self)
         self.machine.new = False
         if not self.machine.keeps_snapshots:
             self._start_node()
@@ -238,11 +255,11 @@ class SimProcess:
             self.when_disk_done(self._start_node)
 
     def _start_node(self) -> None:
-        self.node = self.sim.subject.make_node(self)
-        self._observe = self.sim.safety.observer(self)
+        self.node = self.machine.subject.make_node(self)
+        self._observe = self.watcher.observer(self)
         self.node.start()
         self.after(self.rng.randrange(self._tick_us), self._tick)
-        self.sim.on_node_started(self)
+        self.sim.trace.event(self.id, "process_started", {"life": self.machine.lives})
 
     def _tick(self) -> None:
         node = self.node
@@ -296,7 +313,8 @@ class SimProcess:
         except WalCorrupt as error:
             self.log.error("wal_corrupt", error=str(error))
             if not self.machine.disk.damaged:
-                self.sim.on_intact_log_refused(self.id, error)
+                text = f"{self.id} discarded an intact log: {error}"
+                self.sim.violate(Violation(INVARIANT, self.id, text))
             self.machine.end(Ending.CORRUPT)
         except WalFailed as failure:
             self._on_disk_failed(failure)
@@ -304,7 +322,7 @@ class SimProcess:
             if isinstance(bug, StreamDiverged) and self.flipped:
                 self.machine.end(Ending.MEMORY)
                 return
-            self.sim.on_bug(self, bug)
+            self.sim.on_bug(self.id, bug)
             self.machine.end(Ending.BUG)
 
     def at(self, when: int, callback: Callback) -> None:
@@ -336,7 +354,7 @@ class SimProcess:
         self.machine.end(Ending.DISK)
 
     def _on_written(self, written: Written) -> None:
-        self.sim.safety.on_written(self, written)
+        self.watcher.on_written(self, written)
 
     def point(self, name: str) -> None:
         """A kill point: if this is where the process is to die, it dies."""
@@ -348,39 +366,34 @@ class SimProcess:
     # -- Host ------------------------------------------------------------------------------------------
 
     def send(self, to: NodeId, message: object) -> None:
-        if self.machine.kill_at is not None:
-            self.point("send")
+        self.point("send")
         if type(message) is VoteResponse:
-            self.sim.safety.on_vote_sent(self, to, message)
+            self.watcher.on_vote_sent(self, to, message)
         elif type(message) is TimeoutNow:
-            self.sim.safety.on_handed_over(self, message)
+            self.watcher.on_handed_over(self, message)
         self.sim.network.send(self.id, to, message)
 
     def on_topology(self, topology: Topology) -> None:
         """All simulated nodes can already reach each other."""
 
     def persist(self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callback) -> None:
-        if self.machine.kill_at is not None:
-            self.point("persist")
-        self.sim.safety.on_persist(self, hard_state, entries)
+        self.point("persist")
+        self.watcher.on_persist(self, hard_state, entries)
         assert self.wal is not None
         self.wal.append(hard_state, entries, partial(self._durable, on_durable))
 
     def on_lent_write(self, entries: Sequence[Entry]) -> None:
         """They are written while the log is lent (lending.py) …"""
-        if self.machine.kill_at is not None:
-            self.point("persist")
-        self.sim.safety.on_persist(self, None, entries)
+        self.point("persist")
+        self.watcher.on_persist(self, None, entries)
 
     def on_lent_written(self, written: Written) -> None:
         """… and durable."""
         self._on_written(written)
-        if self.machine.kill_at is not None:
-            self.point("durable")
+        self.point("durable")
 
     def _durable(self, on_durable: Callback) -> None:
-        if self.machine.kill_at is not None:
-            self.point("durable")
+        self.point("durable")
         on_durable()
 
     def call_soon(self, callback: Callback) -> None:
@@ -405,26 +418,24 @@ class SimProcess:
         return self.machine.disk.free_bytes
 
     def make_snapshot_engine(self, events: EngineEvents) -> SimEngine:
-        return SimEngine(self, events)
+        return self.make_engine(events)
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callback) -> None:
-        if self.machine.kill_at is not None:
-            self.point("mark")
+        self.point("mark")
         assert self.wal is not None
-        self.sim.safety.on_mark(self, mark)
+        self.watcher.on_mark(self, mark)
         self.wal.mark_snapshot(mark, partial(self._durable, on_durable))
 
     def compact(self, up_to: Index) -> None:
-        if self.machine.kill_at is not None:
-            self.point("compact")
+        self.point("compact")
         assert self.wal is not None
-        self.sim.safety.on_compact(self, up_to)
+        self.watcher.on_compact(self, up_to)
         self.wal.compact(up_to)
 
     def on_snapshot_installed(self) -> None:
         assert self.node is not None
         self.node.refresh()  # type: ignore[attr-defined]  # only nodes of Azimuth begin anew
-        self._observe = self.sim.safety.observer(self)
+        self._observe = self.watcher.observer(self)
 
     def on_remembers(self) -> None:
         self.machine.recovering = False
@@ -432,7 +443,10 @@ class SimProcess:
     # -- the engine ------------------------------------------------------------------------------------
 
     def make_engine(self, events: EngineEvents) -> SimEngine:
-        return SimEngine(self, events)
+        return SimEngine(self, events, self.wall, self.files, self.machine.engine_version)
+
+    def on_applied(self, offset: Offset) -> None:
+        self.watcher.on_applied(self, offset)
 
     def engine_defer(self, callback: Callback) -> None:
         """The engine's turns: a process of its own, so it goes on while the node is stopped, but what it
@@ -493,6 +507,26 @@ class SimProcess:
         return session
 
 
-def describe(machine: Machine) -> dict[str, Any]:
-    """For traces and error texts."""
-    return {"node": machine.id, "az": machine.az, "alive": machine.alive, "lives": machine.lives}
+class Subject(Protocol):
+    name: str
+
+    def make_node(self, process: SimProcess) -> SubjectNode: ...
+
+
+class Watcher:
+    """Is told what a process does. `Safety` checks it; this base serves subjects that promise nothing."""
+
+    def on_recovered(self, process: SimProcess) -> None: ...
+    def on_opened(self, process: SimProcess) -> None: ...
+    def on_mark(self, process: SimProcess, mark: SnapshotMark) -> None: ...
+    def on_vote_sent(self, process: SimProcess, to: NodeId, message: VoteResponse) -> None: ...
+    def on_handed_over(self, process: SimProcess, message: TimeoutNow) -> None: ...
+    def on_compact(self, process: SimProcess, up_to: Index) -> None: ...
+    def on_lost(self, node: NodeId) -> None: ...
+    def on_applied(self, process: SimProcess, offset: Offset) -> None: ...
+    def on_persist(
+        self, process: SimProcess, hard_state: HardState | None, entries: Sequence[Entry]
+    ) -> None: ...
+    def on_written(self, process: SimProcess, written: Written) -> None: ...
+    def observer(self, process: SimProcess) -> Callable[[], None] | None:
+        return None

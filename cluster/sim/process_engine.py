@@ -4,20 +4,34 @@ import random
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from azimuth.cluster.engine.protocol import EngineEvents
+from azimuth.cluster.sim.clock import WallClock
+from azimuth.cluster.sim.environment import Environment
 from azimuth.cluster.sim.model.engine import Feed, ModelEngine
+from azimuth.cluster.sim.process_files import ProcessFiles
+from azimuth.cluster.types import Offset
 
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.process import SimProcess
+
+class Parent(Protocol):
+    """The process that started an engine. It schedules the engine's turns."""
+
+    sim: Environment
+    rng: random.Random
+
+    def after(self, delay_us: int, callback: Callable[[], object]) -> None: ...
+    def engine_defer(self, callback: Callable[[], object]) -> None: ...
+    def boot_engine(self, delay_us: int) -> None: ...
+    def point(self, name: str) -> None: ...
+    def on_applied(self, offset: Offset) -> None: ...
 
 
 class Pipe:
     """Bytes between a node and its engine. The reader takes as many as it happens to find, so they are cut
     anywhere, and the last ones come a little later."""
 
-    def __init__(self, process: "SimProcess", deliver: Callable[[bytes], None]) -> None:
+    def __init__(self, process: Parent, deliver: Callable[[bytes], None]) -> None:
         self._process = process
         self._read_us = process.sim.config.engine_read_us
         self._deliver = deliver
@@ -43,19 +57,21 @@ class Pipe:
 class SimEngine(ModelEngine):
     """The model engine in its own simulated process, with kill points where the node orders it about."""
 
-    def __init__(self, process: "SimProcess", events: EngineEvents) -> None:
+    def __init__(
+        self, process: Parent, events: EngineEvents, clock: WallClock, files: ProcessFiles, version: str
+    ) -> None:
         super().__init__(
             events=events,
-            clock=process.wall,
+            clock=clock,
             defer=process.engine_defer,
             rng=random.Random(process.rng.random()),
-            files=process.files,
-            version=process.machine.engine_version,
+            files=files,
+            version=version,
         )
         self._process = process
         self._late: deque[tuple[object, bytes]] = deque()  # which feed, and what came on it
         # The other subjects know of whole commands only.
-        self._in_pieces = process.sim.config.engine_read_us > 0 and process.sim.subject.name == "azimuth"
+        self._in_pieces = process.sim.config.engine_read_us > 0 and process.sim.is_azimuth
         self._feed_pipe: tuple[object, Pipe] | None = None  # of which connection
         self._tap_pipe: tuple[int, Pipe] | None = None  # of which term of service
 
@@ -72,8 +88,7 @@ class SimEngine(ModelEngine):
         super().demote()
 
     def feed(self, data: bytes) -> None:
-        if self._process.machine.kill_at is not None:
-            self._process.point("feed")
+        self._process.point("feed")
         lag_us = self._process.sim.config.engine_lag_us
         if lag_us:
             self._late.append((self._feed, data))
@@ -98,7 +113,7 @@ class SimEngine(ModelEngine):
         if life == self._life:
             super()._apply(feed, piece)
             if self._feed is feed:
-                self._process.sim.safety.on_applied(self._process, self._offset)
+                self._process.on_applied(self._offset)
 
     def _write_tap(self, stream: bytes) -> None:
         if not self._in_pieces:

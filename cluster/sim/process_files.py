@@ -3,15 +3,13 @@
 import errno
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.raft.journal_format import Directory
 from azimuth.cluster.raft.sealed_files import SealedDirectory
+from azimuth.cluster.raft.sealing import FileKeys
 from azimuth.cluster.sim.disk import SimDisk, SimFile
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.process import SimProcess
 
 BESIDE = "snapshots/"
 
@@ -48,35 +46,40 @@ class Subdirectory:
 class ProcessFiles:
     """`SnapshotFiles` of the node, and those of the model engine: the same files."""
 
-    def __init__(self, process: "SimProcess") -> None:
-        self._process = process
-        self.directory: Directory = Subdirectory(process.machine.disk)
-        if process.machine.keys is not None:
+    def __init__(
+        self,
+        disk: SimDisk,
+        keys: FileKeys | None,
+        block_bytes: int,
+        kill_point: Callable[[str], None],
+        when_disk_done: Callable[[Callable[[], object]], None],
+    ) -> None:
+        self._disk = disk
+        self._kill_point = kill_point
+        self._when_disk_done = when_disk_done
+        self.directory: Directory = Subdirectory(disk)
+        if keys is not None:
             # Pieces of a transfer are whole blocks, as in production.
-            block_bytes = process.sim.config.chunk_bytes
-            self.directory = SealedDirectory(self.directory, process.machine.keys, block_bytes)
+            self.directory = SealedDirectory(self.directory, keys, block_bytes)
 
     def run(self, work: Callable[[Directory], Any], on_done: Callable[[Any], None]) -> None:
-        process = self._process
-        if process.machine.kill_at is not None:
-            process.point("snapshot")
-        disk = process.machine.disk
-        disk.begin()
+        self._kill_point("snapshot")
+        self._disk.begin()
         try:
             result = work(self.directory)
         except (OSError, SnapshotInvalid) as error:
             result = error
-        if process.machine.misread_next and isinstance(result, bytes) and result:
-            process.machine.misread_next = False
+        if self._disk.misread_next and isinstance(result, bytes) and result:
+            self._disk.misread_next = False
             result = bytes([result[0] ^ 1]) + result[1:]
-        process.when_disk_done(partial(on_done, result))
+        self._when_disk_done(partial(on_done, result))
 
     def read(self, name: str) -> bytes:
         file = self.directory.open(name)
         return file.read(0, file.size())
 
     def write(self, name: str, data: bytes) -> None:
-        self._process.machine.disk.begin()
+        self._disk.begin()
         if name in self.directory.list():
             self.directory.unlink(name)
         self.directory.create(name, len(data)).write(0, data)

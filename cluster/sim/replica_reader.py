@@ -8,18 +8,15 @@ them. So they read what only grows: counters, lists and sets. Their reads are in
 import random
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 import hiredis
 
 from azimuth.cluster.sim.client import Connection, Pending
+from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.history import STALE_READ, Op, Violation
 from azimuth.cluster.sim.process import Machine
 from azimuth.cluster.sim.resharding import tag_slot
 from azimuth.cluster.sim.workload import Request, Workload
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.simulation import Simulation
 
 READONLY = b"*1\r\n$8\r\nREADONLY\r\n"
 PAUSE_US = 5_000
@@ -33,7 +30,7 @@ SIZES: dict[str, Callable[[object], int]] = {
 class ReplicaReader:
     """One after the other, on one connection to one node; a new one when that ends."""
 
-    def __init__(self, sim: "Simulation", number: int) -> None:
+    def __init__(self, sim: SimCluster, number: int) -> None:
         self.sim = sim
         self.number = number
         self._rng = random.Random(f"replica reader {sim.config.seed} {number}")
@@ -77,6 +74,7 @@ class ReplicaReader:
         if isinstance(reply, hiredis.ReplyError):
             return
         values = self.sim.workload_of(pending.op).values_shown(pending.op, reply)
+        assert self.sim.safety is not None, "only Azimuth has readers of replicas"
         violation = self.sim.safety.on_shown(machine.shard, machine.id, values, ())
         if violation is not None:
             self.sim.violate(violation)

@@ -7,38 +7,35 @@ hold nothing, and go with them where a whole shard is emptied.
 from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from azimuth.cluster.shard.slot_moves import SLOTS_MAX
 from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.config import PlannedFault
 from azimuth.cluster.sim.faults import Undo, nothing
 from azimuth.cluster.sim.process import Machine
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.simulation import Simulation
-
 POLL_US = 20_000
 
 
-def move_some(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+def move_some(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     """The slot of a tag, and a few beside it, are to be this leader's shard's, wherever they are."""
-    if len(sim.shards) == 1 or sim.subject.name != "azimuth":
+    if len(sim.shards) == 1 or not sim.is_azimuth:
         return nothing
     first = tag_slot(sim, sim.shards[int(fault.amount * len(sim.shards))])
     slots = [Slot(slot) for slot in range(first, min(first + 3, SLOT_COUNT))]
     return Resharding(sim, slots, machines[0].shard).stop
 
 
-def empty_shard(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+def empty_shard(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     return empty(sim, machines[0].shard, first=int(fault.amount * len(sim.shards)))
 
 
-def empty(sim: "Simulation", shard: ShardId, first: int = 0) -> Undo:
+def empty(sim: SimCluster, shard: ShardId, first: int = 0) -> Undo:
     """Scaled in: all slots of the shard go to the others, beginning with one of them. Undone: they come
     back."""
-    if len(sim.shards) == 1 or sim.subject.name != "azimuth":
+    if len(sim.shards) == 1 or not sim.is_azimuth:
         return nothing
     others = [other for other in sim.shards if other != shard]
     slots = [Slot(slot) for slot in range(SLOT_COUNT) if sim.owner(Slot(slot)) == shard]
@@ -59,7 +56,7 @@ def empty(sim: "Simulation", shard: ShardId, first: int = 0) -> Undo:
 class Resharding:
     """`slots` are to be `to`'s. It goes on until they are, or `stop`."""
 
-    def __init__(self, sim: "Simulation", slots: Iterable[Slot], to: ShardId) -> None:
+    def __init__(self, sim: SimCluster, slots: Iterable[Slot], to: ShardId) -> None:
         self._sim = sim
         self._left = deque(sorted(slots))
         self._to = to
@@ -85,5 +82,5 @@ class Resharding:
         sim.world.after(POLL_US, self._work)
 
 
-def tag_slot(sim: "Simulation", shard: ShardId) -> Slot:
+def tag_slot(sim: SimCluster, shard: ShardId) -> Slot:
     return key_slot(sim.tags[shard].encode())

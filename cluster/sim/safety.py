@@ -35,7 +35,6 @@ import re
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.front.session_host import Route
@@ -47,18 +46,16 @@ from azimuth.cluster.shard.install import GIVE_UP_US
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot_store import KEPT
 from azimuth.cluster.shard.stream import HEADER_BYTES
+from azimuth.cluster.sim.environment import Environment
 from azimuth.cluster.sim.history import Violation
 from azimuth.cluster.sim.model.reading import cut_whole
+from azimuth.cluster.sim.process import Machine, SimProcess, Watcher
+from azimuth.cluster.sim.slot_owners import SlotOwners
 from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Term
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.process import SimProcess
-    from azimuth.cluster.sim.simulation import Simulation
 
 NO_TERM, NO_INDEX = Term(0), Index(0)
 NO_STATE = HardState(NO_TERM, None)
 VALUE = re.compile(rb"v[0-9]+(?![0-9])")
-INVARIANT = "invariant"
 UNCOMMITTED_REPLY = "uncommitted_reply"
 UNPROVEN_REPLY = "unproven_reply"
 TWO_OWNERS = "two_owners"
@@ -105,14 +102,16 @@ class _Shard:
     values: set[bytes] = field(default_factory=set)  # all unique values in committed entries
 
 
-class Safety:
+class Safety(Watcher):
     """For the `azimuth` subject. AssertionError if anything is broken; the simulation makes a violation of
     it."""
 
-    def __init__(self, sim: "Simulation") -> None:
+    def __init__(self, sim: Environment, machines: dict[NodeId, Machine], owners: SlotOwners) -> None:
+        self._machines = machines
+        self._owners = owners
         self._sim = sim
         self._views: dict[NodeId, _View] = {}
-        nodes = (*sim.topology.nodes, *sim.spare_specs)
+        nodes = sim.all_specs
         self._disks: dict[NodeId, _Disk] = {node.id: _Disk() for node in nodes}
         self.shards: dict[ShardId, _Shard] = {}
         for shard in sim.topology.shards:
@@ -122,7 +121,7 @@ class Safety:
 
     # -- disks -----------------------------------------------------------------------------------------
 
-    def on_recovered(self, process: "SimProcess") -> None:
+    def on_recovered(self, process: SimProcess) -> None:
         """A life began: its log must hold what earlier lives were told is durable (5)."""
         self._views[process.id] = _View()
         wal = process.wal
@@ -156,7 +155,7 @@ class Safety:
         for index in range(covered + 1, kept + 1):
             assert wal.term(Index(index)) == disk.terms[index - 1], f"durable entry {index} has changed"
 
-    def on_opened(self, process: "SimProcess") -> None:
+    def on_opened(self, process: SimProcess) -> None:
         """Recovery has synced what it found: that is durable now, whether or not it was acknowledged."""
         disk, wal = self._disks[process.id], process.wal
         assert wal is not None
@@ -169,7 +168,7 @@ class Safety:
         disk.before_last = 0  # not known
         disk.writing_from = 1 << 62
 
-    def _covered(self, process: "SimProcess", mark: SnapshotMark) -> list[int]:
+    def _covered(self, process: SimProcess, mark: SnapshotMark) -> list[int]:
         """What a snapshot stands for: only what was committed is ever in one (4)."""
         committed = self.shards[process.spec.shard].committed
         assert mark.index <= len(committed), f"{process.id}: a snapshot of entry {mark.index}, not committed"
@@ -178,11 +177,11 @@ class Safety:
         )
         return committed[: mark.index]
 
-    def on_mark(self, process: "SimProcess", mark: SnapshotMark) -> None:
+    def on_mark(self, process: SimProcess, mark: SnapshotMark) -> None:
         """The log is told that a snapshot covers everything up to there."""
         self._covered(process, mark)
 
-    def on_compact(self, process: "SimProcess", up_to: Index) -> None:
+    def on_compact(self, process: SimProcess, up_to: Index) -> None:
         """The log is to forget everything up to there (12)."""
         snapshots = process.node.inner.snapshots  # type: ignore[union-attr]
         continued = [one.index for one in snapshots.kept if one.index >= up_to]
@@ -195,9 +194,7 @@ class Safety:
         """Its log is gone, with what it was told is durable; not what it voted."""
         self._disks[node] = _Disk()
 
-    def on_persist(
-        self, process: "SimProcess", hard_state: HardState | None, entries: Sequence[Entry]
-    ) -> None:
+    def on_persist(self, process: SimProcess, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """The core hands entries out to be written (2)."""
         if not entries:
             return
@@ -213,7 +210,7 @@ class Safety:
         disk = self._disks[process.id]
         disk.writing_from = min(disk.writing_from, entries[0].index)
 
-    def on_written(self, process: "SimProcess", written: Written) -> None:
+    def on_written(self, process: SimProcess, written: Written) -> None:
         """A node is told that a batch is durable (1, 5)."""
         disk = self._disks[process.id]
         if written.hard_state is not None:
@@ -251,7 +248,7 @@ class Safety:
             if pending is not None:
                 disk.writing_from = pending
 
-    def _check_vote(self, process: "SimProcess", state: HardState) -> None:
+    def _check_vote(self, process: SimProcess, state: HardState) -> None:
         """A vote is for ever (1), whatever becomes of the disk that held it."""
         if state.vote is None:
             return
@@ -262,7 +259,7 @@ class Safety:
             f"{process.id} voted for {vote} and {state.vote} in term {state.term}"
         )
 
-    def on_vote_sent(self, process: "SimProcess", to: NodeId, message: VoteResponse) -> None:
+    def on_vote_sent(self, process: SimProcess, to: NodeId, message: VoteResponse) -> None:
         """The candidate counts this vote, whatever happens to the voter (1)."""
         if message.granted and message.pre_vote:
             self._check_promise(process, to)
@@ -273,7 +270,7 @@ class Safety:
             )
             self.shards[process.spec.shard].votes.setdefault((process.id, message.term), to)
 
-    def _check_promise(self, process: "SimProcess", to: NodeId) -> None:
+    def _check_promise(self, process: SimProcess, to: NodeId) -> None:
         """A pre-vote was given a turn ago. A promise to a leader that is older than that is broken (7)."""
         raft = self._raft(process)
         clock = raft.clock
@@ -282,7 +279,7 @@ class Safety:
             f"{process.id} helps {to} to campaign {kept_us // 1000} ms after it heard from a leader"
         )
 
-    def on_handed_over(self, process: "SimProcess", message: TimeoutNow) -> None:
+    def on_handed_over(self, process: SimProcess, message: TimeoutNow) -> None:
         """An election past all promises may follow at any time: this term has no lease any more (7)."""
         self.shards[process.spec.shard].handed_over.add(message.term)
 
@@ -292,9 +289,9 @@ class Safety:
         for voter in shard.nodes:
             terms = self._disks[voter].terms
             # What a lost disk had still counts: its member does not vote before it has it again.
-            lost = self._sim.machines[voter].recovering
+            lost = self._machines[voter].recovering
             has[voter] = int(
-                lost or self._sim.machines[voter].gone or (len(terms) >= index and terms[index - 1] == term)
+                lost or self._machines[voter].gone or (len(terms) >= index and terms[index - 1] == term)
             )
         assert shard.quorum.value(has) == 1, f"entry {index} is committed but not durable on a quorum"
 
@@ -316,11 +313,11 @@ class Safety:
 
     # -- nodes -----------------------------------------------------------------------------------------
 
-    def _raft(self, process: "SimProcess") -> RaftNode:
+    def _raft(self, process: SimProcess) -> RaftNode:
         node: RaftNode = process.node.raft  # type: ignore[union-attr]  # only azimuth nodes are watched
         return node
 
-    def observer(self, process: "SimProcess") -> Callable[[], None]:
+    def observer(self, process: SimProcess) -> Callable[[], None]:
         """What looks at this process after every event. Cheap when nothing has changed: it is the hottest
         function of a run."""
         raft = self._raft(process)
@@ -363,13 +360,13 @@ class Safety:
 
         return observe
 
-    def _on_role(self, process: "SimProcess", raft: RaftNode, view: _View) -> None:
+    def _on_role(self, process: SimProcess, raft: RaftNode, view: _View) -> None:
         assert raft.term >= view.term, f"{process.id}: the term went back"
         if raft.role is Role.LEADER and (view.role is not Role.LEADER or view.term != raft.term):
             self._on_leader(process, raft)
         view.term, view.role = raft.term, raft.role
 
-    def _on_leader(self, process: "SimProcess", raft: RaftNode) -> None:
+    def _on_leader(self, process: SimProcess, raft: RaftNode) -> None:
         shard = self.shards[process.spec.shard]
         known = shard.leaders.setdefault(raft.term, process.id)
         assert known == process.id, f"term {raft.term} has two leaders, {known} and {process.id} (1)"
@@ -389,7 +386,7 @@ class Safety:
                 )
                 break  # by log matching (2) everything before it is equal
         for voter in shard.nodes:
-            other = self._sim.machines[voter].process
+            other = self._machines[voter].process
             if other is not None and other is not process and other.node is not None:
                 leader = self._raft(other)
                 if leader.term < raft.term and leader.role is Role.LEADER:
@@ -397,7 +394,7 @@ class Safety:
                         f"{process.id} leads term {raft.term}, {other.id} has a lease of {leader.term} (7)"
                     )
 
-    def _check_leader(self, process: "SimProcess", raft: RaftNode, shard: _Shard) -> None:
+    def _check_leader(self, process: SimProcess, raft: RaftNode, shard: _Shard) -> None:
         """What it believes of the others is true (5), and while its lease must not count it does not (7)."""
         leadership = raft._leadership
         assert leadership is not None, "it leads"
@@ -405,13 +402,13 @@ class Safety:
             index, disk = progress.match_index, self._disks[peer]
             # One that follows a newer leader may have cut its log since.
             if index >= raft.first_index and disk.hard_state.term <= raft.term:
-                assert self._sim.machines[peer].recovering or (
+                assert self._machines[peer].recovering or (
                     index <= len(disk.terms) and disk.terms[index - 1] == raft.term_at(index)
                 ), f"{process.id} believes that {peer} has its entry {index} (5)"
         if raft.commit_index < leadership.noop_index or raft.term in shard.handed_over:
             assert not raft.lease_valid(process.now_us()), f"{process.id}: a lease that proves nothing (7)"
 
-    def _on_commit(self, process: "SimProcess", raft: RaftNode, view: _View) -> None:
+    def _on_commit(self, process: SimProcess, raft: RaftNode, view: _View) -> None:
         commit_index = raft.commit_index
         assert commit_index > view.commit_index, f"{process.id}: commit_index went back (6)"
         assert commit_index <= raft.last_index, f"{process.id}: committed past the end (6)"
@@ -436,7 +433,7 @@ class Safety:
                     shard.effects_bytes += len(entry.payload) - HEADER_BYTES
                     shard.values.update(VALUE.findall(entry.payload))
                 elif entry.kind is EntryKind.SLOTS:
-                    self._sim.owners.on_committed(process.spec.shard, entry.payload)
+                    self._owners.on_committed(process.spec.shard, entry.payload)
                 newest = index
             else:
                 assert committed[index - 1] == term, f"two entries committed at {index} (4)"
@@ -444,7 +441,7 @@ class Safety:
             self._check_outlives(shard, newest)
         view.commit_index = commit_index
 
-    def _on_serving(self, process: "SimProcess", serving: Serving, view: _View) -> None:
+    def _on_serving(self, process: SimProcess, serving: Serving, view: _View) -> None:
         raft = self._raft(process)
         if serving is Serving.REBUILDING:
             view.filled_since = raft.term
@@ -463,7 +460,7 @@ class Safety:
         # One that wakes up may believe to be primary for a moment: without a lease it says nothing.
         if serving is Serving.PRIMARY and raft.lease_valid(process.now_us()):
             for voter in self.shards[process.spec.shard].nodes:
-                other = self._sim.machines[voter].process
+                other = self._machines[voter].process
                 if other is None or other is process or other.node is None:
                     continue
                 if other.node.replica.serving is Serving.PRIMARY:  # type: ignore[attr-defined]
@@ -471,7 +468,7 @@ class Safety:
                         f"{process.id} and {other.id} are both primary with a lease (10)"
                     )
 
-    def on_applied(self, process: "SimProcess", offset: Offset) -> None:
+    def on_applied(self, process: SimProcess, offset: Offset) -> None:
         """An engine has applied some of what it was fed (14)."""
         committed = self.shards[process.spec.shard].effects_bytes
         assert offset <= committed, (
@@ -481,12 +478,12 @@ class Safety:
     # -- replies ---------------------------------------------------------------------------------------
 
     def on_reply(
-        self, process: "SimProcess", came_us: int, values: Sequence[str], number: int, key: str = ""
+        self, process: SimProcess, came_us: int, values: Sequence[str], number: int, key: str = ""
     ) -> Violation | None:
         """A primary's reply that shows or acknowledges these values leaves now; the command came at `came_us`
         (8, 10), and was about `key`, if it was about one (15)."""
         node, shard = process.id, self.shards[process.spec.shard]
-        if key and not self._sim.owners.may_answer(process.spec.shard, key, came_us):
+        if key and not self._owners.may_answer(process.spec.shard, key, came_us):
             return Violation(
                 TWO_OWNERS, key, f"{node} answers for a slot that its shard does not own", (number,)
             )
@@ -514,22 +511,9 @@ class Safety:
 
     # -- in the end ------------------------------------------------------------------------------------
 
-    def wrong_redirects(self) -> list[str]:
-        """The nodes that redirect a shard's clients to a node that is not its primary."""
-        found = []
-        for shard in self.shards:
-            primary = self._sim.primary_of(shard)
-            for machine in self._sim.machines_in_order:
-                if machine.process is not None and machine.process.node is not None:
-                    named = machine.process.node.inner.shard_map.leader(shard)  # type: ignore[attr-defined]
-                    if primary is None or named is None or named.id != primary.id:
-                        found.append(f"{machine.id} of {shard}")
-        return found
-
-    def needless_transfers(self) -> str | None:
+    def needless_transfers(self, machines: Sequence[Machine]) -> str | None:
         """A follower leaves a snapshot that it is fetching for another leader's, or after a long silence. If
         it did so for each newer one, no transfer over a slow link would ever end."""
-        machines = self._sim.machines_in_order
         reasons = sum((each.clock.now_us() - each.clock.start_us) // GIVE_UP_US for each in machines)
         for shard in self.shards.values():
             reasons += (len(shard.leaders) - 1) * (len(shard.nodes) - 1)
@@ -545,38 +529,3 @@ def _is_whole(effects: bytes) -> bool:
         return False
     names = [argv[0] for argv, _ in commands]
     return names.count(b"MULTI") == names.count(b"EXEC")
-
-
-class NoSafety:
-    """For subjects that promise nothing."""
-
-    def on_recovered(self, process: "SimProcess") -> None: ...
-    def on_opened(self, process: "SimProcess") -> None: ...
-    def on_mark(self, process: "SimProcess", mark: SnapshotMark) -> None: ...
-    def on_vote_sent(self, process: "SimProcess", to: NodeId, message: VoteResponse) -> None: ...
-    def on_handed_over(self, process: "SimProcess", message: TimeoutNow) -> None: ...
-    def on_compact(self, process: "SimProcess", up_to: Index) -> None: ...
-    def on_lost(self, node: NodeId) -> None: ...
-    def on_applied(self, process: "SimProcess", offset: Offset) -> None: ...
-    def on_persist(
-        self, process: "SimProcess", hard_state: HardState | None, entries: Sequence[Entry]
-    ) -> None: ...
-    def on_written(self, process: "SimProcess", written: Written) -> None: ...
-    def observer(self, process: "SimProcess") -> Callable[[], None] | None:
-        return None
-
-    def needless_transfers(self) -> str | None:
-        return None
-
-    def on_reply(
-        self, process: "SimProcess", came_us: int, values: Sequence[str], number: int, key: str = ""
-    ) -> Violation | None:
-        return None
-
-    def on_shown(
-        self, shard: ShardId, node: NodeId, values: Sequence[str], ops: tuple[int, ...]
-    ) -> Violation | None:
-        return None
-
-    def wrong_redirects(self) -> list[str]:
-        return []

@@ -6,62 +6,56 @@ which zone they are in, and whether they have an engine, is known when they are 
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from azimuth.cluster.az.replicas import Place, plan_replicas
 from azimuth.cluster.az.topology import voters_needed
 from azimuth.cluster.errors import NotLeader
+from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.members import can_serve
 from azimuth.cluster.sim.process import Ending, Machine
 from azimuth.cluster.types import ShardId
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.simulation import Simulation
 
 ASK_US = 30_000
 STOPPED_AFTER_US = 50_000
 SPARES = 12  # of a shard, which is enough for a change from 0 to 5 replicas and back
 
 
-def scale(sim: "Simulation", shard: ShardId, replicas: int) -> None:
+def scale(sim: SimCluster, shard: ShardId, replicas: int) -> None:
     """One change at a time: it goes on to what was said last."""
-    under_way = sim.scalings.get(shard)
-    if under_way is None or under_way.over:
-        sim.scalings[shard] = Scaling(sim, shard, replicas)
-    else:
-        under_way.replicas = replicas
+    is_under_way = shard in sim.scaling_to
+    sim.scaling_to[shard] = replicas
+    if not is_under_way:
+        Scaling(sim, shard).work()
 
 
 class Scaling:
-    def __init__(self, sim: "Simulation", shard: ShardId, replicas: int) -> None:
+    def __init__(self, sim: SimCluster, shard: ShardId) -> None:
         self._sim = sim
         self._shard = shard
-        self.replicas = replicas
-        self.over = False
         self._comes: list[Machine] = []
         self._goes: list[Machine] = []
-        self._work()
 
-    def _work(self) -> None:
+    def work(self) -> None:
         sim = self._sim
-        self.over = sim.hostile_for_good or not (self._comes or self._goes or self._plan())
-        if self.over:
+        if sim.hostile_for_good or not (self._comes or self._goes or self._plan()):
+            del sim.scaling_to[self._shard]
             return
         for machine in sim.machines_in_order:
             process = machine.process
             if machine.shard == self._shard and process is not None:
                 process.guarded(lambda machine=machine: self._ask(machine))  # type: ignore[misc]
-        sim.world.after(ASK_US, self._work)
+        sim.world.after(ASK_US, self.work)
 
     def _plan(self) -> bool:
         """Whether there is something left to do."""
         sim = self._sim
         nodes, primary = sim.topology.shard(self._shard).nodes, sim.primary_of(self._shard)
         engines = sum(not node.journal_only for node in nodes)
-        if engines - 1 == self.replicas and len(nodes) == voters_needed(engines):
+        if engines - 1 == sim.scaling_to[self._shard] and len(nodes) == voters_needed(engines):
             return False
         if primary is not None:
-            change: Literal[1, -1] = 1 if self.replicas >= engines else -1
+            change: Literal[1, -1] = 1 if sim.scaling_to[self._shard] >= engines else -1
             plan = plan_replicas(nodes, sim.topology.azs, change, primary=primary.id)
             self._comes = [self._newcomer(place) for place in plan.comes]
             self._goes = [sim.machines[node.id] for node in plan.goes]

@@ -14,11 +14,10 @@ from azimuth.cluster.sim.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.expectations import Shown, allowed, unmet
 from azimuth.cluster.sim.faults import Undo, nothing
 from azimuth.cluster.sim.outcome import Outcome
-from azimuth.cluster.sim.process import Machine
+from azimuth.cluster.sim.process import Machine, Subject
 from azimuth.cluster.sim.scaling import SPARES, scale
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.steps import StepRunner
-from azimuth.cluster.sim.subjects import Subject
 from azimuth.cluster.sim.trace import Sink
 from azimuth.cluster.types import NodeId, ShardId
 

@@ -29,10 +29,10 @@ from typing import Final
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.sim.config import SimConfig, WorkloadConfig
+from azimuth.cluster.sim.environment import BUG, INVARIANT
 from azimuth.cluster.sim.history import Violation
-from azimuth.cluster.sim.safety import INVARIANT
-from azimuth.cluster.sim.simulation import BUG, Simulation
-from azimuth.cluster.sim.subjects import Subject
+from azimuth.cluster.sim.process import Subject
+from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.sweep import Summary, crashed, summarize
 
 RUNS_MAX: Final = 400

@@ -13,19 +13,13 @@ exception that a node raised, since a node that stops itself with an assertion h
 """
 
 import random
-import traceback
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 
-from azimuth.cluster.az.topology import NodeSpec, Topology, plan_topology
-from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.sim import swarm
-from azimuth.cluster.sim.availability import Availability
 from azimuth.cluster.sim.checkers import check_digests, check_history
-from azimuth.cluster.sim.checkers.sessions import CLOCKS_APART_US
 from azimuth.cluster.sim.client import Driver, SimClient
-from azimuth.cluster.sim.clock import NodeClock
+from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.config import SimConfig
 from azimuth.cluster.sim.deadlines import (
     PROBE_TIMEOUT_US,
@@ -33,33 +27,21 @@ from azimuth.cluster.sim.deadlines import (
     install_deadline_us,
     serve_deadline_us,
 )
-from azimuth.cluster.sim.disk import SimDisk
 from azimuth.cluster.sim.expectations import LIVENESS
-from azimuth.cluster.sim.faults import Faults
-from azimuth.cluster.sim.history import DIVERGED, LOST_WRITE, STALE_READ, Op, Result, Violation
+from azimuth.cluster.sim.history import DIVERGED, LOST_WRITE, STALE_READ, Result, Violation
 from azimuth.cluster.sim.maintenance import finish_upgrades, upgrade_outdated
-from azimuth.cluster.sim.members import Replacement, plan_spares
-from azimuth.cluster.sim.model.engine import MODEL_VERSION
-from azimuth.cluster.sim.network import LinkFaults, Network
 from azimuth.cluster.sim.outcome import Outcome
-from azimuth.cluster.sim.process import Ending, Machine, SimProcess
+from azimuth.cluster.sim.process import Machine, Subject
 from azimuth.cluster.sim.replica_reader import ReplicaReader
-from azimuth.cluster.sim.safety import INVARIANT, NoSafety, Safety
-from azimuth.cluster.sim.scaling import Scaling
-from azimuth.cluster.sim.slot_owners import SlotOwners
-from azimuth.cluster.sim.subjects import Subject
 from azimuth.cluster.sim.subjects.azimuth import AzimuthSubject
-from azimuth.cluster.sim.trace import Sink, Trace
+from azimuth.cluster.sim.trace import Sink
 from azimuth.cluster.sim.workload import Request, Workload
-from azimuth.cluster.sim.workloads import KINDS, LISTEN, find_tags
-from azimuth.cluster.sim.world import World
+from azimuth.cluster.sim.workloads import KINDS, LISTEN
 from azimuth.cluster.types import NodeId, ShardId
 
 CONVERGE_US = 60_000_000
 READ_BACK_US = 30_000_000
 BOOT_US = 30_000_000
-BUG = "bug"
-UNEXPECTED_ERROR = "unexpected_error"
 NEEDLESS_DOUBT = "needless_doubt"
 
 
@@ -67,99 +49,14 @@ class Broken(Exception):
     """A violation that ends the run at once: going on would only make noise."""
 
 
-class Simulation:
+class Simulation(SimCluster):
     def __init__(
         self, config: SimConfig, *, subject: Subject | None = None, sink: Sink | None = None
     ) -> None:
-        self.config = config
-        self.subject: Subject = subject or AzimuthSubject()
-        self.world: World = World(f"world {config.seed}")
-        self.trace: Trace = Trace(self.world, sink)
-        self.topology: Topology = plan_topology(
-            name="sim", cluster_id="sim", shards=config.shards, replicas=config.replicas, azs=config.azs,
-            host="sim", base_port=7001,
-        )  # fmt: skip
-        self.spare_specs = plan_spares(self.topology, config.spare_azs)
-        all_nodes = (*self.topology.nodes, *self.spare_specs)
-        self.fault_rng: random.Random = random.Random(f"faults {config.seed}")
-        self.lives_rng: random.Random = random.Random(f"lives {config.seed}")
-        self.network = Network(
-            self.world,
-            random.Random(f"network {config.seed}"),
-            tuple(node.id for node in all_nodes),
-            LinkFaults(
-                config.delay_min_us, max(config.delay_max_us, config.delay_min_us), config.drop_percent,
-                config.duplicate_percent, config.reorder_percent, config.damage_percent,
-            ),
-            self._deliver,
-        )  # fmt: skip
-        self.faults: Faults = Faults(self)
-        self.client_cut: set[NodeId] = set()
-        self.newest_engine = MODEL_VERSION  # that any machine ever had
-        self._raft_configs = {node.id: self._make_raft_config(node) for node in all_nodes}
-        # Of Azimuth a violation is a bug and ends the run. Of the others it is the result: it is counted.
-        self._fatal = self.subject.name == "azimuth"
-        self.owners = SlotOwners(self)
-        self.owner = self.owners.owner
-        self.safety: Safety | NoSafety = Safety(self) if self._fatal else NoSafety()
-        self.machines = {node.id: self._make_machine(node) for node in all_nodes}
-        self.machines_in_order = [self.machines[node.id] for node in self.topology.nodes]
-        self.spares = [self.machines[node.id] for node in self.spare_specs]
-        self.replacements: list[Replacement] = []
-        self.scalings: dict[ShardId, Scaling] = {}
-        self.serving_nodes: dict[ShardId, list[NodeId]] = {
-            shard.id: [node.id for node in shard.nodes if not node.journal_only]
-            for shard in self.topology.shards
-        }
-        self.node_at = {f"{node.host}:{node.port}": node.id for node in all_nodes}
-        self.shards = [shard.id for shard in self.topology.shards]
-        self.tags = find_tags(self.shards, lambda slot: self.topology.shard_of_slot(slot).id)
-        self.history: list[Op] = []
-        self.violations: list[Violation] = []
-        self._values = 0
-        self.accepting = False
-        self.lulls = 0  # reasons for which clients begin nothing now
-        self.availability = Availability(self)
+        super().__init__(config, subject or AzimuthSubject(), sink)
         self._work_began = self._work_ended = 0
-        self.workloads: dict[str, Workload] = {}
         self.drivers: list[Driver] = []
         self._make_clients()
-        self.first_ack_after: dict[ShardId, int] = {}
-        self.cut_off: set[NodeId] = set()  # an unreachable minority
-        self.minority_acked = 0  # what it let out all the same
-        self.acks_from = 1 << 62  # a true time: acknowledgements of operations begun later are noted
-
-    # -- making it -------------------------------------------------------------------------------------
-
-    def _make_raft_config(self, spec: NodeSpec) -> RaftConfig:
-        preferred = spec.id == self.topology.shard(spec.shard).nodes[0].id
-        return replace(
-            self.config.raft,
-            preferred=preferred,
-            yield_ms=0 if preferred else 300,
-            reluctant=spec.journal_only,
-        )
-
-    def raft_config(self, spec: NodeSpec) -> RaftConfig:
-        return self._raft_configs[spec.id]
-
-    def _make_machine(self, spec: NodeSpec) -> Machine:
-        rng = random.Random(f"machine {self.config.seed} {spec.id}")
-        drift = int(rng.uniform(-1, 1) * self.config.drift_percent * 10_000)
-        start_us = rng.randrange(1_000_000_000)
-        clock = NodeClock(self.world, start_us=start_us, drift_ppm=drift)
-        if any(work.kind == "session" for work in self.config.workloads):
-            wall_rng = random.Random(f"wall {self.config.seed} {spec.id}")
-            clock.jump_wall(wall_rng.randrange(CLOCKS_APART_US // 2) - start_us)  # as its checker must assume
-        disk = SimDisk(
-            self.world,
-            rng,
-            sync_min_us=self.config.sync_min_us,
-            sync_max_us=self.config.sync_max_us,
-            sector_bytes=self.config.sector_bytes,
-            names_in_any_order=self.config.names_in_any_order,
-        )
-        return Machine(self, spec, clock, disk)
 
     def _make_clients(self) -> None:
         number = 0
@@ -171,89 +68,6 @@ class Simulation:
                 self.drivers.append(Driver(client, workload, work.ops_per_second / work.clients, work.depth))
                 number += 1
         self._reader_number = number
-
-    # -- members that come and go (members.py) ---------------------------------------------------------
-
-    def enlist(self, machine: Machine) -> None:
-        """It belongs to the cluster now, and may be struck as any other."""
-        self.machines_in_order.append(machine)
-        self.machines_in_order.sort(key=lambda one: one.id)
-        if not machine.spec.journal_only:
-            self.serving_nodes[machine.shard].append(machine.id)
-
-    def discharge(self, machine: Machine) -> None:
-        """It does not any more."""
-        self.machines_in_order.remove(machine)
-        if not machine.spec.journal_only:
-            self.serving_nodes[machine.shard].remove(machine.id)
-
-    # -- called while it runs --------------------------------------------------------------------------
-
-    def _deliver(self, sender: NodeId, to: NodeId, message: object) -> None:
-        process = self.machines[to].process
-        if process is not None and process.node is not None:
-            process.guarded(partial(process.node.on_message, sender, message))
-
-    def on_node_started(self, process: SimProcess) -> None:
-        self.trace.event(process.id, "process_started", {"life": process.machine.lives})
-
-    def on_process_ended(self, machine: Machine, process: SimProcess, ending: Ending) -> None:
-        self.trace.event(machine.id, "process_ended", {"how": ending.value})
-        is_heard = ending is not Ending.POWER and process.rng.random() < 0.8
-        reset = is_heard or ending is Ending.STOPPED
-        for transport, _ in process.sessions:
-            transport.on_process_ended(reset=reset)  # type: ignore[attr-defined]  # all are client.Connection
-        if machine.wanted and (ending is not Ending.BUG or not self._fatal):
-            self.world.after(self.config.restart_us, lambda: machine.boot() if machine.wanted else None)
-
-    def on_bug(self, process: SimProcess, error: Exception) -> None:
-        where = traceback.extract_tb(error.__traceback__)[-1]
-        kind = INVARIANT if where.filename.endswith(("safety.py", "slot_owners.py", "invariants.py")) else BUG
-        text = f"{process.id}: {type(error).__name__}: {error} ({where.name}, line {where.lineno})"
-        if self.trace.sink is not None:
-            self.trace.sink(self.world.now, process.id, "".join(traceback.format_exception(error)))
-        self.violate(Violation(kind, process.id, text))
-
-    def on_intact_log_refused(self, node: NodeId, error: Exception) -> None:
-        """It does not believe its log, of which the disk has lost nothing that was synced."""
-        self.violate(Violation(INVARIANT, node, f"{node} discarded an intact log: {error}"))
-
-    def on_unexpected_error(self, op: Op, text: str) -> None:
-        self.violate(Violation(UNEXPECTED_ERROR, op.key, f"{op.command} was answered {text}", (op.number,)))
-
-    def violate(self, violation: Violation) -> None:
-        """Something is wrong; if it is fatal the run ends at the next event."""
-        self.violations.append(violation)
-        self.world.broken = self.world.broken or self._fatal
-        self.trace.event("checker", violation.kind, {"text": violation.text})
-
-    def unique(self) -> str:
-        self._values += 1
-        return f"v{self._values}"
-
-    def may_begin(self) -> bool:
-        return (
-            self.accepting
-            and not self.lulls
-            and (self.config.ops_max is None or len(self.history) < self.config.ops_max)
-        )
-
-    def begin(self, client: int, workload: str, request: Request, final: bool) -> Op:
-        number = len(self.history)
-        now = self.world.now
-        op = Op(number, client, workload, request.command, request.key, request.argument, now, final=final)
-        self.history.append(op)
-        return op
-
-    def workload_of(self, op: Op) -> Workload:
-        return self.workloads[op.workload]
-
-    def on_acknowledged(self, op: Op, shard: ShardId) -> None:
-        if op.workload == "broadcast":
-            return  # any node takes it, whether there is a primary or not
-        self.availability.on_acknowledged(shard)
-        if op.began_us >= self.acks_from:
-            self.first_ack_after.setdefault(shard, self.world.now)
 
     # -- running it ------------------------------------------------------------------------------------
 
@@ -285,45 +99,13 @@ class Simulation:
         if not self.go(BOOT_US, self.all_serve):
             self._fail_liveness("no primary on every shard after starting with nothing broken")
 
-    def all_serve(self) -> bool:
-        return all(self.primary_of(shard.id) is not None for shard in self.topology.shards)
-
-    def primaries_of(self, shard: ShardId) -> list[Machine]:
-        """The running nodes that consider themselves the shard's primary."""
-        found = []
-        for node_id in self.serving_nodes[shard]:
-            machine = self.machines[node_id]
-            process = machine.process
-            if (
-                process is not None
-                and process.node is not None
-                and not process.paused
-                and process.node.serves
-            ):
-                found.append(machine)
-        return found
-
-    def primary_of(self, shard: ShardId) -> Machine | None:
-        """The shard's primary. If two nodes claim the role, the more advanced one."""
-        found = self.primaries_of(shard)
-        if len(found) < 2:
-            return found[0] if found else None
-        return max(found, key=lambda machine: machine.node.position if machine.node else ())
-
-    def leader_of(self, shard: ShardId) -> Machine | None:
-        for node in self.topology.shard(shard).nodes:
-            machine = self.machines[node.id]
-            if machine.node is not None and machine.node.leads:
-                return machine
-        return None
-
     def _begin_work(self) -> None:
         self.accepting = True
         self.availability.watch()
         self._work_began = self.world.now
         for driver in self.drivers:
             driver.start()
-        if self.subject.name == "azimuth":
+        if self.is_azimuth:
             for number in range(self.config.replica_readers):
                 ReplicaReader(self, number).start()
 
@@ -333,6 +115,7 @@ class Simulation:
             self.world.at(self._work_began + fault.at_us, lambda number=number: self._begin_fault(number))  # type: ignore[misc]
         self.go(self.config.duration_us)
         self._work_ended = self.world.now
+        self.hostile_for_good = True
 
     def _begin_fault(self, number: int) -> None:
         if not self.accepting or self.world.now > self._work_began + self.config.duration_us:
@@ -345,11 +128,6 @@ class Simulation:
                 undo()
 
         self.world.after(fault.duration_us, end)
-
-    @property
-    def hostile_for_good(self) -> bool:
-        """From the liveness phase on no fault ends by itself: the healed part was healed, the rest stays."""
-        return self._work_ended > 0
 
     def _liveness_phase(self) -> None:
         """Only a quorum is healed. It must serve."""
@@ -467,20 +245,37 @@ class Simulation:
             self.go(self.config.op_timeout_us, lambda: not any(driver.busy for driver in self.drivers))
         if not self.go(CONVERGE_US, self._settled):
             self._fail_liveness(f"replicas did not converge: {self._positions()}")
-        if not self.go(CONVERGE_US, lambda: not self.safety.wrong_redirects()):
+        if not self.go(CONVERGE_US, lambda: not self._wrong_redirects()):
             self._fail_liveness(
-                f"clients are always redirected wrongly by {', '.join(self.safety.wrong_redirects())}"
+                f"clients are always redirected wrongly by {', '.join(self._wrong_redirects())}"
             )
-        if self._fatal and not self.go(CONVERGE_US, lambda: not self.owners.left_behind()):
-            self._fail_liveness(", ".join(self.owners.left_behind()))
+        if self.is_azimuth and not self.go(
+            CONVERGE_US, lambda: not self.owners.left_behind(self.machines_in_order)
+        ):
+            self._fail_liveness(", ".join(self.owners.left_behind(self.machines_in_order)))
         self._read_everything()
         self.go(self.config.silence_us)
         self._compare_digests()
-        if (text := self.safety.needless_transfers()) is not None:
+        if self.safety is not None and (text := self.safety.needless_transfers(self.machines_in_order)):
             self._fail_liveness(text)
 
+    def _wrong_redirects(self) -> list[str]:
+        """The nodes that redirect a shard's clients to a node that is not its primary."""
+        if not self.is_azimuth:
+            return []
+        found = []
+        for shard in self.shards:
+            primary = self.primary_of(shard)
+            for machine in self.machines_in_order:
+                if machine.process is not None and machine.process.node is not None:
+                    named = machine.process.node.inner.shard_map.leader(shard)  # type: ignore[attr-defined]
+                    if primary is None or named is None or named.id != primary.id:
+                        found.append(f"{machine.id} of {shard}")
+        return found
+
     def _settled(self) -> bool:
-        if any(not replacement.over and replacement.can_end for replacement in self.replacements):
+        # An operator would give up a newcomer that refuses to start.
+        if any(not newcomer.corrupt for newcomer in self.replacing):
             return False
         for shard in self.topology.shards:
             positions = set()
@@ -547,7 +342,7 @@ class Simulation:
 
     def _fail_liveness(self, text: str) -> None:
         self.violate(Violation(LIVENESS, "", text))
-        if self._fatal:
+        if self.is_azimuth:
             raise Broken
 
     # -- the end ---------------------------------------------------------------------------------------

@@ -6,18 +6,15 @@
     knows the owner of every slot.
 """
 
-from typing import TYPE_CHECKING
-
 from azimuth.cluster.shard.slot_record import Change, Ownership, decode_record
 from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.sim.environment import Environment
+from azimuth.cluster.sim.process import Machine
 from azimuth.cluster.types import ShardId, Slot
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.simulation import Simulation
 
 
 class SlotOwners:
-    def __init__(self, sim: "Simulation") -> None:
+    def __init__(self, sim: Environment) -> None:
         self._sim = sim
         self._truth = Ownership()
         self._changes: list[tuple[int, Change]] = []  # and when, ascending
@@ -49,10 +46,10 @@ class SlotOwners:
                 later.append(change.since.shard)
         return shard == owner or shard in later
 
-    def left_behind(self) -> list[str]:
+    def left_behind(self, members: list[Machine]) -> list[str]:
         """What is not as it should be when everything has come to rest (16)."""
         found = []
-        for machine in self._sim.machines_in_order:
+        for machine in members:
             if machine.node is None:
                 continue
             known = machine.node.inner.shard_map  # type: ignore[attr-defined]  # Azimuth's

@@ -8,18 +8,15 @@ make up the whole. What needs three rare things at once has a plot (plots.py).
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.sim import moments, plots, resharding
+from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.faults import Undo, nothing
 from azimuth.cluster.sim.members import replace_one
 from azimuth.cluster.sim.process import Machine
 from azimuth.cluster.types import Az
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.simulation import Simulation
 
 AZ_NAMES = ("az-a", "az-b", "az-c", "az-d", "az-e")
 OPS_PER_SECOND = 100.0
@@ -197,7 +194,7 @@ def _draw_moves(rng: random.Random, shards: int, duration_us: int) -> tuple[Plan
     )  # fmt: skip
 
 
-def apply(sim: "Simulation", fault: PlannedFault) -> Undo:
+def apply(sim: SimCluster, fault: PlannedFault) -> Undo:
     """Begin a planned fault; what ends it."""
     targets, act = FAULTS[fault.kind]
     machines = targets(sim, fault.pick)
@@ -207,11 +204,11 @@ def apply(sim: "Simulation", fault: PlannedFault) -> Undo:
     return act(sim, machines, fault)
 
 
-Targets = Callable[["Simulation", float], Sequence[Machine]]
-Act = Callable[["Simulation", Sequence[Machine], PlannedFault], Undo]
+Targets = Callable[[SimCluster, float], Sequence[Machine]]
+Act = Callable[[SimCluster, Sequence[Machine], PlannedFault], Undo]
 
 
-def _one(sim: "Simulation", pick: float) -> Sequence[Machine]:
+def _one(sim: SimCluster, pick: float) -> Sequence[Machine]:
     """Half of the time a leader, else any node."""
     leaders = [
         machine for machine in sim.machines_in_order if machine.node is not None and machine.node.leads
@@ -220,47 +217,47 @@ def _one(sim: "Simulation", pick: float) -> Sequence[Machine]:
     return (pool[int(pick * 1_000_003) % len(pool)],)
 
 
-def _az(sim: "Simulation", pick: float) -> Sequence[Machine]:
+def _az(sim: SimCluster, pick: float) -> Sequence[Machine]:
     azs = sim.config.azs
     az = azs[int(pick * len(azs))]
     return [machine for machine in sim.machines_in_order if machine.az == az]
 
 
-def _az_or_one(sim: "Simulation", pick: float) -> Sequence[Machine]:
+def _az_or_one(sim: SimCluster, pick: float) -> Sequence[Machine]:
     return _az(sim, pick * 2 % 1.0) if pick < 0.5 else _one(sim, pick * 2 % 1.0)
 
 
-def _all(sim: "Simulation", pick: float) -> Sequence[Machine]:
+def _all(sim: SimCluster, pick: float) -> Sequence[Machine]:
     return sim.machines_in_order
 
 
-def _some(sim: "Simulation", pick: float) -> Sequence[Machine]:
+def _some(sim: SimCluster, pick: float) -> Sequence[Machine]:
     """Any subset."""
     bits = int(pick * 1_000_003) % (1 << min(16, len(sim.machines_in_order)))
     return [machine for place, machine in enumerate(sim.machines_in_order) if bits >> place & 1]
 
 
-def _victims(sim: "Simulation", pick: float) -> Sequence[Machine]:
+def _victims(sim: SimCluster, pick: float) -> Sequence[Machine]:
     """All in the AZ whose disks may rot, in an order of their own."""
     pool = [machine for machine in sim.machines_in_order if machine.az == sim.config.azs[sim.config.victim]]
     first = int(pick * len(pool))
     return pool[first:] + pool[:first]
 
 
-def _victim(sim: "Simulation", pick: float) -> Sequence[Machine]:
+def _victim(sim: SimCluster, pick: float) -> Sequence[Machine]:
     """A node in the one AZ whose disks may rot."""
     pool = [machine for machine in sim.machines_in_order if machine.az == sim.config.azs[sim.config.victim]]
     return (pool[int(pick * len(pool))],) if pool else ()  # fewer nodes than AZs
 
 
-def _leader(sim: "Simulation", pick: float) -> Sequence[Machine]:
+def _leader(sim: SimCluster, pick: float) -> Sequence[Machine]:
     leaders = [
         machine for machine in sim.machines_in_order if machine.node is not None and machine.node.leads
     ]
     return (leaders[int(pick * len(leaders))],) if leaders else ()
 
 
-def _pair(sim: "Simulation", pick: float) -> Sequence[Machine]:
+def _pair(sim: SimCluster, pick: float) -> Sequence[Machine]:
     """A leader and another member of its shard: a bridge remains between them."""
     leader = _leader(sim, pick)
     others = [machine for machine in sim.machines_in_order if leader and machine.shard == leader[0].shard]
@@ -268,7 +265,7 @@ def _pair(sim: "Simulation", pick: float) -> Sequence[Machine]:
     return (leader[0], others[int(pick * 1_000_003) % len(others)]) if others else ()
 
 
-def _cut_pair(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+def _cut_pair(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     """Both ways, or one: then only one of them is deaf."""
     first, second = machines[:1], machines[1:]
     undo = [sim.faults.cut(first, second)] if fault.amount < 0.75 else []
@@ -281,17 +278,17 @@ def _cut_pair(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFaul
     return mend
 
 
-def _isolate(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+def _isolate(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     directions = ("both", "both", "in", "out")
     direction = directions[int(fault.amount * 1_000_003) % 4]
     return sim.faults.isolate(machines, direction, clients=fault.amount < 0.2)
 
 
-def _suspend(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+def _suspend(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     return sim.faults.suspend(machines, int(fault.amount * 5_000_000))
 
 
-def _replace(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+def _replace(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     """One node of each shard, in an AZ where a machine stands ready. What began goes on until it is done."""
     rng = random.Random(f"replace {sim.config.seed} {fault.amount}")
     for shard in sim.shards:
@@ -301,7 +298,7 @@ def _replace(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault
     return nothing
 
 
-def _upgrade(sim: "Simulation", machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+def _upgrade(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     go_back = sim.faults.change_engine(machines)
     return go_back if fault.amount < 0.3 else nothing
 

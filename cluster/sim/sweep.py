@@ -17,9 +17,9 @@ from azimuth.cluster.sim import swarm
 from azimuth.cluster.sim.config import SimConfig
 from azimuth.cluster.sim.history import Violation
 from azimuth.cluster.sim.outcome import Outcome
+from azimuth.cluster.sim.process import Subject
 from azimuth.cluster.sim.scenario import Scenario
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.subjects import Subject
 from azimuth.cluster.sim.subjects.registry import SUBJECTS
 from azimuth.cluster.sim.trace import Sink
 

@@ -8,9 +8,10 @@ from azimuth.cluster.sim import swarm
 from azimuth.cluster.sim.compare import compare, rows
 from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.drills import DRILLS, LINE_TITLES, DrillResult, drill_config, run_drill
+from azimuth.cluster.sim.environment import BUG
 from azimuth.cluster.sim.history import LOST_WRITE, Violation
 from azimuth.cluster.sim.scenario_reader import parse_scenario
-from azimuth.cluster.sim.simulation import BUG, Broken, Simulation
+from azimuth.cluster.sim.simulation import Broken, Simulation
 from azimuth.cluster.sim.subjects.asynchronous import AsyncSubject
 from azimuth.cluster.sim.subjects.registry import SUBJECTS
 from azimuth.cluster.types import ShardId

@@ -68,7 +68,7 @@ class Maintained(Simulation):
     def _settled(self) -> bool:
         versions = {machine.engine_version for machine in self.machines_in_order}
         is_upgraded = self.config.seed % 3 != 2 or versions == {NEWER_VERSION}
-        is_over = is_upgraded and all(scaling.over for scaling in self.scalings.values())
+        is_over = is_upgraded and not self.scaling_to
         refuses = any(
             machine.corrupt for machine in self.machines_in_order
         )  # then the operator waits for good

@@ -1,7 +1,7 @@
 """The interface of a subject: a system of node processes that speak RESP and can run in the simulator.
 
-A subject says how one life of one node is made. Everything else (world, network, disks, clients, workloads,
-faults, checkers) is the same for all, so their rows in one table can be compared.
+A `Subject` (process.py) makes one life of one node. Everything else (world, network, disks, clients,
+workloads, faults, checkers) is the same for all, so their rows in one table can be compared.
 
 * **azimuth**: `cluster/node/` as it is. Loses nothing.
 * **async**: a primary, asynchronous replicas, failover to the most advanced one, which is ElastiCache's way.
@@ -10,13 +10,10 @@ faults, checkers) is the same for all, so their rows in one table can be compare
   was found is in tests/sim/test_pysyncobj_findings.py.
 """
 
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import NodeId
-
-if TYPE_CHECKING:
-    from azimuth.cluster.sim.process import SimProcess
 
 
 class ClientTransport(Protocol):
@@ -80,9 +77,3 @@ class SubjectNode(Protocol):
     def transfer(self) -> bool:
         """A planned failover. False if it is not possible now."""
         ...
-
-
-class Subject(Protocol):
-    name: str
-
-    def make_node(self, process: "SimProcess") -> SubjectNode: ...

@@ -3,7 +3,7 @@ run that does not ask for it."""
 
 from collections.abc import Callable
 
-from azimuth.cluster.sim.subjects import Subject
+from azimuth.cluster.sim.process import Subject
 
 
 def _azimuth() -> Subject:

@@ -28,7 +28,6 @@ def _replacement(stage: Stage, goes: Machine) -> Replacement:
     """By the machine that stands ready."""
     comes = stage.sim.spares.pop(0)
     replacement = Replacement(stage.sim, comes, goes, random.Random(1))
-    stage.sim.replacements.append(replacement)
     replacement.begin(lost=False)
     return replacement
 
@@ -198,7 +197,7 @@ def _any_number_of_replicas() -> list[str]:
     def is_over() -> bool:
         for primary in stage.sim.primaries_of(SHARD):
             assert len(stage.raft(primary).membership.voters) % 2, "some zone has half of the voters"
-        return stage.sim.scalings[SHARD].over
+        return SHARD not in stage.sim.scaling_to
 
     def script() -> None:
         for replicas in (3, 1):

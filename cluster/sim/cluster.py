@@ -1,0 +1,159 @@
+"""A simulated cluster: its machines, the checks on them, and the history of its clients.
+
+Clients, planned faults and simulated operators act on this. `Simulation` adds the phases of a run.
+"""
+
+import random
+from functools import partial
+
+from azimuth.cluster.az.topology import NodeSpec
+from azimuth.cluster.sim.availability import Availability
+from azimuth.cluster.sim.checkers.sessions import CLOCKS_APART_US
+from azimuth.cluster.sim.clock import NodeClock
+from azimuth.cluster.sim.config import SimConfig
+from azimuth.cluster.sim.disk import SimDisk
+from azimuth.cluster.sim.environment import Environment
+from azimuth.cluster.sim.faults import Faults
+from azimuth.cluster.sim.history import Op, Violation
+from azimuth.cluster.sim.process import Machine, Subject, Watcher
+from azimuth.cluster.sim.safety import Safety
+from azimuth.cluster.sim.slot_owners import SlotOwners
+from azimuth.cluster.sim.trace import Sink
+from azimuth.cluster.sim.workload import Request, Workload
+from azimuth.cluster.sim.workloads import find_tags
+from azimuth.cluster.types import NodeId, ShardId
+
+UNEXPECTED_ERROR = "unexpected_error"
+
+
+class SimCluster(Environment):
+    def __init__(self, config: SimConfig, subject: Subject, sink: Sink | None) -> None:
+        super().__init__(config, self._deliver, is_azimuth=subject.name == "azimuth", sink=sink)
+        self.subject = subject
+        self.machines: dict[NodeId, Machine] = {}
+        self.owners = SlotOwners(self)
+        self.owner = self.owners.owner
+        self.safety = Safety(self, self.machines, self.owners) if self.is_azimuth else None
+        for spec in self.all_specs:
+            self.machines[spec.id] = self._make_machine(spec)
+        self.machines_in_order = [self.machines[node.id] for node in self.topology.nodes]
+        self.spares = [self.machines[node.id] for node in self.spare_specs]
+        self.faults = Faults(self, self.machines_in_order)
+        self.replacing: dict[
+            Machine, Machine
+        ] = {}  # under way: the newcomer, and the member that it replaces
+        self.scaling_to: dict[ShardId, int] = {}  # under way: the number of replicas wanted
+        self.node_at = {f"{node.host}:{node.port}": node.id for node in self.all_specs}
+        self.shards = [shard.id for shard in self.topology.shards]
+        self.tags = find_tags(self.shards, lambda slot: self.topology.shard_of_slot(slot).id)
+        self.history: list[Op] = []
+        self._values = 0
+        self.availability = Availability(self, lambda shard: self.primary_of(shard) is not None)
+        self.workloads: dict[str, Workload] = {}
+        self.first_ack_after: dict[ShardId, int] = {}
+        self.cut_off: set[NodeId] = set()  # an unreachable minority
+        self.minority_acked = 0  # what it let out all the same
+        self.acks_from = 1 << 62  # a true time: acknowledgements of operations begun later are noted
+
+    def _make_machine(self, spec: NodeSpec) -> Machine:
+        rng = random.Random(f"machine {self.config.seed} {spec.id}")
+        drift = int(rng.uniform(-1, 1) * self.config.drift_percent * 10_000)
+        start_us = rng.randrange(1_000_000_000)
+        clock = NodeClock(self.world, start_us=start_us, drift_ppm=drift)
+        if any(work.kind == "session" for work in self.config.workloads):
+            wall_rng = random.Random(f"wall {self.config.seed} {spec.id}")
+            clock.jump_wall(wall_rng.randrange(CLOCKS_APART_US // 2) - start_us)  # as its checker must assume
+        disk = SimDisk(
+            self.world,
+            rng,
+            sync_min_us=self.config.sync_min_us,
+            sync_max_us=self.config.sync_max_us,
+            sector_bytes=self.config.sector_bytes,
+            names_in_any_order=self.config.names_in_any_order,
+        )
+        return Machine(self, spec, clock, disk, self.subject, self.safety or Watcher(), self.machines)
+
+    def _deliver(self, sender: NodeId, to: NodeId, message: object) -> None:
+        process = self.machines[to].process
+        if process is not None and process.node is not None:
+            process.guarded(partial(process.node.on_message, sender, message))
+
+    # -- members -------------------------------------------------------------------------------------------
+
+    def enlist(self, machine: Machine) -> None:
+        """It belongs to the cluster now, and may be struck as any other."""
+        self.machines_in_order.append(machine)
+        self.machines_in_order.sort(key=lambda one: one.id)
+        if not machine.spec.journal_only:
+            self.serving_nodes[machine.shard].append(machine.id)
+
+    def discharge(self, machine: Machine) -> None:
+        """It does not any more."""
+        self.machines_in_order.remove(machine)
+        if not machine.spec.journal_only:
+            self.serving_nodes[machine.shard].remove(machine.id)
+
+    def all_serve(self) -> bool:
+        return all(self.primary_of(shard.id) is not None for shard in self.topology.shards)
+
+    def primaries_of(self, shard: ShardId) -> list[Machine]:
+        """The running nodes that consider themselves the shard's primary."""
+        found = []
+        for node_id in self.serving_nodes[shard]:
+            machine = self.machines[node_id]
+            process = machine.process
+            if (
+                process is not None
+                and process.node is not None
+                and not process.paused
+                and process.node.serves
+            ):
+                found.append(machine)
+        return found
+
+    def primary_of(self, shard: ShardId) -> Machine | None:
+        """The shard's primary. If two nodes claim the role, the more advanced one."""
+        found = self.primaries_of(shard)
+        if len(found) < 2:
+            return found[0] if found else None
+        return max(found, key=lambda machine: machine.node.position if machine.node else ())
+
+    def leader_of(self, shard: ShardId) -> Machine | None:
+        for node in self.topology.shard(shard).nodes:
+            machine = self.machines[node.id]
+            if machine.node is not None and machine.node.leads:
+                return machine
+        return None
+
+    # -- clients -------------------------------------------------------------------------------------------
+
+    def unique(self) -> str:
+        self._values += 1
+        return f"v{self._values}"
+
+    def may_begin(self) -> bool:
+        return (
+            self.accepting
+            and not self.lulls
+            and (self.config.ops_max is None or len(self.history) < self.config.ops_max)
+        )
+
+    def begin(self, client: int, workload: str, request: Request, final: bool) -> Op:
+        number = len(self.history)
+        now = self.world.now
+        op = Op(number, client, workload, request.command, request.key, request.argument, now, final=final)
+        self.history.append(op)
+        return op
+
+    def workload_of(self, op: Op) -> Workload:
+        return self.workloads[op.workload]
+
+    def on_acknowledged(self, op: Op, shard: ShardId) -> None:
+        if op.workload == "broadcast":
+            return  # any node takes it, whether there is a primary or not
+        self.availability.on_acknowledged(shard)
+        if op.began_us >= self.acks_from:
+            self.first_ack_after.setdefault(shard, self.world.now)
+
+    def on_unexpected_error(self, op: Op, text: str) -> None:
+        self.violate(Violation(UNEXPECTED_ERROR, op.key, f"{op.command} was answered {text}", (op.number,)))
