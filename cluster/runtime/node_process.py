@@ -33,6 +33,7 @@ from azimuth.cluster.errors import (
     WalCorrupt,
 )
 from azimuth.cluster.front.express import Express, ExpressHost
+from azimuth.cluster.front.lua import place_text
 from azimuth.cluster.node import Keeping, Node, NodeSettings
 from azimuth.cluster.node.lending import Lending
 from azimuth.cluster.raft.messages import Entry, HardState
@@ -58,6 +59,7 @@ from azimuth.cluster.runtime.network import Admitted
 from azimuth.cluster.runtime.node_keys import NodeKeys
 from azimuth.cluster.runtime.opening import SNAPSHOTS_NAME, OpenedData, open_data
 from azimuth.cluster.runtime.parameters import ParameterFile, complete, for_engine
+from azimuth.cluster.runtime.process_facts import process_facts
 from azimuth.cluster.runtime.process_setup import (
     BOOTTIME,
     EXIT_BUG,
@@ -288,6 +290,8 @@ class NodeProcess:
             self.node.lender, express.on_woken = lending, lending.on_called
             self.transport.on_linked = lending.on_linked
         self.transport.on_part = lambda peer: self.node.raft.be_patient(peer)
+        if self.engine is not None:
+            self.engine.place = place_text(self.node.clients.info.place())
         self.node.clients.take_parameters(parameters)
         self.node.clients.parameters.on_change = self._tell_engine
         keys = KeyFile(self._config_path.parent)
@@ -379,6 +383,7 @@ class NodeProcess:
         context = None if own is None else Reloaded(own, own.client_port, self.log)
         listen(bound)
         clients = self.node.clients
+        clients.info.of_process = lambda: process_facts(self.node, self._config_path, context)
         adopt = self._adopt if isinstance(clients.express, ThreadExpress) else None
         make = lambda: ClientConnection(clients)  # noqa: E731
         return Door(bound, make, clients.crowded, context, self.log, adopt, self._admits)

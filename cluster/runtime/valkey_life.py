@@ -17,6 +17,7 @@ import re
 import secrets
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from enum import Enum
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ import hiredis
 
 from azimuth.cluster.engine.protocol import EngineEvents, Lane
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.front.lua import PLACE_SETTING
 from azimuth.cluster.runtime import rdb_version
 from azimuth.cluster.runtime.parameters import PARAMETERS
 from azimuth.cluster.runtime.valkey_binary import EMPTY_RDB, command_line, parse_info, version_in_info
@@ -149,6 +151,8 @@ class Life:
         except EngineError:
             if self.engine.keys is not None:
                 await self._ask("CONFIG", "SET", "repl-diskless-load", "swapdb")
+        with suppress(EngineError):  # Redis lacks it
+            await self._ask("CONFIG", "SET", PLACE_SETTING, self.engine.place)
         for name, value in self.engine.parameters.items():
             try:
                 await self._ask("CONFIG", "SET", name, value)

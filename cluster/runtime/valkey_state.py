@@ -45,6 +45,7 @@ class EngineState:
     nice: int = 0
     crc32c_of: Callable[[str], int] | None = None
     parameters: Mapping[str, str] = field(default_factory=dict)  # as CONFIG SET takes them
+    place: str = ""  # what functions read of their node (front/lua.py)
     keys: FileKeys | None = None
     busy_reply: bytes = field(default=b"", init=False)
     trouble: str = field(default="", init=False)  # why it last died; "" once it has booted again

@@ -5,6 +5,7 @@ from redis.exceptions import ResponseError
 
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import slot_of
+from tests.front.test_scripts import LIBRARY as ASKS_INFO
 
 pytestmark = pytest.mark.e2e
 
@@ -52,3 +53,12 @@ def test_a_script_knows_that_it_runs_in_a_cluster(cluster: RunningCluster) -> No
         with pytest.raises(ResponseError, match="'no-cluster' flag is set"):
             client.register_script("#!lua flags=no-cluster\nreturn 1")()
         assert client.eval("return redis.call('select', '0')", 0) == "OK"
+
+
+def test_a_function_knows_it_on_every_shard_and_keeps_its_text(cluster: RunningCluster) -> None:
+    with cluster.node_client(cluster.primary("0002")) as client:
+        client.function_load(ASKS_INFO.decode())
+        assert "cluster_enabled:1" in client.fcall("where", 0, 2)
+        with pytest.raises(ResponseError, match="'no-cluster' flag is set"):
+            client.fcall("alone", 0)
+        assert repr(ASKS_INFO.decode()) in repr(client.function_list(withcode=True))

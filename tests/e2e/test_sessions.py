@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from contextlib import closing
 
 import hiredis
 import pytest
@@ -287,3 +288,40 @@ def test_what_was_read_stays_tracked_when_it_is_redirected(connect: list[Connect
         )
         assert reader.call("SET", key, 1) == b"OK"
         assert listener.read() == [b"invalidate", [key]]
+
+
+def test_what_the_node_rejects_is_counted_apart(connect: list[Connection]) -> None:
+    one = connect[0]
+    one.call("HELLO", 3)  # there the first section begins behind `txt:`
+    for words in ("CONFIG RESETSTAT", "MGET {here}a", "MGET a b", "MGET", "NOSUCH", "CLIENT NO-EVICT ON"):
+        one.call(*words.split())
+    assert re.search(r"flags=e .* tot-cmds=4\b", str(one.call("CLIENT", "INFO")))
+    assert re.search(r"mget:calls=1,[\w=,.]+rejected_calls=2", str(one.call("INFO", "commandstats")))
+    assert "errorstat_CROSSSLOT:count=1" in str(one.call("INFO", "errorstats"))
+
+
+@pytest.mark.parametrize("blocks", ["BLPOP {here}none 0", "WAIT 9 0"])
+def test_a_client_that_is_listed_as_blocked_can_be_unblocked(
+    cluster: RunningCluster, connect: list[Connection], blocks: str
+) -> None:
+    admin = connect[0]
+    for _ in range(30):
+        with closing(Connection(cluster.address(cluster.primary("0002")))) as blocked:
+            number, unblocked = str(blocked.call("CLIENT", "ID")), False
+            blocked.send(*blocks.split())
+            while not unblocked:
+                admin.send("CLIENT", "LIST", "ID", number)
+                listed, unblocked = admin.call("CLIENT", "UNBLOCK", number, "ERROR"), admin.read() == 1
+                assert unblocked or "flags=b" not in str(listed)
+            assert code(blocked.read()) == "UNBLOCKED" and blocked.call("PING") == b"PONG"
+
+
+def test_info_tells_of_the_nodes_process_and_shard(cluster: RunningCluster) -> None:
+    histories = set()
+    for node in cluster.launcher.topology.nodes:
+        with cluster.node_client(node.id) as client:
+            told = client.info("everything")
+        assert told["process_id"] == cluster.launcher.running()[node.id].pid
+        assert told["config_file"].endswith("cluster.toml") and told["cluster_known_nodes"] == 6
+        histories.add((node.shard, told["master_replid"]))
+    assert len(histories) == 2

@@ -71,7 +71,13 @@ def test_a_cluster_with_tls_serves_renews_and_refuses(make_cluster: MakeCluster)
     wait_until(
         lambda: shown_certificate(ports[primary], authority).serial_number != before, "the new one is shown"
     )
-    assert launcher.running()[primary].pid == pid
+    with redis.Redis("127.0.0.1", ports[primary], ssl=True, ssl_ca_certs=str(authority)) as asker:
+        told = asker.info("server", "tls")
+    assert told["process_id"] == pid and told["listener0"]["name"] == "tls"
+    assert (
+        int(told["tls_server_cert_serial"], 16) == shown_certificate(ports[primary], authority).serial_number
+    )
+    assert told["tls_ca_cert_expires_in_seconds"] >= told["tls_server_cert_expires_in_seconds"] > 0
 
     # A replica comes back with the certificate of another node: nobody talks to it.
     thief, victim = (node for node in launcher.node_ids() if node != primary)
