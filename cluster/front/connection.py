@@ -367,6 +367,7 @@ class Connection(Client):
     def _pump(self) -> None:
         """Take commands while nothing holds them back."""
         turns = self._host.turns
+        turns.expect(self._parser.buffered)
         while self._stall is None and not self.closed and not self._choked:
             command = self._held
             if command is None and self._again:

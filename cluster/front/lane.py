@@ -434,6 +434,7 @@ class ClientLane:
         self._read_step(self._splitter, data)
 
     def _read_step(self, splitter: ReplySplitter, data: bytes) -> None:
+        self._turns.expect(splitter.buffered)
         for reply in splitter.feed(data):
             self._take_whole(reply)
         if not splitter.buffered and not self._unread:

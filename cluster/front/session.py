@@ -574,6 +574,7 @@ class Session(EngineClient):
         else:
             self._inflight.append(command)
             self._executing = command, transaction
+        self._host.turns.expect(transaction.size + 128 * len(transaction.queued))  # each costs as 128 bytes
         commands, rewritten = self._for_exec(transaction, here=here)
         block = b"".join([self._caching, _MULTI, *commands, _EXEC])
         queued = Queued()

@@ -9,7 +9,7 @@ the clock has been looked at.
 Nobody counts the rounds of the loop. While little is to do, one command in some hundred waits for an empty
 one, which costs nothing.
 
-Left out: work that cannot be divided. One command, or one step of a long reply, may go beyond what is left.
+Work that cannot be divided may go beyond what is left. If it is large, `expect` announces it before.
 """
 
 from collections import deque
@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 TURN_WORK: Final = 5_000
+LARGE_BYTES: Final = 2 << 20  # less than that needs no `expect`
 COMMAND_WORK: Final = 16  # of the smallest command, its reply included
 
 
@@ -35,6 +36,7 @@ class Turns:
     def __init__(self, call_soon: Callable[[Callable[[], None]], None]) -> None:
         """`call_soon`: when the loop has gone round."""
         self.left = TURN_WORK  # nothing may begin unless it is positive
+        self.expect: Callable[[int], None] = lambda size: None  # as in node/grace.py
         self._call_soon = call_soon
         self._waiting: deque[Waiting] = deque()
         self._called = False

@@ -19,7 +19,7 @@ class Gossiping:
         self._loading = False  # as the others were told
         self._silent: tuple[NodeId, ...] = ()
 
-    def tell(self, peer: NodeId) -> None:
+    def tell(self, peer: NodeId, grace_us: int = 0) -> None:
         """Also if we know nothing: whoever gets it says what is newer."""
         context, shard_map = self._context, self._context.shard_map
         gossip = Gossip(
@@ -30,6 +30,7 @@ class Gossiping:
             self._loading,
             self._silent,
             self._parameters.said,
+            grace_us,
         )
         context.host.send(peer, gossip)
 
@@ -37,8 +38,18 @@ class Gossiping:
         for peer in self._context.peers:
             self.tell(peer)
 
+    def ask_for_grace(self, grace_us: int) -> None:
+        """A leader that has stepped down asks no member: they may still follow it, and would wait."""
+        raft = self._context.raft
+        raft.grant_grace(raft.node_id, grace_us, self._context.host.now_us())
+        for peer in raft.peers:
+            if raft.is_leader or peer == raft.leader:
+                self.tell(peer, grace_us)
+
     def hear(self, sender: NodeId, gossip: Gossip) -> None:
         context, shard_map = self._context, self._context.shard_map
+        if gossip.grace_us:
+            context.raft.grant_grace(sender, gossip.grace_us, context.host.now_us())
         for shard, term, leader in gossip.leaderships:
             shard_map.learn(shard, term, leader)
         shard_map.health.hear_loading(sender, gossip.loading)

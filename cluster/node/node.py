@@ -31,6 +31,7 @@ from azimuth.cluster.node.caretaking import Caretaking
 from azimuth.cluster.node.clients import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.gossip import Gossiping
+from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.node.host import Host, Keeping, NodeSettings, SnapshotShell
 from azimuth.cluster.node.shard_host import ShardHost
 from azimuth.cluster.node.users import Admission
@@ -106,6 +107,8 @@ class Node(NodeContext):
         if keeping is not None:
             self.clients.wall_ms = keeping.shell.wall_ms
         self._gossip = Gossiping(self, self.clients.parameters)
+        self.grace = Grace(host.now_us, self._gossip.ask_for_grace)
+        self.clients.turns.expect = self.grace.expect
         self._balancing = Balancing(self, rng, self.transfer)
         self.caretaking = Caretaking(self)
         self._shard_host = ShardHost(self, self.clients)
@@ -213,6 +216,7 @@ class Node(NodeContext):
             return
         now_us = self.host.now_us()
         self.refresh()
+        self.grace.expect(self.replica.waiting_bytes)
         self.raft.tick(now_us, rested_us)
         self.replica.on_tick()
         self._maybe_make_way(now_us)
@@ -364,6 +368,7 @@ class Node(NodeContext):
             return
         raft = self.raft
         if raft.has_ready():
+            self.grace.expect(self.replica.waiting_bytes)
             self._hand_out(raft.ready())
         self._notice_role()
         self.replica.on_progress()
@@ -420,6 +425,7 @@ class Node(NodeContext):
         if seen == self._noticed:
             return
         self._noticed = seen
+        self.grace.forget()
         term = raft.term if raft.is_leader else None
         if term != self._led_term:
             if self._led_term is not None:
@@ -642,6 +648,7 @@ class Node(NodeContext):
     def on_effects(self, data: bytes) -> None:
         if self.clients.express is not None:
             self.clients.express.on_effects(data)
+        self.grace.expect(self.replica.waiting_bytes + len(data))
         self.replica.on_effects(data)
 
     def on_tap_lost(self) -> None:

@@ -36,7 +36,7 @@ class DurableLog:
         self._snapshot = found.snapshot
         self.cut_bytes = found.cut_bytes  # > 0: a torn batch was cut off
         self._positions: LogPositions = found.positions
-        self._reader = JournalReader(directory, identity, self._positions, keys)
+        self.reader = JournalReader(directory, identity, self._positions, keys)
 
     @property
     def first_index(self) -> Index:
@@ -62,7 +62,7 @@ class DurableLog:
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
         """As `LogStorage.entries`. Raises WalCorrupt if what the disk gives back is not what was written."""
         found = self._recent.entries(low, high, bytes_max)
-        return self._reader.entries(low, high, bytes_max) if found is None else found
+        return self.reader.entries(low, high, bytes_max) if found is None else found
 
     def on_written(self, written: Written) -> None:
         """This batch, and all before it, is durable."""
@@ -75,15 +75,15 @@ class DurableLog:
             self._snapshot = written.snapshot
         if written.is_reset:
             self._recent.clear()
-            self._reader.let_go()
+            self.reader.let_go()
 
     def compact(self, up_to: Index) -> None:
         """From now on nothing up to that entry is read, so whoever writes may remove it
         (`Journal.compact`). A durable snapshot must cover it."""
         assert self._snapshot is not None and up_to <= self._snapshot.index, "no snapshot covers that"
         self._positions.compact(up_to)
-        self._reader.let_go()
+        self.reader.let_go()
 
     def close(self) -> None:
-        self._reader.close()
+        self.reader.close()
         self.journal.close()

@@ -6,13 +6,15 @@
   same time from its start. Leases rest on this.
 * **Patience.** The election timer counts ticks, each capped at two tick lengths more than the caller meant to
   rest: a process that was itself stopped does not blame the leader on waking.
+* **Grace.** While a leader works on something large that it has announced, the election timer stands still.
 """
 
 import random
 
 from azimuth.cluster.raft.config import RaftConfig
 
-_SILENCE_MAX = 3  # heartbeats that did not come before who has the log calls us (loan.py)
+GRACE_US_MAX = 4_000_000
+_SILENCE_MAX = 3  # heartbeats that did not come before the log's borrower calls us (loan.py)
 
 
 class ElectionClock:
@@ -30,6 +32,7 @@ class ElectionClock:
         self.ticked_us = 0
         self.ticked_before_us = 0  # likewise, without the last tick: that may have been a long rest
         self.elapsed_us = 0
+        self.grace_until_us = 0
         self.heard_of_leader = False
         self.draw_timeout(is_new=is_new)
         self.promise_until_us = now_us if is_new else now_us + self.promise_us
@@ -48,9 +51,13 @@ class ElectionClock:
         self.ticked_us += ticked_us
         return ticked_us
 
+    def grace_us(self) -> int:
+        """How much of it is left."""
+        return max(0, self.grace_until_us - self.now_us)
+
     def restart(self, *, is_new: bool = False) -> None:
         """Be patient again, for a time drawn anew."""
-        self.elapsed_us = 0
+        self.elapsed_us = self.grace_until_us = 0
         self.draw_timeout(is_new=is_new)
 
     def draw_timeout(self, *, is_new: bool = False) -> None:

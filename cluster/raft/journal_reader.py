@@ -1,5 +1,7 @@
 """Reads entries back that are not in memory any more."""
 
+from collections.abc import Callable
+
 from azimuth.cluster.raft.journal_format import (
     ENTRY_KINDS,
     Directory,
@@ -25,6 +27,7 @@ class JournalReader:
         self._identity = identity
         self._positions = positions
         self._keys = keys
+        self.before_read: Callable[[int], None] = lambda size: None
         self._files: dict[int, tuple[File, RecordCodec]] = {}  # by segment; the oldest opened goes first
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[Entry]:
@@ -37,6 +40,7 @@ class JournalReader:
             segment, positions, end = self._positions.span(index, high, bytes_max - size)
             file, codec = self._file(segment)
             start = positions[0]
+            self.before_read(end - start)
             try:
                 data = file.read(start, end - start)
             except OSError as error:

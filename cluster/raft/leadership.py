@@ -104,7 +104,7 @@ class Leadership:
 
     def _has_lost_quorum(self) -> bool:
         """Check-quorum (6.2): too few members have answered a leader within the patience of a follower."""
-        impatient_before_us = self._clock.ticked_us - self._clock.patience_us
+        impatient_before_us = self._clock.ticked_us - self._clock.patience_us - self._clock.grace_us()
         for progress in self.progress.values():
             if progress.heard_ticked_us < impatient_before_us:
                 break
@@ -123,7 +123,7 @@ class Leadership:
             self._commit_seen = log.commit_index
             self._commit_moved_ticked_us = ticked_us
             return False
-        waited_us = ticked_us - self._commit_moved_ticked_us
+        waited_us = ticked_us - self._commit_moved_ticked_us - self._clock.grace_us()
         return log.stable_index <= log.commit_index and waited_us >= _STALLS_MAX * self._clock.patience_us
 
     # ── reads ───────────────────────────────────────────────────────────────────────────────────────────────

@@ -30,6 +30,7 @@ from typing import assert_never
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.raft import invariants
 from azimuth.cluster.raft.config import RaftConfig
+from azimuth.cluster.raft.election_clock import GRACE_US_MAX
 from azimuth.cluster.raft.elections import Elections
 from azimuth.cluster.raft.leadership import Leadership
 from azimuth.cluster.raft.membership import MembershipLog, decode_membership
@@ -219,7 +220,7 @@ class RaftNode(RaftState):
             return
         if self.recollection is not None:
             self._recollect(self.recollection)
-        clock.elapsed_us += ticked_us
+        clock.elapsed_us = 0 if clock.grace_us() else clock.elapsed_us + ticked_us
         if clock.elapsed_us >= clock.timeout_us and not clock.has_promised():
             self._elections.on_timeout()
         else:
@@ -237,6 +238,7 @@ class RaftNode(RaftState):
             case AppendResponse():
                 self._on_append_response(from_node, message)
             case RequestVote(pre_vote=True):
+                self.end_grace(from_node)
                 self._elections.on_request_pre_vote(from_node, message)
             case RequestVote():
                 self._elections.on_request_vote(from_node, message)
@@ -314,6 +316,17 @@ class RaftNode(RaftState):
         """Something large is on its way from there. If that is our leader, it lives."""
         if with_node == self.leader:
             self.clock.elapsed_us = 0
+
+    def grant_grace(self, member: NodeId, grace_us: int, now_us: int) -> None:
+        """That member, perhaps this one, may be silent for so long. A follower waits for its leader only; a
+        leader waits longer for answers and for its disk."""
+        if member == self.leader or (self.is_leader and member in self.peers):
+            self.clock.grace_until_us = max(self.clock.grace_until_us, now_us + min(grace_us, GRACE_US_MAX))
+
+    def end_grace(self, member: NodeId) -> None:
+        """It is not a busy leader: it asks for votes, or its connection has closed."""
+        if member == self.leader:
+            self.clock.grace_until_us = 0
 
     def persisted(self, token: PersistToken, now_us: int) -> None:
         """The write of `token`'s Ready and all earlier ones are durable and can be read through the

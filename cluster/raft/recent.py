@@ -9,7 +9,8 @@ from azimuth.cluster.raft.messages import Entry
 
 
 class RecentEntries:
-    """Up to a number of payload bytes. Without gaps."""
+    """A number of payload bytes, and the rest of the oldest entry: a large one is asked for right after it
+    was written, like any other. Without gaps."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -23,7 +24,7 @@ class RecentEntries:
         assert not entries or entries[-1].index == entry.index - 1
         entries.append(entry)
         self._bytes += len(entry.payload)
-        while self._bytes > self._bytes_max or len(entries) > 4096:
+        while entries and (self._bytes - len(entries[0].payload) >= self._bytes_max or len(entries) > 4096):
             self._bytes -= len(entries.popleft().payload)
 
     def clear(self) -> None:

@@ -94,6 +94,7 @@ class RaftState:
         self.term = term
         self.vote = vote
         self.leader = None
+        self.clock.grace_until_us = 0
 
     def restart_clock(self) -> None:
         self.clock.restart(is_new=self.term == 0 and self.log.last_index == 0)

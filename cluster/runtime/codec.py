@@ -55,7 +55,7 @@ GOSSIP_MAX = 16384  # a shard owns at least one slot
 
 _KINDS = dict(enumerate(EntryKind))
 assert all(number == kind for number, kind in _KINDS.items())
-_MESSAGES_TAG = bytes([pb.Frame.MESSAGES_FIELD_NUMBER << 3 | 2])
+_LARGE_BYTES = 1 << 20
 
 
 class ProtocolError(AzimuthError):
@@ -175,6 +175,7 @@ def encode_message(message: PeerMessage) -> bytes:
                     slots_digest=message.slots_digest,
                     loading=message.loading,
                     silent=message.silent,
+                    grace_us=message.grace_us,
                     parameters=[
                         pb.Said(name=name, version=version, is_over=is_over, value=value)
                         for name, version, is_over, value in message.parameters
@@ -202,12 +203,37 @@ def encode_message(message: PeerMessage) -> bytes:
     return out.SerializeToString()
 
 
-def encode_frame(session: int, sequence: int, messages: Sequence[bytes]) -> bytes:
-    """A frame of messages that `encode_message` made."""
+def message_pieces(message: PeerMessage) -> list[bytes]:
+    """What `encode_message` says, in pieces. A large entry, which travels alone, is not copied: protobuf
+    would do that three times for each peer."""
+    if not isinstance(message, AppendEntries) or len(message.entries) != 1:
+        return [encode_message(message)]
+    (entry,) = message.entries
+    if len(entry.payload) <= _LARGE_BYTES:
+        return [encode_message(message)]
+    head = pb.Entry(index=entry.index, term=entry.term, kind=entry.kind)
+    pieces = [head.SerializeToString(), *_field(pb.Entry.PAYLOAD_FIELD_NUMBER, [entry.payload])]
+    rest = pb.Message.FromString(encode_message(message._replace(entries=()))).append_entries
+    pieces = [rest.SerializeToString(), *_field(pb.AppendEntries.ENTRIES_FIELD_NUMBER, pieces)]
+    return _field(pb.Message.APPEND_ENTRIES_FIELD_NUMBER, pieces)
+
+
+def frame_pieces(session: int, sequence: int, messages: Iterable[Sequence[bytes]]) -> list[bytes]:
+    """A frame of messages that `message_pieces` made."""
     pieces = [pb.Frame(session=session, sequence=sequence).SerializeToString()]
     for message in messages:
-        pieces += (_MESSAGES_TAG, _varint(len(message)), message)
-    return b"".join(pieces)
+        pieces += _field(pb.Frame.MESSAGES_FIELD_NUMBER, message)
+    return pieces
+
+
+def encode_frame(session: int, sequence: int, messages: Sequence[bytes]) -> bytes:
+    """A frame of messages that `encode_message` made."""
+    return b"".join(frame_pieces(session, sequence, ([message] for message in messages)))
+
+
+def _field(number: int, pieces: Sequence[bytes]) -> list[bytes]:
+    """One of bytes, or with a message in it."""
+    return [_varint(number << 3 | 2), _varint(sum(map(len, pieces))), *pieces]
 
 
 def encode_hello(hello: Hello) -> bytes:
@@ -377,6 +403,7 @@ def _gossip(body: pb.Gossip) -> Gossip:
             Said(_name(one.name, "parameter"), _number(one.version, "version"), one.is_over, one.value)
             for one in body.parameters[:GOSSIP_MAX]
         ),
+        _number(body.grace_us, "grace_us"),
     )
 
 

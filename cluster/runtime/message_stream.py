@@ -83,7 +83,7 @@ class MessageStream:
         self.is_foreign = (
             False  # the first request is another one: whoever serves it begins at the first byte
         )
-        self._out: list[bytes] = []
+        self._out: list[bytes | memoryview] = []
         self._waiting: deque[memoryview] = deque()
         self._kept = b""  # the beginning of a frame
         self._data_left = 0  # bytes of a DATA frame that are still to come
@@ -117,7 +117,7 @@ class MessageStream:
     def take(self) -> bytes:
         """What is to be written now."""
         out, self._out = self._out, []
-        return out[0] if len(out) == 1 else b"".join(out)
+        return b"".join(out)
 
     @property
     def is_open(self) -> bool:
@@ -129,8 +129,10 @@ class MessageStream:
         """The other side has no room for what it was sent."""
         return bool(self._waiting)
 
-    def send(self, message: bytes) -> None:
-        size = len(message) + _PREFIX.size
+    def send(self, *pieces: bytes) -> None:
+        """One message. A large one is copied only as far as the windows let it go."""
+        size = sum(map(len, pieces)) + _PREFIX.size
+        pieces = (_PREFIX.pack(0, size - _PREFIX.size), *pieces)
         if not self._has_spoken:
             self._answer()
         if (
@@ -141,13 +143,11 @@ class MessageStream:
         ):
             self._call_window -= size
             self._connection_window -= size
-            self._out += (
-                _HEAD.pack(size >> 8, size & 0xFF, _DATA, 0, self._call),
-                _PREFIX.pack(0, len(message)),
-                message,
-            )
+            self._out += (_HEAD.pack(size >> 8, size & 0xFF, _DATA, 0, self._call), *pieces)
             return
-        self._waiting.append(memoryview(_PREFIX.pack(0, len(message)) + message))
+        if size <= FRAME_BYTES_MAX:  # the core in C reads only a message that is one frame
+            pieces = (b"".join(pieces),)
+        self._waiting.extend(memoryview(piece) for piece in pieces if piece)
         self._pour()
 
     def _pour(self) -> None:
@@ -159,7 +159,7 @@ class MessageStream:
                 return
             self._call_window -= size
             self._connection_window -= size
-            self._out += (_HEAD.pack(size >> 8, size & 0xFF, _DATA, 0, self._call), bytes(waiting[0][:size]))
+            self._out += (_HEAD.pack(size >> 8, size & 0xFF, _DATA, 0, self._call), waiting[0][:size])
             if size < len(waiting[0]):
                 waiting[0] = waiting[0][size:]
             else:

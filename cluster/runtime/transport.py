@@ -47,15 +47,16 @@ from azimuth.cluster.runtime.codec import (
     ProtocolError,
     decode_frame,
     decode_message,
-    encode_frame,
     encode_hello,
-    encode_message,
+    frame_pieces,
+    message_pieces,
 )
 from azimuth.cluster.runtime.door import Door, bind, listen
 from azimuth.cluster.runtime.message_stream import FAILED_PRECONDITION, MessageStream, StreamStanding
 from azimuth.cluster.runtime.tls import ADMIN, Identity, Reloaded, identity, names_of
 from azimuth.cluster.runtime.tls_layer import Tls, TlsLayer
 from azimuth.cluster.runtime.wire import CallEnded, Wire
+from azimuth.cluster.shard.gossip import Gossip
 from azimuth.cluster.shard.peer import PeerMessage
 from azimuth.cluster.types import Log, NodeId
 
@@ -63,7 +64,7 @@ PATH = "/azimuth.raft.Peer/Exchange"
 GRPC_BYTES_MAX = 80 << 20
 MESSAGE_BYTES_MAX = 76 << 20  # an entry of 64 MB and room to spare
 FRAME_BYTES_MAX = 4 << 20  # no further message joins a frame of this size
-QUEUE_BYTES_MAX = 16 << 20  # one larger message may still enter an empty queue
+QUEUE_BYTES_MAX = 16 << 20  # a message larger than a frame enters where a frame would fit
 QUEUE_COUNT_MAX = 4096
 BACKOFF_MIN_S = 0.05
 BACKOFF_MAX_S = 0.3
@@ -93,7 +94,7 @@ class Link:
         self.peer = peer
         self.session = session
         self.wire = wire
-        self.queued: deque[bytes] = deque()
+        self.queued: deque[tuple[int, Sequence[bytes]]] = deque()  # size and pieces of each message
         self.queued_bytes = 0
         self._on_frame_sent = on_frame_sent
         self._sequence_out = 0
@@ -102,17 +103,17 @@ class Link:
         self._say: Callable[[bytes], None] | None = None  # while it is lent
         self._call_soon = asyncio.get_running_loop().call_soon
 
-    def push(self, message: bytes) -> bool:
-        """False if there is no room."""
+    def push(self, *pieces: bytes) -> bool:
+        """One message. False if there is no room."""
         if self._say is not None:
-            self._say(message)
+            self._say(b"".join(pieces))
             return True
-        if self.queued and (
-            len(self.queued) >= QUEUE_COUNT_MAX or self.queued_bytes + len(message) > QUEUE_BYTES_MAX
-        ):
+        size = sum(map(len, pieces))
+        room = QUEUE_BYTES_MAX - self.queued_bytes
+        if len(self.queued) >= QUEUE_COUNT_MAX or room < min(size, FRAME_BYTES_MAX):
             return False
-        self.queued.append(message)
-        self.queued_bytes += len(message)
+        self.queued.append((size, pieces))
+        self.queued_bytes += size
         if not self._is_woken:
             self._is_woken = True
             self._call_soon(self.flush)
@@ -130,20 +131,20 @@ class Link:
         self._is_woken = False
         while self.queued and self.wire.has_room:  # whoever woke us may have taken it back since
             frame = self.next_frame()
-            self.wire.send(frame)
-            self._on_frame_sent(len(frame))
+            self.wire.send(*frame)
+            self._on_frame_sent(sum(map(len, frame)))
 
-    def next_frame(self) -> bytes:
+    def next_frame(self) -> list[bytes]:
         """Everything queued, within a frame's size."""
-        messages = [self.queued.popleft()]
-        size = len(messages[0])
-        while self.queued and size + len(self.queued[0]) <= FRAME_BYTES_MAX:
-            message = self.queued.popleft()
-            size += len(message)
+        size, message = self.queued.popleft()
+        messages = [message]
+        while self.queued and size + self.queued[0][0] <= FRAME_BYTES_MAX:
+            more, message = self.queued.popleft()
+            size += more
             messages.append(message)
         self.queued_bytes -= size
         self._sequence_out += 1
-        return encode_frame(self.session, self._sequence_out, messages)
+        return frame_pieces(self.session, self._sequence_out, messages)
 
     def lend(self, recall: Callable[[], None], say: Callable[[bytes], None]) -> LentLink | None:
         """As `Link` of cluster/node/lending.py."""
@@ -220,6 +221,7 @@ class PeerTransport:
         self._dialers: dict[NodeId, asyncio.Task[None]] = {}
         self.on_part: Callable[[NodeId], None] = lambda peer: None  # it is saying something large
         self.on_linked: Callable[[NodeId], None] = lambda peer: None  # there is a new link to it
+        self.on_unlinked: Callable[[NodeId], None] = lambda peer: None
         self._complaints: dict[str, str] = {}  # peer or address -> what was last logged about it
         self._gone: set[NodeId] = set()  # peers that left
         self._dismissed: set[asyncio.Task[None]] = set()  # their dialers
@@ -315,10 +317,12 @@ class PeerTransport:
         if link is None or to in self._blocked:
             self.counters["messages_dropped"] += 1
             return
-        encoded = encode_message(message)
-        if len(encoded) > MESSAGE_BYTES_MAX:
-            self._log.error("peer_message_too_large", peer=to, bytes=len(encoded))
-        elif link.push(encoded):
+        pieces = message_pieces(message)
+        if (size := sum(map(len, pieces))) > MESSAGE_BYTES_MAX:
+            self._log.error("peer_message_too_large", peer=to, bytes=size)
+        elif link.push(*pieces):
+            if isinstance(message, Gossip) and message.grace_us:
+                link.flush()  # the end of this turn would be too late
             self.counters["messages_sent"] += 1
             return
         self.counters["messages_dropped"] += 1
@@ -507,6 +511,7 @@ class PeerTransport:
         finally:
             if self._links.get(peer) is link:
                 del self._links[peer]
+                self.on_unlinked(peer)
             self.counters["messages_dropped"] += len(link.queued)
             if not self._closing:
                 self._log.info("peer_disconnected", peer=peer, reason=wire.reason)

@@ -94,6 +94,7 @@ class Wal:
         self._log = log
         self._durable = DurableLog(directory, identity, segment_bytes, cache_bytes, keys)
         self._journal = self._durable.journal
+        self.reader = self._durable.reader
         self._queue: SimpleQueue[Item] = SimpleQueue()
         self._thread: threading.Thread | None = None
         self._closed = False

@@ -64,9 +64,9 @@ class Wire(asyncio.Protocol):
         """Why it ended."""
         return self._stream.ended.details if self._stream.ended is not None else ""
 
-    def send(self, message: bytes) -> None:
+    def send(self, *pieces: bytes) -> None:
         if not self.ended.is_set():
-            self._stream.send(message)
+            self._stream.send(*pieces)
             self._write()
 
     async def called(self) -> bool:

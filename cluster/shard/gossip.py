@@ -32,7 +32,8 @@ class Gossip:
     `members`: likewise of the members of each shard where they have changed, `(shard, version)`; whoever has
     an older one sends its own Gossip back, to be told. `slots_digest`: of the moved slots that it knows of
     (slot_record.py). Whoever knows others tells them. `loading`: the sender, `silent`: whoever is, in the
-    shard that it leads (health.py). `parameters`: all that clients have set.
+    shard that it leads (health.py). `parameters`: all that clients have set. `grace_us`: for so long the
+    sender may be silent (node/grace.py).
     """
 
     leaderships: tuple[tuple[ShardId, Term, NodeId], ...]
@@ -42,6 +43,7 @@ class Gossip:
     loading: bool = False
     silent: tuple[NodeId, ...] = ()
     parameters: tuple[Said, ...] = ()
+    grace_us: int = 0
 
 
 @dataclass(frozen=True, slots=True)

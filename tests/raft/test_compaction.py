@@ -195,3 +195,12 @@ def test_nothing_goes_that_no_snapshot_covers() -> None:
             log.journal.compact(up_to)
         if log.snapshot is None:
             install(log, 2, 1)
+
+
+def test_an_entry_larger_than_the_cache_stays_for_a_while_and_reading_it_back_is_announced() -> None:
+    log, large, sizes = open_log(MemoryDisk(), cache_bytes=100), entry(1, payload=bytes(1000)), []
+    log.reader.before_read = sizes.append
+    write(log, large, entry(2))
+    assert log.entries(Index(1), Index(1), 0) == [large] and not sizes
+    write(log, entry(3, payload=bytes(100)))
+    assert log.entries(Index(1), Index(1), 0) == [large] and max(sizes) > 1000

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import pytest
+import uvloop
 from grpc import aio
 
 from azimuth.cluster.errors import ConfigError
@@ -17,6 +18,7 @@ from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind, Timeo
 from azimuth.cluster.runtime import transport as module
 from azimuth.cluster.runtime.codec import Hello, decode_frame, encode_frame, encode_hello, encode_message
 from azimuth.cluster.runtime.transport import Link, PeerTransport
+from azimuth.cluster.shard.gossip import Gossip
 from azimuth.cluster.shard.peer import PeerMessage
 from azimuth.cluster.types import Index, NodeId, Term
 
@@ -118,6 +120,34 @@ def test_messages_arrive_in_order_both_ways_and_share_frames() -> None:
             assert a.got == [(B, word(1000 + n)) for n in range(500)]
             assert a.transport.counters["frames_sent"] < 10
             assert b.transport.counters["messages_received"] == 500
+
+    run(test)
+
+
+def test_a_request_for_grace_leaves_in_the_same_turn_and_the_end_of_a_link_is_told() -> None:
+    async def test() -> None:
+        async with pair() as (a, b):
+            gone: list[NodeId] = []
+            b.transport.on_unlinked = gone.append
+            a.transport.send(B, Gossip((), grace_us=7))
+            link = a.transport._links[B]
+            assert not link.queued and link.wire.transport.get_write_buffer_size() == 0
+            await until(lambda: b.got == [(A, Gossip((), grace_us=7))])
+            await a.transport.close()
+            await until(lambda: gone == [A])
+
+    uvloop.run(asyncio.wait_for(test(), 60))  # as in a node: it has to write at once, too
+
+
+def test_a_large_entry_is_neither_copied_nor_dropped_behind_a_small_message() -> None:
+    async def test() -> None:
+        async with pair() as (a, b):
+            large = big(2 * module.QUEUE_BYTES_MAX)
+            a.transport.send(B, word(1))
+            a.transport.send(B, large)
+            _, pieces = a.transport._links[B].queued[-1]
+            assert pieces[-1] is large.entries[0].payload
+            await until(lambda: b.got == [(A, word(1)), (A, large)])
 
     run(test)
 
@@ -354,8 +384,8 @@ class TakesAll:
     def __init__(self) -> None:
         self.frames: list[bytes] = []
 
-    def send(self, data: bytes) -> None:
-        self.frames.append(data)
+    def send(self, *pieces: bytes) -> None:
+        self.frames.append(b"".join(pieces))
 
 
 def test_a_link_that_was_woken_for_a_queue_that_was_then_cut_off_waits_for_the_next_message() -> None:

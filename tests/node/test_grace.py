@@ -1,0 +1,104 @@
+"""Large work costs no election (cluster/node/grace.py). Whole nodes on virtual time, where copying takes
+none: so the tests stop a node where a real one would be busy."""
+
+from collections.abc import Callable
+
+import pytest
+
+from azimuth.cluster.front.resp import encode_command
+from azimuth.cluster.raft.election_clock import GRACE_US_MAX
+from tests.node.world import Client, Member, World
+
+SECOND = 1_000_000
+BUSY_US = 600_000  # two of the longest election timeouts
+PART = bytes(1 << 20)
+LARGE = PART * 7
+
+
+def shard() -> tuple[World, Member, list[Member]]:
+    world = World(seed=1)
+    primary = world.primary()
+    world.converge()
+    return world, primary, [member for member in world.members.values() if member is not primary]
+
+
+def holds_no_election(world: World, *busy: Member) -> bool:
+    term = busy[0].node.raft.term
+    for member in busy:
+        world.pause(member.id)
+    world.run(BUSY_US)
+    for member in busy:
+        world.resume(member.id)
+    world.run(SECOND)
+    return world.primary().node.raft.term == term
+
+
+def begin_command(client: Client) -> None:
+    client.session.receive(encode_command([b"SET", b"k", LARGE])[:-1])
+
+
+def begin_exec(client: Client) -> None:
+    client.call("MULTI")
+    for _ in range(7):
+        client.call("SET", "k", PART)
+    client.send("EXEC")
+
+
+@pytest.mark.parametrize("begin", [begin_command, begin_exec])
+def test_a_primary_that_is_busy_with_something_large_stays(begin: Callable[[Client], None]) -> None:
+    world, primary, _ = shard()
+    client = world.client(primary)
+    begin(client)
+    world.run(0)
+    assert holds_no_election(world, primary)
+
+
+def test_a_primary_without_that_excuse_is_replaced() -> None:
+    world, primary, _ = shard()
+    world.client(primary).call("SET", "k", PART)
+    assert not holds_no_election(world, primary)
+
+
+def test_a_primary_waits_for_replicas_that_are_busy() -> None:
+    world, _, replicas = shard()
+    for replica in replicas:
+        replica.node.grace.expect(2 * len(LARGE))
+    assert holds_no_election(world, *replicas)
+
+
+def test_disks_get_more_time_for_a_large_entry() -> None:
+    world, primary, _ = shard()
+    world.slow_disks = set(world.members)
+    assert world.client(primary).call("SET", "k", LARGE) == b"OK"
+
+
+def test_a_primary_that_is_cut_off_in_a_grace_answers_no_read_and_is_replaced() -> None:
+    world, primary, _ = shard()
+    world.client(primary).call("SET", "k", LARGE)
+    world.isolate(primary.id)
+    world.client(primary).send("SET", "k", LARGE)
+    world.run(BUSY_US)
+    assert primary.node.raft.is_leader and not primary.node.raft.lease_valid(world.now)
+    world.primary(but=primary.id, within_us=2 * SECOND)
+    world.run_until(lambda: not primary.node.raft.is_leader, SECOND)
+
+
+def test_a_primary_whose_connections_close_gets_no_grace() -> None:
+    world, primary, replicas = shard()
+    primary.node.grace.expect(64 << 20)
+    world.run(10_000)
+    world.crash(primary.id)
+    for replica in replicas:
+        replica.node.raft.end_grace(primary.id)
+    world.primary(but=primary.id, within_us=SECOND)
+
+
+def test_large_commands_do_not_keep_a_primary_whose_disk_hangs() -> None:
+    world, primary, replicas = shard()
+    primary.host.persist = lambda *_: None
+    world.cut.add(frozenset((primary.id, replicas[0].id)))
+    world.client(primary).send("SET", "k", "v")
+    for _ in range(GRACE_US_MAX // 100_000 + 20):
+        primary.node.grace.expect(64 << 20)
+        world.run(100_000)
+    assert any(replica.node.is_primary for replica in replicas)
