@@ -290,6 +290,8 @@ class NodeProcess:
             self.node.lender, express.on_woken = lending, lending.on_called
             self.transport.on_linked = lending.on_linked
         self.transport.on_part = lambda peer: self.node.raft.be_patient(peer)
+        self.transport.on_unlinked = lambda peer: self.node.raft.end_grace(peer)
+        self.wal.reader.before_read = self.node.grace.expect
         if self.engine is not None:
             self.engine.place = place_text(self.node.clients.info.place())
         self.node.clients.take_parameters(parameters)

@@ -352,7 +352,7 @@ def test_recent_entries_forget_the_oldest_and_what_was_replaced() -> None:
     recent.put(entry(8, 2, bytes(20)))
     assert [(one.index, one.term) for one in recent.entries(6, 10, 1000) or ()] == [(6, 1), (7, 1), (8, 2)]
     recent.put(entry(5, 3, bytes(500)))
-    assert recent.entries(5, 5, 1000) is None, "larger than the whole cache"
+    assert recent.entries(5, 5, 1000) and recent.entries(4, 5, 1000) is None, "a large one stays, alone"
 
 
 def test_callbacks_run_on_the_event_loops_thread(tmp_path: Path) -> None:
