@@ -4,7 +4,6 @@ Files of an authority of one's own fit as well, if they have these names, in the
 """
 
 import ipaddress
-import os
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import zip_longest
@@ -19,7 +18,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.files import make_directories
+from azimuth.cluster.runtime.files import make_directories, save_atomically
 from azimuth.cluster.runtime.tls import ADMIN, AUTHORITY, identity, load_certificate, load_chain
 
 AUTHORITY_DAYS, LEAF_DAYS, RENEW_DAYS = 3650, 398, 30
@@ -207,19 +206,8 @@ def _write_pair(
     private = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    _write(directory / f"{name}.key", private, 0o600)
-    _write(directory / f"{name}.crt", certificate.public_bytes(serialization.Encoding.PEM), 0o644)
-
-
-def _write(path: Path, data: bytes, mode: int) -> None:
-    temporary = path.with_name(path.name + ".tmp")
-    temporary.unlink(missing_ok=True)
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
-    with open(descriptor, "wb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.rename(path)
+    save_atomically(directory / f"{name}.key", private, 0o600)
+    save_atomically(directory / f"{name}.crt", certificate.public_bytes(serialization.Encoding.PEM), 0o644)
 
 
 def expiries(directory: Path, topology: Topology) -> dict[str, datetime]:

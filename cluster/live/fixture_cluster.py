@@ -134,18 +134,9 @@ class AzimuthCluster:
 
         `options` are redis-py's.
         """
-        made: list[Any] = []
-
-        def connected() -> bool:
-            try:
-                made.append(connect(self.addresses, **options))
-            except REDIS_ERRORS:
-                return False  # it asks some node for the slots, and that one may just have died
-            return True
-
-        wait_until(connected, "a client connects")
-        self._clients.append(made[0])
-        return made[0]
+        client = wait_for_client(self.addresses, **options)
+        self._clients.append(client)
+        return client
 
     def primary(self, shard: str = "0001") -> str:
         """The node that serves the shard now; waits until one does. ConfigError if there is no such shard."""
@@ -232,6 +223,20 @@ class AzimuthCluster:
                 return bool(node.flushall())
             except REDIS_ERRORS:
                 return False  # it has just lost its role, perhaps: flushing twice does no harm
+
+
+def wait_for_client(addresses: list[tuple[str, int]], **options: Any) -> Any:
+    made: list[Any] = []
+
+    def connected() -> bool:
+        try:
+            made.append(connect(addresses, **options))
+        except REDIS_ERRORS:
+            return False  # it asks some node for the slots, and that one may just have died
+        return True
+
+    wait_until(connected, "a client connects")
+    return made[0]
 
 
 def placed(topology: Topology, hosts: Mapping[str, str]) -> Topology:

@@ -60,10 +60,15 @@ from azimuth.cluster.runtime.async_valkey import (
     nodes_conf,
     prepare,
 )
-from azimuth.cluster.runtime.config import ClusterConfig, check_exposure, check_survives_a_zone, load
+from azimuth.cluster.runtime.config import (
+    ClusterConfig,
+    check_runnable,
+    load,
+)
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.runtime.process_setup import JsonLog, exit_code_of, now_us
 from azimuth.cluster.runtime.valkey_binary import GUARD, describe_exit, find_engine, guarded
+from azimuth.cluster.runtime.valkey_process import open_engine_log
 from azimuth.cluster.types import NodeId
 
 WATCH_S: Final = 0.1
@@ -73,7 +78,6 @@ BOOT_TIMEOUT_S: Final = 30.0
 RESTART_PAUSE_S: Final = 0.5
 COME_UP_EMPTY_AFTER_S: Final = 30.0
 END_TIMEOUT_S: Final = 5.0
-ENGINE_LOG_BYTES_MAX: Final = 4 << 20
 _Base: Any = admin_pb2_grpc.AdminServicer  # generated code, not annotated
 
 
@@ -162,7 +166,7 @@ class AsyncNode:
 
     async def _live_once(self) -> None:
         """Start the engine, see it answer, wait for its end; end it if this task is cancelled."""
-        with _open_log(self.directory / LOG_NAME) as output:
+        with open_engine_log(self.directory / LOG_NAME) as output:
             process = await asyncio.create_subprocess_exec(
                 *guarded(self._argv),
                 stdin=asyncio.subprocess.PIPE if GUARD == "pipe" else asyncio.subprocess.DEVNULL,
@@ -293,14 +297,6 @@ def serving_of(view: View | None) -> str:
     return "replica" if view.link_up else "recovering"
 
 
-def _open_log(path: Path) -> Any:
-    """The engine's standard output. One older file is kept."""
-    if path.exists() and path.stat().st_size > ENGINE_LOG_BYTES_MAX:
-        path.replace(path.with_suffix(".log.1"))
-    flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC
-    return os.fdopen(os.open(path, flags, 0o600), "ab")
-
-
 async def _end(process: asyncio.subprocess.Process) -> None:
     """End the engine if it lives: politely, then for certain. Where a guard stays, its pipe is closed."""
     if process.stdin is not None:
@@ -393,12 +389,8 @@ def run(config_path: Path, node_id: str, data: Path | None, links: Path | None =
     config = load(config_path)
     if config.durability != "async":
         raise ConfigError(f'{config_path}: durability is "{config.durability}": cluster.runtime.main runs it')
-    check_survives_a_zone(config, config_path)
-    check_exposure(config, config_path)
+    check_runnable(config, config_path, node_id)
     topology = config.topology
-    if node_id not in {node.id for node in topology.nodes}:
-        known = ", ".join(node.id for node in topology.nodes)
-        raise ConfigError(f"no node {node_id} in {config_path}; it has {known}")
     addresses = direct_addresses(topology) if links is None else load_links(links, topology, NodeId(node_id))
     directory = (data or config_path.parent / "nodes" / node_id).absolute()
     try:

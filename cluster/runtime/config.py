@@ -6,10 +6,8 @@ Contradictions within the layout are found by `Topology`, those between Raft's t
 """
 
 import ipaddress
-import os
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, time
 from pathlib import Path
@@ -21,7 +19,7 @@ from azimuth.cluster.az.topology import PORT_MAX, NodeSpec, ShardSpec, Topology,
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.raft.config import RaftConfig
-from azimuth.cluster.runtime.files import expanded, sync_directory
+from azimuth.cluster.runtime.files import expanded, save_atomically
 from azimuth.cluster.runtime.markers import is_new
 from azimuth.cluster.runtime.master_keys import checked_provider
 from azimuth.cluster.runtime.network import checked_network, sorted_networks
@@ -214,6 +212,15 @@ def _is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
+
+
+def check_runnable(config: ClusterConfig, config_path: Path, node_id: str) -> None:
+    """Raises ConfigError if this node must not start."""
+    check_survives_a_zone(config, config_path)
+    check_exposure(config, config_path)
+    if node_id not in {node.id for node in config.topology.nodes}:
+        known = ", ".join(node.id for node in config.topology.nodes)
+        raise ConfigError(f"no node {node_id} in {config_path}; it has {known}")
 
 
 def check_exposure(config: ClusterConfig, path: Path) -> None:
@@ -456,25 +463,7 @@ def save(config: ClusterConfig, path: Path) -> None:
     """Write the file, 0600, atomically: after a crash there is the old one or the new one. May raise
     ConfigError.
     """
-    temporary = path.with_name(f".{path.name}.{os.getpid()}.new")
     try:
-        _write_new(temporary, render(config).encode())
-        try:
-            os.replace(temporary, path)
-        except OSError:
-            with suppress(OSError):
-                temporary.unlink()
-            raise
-        sync_directory(path.parent)
+        save_atomically(path, render(config).encode())
     except OSError as error:
         raise ConfigError(f"{path}: cannot be written: {(error.strerror or '').lower()}") from None
-
-
-def _write_new(path: Path, data: bytes) -> None:
-    with suppress(FileNotFoundError):
-        path.unlink()  # of an earlier process of our number that died here
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    with os.fdopen(os.open(path, flags, 0o600), "wb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.files import sync_directory
+from azimuth.cluster.runtime.files import save_atomically
 from azimuth.cluster.runtime.iam import IamKey
 
 NAME: Final = "iam-keys.json"
@@ -42,17 +42,9 @@ def load(directory: Path) -> dict[str, IamKey]:
 def save(directory: Path, keys: Mapping[str, IamKey]) -> None:
     """Atomically. ConfigError (one line)."""
     path = directory / NAME
-    temporary = path.with_name(f".{NAME}.{os.getpid()}.new")
     text = json.dumps({name: key._asdict() for name, key in keys.items()}, indent=2)
     try:
-        with os.fdopen(
-            os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600), "w"
-        ) as file:
-            file.write(text + "\n")
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, path)
-        sync_directory(directory)
+        save_atomically(path, f"{text}\n".encode())
     except OSError as error:
         raise ConfigError(f"{path}: cannot be written: {(error.strerror or '').lower()}") from None
 

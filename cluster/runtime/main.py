@@ -13,9 +13,13 @@ from typing import Final
 import grpc
 import uvloop
 
-from azimuth.cluster.errors import AzimuthError, ConfigError, WalCorrupt
+from azimuth.cluster.errors import AzimuthError, WalCorrupt
 from azimuth.cluster.runtime.admin import register_admin
-from azimuth.cluster.runtime.config import ClusterConfig, check_exposure, check_survives_a_zone, load
+from azimuth.cluster.runtime.config import (
+    ClusterConfig,
+    check_runnable,
+    load,
+)
 from azimuth.cluster.runtime.markers import is_new
 from azimuth.cluster.runtime.node_process import NodeProcess
 from azimuth.cluster.runtime.process_setup import Stderr, exit_code_of, keep_memory
@@ -54,11 +58,7 @@ def run(config_path: Path, node_id: str, data: Path | None, *, new: bool = False
     """Run a node in the foreground until SIGTERM; returns the exit code. Raises AzimuthError of one clear
     line."""
     config = load(config_path)
-    check_survives_a_zone(config, config_path)
-    check_exposure(config, config_path)
-    if node_id not in {node.id for node in config.topology.nodes}:
-        known = ", ".join(node.id for node in config.topology.nodes)
-        raise ConfigError(f"no node {node_id} in {config_path}; it has {known}")
+    check_runnable(config, config_path, node_id)
     new = new or is_new(config.new_until)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     keep_memory()

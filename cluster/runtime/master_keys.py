@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.sealing import KEY_BYTES
-from azimuth.cluster.runtime.files import expanded, make_directories, sync_directory
+from azimuth.cluster.runtime.files import expanded, make_directories, save_atomically
 
 KINDS: Final = ("file", "kms", "command")
 COMMAND_S: Final = 30.0
@@ -175,17 +175,9 @@ class FileProvider:
         return [_checked_key(_decoded(text, f"{source}: a line"), source) for text in texts]
 
     def _save(self, keys: Sequence[bytes]) -> None:
-        """Atomically, 0600."""
-        temporary = self._path.with_name(f".{self._path.name}.{os.getpid()}.new")
         text = _HEAD + "".join(base64.b64encode(key).decode() + "\n" for key in keys)
-        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
-            with os.fdopen(os.open(temporary, flags, 0o600), "w", encoding="utf-8") as file:
-                file.write(text)
-                file.flush()
-                os.fsync(file.fileno())
-            os.replace(temporary, self._path)
-            sync_directory(self._path.parent)
+            save_atomically(self._path, text.encode())
         except OSError as error:
             raise self._unwritable(error) from None
 

@@ -16,7 +16,7 @@ from typing import Final
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.sealing import KEY_BYTES, FileKeys
-from azimuth.cluster.runtime.files import sync_directory
+from azimuth.cluster.runtime.files import save_atomically
 from azimuth.cluster.runtime.master_keys import KeyUnavailable, provider_of
 from azimuth.cluster.types import Log
 
@@ -115,12 +115,7 @@ def _make(data: Path, provider: str) -> NodeKeys:
 
 
 def _save(data: Path, wrapped: str, provider: str) -> None:
-    """Atomically, 0600."""
-    temporary = data / f"{NAME}.new"
-    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
-    with os.fdopen(os.open(temporary, flags, 0o600), "w", encoding="utf-8") as file:
-        json.dump({"format": FORMAT_VERSION, "provider": provider, "key": wrapped}, file, indent=1)
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(temporary, data / NAME)
-    sync_directory(data)
+    for stale in data.glob(f".{NAME}.*.new"):  # left by a crash; an older master key could open it
+        stale.unlink()
+    record = {"format": FORMAT_VERSION, "provider": provider, "key": wrapped}
+    save_atomically(data / NAME, json.dumps(record, indent=1).encode())

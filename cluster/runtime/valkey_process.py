@@ -59,7 +59,7 @@ class EngineProcess:
     def start(self, argv: Sequence[str], guard: str, nice: int, on_exit: Callable[[str], None]) -> None:
         """Start the guard, which becomes (or watches) the engine. Takes about 1 ms of the loop. `on_exit` is
         told how it ended."""
-        with _open_log(self._log) as output:
+        with open_engine_log(self._log) as output:
             self._log_begin = output.tell()
             self._popen = subprocess.Popen(
                 guarded(argv, guard),
@@ -147,7 +147,7 @@ def _remove(path: Path) -> None:
         path.unlink()
 
 
-def _open_log(path: Path) -> IO[bytes]:
+def open_engine_log(path: Path) -> IO[bytes]:
     """The engine's standard output. One older file is kept."""
     _rotate_log(path)
     flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC
