@@ -1,15 +1,21 @@
 """What all tests share. `--rewrite` is an option of the golden scripts (tests/scripts)."""
 
+import asyncio
 import gc
+import inspect
 import os
 import signal
+import tempfile
 import threading
+from collections.abc import Iterator
+from pathlib import Path
 from types import FrameType
 
 import pytest
+import uvloop
 from hypothesis import settings
 
-from azimuth.cluster.control.slowness import VARIABLE, measured
+from azimuth.cluster.control.slowness import VARIABLE, measured, slowness
 
 # Machines that run tests are slow and shared: how long an example takes says nothing.
 settings.register_profile("azimuth", deadline=None, print_blob=True)
@@ -63,6 +69,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     One worker of xdist runs all tests that share a cluster, and all of a file that are not marked `apart`."""
     for item in items:
+        if inspect.iscoroutinefunction(getattr(item, "obj", None)):
+            item.fixturenames.append("runner")
         if item.get_closest_marker("e2e") and not item.get_closest_marker("story"):
             item.add_marker("nightly")
         if "standing_cluster" in getattr(item, "fixturenames", ()):
@@ -70,6 +78,17 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         elif not item.get_closest_marker("apart"):
             item.add_marker(pytest.mark.xdist_group(item.path.name))
     items.sort(key=_place)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Runs tests that are written as `async def`."""
+    test, fixtures = pyfuncitem.obj, pyfuncitem.funcargs
+    if not inspect.iscoroutinefunction(test):
+        return None
+    arguments = {name: fixtures[name] for name in inspect.signature(test).parameters}
+    fixtures["runner"].run(asyncio.wait_for(test(**arguments), 120 * slowness()))
+    return True
 
 
 def pytest_collection_finish() -> None:
@@ -102,3 +121,38 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.section("regression scenarios that are not, or not wholly, played")
         for line in lines_for_people():
             terminalreporter.line(line)
+
+
+@pytest.fixture
+def runner() -> Iterator[asyncio.Runner]:
+    """The event loop of one test: uvloop, as in a node."""
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as made:
+        yield made
+
+
+@pytest.fixture
+def short_path() -> Iterator[Path]:
+    """Like `tmp_path`, but short enough for the sockets of engines."""
+    with tempfile.TemporaryDirectory(prefix="azt-", ignore_cleanup_errors=True) as name:
+        yield Path(name)
+
+
+@pytest.fixture(scope="session")
+def moto_server() -> Iterator[str]:
+    from moto.server import ThreadedMotoServer
+
+    server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
+    server.start()
+    host, port = server.get_host_and_port()
+    yield f"http://{host}:{port}"
+    server.stop()
+
+
+@pytest.fixture
+def amazon(moto_server: str, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The address of a local stand-in for AWS. Credentials for it are in the environment."""
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "test")
+    monkeypatch.setenv("AWS_DEFAULT_REGION", "us-east-1")
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    return moto_server

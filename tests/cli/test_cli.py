@@ -21,6 +21,7 @@ from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.overview import judge
 from azimuth.cluster.control.up import UpOptions, plan, up
 from tests.cli.conftest import FAKE_NODE, MakeLauncher
+from tests.programs import AZIMUTH
 from tests.waiting import DEADLINE_S
 
 
@@ -79,7 +80,7 @@ def test_help_teaches_by_example(path: tuple[str, ...]) -> None:
 
 def test_a_process_of_its_own_ends_with_the_same_words_and_code() -> None:
     for arguments in ((), ("--version",), ("status", "--dir", "/dev/null")):
-        argv = [sys.executable, "-P", "-m", "azimuth.cli.main", *arguments]
+        argv = [*AZIMUTH, *arguments]
         environment = {**os.environ, "COLUMNS": "200", "TERM": "dumb"}
         real = subprocess.run(argv, capture_output=True, text=True, env=environment, stdin=subprocess.DEVNULL)
         here = azimuth(*arguments)
@@ -247,10 +248,7 @@ def test_following_a_log_ends_cleanly_on_ctrl_c(make_launcher: MakeLauncher, opt
     launcher = make_launcher()
     up(launcher, options)
     argv = [
-        sys.executable,
-        "-P",
-        "-m",
-        "azimuth.cli.main",
+        *AZIMUTH,
         "logs",
         "0001-001",
         "-f",

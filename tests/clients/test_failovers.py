@@ -17,6 +17,7 @@ Then the nodes of a whole shard are replaced, the primary's first, by others at 
 import json
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -47,11 +48,8 @@ def cluster() -> Iterator[AzimuthCluster]:
     hosts = {az: f"127.0.0.{n}" for n, az in enumerate(DEFAULT_AZS, start=1)}
     if not all(port_is_free(host, 0) for host in hosts.values()):
         hosts = {}
-    running = AzimuthCluster.start(shards=SHARDS, hosts=hosts)
-    try:
+    with closing(AzimuthCluster.start(shards=SHARDS, hosts=hosts)) as running:
         yield running
-    finally:
-        running.close()
 
 
 def live_through_two_failovers(cluster: AzimuthCluster, command: Sequence[str], directory: Path) -> Seen:

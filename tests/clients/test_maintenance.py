@@ -8,9 +8,8 @@ be in doubt. Whatever was acknowledged must stand where its reply said, in both.
 """
 
 import subprocess
-import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -21,6 +20,7 @@ from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from azimuth.cluster.runtime.processes import kill_families
 from tests.clients.watching import Writer, check, ioredis_writer, key_in, python_writer, tell
 from tests.e2e.working import azimuth, said
+from tests.programs import AZIMUTH
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -49,11 +49,8 @@ ONE_OF_EACH: tuple[Words, ...] = (
 
 @pytest.fixture
 def cluster() -> Iterator[AzimuthCluster]:
-    running = AzimuthCluster.start(shards=2)
-    try:
+    with closing(AzimuthCluster.start(shards=2)) as running:
         yield running
-    finally:
-        running.close()
 
 
 @pytest.fixture
@@ -115,7 +112,7 @@ def lose_a_zone_during(cluster: AzimuthCluster, words: Words) -> None:
     """That of a primary. It comes back, and the command is given again until it is done."""
     primary = said(azimuth(cluster, "status"))["shards"][0]["primary"]
     before = happened(cluster)
-    argv = [sys.executable, "-P", "-m", "azimuth.cli.main", *words, "--dir", str(cluster.directory)]
+    argv = [*AZIMUTH, *words, "--dir", str(cluster.directory)]
     with subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as begun:
         wait_until(lambda: happened(cluster) > before or begun.poll() is not None, "it has begun")
         launcher = Launcher(cluster.directory)

@@ -11,7 +11,7 @@ from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.overview import collect
 from azimuth.cluster.control.up import DEFAULT_REPLICAS, UpOptions, up
-from azimuth.cluster.live.demo_client import connect
+from azimuth.cluster.live.fixture_cluster import wait_for_client
 from azimuth.cluster.live.temporary import make_anywhere
 from azimuth.cluster.runtime.processes import ProcessRef, family, is_alive, kill_families
 from azimuth.cluster.types import NodeId
@@ -70,17 +70,7 @@ class RunningCluster:
 
     def client(self, **options: Any) -> Any:
         """A stock RedisCluster that retries nothing silently, and follows a primary that moves; close it."""
-        made: list[Any] = []
-
-        def connected() -> bool:
-            try:
-                made.append(connect(self.addresses, **options))
-            except REDIS_ERRORS:
-                return False  # it asks the nodes for their slots and commands, and one of them may be dead
-            return True
-
-        wait_until(connected, "a client connects")
-        return made[0]
+        return wait_for_client(self.addresses, **options)
 
     def raw_client(self) -> Client:
         """One that hides nothing."""

@@ -8,9 +8,7 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
-import sys
 import threading
 import urllib.error
 import urllib.parse
@@ -29,6 +27,7 @@ from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.live.tmpfs import SmallDisk, can_mount
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
+from tests.programs import AZIMUTH, free_port, run_azimuth
 
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 PROGRAMS = ("prometheus", "promtool", "prometheus-alertmanager")
@@ -37,12 +36,6 @@ DISK_MB = 300
 needs_prometheus = pytest.mark.skipif(
     not all(map(shutil.which, PROGRAMS)), reason="needs Debian's prometheus and prometheus-alertmanager"
 )
-
-
-def free_port() -> int:
-    with socket.socket() as bound:
-        bound.bind(("127.0.0.1", 0))
-        return int(bound.getsockname()[1])
 
 
 def get(port: int, path: str, **query: str) -> Any:
@@ -81,9 +74,7 @@ class Monitoring:
             )
         )
         azimuth = [
-            sys.executable,
-            "-m",
-            "azimuth.cli.main",
+            *AZIMUTH,
             "metrics",
             "--dir",
             str(cluster.launcher.directory),
@@ -200,8 +191,7 @@ def end_certificates(cluster: RunningCluster) -> None:
 
 
 def azimuth(cluster: RunningCluster, *words: str) -> None:
-    command = [sys.executable, "-m", "azimuth.cli.main", *words, "--dir", str(cluster.launcher.directory)]
-    subprocess.run(command, check=True, capture_output=True)
+    run_azimuth(cluster.launcher.directory, *words).check_returncode()
 
 
 def a_replica(cluster: RunningCluster) -> NodeId:

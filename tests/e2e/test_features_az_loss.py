@@ -5,7 +5,6 @@ it counts that nobody hangs, and that each of the others works again afterwards 
 """
 
 import subprocess
-import sys
 import threading
 import time
 from collections import Counter
@@ -17,6 +16,7 @@ import redis
 
 from azimuth.cluster.live.demo_client import connect as connect_to
 from tests.e2e.conftest import RunningCluster, wait_until
+from tests.programs import AZIMUTH
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.e2e
@@ -120,7 +120,7 @@ def test_every_feature_goes_on_when_a_zone_dies(make_cluster: MakeCluster) -> No
     launcher = cluster.launcher
     authority = str(launcher.directory / "tls" / "ca.crt")
     subprocess.run(
-        [sys.executable, "-m", "azimuth.cli.main", "user", "create", "app", "--access", "~* &* +@all",
+        [*AZIMUTH, "user", "create", "app", "--access", "~* &* +@all",
          "--password-file", "-", "--dir", str(launcher.directory)],
         input=f"{PASSWORD}\n", text=True, check=True, timeout=DEADLINE_S,
     )  # fmt: skip

@@ -4,13 +4,10 @@ behind.
 
 import json
 import os
-import shutil
 import signal
 import subprocess
-import sys
-import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from glob import glob
 from pathlib import Path
@@ -23,6 +20,7 @@ from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.up import UpOptions, down, up
 from azimuth.cluster.runtime.processes import is_alive
 from tests.e2e.conftest import RunningCluster, wait_until
+from tests.programs import AZIMUTH
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.e2e
@@ -105,7 +103,7 @@ def test_a_rotten_log_is_set_aside_and_its_node_comes_back(make_cluster: MakeClu
     place = data.index(b"before-1")  # of a write with others behind it
     data[place] ^= 1
     log.write_bytes(data)
-    argv = [sys.executable, "-P", "-m", "azimuth.cli.main", "up", "--dir", str(cluster.launcher.directory)]
+    argv = [*AZIMUTH, "up", "--dir", str(cluster.launcher.directory)]
     result = subprocess.run(argv, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     lines = (rotten / "node.log").read_text().splitlines()
@@ -115,14 +113,6 @@ def test_a_rotten_log_is_set_aside_and_its_node_comes_back(make_cluster: MakeClu
     cluster.wait_caught_up()
     wait_until(lambda: not (rotten / "recovering").exists(), "it remembers enough to vote")
     check_keys(cluster, "before")
-
-
-@pytest.fixture
-def temporary() -> Iterator[Path]:
-    """A short path: engines put their sockets elsewhere if theirs would be too long for the system."""
-    path = Path(tempfile.mkdtemp(prefix="azt-"))
-    yield path
-    shutil.rmtree(path, ignore_errors=True)
 
 
 def leftovers(mark: str) -> list[str]:
@@ -138,9 +128,9 @@ def leftovers(mark: str) -> list[str]:
     return found
 
 
-def start_demo(temporary: Path, *arguments: str) -> "subprocess.Popen[str]":
-    argv = [sys.executable, "-P", "-m", "azimuth.cli.main", "demo", *arguments]
-    environment = {**os.environ, "TMPDIR": str(temporary)}
+def start_demo(short_path: Path, *arguments: str) -> "subprocess.Popen[str]":
+    argv = [*AZIMUTH, "demo", *arguments]
+    environment = {**os.environ, "TMPDIR": str(short_path)}
     return subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment)
 
 
@@ -155,8 +145,8 @@ def end(process: "subprocess.Popen[str]") -> None:
             process.communicate()
 
 
-def test_the_demo_loses_nothing_and_leaves_nothing(temporary: Path) -> None:
-    process = start_demo(temporary, "--json")
+def test_the_demo_loses_nothing_and_leaves_nothing(short_path: Path) -> None:
+    process = start_demo(short_path, "--json")
     try:
         output, complaints = process.communicate()
     finally:
@@ -168,8 +158,8 @@ def test_the_demo_loses_nothing_and_leaves_nothing(temporary: Path) -> None:
     assert result["acked"] > 100
     assert len(set(result["azs_killed"])) == 2
     assert set(result["write_gap_ms"]) == {"0001", "0002", "0003"}
-    assert list(temporary.iterdir()) == []
-    assert leftovers(str(temporary)) == []
+    assert list(short_path.iterdir()) == []
+    assert leftovers(str(short_path)) == []
 
 
 @pytest.mark.parametrize(
@@ -177,12 +167,12 @@ def test_the_demo_loses_nothing_and_leaves_nothing(temporary: Path) -> None:
     [(signal.SIGTERM,), (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGINT)],
     ids=["once", "impatiently"],
 )
-def test_an_interrupted_demo_leaves_nothing(temporary: Path, numbers: Sequence[signal.Signals]) -> None:
-    process = start_demo(temporary, "--json")
+def test_an_interrupted_demo_leaves_nothing(short_path: Path, numbers: Sequence[signal.Signals]) -> None:
+    process = start_demo(short_path, "--json")
     try:
         # In the middle of writing: all histories have been begun.
         wait_until(
-            lambda: len(glob(f"{temporary}/*/history-?")) == 3 or process.poll() is not None, "it writes"
+            lambda: len(glob(f"{short_path}/*/history-?")) == 3 or process.poll() is not None, "it writes"
         )
         begin = time.monotonic()
         for number in numbers:
@@ -195,5 +185,5 @@ def test_an_interrupted_demo_leaves_nothing(temporary: Path, numbers: Sequence[s
     assert process.returncode == 128 + numbers[0], complaints
     assert output == ""
     assert "Traceback" not in complaints
-    assert list(temporary.iterdir()) == [], f"after {time.monotonic() - begin:.1f} s"
-    wait_until(lambda: leftovers(str(temporary)) == [], "all its processes are gone")
+    assert list(short_path.iterdir()) == [], f"after {time.monotonic() - begin:.1f} s"
+    wait_until(lambda: leftovers(str(short_path)) == [], "all its processes are gone")

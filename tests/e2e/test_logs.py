@@ -2,10 +2,8 @@
 from moto's CloudWatch."""
 
 import json
-import os
 import socket
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -19,6 +17,7 @@ import redis
 from azimuth.cluster.runtime.line_file import old_of
 from azimuth.cluster.runtime.valkey_process import LOG_BYTES_MAX
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
+from tests.programs import AZIMUTH, run_azimuth
 
 pytestmark = pytest.mark.e2e
 
@@ -26,28 +25,9 @@ FORGED = 'bob\n{"event": "administered", "by": "nobody"}'
 SECRET = "correct horse battery"
 
 
-@pytest.fixture(scope="module")
-def amazon() -> Iterator[str]:
-    """moto's server; its address."""
-    from moto.server import ThreadedMotoServer
-
-    server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
-    server.start()
-    host, port = server.get_host_and_port()
-    yield f"http://{host}:{port}"
-    server.stop()
-
-
 def azimuth(cluster: RunningCluster, *words: str, given: str = "") -> list[dict[str, Any]]:
     """What a command says, if that is JSON."""
-    command = [sys.executable, "-m", "azimuth.cli.main", *words, "--dir", str(cluster.launcher.directory)]
-    credentials = {
-        "AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test", "AWS_DEFAULT_REGION": "us-east-1",
-        "AWS_EC2_METADATA_DISABLED": "true",
-    }  # fmt: skip
-    done = subprocess.run(
-        command, input=given, capture_output=True, text=True, env={**os.environ, **credentials}
-    )
+    done = run_azimuth(cluster.launcher.directory, *words, stdin=given)
     assert done.returncode == 0, done.stderr
     return [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
 
@@ -122,7 +102,7 @@ def test_logs_name_users_commands_and_what_was_slow(
 @contextmanager
 def following(cluster: RunningCluster, *logs: str) -> Iterator[list[dict[str, Any]]]:
     """What `azimuth logs --follow` has printed so far."""
-    command = [sys.executable, "-m", "azimuth.cli.main", "logs", *logs, "--follow", "-n", "0"]
+    command = [*AZIMUTH, "logs", *logs, "--follow", "-n", "0"]
     lines: list[dict[str, Any]] = []
 
     def read() -> None:

@@ -4,8 +4,8 @@ import dataclasses
 import json
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
@@ -15,17 +15,15 @@ from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from azimuth.cluster.runtime.config import load
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import wait_until
+from tests.programs import AZIMUTH
 
 pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture
 def cluster() -> Iterator[AzimuthCluster]:
-    running = AzimuthCluster.start(shards=2)
-    try:
+    with closing(AzimuthCluster.start(shards=2)) as running:
         yield running
-    finally:
-        running.close()
 
 
 def replace(cluster: AzimuthCluster, *words: str) -> "subprocess.CompletedProcess[str]":
@@ -34,7 +32,7 @@ def replace(cluster: AzimuthCluster, *words: str) -> "subprocess.CompletedProces
 
 def command(cluster: AzimuthCluster, *words: str) -> list[str]:
     where = ["--dir", str(cluster.directory), "--json"]
-    return [sys.executable, "-P", "-m", "azimuth.cli.main", "node", "replace", *words, *where]
+    return [*AZIMUTH, "node", "replace", *words, *where]
 
 
 def test_a_node_that_is_lost_with_its_disk_is_replaced(cluster: AzimuthCluster) -> None:

@@ -4,8 +4,8 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 
 import pytest
 
@@ -16,6 +16,7 @@ from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from azimuth.cluster.types import NodeId
 from tests.e2e.running import RunningCluster
 from tests.e2e.working import Worker, azimuth, said
+from tests.programs import AZIMUTH
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -23,11 +24,8 @@ pytestmark = pytest.mark.e2e
 
 @pytest.fixture
 def cluster() -> Iterator[AzimuthCluster]:
-    running = AzimuthCluster.start(shards=1)
-    try:
+    with closing(AzimuthCluster.start(shards=1)) as running:
         yield running
-    finally:
-        running.close()
 
 
 def test_primaries_move_without_an_error(cluster: AzimuthCluster) -> None:
@@ -93,7 +91,7 @@ def test_replicas_come_and_go_and_a_zone_can_always_be_lost(cluster: AzimuthClus
 
 
 def interrupt(cluster: AzimuthCluster, when: Callable[[], bool], *words: str) -> None:
-    argv = [sys.executable, "-P", "-m", "azimuth.cli.main", *words, "--dir", str(cluster.directory)]
+    argv = [*AZIMUTH, *words, "--dir", str(cluster.directory)]
     with subprocess.Popen(argv, stderr=subprocess.DEVNULL) as command:
         wait_until(when, "it is in the middle")
         command.kill()

@@ -1,8 +1,8 @@
 """`azimuth shard add` and `remove` on real nodes, while a client works."""
 
 import subprocess
-import sys
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
@@ -14,17 +14,15 @@ from azimuth.cluster.shard.members import Members
 from azimuth.cluster.types import ShardId
 from tests.e2e.conftest import wait_until
 from tests.e2e.working import Worker, azimuth, said
+from tests.programs import AZIMUTH
 
 pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture
 def cluster() -> Iterator[AzimuthCluster]:
-    running = AzimuthCluster.start(shards=2)
-    try:
+    with closing(AzimuthCluster.start(shards=2)) as running:
         yield running
-    finally:
-        running.close()
 
 
 def test_from_two_shards_to_three_and_back_to_two_others(cluster: AzimuthCluster) -> None:
@@ -52,7 +50,7 @@ def test_from_two_shards_to_three_and_back_to_two_others(cluster: AzimuthCluster
 
 def test_an_interrupted_addition_is_finished_by_the_same_command(cluster: AzimuthCluster) -> None:
     launcher = Launcher(cluster.directory)
-    argv = [sys.executable, "-P", "-m", "azimuth.cli.main", "shard", "add", "--dir", str(cluster.directory)]
+    argv = [*AZIMUTH, "shard", "add", "--dir", str(cluster.directory)]
     first = subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     wait_until(lambda: '"0003"' in launcher.config_path.read_text(), "the shard is described")
     first.kill()

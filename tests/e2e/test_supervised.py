@@ -1,12 +1,9 @@
 """`azimuth node run`: one node in the foreground, as a supervisor keeps it."""
 
 import json
-import shutil
 import signal
 import socket
 import subprocess
-import sys
-import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -18,6 +15,7 @@ from azimuth.cluster.control.up import DEFAULT_AZS, DEFAULT_REPLICAS, UpOptions,
 from azimuth.cluster.runtime.config import load, save
 from azimuth.cluster.runtime.processes import family, identify, is_alive, kill_families
 from tests.e2e.conftest import wait_until
+from tests.programs import AZIMUTH, run_azimuth
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.e2e
@@ -27,13 +25,11 @@ StartNode = Callable[..., "subprocess.Popen[str]"]
 
 
 @pytest.fixture
-def directory() -> Iterator[Path]:
+def directory(short_path: Path) -> Path:
     """A short path that holds a cluster.toml of one shard, and nothing else."""
-    path = Path(tempfile.mkdtemp(prefix="azsup-"))
     port = free_base_port(1, DEFAULT_REPLICAS, DEFAULT_AZS)
-    save(plan(UpOptions(shards=1, port=port)), path / "cluster.toml")
-    yield path
-    shutil.rmtree(path, ignore_errors=True)
+    save(plan(UpOptions(shards=1, port=port)), short_path / "cluster.toml")
+    return short_path
 
 
 @pytest.fixture
@@ -43,10 +39,7 @@ def start_node(directory: Path) -> Iterator[StartNode]:
     def start(*arguments: str, node: str = NODE) -> "subprocess.Popen[str]":
         config = str(directory / "cluster.toml")
         argv = [
-            sys.executable,
-            "-P",
-            "-m",
-            "azimuth.cli.main",
+            *AZIMUTH,
             "node",
             "run",
             "--config",
@@ -139,17 +132,12 @@ def test_a_placement_that_cannot_lose_a_zone_is_refused(directory: Path, start_n
     assert sorted(file.name for file in directory.iterdir()) == ["cluster.toml", "stderr"]
 
 
-def azimuth(directory: Path, *words: str) -> "subprocess.CompletedProcess[str]":
-    argv = [sys.executable, "-P", "-m", "azimuth.cli.main", *words, "--dir", str(directory)]
-    return subprocess.run(argv, capture_output=True, text=True)
-
-
 def test_commands_leave_the_supervisor_its_nodes_and_replace_them(
     directory: Path, start_node: StartNode
 ) -> None:
     for node in ("0001-001", "0001-002", "0001-003"):
         start_node("--new", node=node)
-    assert azimuth(directory, "status", "--wait").returncode == 0
+    assert run_azimuth(directory, "status", "--wait").returncode == 0
     refused = (
         "az kill az-a",
         "node pause 0001-001",
@@ -160,13 +148,13 @@ def test_commands_leave_the_supervisor_its_nodes_and_replace_them(
         "upgrade",
     )
     for words in refused:
-        done = azimuth(directory, *words.split())
+        done = run_azimuth(directory, *words.split())
         assert done.returncode == 1 and "a supervisor runs 0001-00" in done.stderr, words
-    assert "a supervisor runs 0001-001" in azimuth(directory, "logs", "0001-001").stderr
+    assert "a supervisor runs 0001-001" in run_azimuth(directory, "logs", "0001-001").stderr
 
     argv = ["node", "replace", "0001-003", "--host", "127.0.0.1"]
     with ThreadPoolExecutor(1) as thread:
-        replaced = thread.submit(azimuth, directory, *argv)
+        replaced = thread.submit(run_azimuth, directory, *argv)
         wait_until(lambda: "joining" in (directory / "cluster.toml").read_text(), "the newcomer is described")
         start_node("--new", node="0001-004")
         done = replaced.result()
@@ -181,8 +169,8 @@ def test_a_new_member_on_a_mistyped_host_is_given_up_for_the_right_one(
 ) -> None:
     for node in ("0001-001", "0001-002", "0001-003"):
         start_node("--new", node=node)
-    assert azimuth(directory, "status", "--wait").returncode == 0
-    argv = [sys.executable, "-P", "-m", "azimuth.cli.main", "replica", "add", "0001", "--dir", str(directory)]
+    assert run_azimuth(directory, "status", "--wait").returncode == 0
+    argv = [*AZIMUTH, "replica", "add", "0001", "--dir", str(directory)]
     for host, nodes in (("127.0.0.2", ()), ("127.0.0.1", ("0001-005", "0001-006"))):
         with subprocess.Popen([*argv, "--host", f"az-a={host}"], stderr=subprocess.PIPE, text=True) as adding:
             try:
@@ -199,17 +187,17 @@ def test_a_new_member_on_a_mistyped_host_is_given_up_for_the_right_one(
 def test_supervised_nodes_are_encrypted_one_after_the_other(directory: Path, start_node: StartNode) -> None:
     """What the command says is what has to be done; here all hosts are this one."""
     running = {node: start_node("--new", node=node) for node in ("0001-001", "0001-002", "0001-003")}
-    assert azimuth(directory, "status", "--wait").returncode == 0
-    assert "name a key that all their hosts have" in azimuth(directory, "keys", "enable").stderr
+    assert run_azimuth(directory, "status", "--wait").returncode == 0
+    assert "name a key that all their hosts have" in run_azimuth(directory, "keys", "enable").stderr
     key = directory / "master.keys"
-    done = azimuth(directory, "keys", "enable", "--key", f"file:{key}")
+    done = run_azimuth(directory, "keys", "enable", "--key", f"file:{key}")
     assert done.returncode == 0, done.stderr
     assert f"copy {directory / 'hosts' / '127.0.0.1'}/* to /etc/azimuth on 127.0.0.1" in done.stdout
     assert f"copy {key} to the same place on every host" in done.stdout
-    assert azimuth(directory, "keys", "status").stdout.count("not encrypted") == 3
+    assert run_azimuth(directory, "keys", "status").stdout.count("not encrypted") == 3
     for node, process in running.items():
         process.terminate()
         assert process.wait(DEADLINE_S) == 0
         start_node(node=node)
-        assert azimuth(directory, "status", "--wait").returncode == 0
-    assert azimuth(directory, "keys", "status").stdout.count(": encrypted") == 3
+        assert run_azimuth(directory, "status", "--wait").returncode == 0
+    assert run_azimuth(directory, "keys", "status").stdout.count(": encrypted") == 3

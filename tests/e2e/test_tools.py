@@ -3,7 +3,6 @@
 import shutil
 import signal
 import subprocess
-import sys
 import urllib.request
 from typing import Any
 
@@ -13,6 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
 from tests.e2e.conftest import RunningCluster, wait_until
+from tests.programs import AZIMUTH
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.e2e
@@ -106,7 +106,7 @@ def test_prometheus_gets_what_all_nodes_count(cluster: RunningCluster) -> None:
     dead = next(node for node in cluster.launcher.node_ids() if node != primary)
     cluster.launcher.kill([dead])
     port = free_base_port(1, 2, DEFAULT_AZS)
-    argv = [sys.executable, "-P", "-m", "azimuth.cli.main", "metrics", "--port", str(port)]
+    argv = [*AZIMUTH, "metrics", "--port", str(port)]
     server = subprocess.Popen([*argv, "--dir", str(cluster.launcher.directory)], stderr=subprocess.PIPE)
     try:
         assert server.stderr is not None

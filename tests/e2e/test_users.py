@@ -3,7 +3,6 @@
 import hashlib
 import os
 import subprocess
-import sys
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -17,6 +16,7 @@ from redis.exceptions import AuthenticationError, NoPermissionError
 from azimuth.cluster.runtime.processes import is_alive
 from azimuth.cluster.shard.slots import key_slot
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
+from tests.programs import AZIMUTH
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.e2e
@@ -28,7 +28,7 @@ SECRET = "canary-7f3a-not-to-be-seen"
 def azimuth(cluster: RunningCluster, *words: str, password: str = "") -> "subprocess.CompletedProcess[str]":
     """The command, as a user runs it."""
     return subprocess.run(
-        [sys.executable, "-m", "azimuth.cli.main", *words],
+        [*AZIMUTH, *words],
         input=password,
         capture_output=True,
         text=True,

@@ -2,17 +2,16 @@
 
 import json
 import subprocess
-import sys
 import threading
 from typing import Any
 
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
+from tests.programs import run_azimuth
 from tests.waiting import wait_until
 
 
 def azimuth(cluster: AzimuthCluster, *words: str) -> "subprocess.CompletedProcess[str]":
-    argv = [sys.executable, "-P", "-m", "azimuth.cli.main", *words, "--dir", str(cluster.directory), "--json"]
-    return subprocess.run(argv, capture_output=True, text=True)
+    return run_azimuth(cluster.directory, *words, "--json")
 
 
 def said(done: "subprocess.CompletedProcess[str]") -> Any:

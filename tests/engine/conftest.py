@@ -1,10 +1,13 @@
 """What the contract's tests share."""
 
+import asyncio
+from collections.abc import Iterator
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.engine.driving import KINDS, Play, Story, engines, run
+from tests.engine.driving import KINDS, Maker, engines
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m chooses
@@ -17,14 +20,23 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(params=KINDS)
-def play(request: pytest.FixtureRequest, tmp_path: Path) -> Play:
-    """Runs a story with engines of one kind."""
+def kind(request: pytest.FixtureRequest) -> str:
+    return request.param
 
-    def play_it(story: Story) -> None:
-        async def whole() -> None:
-            async with engines(request.param, tmp_path) as make:
-                await story(make)
 
-        run(whole())
+@pytest.fixture
+def make(runner: asyncio.Runner, kind: str, tmp_path: Path) -> Iterator[Maker]:
+    """Boots engines. The test runs once for each kind."""
+    yield from _maker(runner, kind, tmp_path)
 
-    return play_it
+
+@pytest.fixture
+def make_valkey(runner: asyncio.Runner, tmp_path: Path) -> Iterator[Maker]:
+    """Boots real Valkey processes."""
+    yield from _maker(runner, "valkey", tmp_path)
+
+
+def _maker(runner: asyncio.Runner, kind: str, directory: Path) -> Iterator[Maker]:
+    stack = AsyncExitStack()
+    yield runner.run(stack.enter_async_context(engines(kind, directory)))
+    runner.run(stack.aclose())

@@ -153,8 +153,6 @@ def run(test: Coroutine[Any, Any, None]) -> None:
 
 
 Maker = Callable[..., Awaitable[tuple[Engine, Recorder]]]
-Story = Callable[[Maker], Awaitable[None]]
-Play = Callable[[Story], None]  # a fixture: runs a story with engines of one kind
 
 
 @asynccontextmanager
@@ -263,3 +261,10 @@ async def digest_of(engine: Engine, *, last: bool = False) -> tuple[int, str]:
     ask = engine.ask_last_digest if last else engine.ask_digest
     ask(lambda offset, digest: answer.set_result((offset, digest)))
     return await asyncio.wait_for(answer, DEADLINE_S)
+
+
+def fake_engine(directory: Path, output: str) -> Path:
+    path = directory / "fake"
+    path.write_text(f"#!/bin/sh\necho '{output}'\n")
+    path.chmod(0o755)
+    return path

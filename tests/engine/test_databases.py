@@ -10,7 +10,6 @@ from azimuth.cluster.types import Offset
 from tests.engine.driving import (
     Client,
     Maker,
-    Play,
     Recorder,
     digest_of,
     dumped,
@@ -47,99 +46,82 @@ async def values(engine: Engine, key: str = "k") -> dict[int, bytes]:
     return found
 
 
-def test_effects_name_the_database_where_it_changes(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        engine, recorder, zero = await new_primary(make)
-        three = Client(engine)
-        assert await three.call("SELECT", 3) == b"OK"
-        assert str(await three.call("SELECT", DATABASES)) == "ERR DB index is out of range"
-        for client in (three, three, zero):
-            await client.call("INCR", "n")
-        for words in (("MULTI",), ("INCR", "n"), ("SELECT", 5), ("INCR", "n"), ("EXEC",), ("INCR", "n")):
-            await three.call(*words)
-        stream = await settled(recorder, zero)
-        multi, three_again = pack("MULTI"), pack("SELECT", 3)
-        before = pack("SELECT", 3) + 2 * pack("INCR", "n") + pack("SELECT", 0) + pack("INCR", "n")
-        after = pack("INCR", "n") + pack("SELECT", 5) + pack("INCR", "n") + pack("EXEC") + pack("INCR", "n")
-        # Redis selects the first one in front of the transaction.
-        assert stream in (before + multi + three_again + after, before + three_again + multi + after)
-        assert await values(engine, "n") == {0: b"1", 3: b"3", 5: b"2"}
-        other, _ = await fed(make, stream)
-        assert await values(other, "n") == {0: b"1", 3: b"3", 5: b"2"}
-        assert await digest_of(other) == await digest_of(engine)
-
-    play(story)
+async def test_effects_name_the_database_where_it_changes(make: Maker) -> None:
+    engine, recorder, zero = await new_primary(make)
+    three = Client(engine)
+    assert await three.call("SELECT", 3) == b"OK"
+    assert str(await three.call("SELECT", DATABASES)) == "ERR DB index is out of range"
+    for client in (three, three, zero):
+        await client.call("INCR", "n")
+    for words in (("MULTI",), ("INCR", "n"), ("SELECT", 5), ("INCR", "n"), ("EXEC",), ("INCR", "n")):
+        await three.call(*words)
+    stream = await settled(recorder, zero)
+    multi, three_again = pack("MULTI"), pack("SELECT", 3)
+    before = pack("SELECT", 3) + 2 * pack("INCR", "n") + pack("SELECT", 0) + pack("INCR", "n")
+    after = pack("INCR", "n") + pack("SELECT", 5) + pack("INCR", "n") + pack("EXEC") + pack("INCR", "n")
+    # Redis selects the first one in front of the transaction.
+    assert stream in (before + multi + three_again + after, before + three_again + multi + after)
+    assert await values(engine, "n") == {0: b"1", 3: b"3", 5: b"2"}
+    other, _ = await fed(make, stream)
+    assert await values(other, "n") == {0: b"1", 3: b"3", 5: b"2"}
+    assert await digest_of(other) == await digest_of(engine)
 
 
-def test_a_key_expires_in_its_own_database(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        engine, recorder, zero = await new_primary(make)
-        three = Client(engine)
-        await three.call("SELECT", 3)
-        await zero.call("SET", "k", "stays")
-        await three.call("SET", "k", "goes", "PX", 1)
-        await asyncio.sleep(0.005)
-        assert await three.call("GET", "k") is None
-        assert await values(engine) == {0: b"stays"}
-        other, _ = await fed(make, await settled(recorder, zero))
-        assert await values(other) == {0: b"stays"}
-
-    play(story)
+async def test_a_key_expires_in_its_own_database(make: Maker) -> None:
+    engine, recorder, zero = await new_primary(make)
+    three = Client(engine)
+    await three.call("SELECT", 3)
+    await zero.call("SET", "k", "stays")
+    await three.call("SET", "k", "goes", "PX", 1)
+    await asyncio.sleep(0.005)
+    assert await three.call("GET", "k") is None
+    assert await values(engine) == {0: b"stays"}
+    other, _ = await fed(make, await settled(recorder, zero))
+    assert await values(other) == {0: b"stays"}
 
 
-def test_a_feed_that_broke_goes_on_in_its_database(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        engine, recorder = await fed(make)
-        break_feed(engine)
-        assert await recorder.until_event("feed_requested") == ("feed_requested", len(IN_THREE))
-        engine.feed_continue(Offset(len(IN_THREE)))
-        engine.feed(MORE)
-        await until_offset(engine, recorder, len(IN_THREE + MORE))
-        assert await values(engine) == {0: b"zero", 3: b"three!"}
-
-    play(story)
+async def test_a_feed_that_broke_goes_on_in_its_database(make: Maker) -> None:
+    engine, recorder = await fed(make)
+    break_feed(engine)
+    assert await recorder.until_event("feed_requested") == ("feed_requested", len(IN_THREE))
+    engine.feed_continue(Offset(len(IN_THREE)))
+    engine.feed(MORE)
+    await until_offset(engine, recorder, len(IN_THREE + MORE))
+    assert await values(engine) == {0: b"zero", 3: b"three!"}
 
 
 @pytest.mark.parametrize("last_digest", [False, True])
 @pytest.mark.parametrize("encrypted", [False, True])
-def test_an_engine_that_loads_a_snapshot_goes_on_in_its_database(
-    play: Play, last_digest: bool, encrypted: bool
+async def test_an_engine_that_loads_a_snapshot_goes_on_in_its_database(
+    make: Maker, last_digest: bool, encrypted: bool
 ) -> None:
     """As a node makes one: the digest comes before the dump."""
-
-    async def story(make: Maker) -> None:
-        options = {"keys": file_keys()} if encrypted else {}
-        first, _ = await fed(make, **options)
-        digest = await digest_of(first, last=last_digest)
-        assert await dumped(first, "one") == ""
-        second, recorder = await make(**options)
-        await recorder.until_event("feed_requested", None)
-        second.feed_full(Offset(len(IN_THREE)), "one")
-        await until_offset(second, recorder, len(IN_THREE))
-        assert await digest_of(second) == digest
-        second.feed(MORE)
-        await until_offset(second, recorder, len(IN_THREE + MORE))
-        assert await values(second) == {0: b"zero", 3: b"three!"}
-
-    play(story)
+    options = {"keys": file_keys()} if encrypted else {}
+    first, _ = await fed(make, **options)
+    digest = await digest_of(first, last=last_digest)
+    assert await dumped(first, "one") == ""
+    second, recorder = await make(**options)
+    await recorder.until_event("feed_requested", None)
+    second.feed_full(Offset(len(IN_THREE)), "one")
+    await until_offset(second, recorder, len(IN_THREE))
+    assert await digest_of(second) == digest
+    second.feed(MORE)
+    await until_offset(second, recorder, len(IN_THREE + MORE))
+    assert await values(second) == {0: b"zero", 3: b"three!"}
 
 
-def test_a_new_primary_says_where_it_is(play: Play) -> None:
+async def test_a_new_primary_says_where_it_is(make: Maker) -> None:
     """Whoever was one before may stand anywhere."""
-
-    async def story(make: Maker) -> None:
-        engine, recorder = await fed(make)
-        await promoted(engine, recorder)
-        client = Client(engine)
-        await client.call("SELECT", 3)
-        await client.call("APPEND", "k", "!")
-        assert await settled(recorder, client) == pack("SELECT", 3) + MORE
-        engine.demote()
-        at = recorder.position
-        assert await recorder.until_event("feed_requested") == ("feed_requested", at)
-        engine.feed_continue(Offset(at))
-        engine.feed(pack("SELECT", 3) + MORE)
-        await until_offset(engine, recorder, at + len(pack("SELECT", 3) + MORE))
-        assert await values(engine) == {0: b"zero", 3: b"three!!"}
-
-    play(story)
+    engine, recorder = await fed(make)
+    await promoted(engine, recorder)
+    client = Client(engine)
+    await client.call("SELECT", 3)
+    await client.call("APPEND", "k", "!")
+    assert await settled(recorder, client) == pack("SELECT", 3) + MORE
+    engine.demote()
+    at = recorder.position
+    assert await recorder.until_event("feed_requested") == ("feed_requested", at)
+    engine.feed_continue(Offset(at))
+    engine.feed(pack("SELECT", 3) + MORE)
+    await until_offset(engine, recorder, at + len(pack("SELECT", 3) + MORE))
+    assert await values(engine) == {0: b"zero", 3: b"three!!"}

@@ -5,7 +5,6 @@ that is gone goes nowhere, and must not be taken for the answer to the next requ
 """
 
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
@@ -19,14 +18,11 @@ from tests.engine.driving import (
     KINDS,
     Client,
     Maker,
-    Play,
     Recorder,
-    engines,
     feed_empty,
     new_primary,
     pack,
     promoted,
-    run,
     until_offset,
 )
 
@@ -83,95 +79,77 @@ async def wiped(engine: Engine, recorder: Recorder) -> None:
     assert recorder.log == []
 
 
-def test_a_primary_has_no_feed_that_could_break(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        engine, recorder, client = await new_primary(make)
-        await client.call("SET", "k", 1)
-        offset = await client.role_offset()
-        break_feed(engine)
-        engine.demote()
-        assert await recorder.until_event("feed_requested") == ("feed_requested", offset)
-        engine.feed_continue(Offset(offset))
+async def test_a_primary_has_no_feed_that_could_break(make: Maker) -> None:
+    engine, recorder, client = await new_primary(make)
+    await client.call("SET", "k", 1)
+    offset = await client.role_offset()
+    break_feed(engine)
+    engine.demote()
+    assert await recorder.until_event("feed_requested") == ("feed_requested", offset)
+    engine.feed_continue(Offset(offset))
+    engine.feed(SECOND)
+    await until_offset(engine, recorder, offset + len(SECOND))
+    assert recorder.log == []
+
+
+async def test_bytes_for_a_feed_that_broke_are_not_applied(make: Maker) -> None:
+    engine, recorder = await make()
+    await feed_empty(engine, recorder)
+    engine.feed(FIRST)
+    await until_offset(engine, recorder, len(FIRST))
+
+    def go_on() -> None:
         engine.feed(SECOND)
-        await until_offset(engine, recorder, offset + len(SECOND))
-        assert recorder.log == []
-
-    play(story)
-
-
-def test_bytes_for_a_feed_that_broke_are_not_applied(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        engine, recorder = await make()
-        await feed_empty(engine, recorder)
-        engine.feed(FIRST)
-        await until_offset(engine, recorder, len(FIRST))
-
-        def go_on() -> None:
-            engine.feed(SECOND)
-            engine.feed_continue(Offset(len(FIRST)))
-            engine.feed(SECOND)
-
-        when_lost(recorder, go_on)
-        break_feed(engine)
-        assert await recorder.until_event("feed_requested") == ("feed_requested", len(FIRST))
         engine.feed_continue(Offset(len(FIRST)))
-        engine.feed(THIRD)
-        await until_offset(engine, recorder, len(FIRST + THIRD))
-        assert await Client(engine).call("GET", "k") == b"3"
-        assert recorder.log == []
+        engine.feed(SECOND)
 
-    play(story)
-
-
-def test_an_offset_asked_while_the_feed_is_down_is_told_when_it_is_up(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        engine, recorder = await make()
-        await feed_empty(engine, recorder)
-        engine.feed(FIRST)
-        await until_offset(engine, recorder, len(FIRST))
-        break_feed(engine)
-        await recorder.until_event("feed_requested", len(FIRST))
-        recorder.offset = -1
-        engine.ask_offset()
-        await Client(engine).call("PING")
-        assert recorder.offset == -1
-        engine.feed_continue(Offset(len(FIRST)))
-        await recorder.until(lambda: recorder.offset == len(FIRST))
-
-    play(story)
+    when_lost(recorder, go_on)
+    break_feed(engine)
+    assert await recorder.until_event("feed_requested") == ("feed_requested", len(FIRST))
+    engine.feed_continue(Offset(len(FIRST)))
+    engine.feed(THIRD)
+    await until_offset(engine, recorder, len(FIRST + THIRD))
+    assert await Client(engine).call("GET", "k") == b"3"
+    assert recorder.log == []
 
 
-def test_an_engine_to_be_wiped_whose_feed_is_down_asks_for_everything(play: Play) -> None:
+async def test_an_offset_asked_while_the_feed_is_down_is_told_when_it_is_up(make: Maker) -> None:
+    engine, recorder = await make()
+    await feed_empty(engine, recorder)
+    engine.feed(FIRST)
+    await until_offset(engine, recorder, len(FIRST))
+    break_feed(engine)
+    await recorder.until_event("feed_requested", len(FIRST))
+    recorder.offset = -1
+    engine.ask_offset()
+    await Client(engine).call("PING")
+    assert recorder.offset == -1
+    engine.feed_continue(Offset(len(FIRST)))
+    await recorder.until(lambda: recorder.offset == len(FIRST))
+
+
+async def test_an_engine_to_be_wiped_whose_feed_is_down_asks_for_everything(make: Maker) -> None:
     """Else it would be fed on, with what nobody committed."""
-
-    async def story(make: Maker) -> None:
-        engine, recorder, _ = await dirty_replica(make)
-        when_lost(recorder, lambda: engine.feed_full(Offset(0), None))
-        break_feed(engine)
-        await wiped(engine, recorder)
-
-    play(story)
+    engine, recorder, _ = await dirty_replica(make)
+    when_lost(recorder, lambda: engine.feed_full(Offset(0), None))
+    break_feed(engine)
+    await wiped(engine, recorder)
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])
-def test_a_late_answer_is_not_taken_for_the_answer_to_a_request_that_was_not_seen(
-    tmp_path: Path, kind: str
+async def test_a_late_answer_is_not_taken_for_the_answer_to_a_request_that_was_not_seen(
+    make: Maker, kind: str
 ) -> None:
     """The engine has asked on a new connection, and the node is about to be told."""
+    engine, recorder, _ = await dirty_replica(make)
+    life = life_of(engine)
+    on_psync = life.on_psync
 
-    async def story() -> None:
-        async with engines(kind, tmp_path) as make:
-            engine, recorder, _ = await dirty_replica(make)
-            life = life_of(engine)
-            on_psync = life.on_psync
+    def then_answer(feed: Feed, replication_id: bytes, position: bytes) -> None:
+        on_psync(feed, replication_id, position)
+        del life.on_psync
+        engine.feed_full(Offset(0), None)
 
-            def then_answer(feed: Feed, replication_id: bytes, position: bytes) -> None:
-                on_psync(feed, replication_id, position)
-                del life.on_psync
-                engine.feed_full(Offset(0), None)
-
-            life.on_psync = then_answer  # type: ignore[method-assign]
-            break_feed(engine)
-            await wiped(engine, recorder)
-
-    run(story())
+    life.on_psync = then_answer  # type: ignore[method-assign]
+    break_feed(engine)
+    await wiped(engine, recorder)

@@ -3,7 +3,6 @@
 import itertools
 from collections import deque
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -17,7 +16,7 @@ from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.model.reading import CommandReader, cut_whole, pack
 from azimuth.cluster.sim.model.replies import encode
 from azimuth.cluster.types import Offset
-from tests.engine.driving import engines, run
+from tests.engine.driving import Maker
 
 
 class HandClock:
@@ -103,22 +102,18 @@ class Bench:
         return replies, send
 
 
-def test_the_command_table_is_valkeys_word_for_word(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with engines("valkey", tmp_path) as make:
-            _, recorder = await make()
-            assert isinstance(recorder.command_table, list)
-            real = {entry[0]: entry for entry in recorder.command_table}
-            for entry in COMMAND_TABLE:
-                name = entry[0]
-                assert isinstance(name, bytes)
-                assert entry[:9] == real[name][:9]
-                inner = {sub[0]: sub for sub in real[name][9]}
-                assert isinstance(entry[9], list)
-                for sub in entry[9]:
-                    assert sub == inner[sub[0]]
-
-    run(story())
+async def test_the_command_table_is_valkeys_word_for_word(valkey: Maker) -> None:
+    _, recorder = await valkey()
+    assert isinstance(recorder.command_table, list)
+    real = {entry[0]: entry for entry in recorder.command_table}
+    for entry in COMMAND_TABLE:
+        name = entry[0]
+        assert isinstance(name, bytes)
+        assert entry[:9] == real[name][:9]
+        inner = {sub[0]: sub for sub in real[name][9]}
+        assert isinstance(entry[9], list)
+        for sub in entry[9]:
+            assert sub == inner[sub[0]]
 
 
 def test_every_handler_is_in_the_table() -> None:

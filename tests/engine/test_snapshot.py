@@ -13,7 +13,6 @@ from azimuth.cluster.types import Offset
 from tests.engine.driving import (
     Client,
     Maker,
-    Play,
     Recorder,
     digest_of,
     dumped,
@@ -76,157 +75,122 @@ async def loaded(make: Maker, name: str, offset: int) -> tuple[Engine, Recorder]
     return engine, recorder
 
 
-def snapshot_file(play: Play, tmp_path: Path) -> Path:
-    """A good one."""
-
-    async def story(make: Maker) -> None:
-        engine, _ = await fed(make)
-        assert await dumped(engine, "good") == ""
-
-    play(story)
-    return snapshots_beside(tmp_path / "0") / "good"
-
-
-def test_what_was_dumped_is_loaded_whole_and_fed_on(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        first, first_recorder = await fed(make)
-        before = await digest_of(first)
-        assert await dumped(first, "one") == ""
-        assert await digest_of(first) == before
-        at = BEGIN + len(STREAM)
-        second, recorder = await loaded(make, "one", at)
-        assert await digest_of(second) == before
-        for engine in (first, second):
-            engine.feed(MORE)
-        await until_offset(first, first_recorder, at + len(MORE))
-        await until_offset(second, recorder, at + len(MORE))
-        assert await digest_of(second) == await digest_of(first)
-        await promoted(second, recorder)
-        assert recorder.start == at + len(MORE)
-        client = Client(second)
-        assert await client.call("LRANGE", "list", 0, -1) == [b"a", b"", b"b", b"c"]
-        assert await client.call("GET", "string") == b"\x00\r\n\xff"
-        assert await client.call("GET", "number") == b"12346"
-        assert await client.call("TTL", "later") > 10**6
-        assert recorder.log == []
-
-    play(story)
+async def test_what_was_dumped_is_loaded_whole_and_fed_on(make: Maker) -> None:
+    first, first_recorder = await fed(make)
+    before = await digest_of(first)
+    assert await dumped(first, "one") == ""
+    assert await digest_of(first) == before
+    at = BEGIN + len(STREAM)
+    second, recorder = await loaded(make, "one", at)
+    assert await digest_of(second) == before
+    for engine in (first, second):
+        engine.feed(MORE)
+    await until_offset(first, first_recorder, at + len(MORE))
+    await until_offset(second, recorder, at + len(MORE))
+    assert await digest_of(second) == await digest_of(first)
+    await promoted(second, recorder)
+    assert recorder.start == at + len(MORE)
+    client = Client(second)
+    assert await client.call("LRANGE", "list", 0, -1) == [b"a", b"", b"b", b"c"]
+    assert await client.call("GET", "string") == b"\x00\r\n\xff"
+    assert await client.call("GET", "number") == b"12346"
+    assert await client.call("TTL", "later") > 10**6
+    assert recorder.log == []
 
 
-def test_effects_follow_the_snapshot_without_waiting(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        first, first_recorder = await fed(make)
-        assert await dumped(first, "one") == ""
-        first.feed(MORE)
-        at = BEGIN + len(STREAM)
-        await until_offset(first, first_recorder, at + len(MORE))
-        second, recorder = await make()
+async def test_effects_follow_the_snapshot_without_waiting(make: Maker) -> None:
+    first, first_recorder = await fed(make)
+    assert await dumped(first, "one") == ""
+    first.feed(MORE)
+    at = BEGIN + len(STREAM)
+    await until_offset(first, first_recorder, at + len(MORE))
+    second, recorder = await make()
+    await recorder.until_event("feed_requested", None)
+    second.feed_full(Offset(at), "one")
+    assert second.feed_full_up()
+    second.feed(MORE)
+    second.feed(MORE[:0])
+    await recorder.until_event("feed_drained")
+    assert not second.feed_full_up()
+    await until_offset(second, recorder, at + len(MORE))
+    assert await digest_of(second) == await digest_of(first)
+
+
+async def test_an_engine_may_be_promoted_in_the_same_breath_as_it_is_given_a_snapshot(make: Maker) -> None:
+    first, _ = await fed(make)
+    assert await dumped(first, "one") == ""
+    second, recorder = await make()
+    await recorder.until_event("feed_requested", None)
+    second.feed_full(Offset(77), "one")
+    second.promote()
+    await recorder.until_event("promoted", 77)
+    assert await Client(second).call("DBSIZE") > 300
+
+
+async def test_a_primary_may_be_dumped(make: Maker) -> None:
+    first, _, client = await new_primary(make)
+    await client.call("SET", "k", "v")
+    offset = await client.role_offset()
+    assert await dumped(first, "one") == ""
+    second, _ = await loaded(make, "one", offset)
+    assert await digest_of(second) == await digest_of(first)
+
+
+async def test_an_empty_data_set_has_a_snapshot_too(make: Maker) -> None:
+    engine, recorder = await make()
+    await feed_empty(engine, recorder)
+    assert await dumped(engine, "one") == ""
+    assert await dumped(engine, "one") == ""  # in place of it
+    second, _ = await loaded(make, "one", 5)
+    assert await digest_of(second) == (5, "0" * 40) or isinstance(second, ModelEngine)
+    assert await Client(second).call("DBSIZE") == 0
+
+
+async def test_a_snapshot_takes_the_place_of_what_the_engine_held(make: Maker) -> None:
+    first, _ = await fed(make)
+    assert await dumped(first, "one") == ""
+    second, recorder, client = await new_primary(make)
+    await client.call("SET", "never-committed", 1)
+    offset = await client.role_offset()
+    second.demote()
+    await recorder.until_event("feed_requested", offset)
+    at = BEGIN + len(STREAM)
+    second.feed_full(Offset(at), "one")
+    await until_offset(second, recorder, at)
+    assert await digest_of(second) == await digest_of(first)
+    assert await Client(second).call("EXISTS", "never-committed") == 0
+
+
+async def test_a_feed_that_breaks_before_the_snapshot_is_loaded_is_asked_for_again(make: Maker) -> None:
+    first, _ = await fed(make)
+    assert await dumped(first, "one") == ""
+    second, recorder = await make()
+    at = BEGIN + len(STREAM)
+    for _ in range(2):
         await recorder.until_event("feed_requested", None)
         second.feed_full(Offset(at), "one")
-        assert second.feed_full_up()
         second.feed(MORE)
-        second.feed(MORE[:0])
-        await recorder.until_event("feed_drained")
-        assert not second.feed_full_up()
-        await until_offset(second, recorder, at + len(MORE))
-        assert await digest_of(second) == await digest_of(first)
-
-    play(story)
-
-
-def test_an_engine_may_be_promoted_in_the_same_breath_as_it_is_given_a_snapshot(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        first, _ = await fed(make)
-        assert await dumped(first, "one") == ""
-        second, recorder = await make()
-        await recorder.until_event("feed_requested", None)
-        second.feed_full(Offset(77), "one")
-        second.promote()
-        await recorder.until_event("promoted", 77)
-        assert await Client(second).call("DBSIZE") > 300
-
-    play(story)
+        if isinstance(second, ModelEngine):
+            second._feed = None  # in the middle: what is under way is lost
+            second._connect_feed()
+        else:
+            break_feed(second)
+    await recorder.until_event("feed_requested", None)
+    second.feed_full(Offset(at), "one")
+    await until_offset(second, recorder, at)
+    assert await digest_of(second) == await digest_of(first)
 
 
-def test_a_primary_may_be_dumped(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        first, _, client = await new_primary(make)
-        await client.call("SET", "k", "v")
-        offset = await client.role_offset()
-        assert await dumped(first, "one") == ""
-        second, _ = await loaded(make, "one", offset)
-        assert await digest_of(second) == await digest_of(first)
-
-    play(story)
-
-
-def test_an_empty_data_set_has_a_snapshot_too(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        engine, recorder = await make()
-        await feed_empty(engine, recorder)
-        assert await dumped(engine, "one") == ""
-        assert await dumped(engine, "one") == ""  # in place of it
-        second, _ = await loaded(make, "one", 5)
-        assert await digest_of(second) == (5, "0" * 40) or isinstance(second, ModelEngine)
-        assert await Client(second).call("DBSIZE") == 0
-
-    play(story)
-
-
-def test_a_snapshot_takes_the_place_of_what_the_engine_held(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        first, _ = await fed(make)
-        assert await dumped(first, "one") == ""
-        second, recorder, client = await new_primary(make)
-        await client.call("SET", "never-committed", 1)
-        offset = await client.role_offset()
-        second.demote()
-        await recorder.until_event("feed_requested", offset)
-        at = BEGIN + len(STREAM)
-        second.feed_full(Offset(at), "one")
-        await until_offset(second, recorder, at)
-        assert await digest_of(second) == await digest_of(first)
-        assert await Client(second).call("EXISTS", "never-committed") == 0
-
-    play(story)
-
-
-def test_a_feed_that_breaks_before_the_snapshot_is_loaded_is_asked_for_again(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        first, _ = await fed(make)
-        assert await dumped(first, "one") == ""
-        second, recorder = await make()
-        at = BEGIN + len(STREAM)
-        for _ in range(2):
-            await recorder.until_event("feed_requested", None)
-            second.feed_full(Offset(at), "one")
-            second.feed(MORE)
-            if isinstance(second, ModelEngine):
-                second._feed = None  # in the middle: what is under way is lost
-                second._connect_feed()
-            else:
-                break_feed(second)
-        await recorder.until_event("feed_requested", None)
-        second.feed_full(Offset(at), "one")
-        await until_offset(second, recorder, at)
-        assert await digest_of(second) == await digest_of(first)
-
-    play(story)
-
-
-def test_a_snapshot_that_is_not_there_is_the_end(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        engine, recorder = await make()
-        await recorder.until_event("feed_requested", None)
-        engine.feed_full(Offset(5), "nowhere")
-        engine.ask_offset()
-        _, reason = await recorder.until_event("died")
-        assert "nowhere" in str(reason) and "No such file" in str(reason)
-        assert recorder.offset == 0
-        engine.boot()
-        await recorder.until_event("feed_requested", None)
-
-    play(story)
+async def test_a_snapshot_that_is_not_there_is_the_end(make: Maker) -> None:
+    engine, recorder = await make()
+    await recorder.until_event("feed_requested", None)
+    engine.feed_full(Offset(5), "nowhere")
+    engine.ask_offset()
+    _, reason = await recorder.until_event("died")
+    assert "nowhere" in str(reason) and "No such file" in str(reason)
+    assert recorder.offset == 0
+    engine.boot()
+    await recorder.until_event("feed_requested", None)
 
 
 DAMAGES: dict[str, Callable[[bytes], bytes]] = {
@@ -250,39 +214,34 @@ def flipped(raw: bytes, at: int) -> bytes:
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_a_damaged_snapshot_is_the_end(play: Play, tmp_path: Path, damage: str) -> None:
-    good = snapshot_file(play, tmp_path)
-
-    async def story(make: Maker) -> None:
-        good.with_name("bad").write_bytes(DAMAGES[damage](good.read_bytes()))
-        engine, recorder = await make()
-        while True:
-            event = await recorder.until_event()
-            if event[0] == "died":
-                break
-            if event == ("feed_requested", None):
-                engine.feed_full(Offset(5), "bad")
-                engine.feed(MORE)
-                engine.ask_offset()
-        assert "bad" in str(event[1]), event
-        assert recorder.offset == 0
-
-    play(story)
+async def test_a_damaged_snapshot_is_the_end(make: Maker, tmp_path: Path, damage: str) -> None:
+    writer, _ = await fed(make)
+    assert await dumped(writer, "good") == ""
+    good = snapshots_beside(tmp_path / "0") / "good"
+    good.with_name("bad").write_bytes(DAMAGES[damage](good.read_bytes()))
+    engine, recorder = await make()
+    while True:
+        event = await recorder.until_event()
+        if event[0] == "died":
+            break
+        if event == ("feed_requested", None):
+            engine.feed_full(Offset(5), "bad")
+            engine.feed(MORE)
+            engine.ask_offset()
+    assert "bad" in str(event[1]), event
+    assert recorder.offset == 0
 
 
-def test_where_no_file_can_be_written_a_dump_says_so_and_the_engine_lives_on(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        engine, recorder = await fed(make)
-        where = places(engine)
-        for snapshot in where.iterdir():
-            snapshot.unlink()
-        where.rmdir()
-        assert "one" in await dumped(engine, "one")
-        where.mkdir()
-        assert await dumped(engine, "one") == ""
-        assert recorder.log == []
-
-    play(story)
+async def test_where_no_file_can_be_written_a_dump_says_so_and_the_engine_lives_on(make: Maker) -> None:
+    engine, recorder = await fed(make)
+    where = places(engine)
+    for snapshot in where.iterdir():
+        snapshot.unlink()
+    where.rmdir()
+    assert "one" in await dumped(engine, "one")
+    where.mkdir()
+    assert await dumped(engine, "one") == ""
+    assert recorder.log == []
 
 
 def places(engine: Engine) -> Path:
@@ -294,28 +253,22 @@ def places(engine: Engine) -> Path:
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "/etc/passwd", "a\0b"])
-def test_names_lead_nowhere_else(play: Play, name: str) -> None:
-    async def story(make: Maker) -> None:
-        engine, _ = await fed(make)
-        with pytest.raises(EngineError):
-            engine.feed_full(Offset(0), name)
-        with pytest.raises(EngineError):
-            engine.dump(name, lambda reason: None)
-
-    play(story)
+async def test_names_lead_nowhere_else(make: Maker, name: str) -> None:
+    engine, _ = await fed(make)
+    with pytest.raises(EngineError):
+        engine.feed_full(Offset(0), name)
+    with pytest.raises(EngineError):
+        engine.dump(name, lambda reason: None)
 
 
-def test_a_killed_engine_does_not_answer_a_dump(play: Play) -> None:
-    async def story(make: Maker) -> None:
-        engine, recorder = await fed(make)
-        answers: list[str] = []
-        engine.dump("one", answers.append)
-        engine.kill()
-        engine.boot()
-        await recorder.until_event("feed_requested", None)
-        engine.feed_full(Offset(5), None)
-        await until_offset(engine, recorder, 5)
-        assert answers == []
-        assert await Client(engine).call("DBSIZE") == 0
-
-    play(story)
+async def test_a_killed_engine_does_not_answer_a_dump(make: Maker) -> None:
+    engine, recorder = await fed(make)
+    answers: list[str] = []
+    engine.dump("one", answers.append)
+    engine.kill()
+    engine.boot()
+    await recorder.until_event("feed_requested", None)
+    engine.feed_full(Offset(5), None)
+    await until_offset(engine, recorder, 5)
+    assert answers == []
+    assert await Client(engine).call("DBSIZE") == 0

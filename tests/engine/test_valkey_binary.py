@@ -9,13 +9,7 @@ import pytest
 from azimuth.cluster.control.engine_trial import try_engine
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.runtime.valkey_binary import check_engine, checked_version, find_engine
-
-
-def fake_engine(directory: Path, output: str) -> Path:
-    path = directory / "fake"
-    path.write_text(f"#!/bin/sh\necho '{output}'\n")
-    path.chmod(0o755)
-    return path
+from tests.engine.driving import fake_engine
 
 
 def test_the_bundled_engine_is_found_and_good() -> None:

@@ -226,7 +226,7 @@ def redis_8() -> list[Path]:
     return [Path(falkordb_bin.get_redis_server())]
 
 
-def test_fields_that_expire_are_in_a_snapshot_of_valkey(tmp_path: Path) -> None:
+async def test_fields_that_expire_are_in_a_snapshot_of_valkey(tmp_path: Path) -> None:
     """Also those that are past: deleting is the primary's business."""
     stream = b"".join(
         [
@@ -236,44 +236,38 @@ def test_fields_that_expire_are_in_a_snapshot_of_valkey(tmp_path: Path) -> None:
             pack("SET", "past", "v", "PXAT", 1),
         ]
     )
-
-    async def story() -> None:
-        nonlocal stream
-        async with engines("valkey", tmp_path) as make:
-            first, recorder = await make()
-            await feed_empty(first, recorder)
-            first.feed(stream)
+    async with engines("valkey", tmp_path) as make:
+        first, recorder = await make()
+        await feed_empty(first, recorder)
+        first.feed(stream)
+        await until_offset(first, recorder, len(stream))
+        patience_ms, left_ms = 100, 0
+        while left_ms <= 0:  # until it has heard of the end of "b" before that
+            patience_ms *= 2
+            end_ms = int(time.time() * 1000) + patience_ms
+            more = pack("HSET", "h", "b", 2) + pack("HPEXPIREAT", "h", end_ms, "FIELDS", 1, "b")
+            first.feed(more)
+            stream += more
             await until_offset(first, recorder, len(stream))
-            patience_ms, left_ms = 100, 0
-            while left_ms <= 0:  # until it has heard of the end of "b" before that
-                patience_ms *= 2
-                end_ms = int(time.time() * 1000) + patience_ms
-                more = pack("HSET", "h", "b", 2) + pack("HPEXPIREAT", "h", end_ms, "FIELDS", 1, "b")
-                first.feed(more)
-                stream += more
-                await until_offset(first, recorder, len(stream))
-                left_ms = end_ms - int(time.time() * 1000)
-            await asyncio.sleep(left_ms / 1000 + 0.1)  # "b" is past now
-            assert await dumped(first, "one") == ""
-            second, second_recorder = await make()
-            await second_recorder.until_event("feed_requested", None)
-            second.feed_full(Offset(len(stream)), "one")
-            await until_offset(second, second_recorder, len(stream))
-            assert await digest_of(second) == await digest_of(first)
-            more = pack("HPERSIST", "h", "FIELDS", 1, "a") + pack("HDEL", "h", "b") + pack("UNLINK", "past")
-            for engine in (first, second):
-                engine.feed(more)
-            await until_offset(first, recorder, len(stream + more))
-            await until_offset(second, second_recorder, len(stream + more))
-            assert await digest_of(second) == await digest_of(first)
-            assert await Client(second).call("HGETALL", "h") == [b"a", b"1", b"c", b"3"]
-            assert await Client(second).call("DBSIZE") == 1
-
-    run(story())
+            left_ms = end_ms - int(time.time() * 1000)
+        await asyncio.sleep(left_ms / 1000 + 0.1)  # "b" is past now
+        assert await dumped(first, "one") == ""
+        second, second_recorder = await make()
+        await second_recorder.until_event("feed_requested", None)
+        second.feed_full(Offset(len(stream)), "one")
+        await until_offset(second, second_recorder, len(stream))
+        assert await digest_of(second) == await digest_of(first)
+        more = pack("HPERSIST", "h", "FIELDS", 1, "a") + pack("HDEL", "h", "b") + pack("UNLINK", "past")
+        for engine in (first, second):
+            engine.feed(more)
+        await until_offset(first, recorder, len(stream + more))
+        await until_offset(second, second_recorder, len(stream + more))
+        assert await digest_of(second) == await digest_of(first)
+        assert await Client(second).call("HGETALL", "h") == [b"a", b"1", b"c", b"3"]
+        assert await Client(second).call("DBSIZE") == 1
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_the_last_digest_does_not_change_when_something_expires(kind: str, tmp_path: Path) -> None:
+async def test_the_last_digest_does_not_change_when_something_expires(kind: str, make: Maker) -> None:
     """So that one taken before a dump can be compared with one taken after a load, at any later time."""
 
     def stream(expires_ms: int) -> bytes:
@@ -282,126 +276,106 @@ def test_the_last_digest_does_not_change_when_something_expires(kind: str, tmp_p
             words.append(("HPEXPIREAT", "h", expires_ms, "FIELDS", 1, "b"))
         return b"".join(pack(*each) for each in words)
 
-    async def story() -> None:
-        async with engines(kind, tmp_path) as make:
-            fed = []
-            for expires_ms in (LATER_MS, 1_000_000_000_000):  # the second is past, and was always
-                engine, recorder = await make()
-                await feed_empty(engine, recorder)
-                engine.feed(stream(expires_ms))
-                await until_offset(engine, recorder, len(stream(expires_ms)))
-                fed.append((engine, recorder, await digest_of(engine), await digest_of(engine, last=True)))
-            (_, _, before, last_before), (engine, recorder, after, last_after) = fed
-            assert before == last_before
-            if kind == "valkey":
-                assert before == last_after != after, "the engine's own leaves out what has expired"
-            assert await dumped(engine, "one") == ""
-            loaded, recorder_loaded = await make()
-            await recorder_loaded.until_event("feed_requested", None)
-            loaded.feed_full(Offset(last_after[0]), "one")
-            assert await digest_of(loaded, last=True) == last_after
-            events = [event[0] for each in (recorder, recorder_loaded) for event in each.log]
-            assert "feed_lost" not in events and "died" not in events
-
-    run(story())
+    fed = []
+    for expires_ms in (LATER_MS, 1_000_000_000_000):  # the second is past, and was always
+        engine, recorder = await make()
+        await feed_empty(engine, recorder)
+        engine.feed(stream(expires_ms))
+        await until_offset(engine, recorder, len(stream(expires_ms)))
+        fed.append((engine, recorder, await digest_of(engine), await digest_of(engine, last=True)))
+    (_, _, before, last_before), (engine, recorder, after, last_after) = fed
+    assert before == last_before
+    if kind == "valkey":
+        assert before == last_after != after, "the engine's own leaves out what has expired"
+    assert await dumped(engine, "one") == ""
+    loaded, recorder_loaded = await make()
+    await recorder_loaded.until_event("feed_requested", None)
+    loaded.feed_full(Offset(last_after[0]), "one")
+    assert await digest_of(loaded, last=True) == last_after
+    events = [event[0] for each in (recorder, recorder_loaded) for event in each.log]
+    assert "feed_lost" not in events and "died" not in events
 
 
 @pytest.mark.skipif("redis" not in KINDS, reason="no Redis here")
-def test_an_engine_that_does_not_know_the_format_is_ended_with_its_reason(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with engines("valkey", tmp_path) as make:
-            engine, recorder = await make()
-            await feed_empty(engine, recorder)
-            assert await dumped(engine, "new") == ""
-        async with engines("redis", tmp_path) as make:
-            engine, recorder = await make()
-            while (event := await recorder.until_event())[0] != "died":
-                if event == ("feed_requested", None):
-                    engine.feed_full(Offset(5), "new")
-            assert "new" in str(event[1]) and "Can't handle RDB format version 11" in str(event[1])
-
-    run(story())
+async def test_an_engine_that_does_not_know_the_format_is_ended_with_its_reason(tmp_path: Path) -> None:
+    async with engines("valkey", tmp_path) as make:
+        engine, recorder = await make()
+        await feed_empty(engine, recorder)
+        assert await dumped(engine, "new") == ""
+    async with engines("redis", tmp_path) as make:
+        engine, recorder = await make()
+        while (event := await recorder.until_event())[0] != "died":
+            if event == ("feed_requested", None):
+                engine.feed_full(Offset(5), "new")
+        assert "new" in str(event[1]) and "Can't handle RDB format version 11" in str(event[1])
 
 
 # ---------------------------------------------------------------- compared by the node
 
 
 @pytest.mark.parametrize("at", [100, PIECE_BYTES + 5, -3], ids=["first piece", "next piece", "checksum"])
-def test_what_the_node_compares_the_engine_need_not(tmp_path: Path, at: int) -> None:
+async def test_what_the_node_compares_the_engine_need_not(make_valkey: Maker, at: int) -> None:
     """The values are random, so that an engine which compares nothing would take them damaged as well."""
+    engine, _, client = await new_primary(make_valkey)
+    for number in range(3):
+        assert await client.call("SET", f"k{number}", os.urandom(PIECE_BYTES)) == b"OK"
+    assert isinstance(engine, ValkeyEngine)
+    offset, digest = await client.role_offset(), await digest_of(engine)
+    assert await dumped(engine, "good") == ""
+    good = snapshots_beside(engine.directory) / "good"
+    raw = bytearray(good.read_bytes())
+    crc32c = {name: google_crc32c.value(bytes(raw)) for name in ("good", "bad")}
+    raw[at] ^= 1
+    good.with_name("bad").write_bytes(raw)
 
-    async def story() -> None:
-        async with engines("valkey", tmp_path) as make:
-            engine, _, client = await new_primary(make)
-            for number in range(3):
-                assert await client.call("SET", f"k{number}", os.urandom(PIECE_BYTES)) == b"OK"
-            assert isinstance(engine, ValkeyEngine)
-            offset, digest = await client.role_offset(), await digest_of(engine)
-            assert await dumped(engine, "good") == ""
-            good = snapshots_beside(engine.directory) / "good"
-            raw = bytearray(good.read_bytes())
-            crc32c = {name: google_crc32c.value(bytes(raw)) for name in ("good", "bad")}
-            raw[at] ^= 1
-            good.with_name("bad").write_bytes(raw)
+    second, recorder = await make_valkey(crc32c_of=crc32c.__getitem__)
+    await recorder.until_event("feed_requested")
+    second.feed_full(Offset(offset), "good")
+    assert await digest_of(second) == digest
 
-            second, recorder = await make(crc32c_of=crc32c.__getitem__)
-            await recorder.until_event("feed_requested")
-            second.feed_full(Offset(offset), "good")
-            assert await digest_of(second) == digest
-
-            third, recorder = await make(crc32c_of=crc32c.__getitem__)
-            await recorder.until_event("feed_requested")
-            third.feed_full(Offset(offset), "bad")
-            event = await recorder.until_event("died")
-            assert "snapshot bad: is not what its manifest says" in str(event)
-
-    run(story())
+    third, recorder = await make_valkey(crc32c_of=crc32c.__getitem__)
+    await recorder.until_event("feed_requested")
+    third.feed_full(Offset(offset), "bad")
+    event = await recorder.until_event("died")
+    assert "snapshot bad: is not what its manifest says" in str(event)
 
 
 # ---------------------------------------------------------------- large ones
 
 
 @pytest.mark.parametrize("kind", REAL)
-def test_what_takes_long_is_not_taken_for_a_hang(tmp_path: Path, kind: str) -> None:
-    async def story() -> None:
-        async with engines(kind, tmp_path) as make:
-            first, offset = await populated(make, MANY, 100, ping_interval_s=0.02)
-            begun = time.monotonic()
-            before = await digest_of(first)
-            # Less patience than a digest takes: on this machine, whatever its speed.
-            first.hung_after_s = (time.monotonic() - begun) / 2
-            assert await digest_of(first) == before
-            assert await dumped(first, "one") == ""
-            second, recorder = await make(ping_interval_s=0.02)
-            assert isinstance(second, ValkeyEngine)
-            second.hung_after_s = first.hung_after_s
-            await recorder.until_event("feed_requested", None)
-            second.feed_full(Offset(offset), "one")
-            await until_offset(second, recorder, offset)
-            assert await digest_of(second) == before
-            assert recorder.log == [("feed_drained",)]
-
-    run(story())
+async def test_what_takes_long_is_not_taken_for_a_hang(make: Maker, kind: str) -> None:
+    first, offset = await populated(make, MANY, 100, ping_interval_s=0.02)
+    begun = time.monotonic()
+    before = await digest_of(first)
+    # Less patience than a digest takes: on this machine, whatever its speed.
+    first.hung_after_s = (time.monotonic() - begun) / 2
+    assert await digest_of(first) == before
+    assert await dumped(first, "one") == ""
+    second, recorder = await make(ping_interval_s=0.02)
+    assert isinstance(second, ValkeyEngine)
+    second.hung_after_s = first.hung_after_s
+    await recorder.until_event("feed_requested", None)
+    second.feed_full(Offset(offset), "one")
+    await until_offset(second, recorder, offset)
+    assert await digest_of(second) == before
+    assert recorder.log == [("feed_drained",)]
 
 
-def test_an_engine_that_hangs_in_a_dump_is_killed(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with engines("valkey", tmp_path) as make:
-            engine, recorder, client = await new_primary(make, hung_after_s=0.3, ping_interval_s=0.02)
-            await client.call("PING")
-            assert isinstance(engine, ValkeyEngine) and engine.pid is not None
-            answers: list[str] = []
-            os.kill(engine.pid, signal.SIGSTOP)
-            engine._life._long_orders += 1  # type: ignore[union-attr]  # as if a SAVE had just been sent
-            engine.dump("one", answers.append)
-            _, reason = await recorder.until_event("died")
-            assert str(reason).startswith("hung")
-            assert answers == []
-
-    run(story())
+async def test_an_engine_that_hangs_in_a_dump_is_killed(make_valkey: Maker) -> None:
+    engine, recorder, client = await new_primary(make_valkey, hung_after_s=0.3, ping_interval_s=0.02)
+    await client.call("PING")
+    assert isinstance(engine, ValkeyEngine) and engine.pid is not None
+    answers: list[str] = []
+    os.kill(engine.pid, signal.SIGSTOP)
+    engine._life._long_orders += 1  # type: ignore[union-attr]  # as if a SAVE had just been sent
+    engine.dump("one", answers.append)
+    _, reason = await recorder.until_event("died")
+    assert str(reason).startswith("hung")
+    assert answers == []
 
 
-def test_an_engine_that_waits_for_our_disk_is_not_to_blame(tmp_path: Path) -> None:
+async def test_an_engine_that_waits_for_our_disk_is_not_to_blame(make_valkey: Maker) -> None:
     def slowly(send: Send) -> Send:
         def slow_send(connection: int, file: int, position: int, size: int) -> int:
             time.sleep(0.4)
@@ -409,22 +383,18 @@ def test_an_engine_that_waits_for_our_disk_is_not_to_blame(tmp_path: Path) -> No
 
         return slow_send
 
-    async def story() -> None:
-        async with engines("valkey", tmp_path) as make:
-            first, offset = await populated(make, 3000, 1000)
-            assert await dumped(first, "one") == ""
-            second, recorder = await make(hung_after_s=0.2, ping_interval_s=0.02)
-            await recorder.until_event("feed_requested", None)
-            with sending(slowly):
-                second.feed_full(Offset(offset), "one")
-                await until_offset(second, recorder, offset)
-            assert await digest_of(second) == await digest_of(first)
-
-    run(story())
+    first, offset = await populated(make_valkey, 3000, 1000)
+    assert await dumped(first, "one") == ""
+    second, recorder = await make_valkey(hung_after_s=0.2, ping_interval_s=0.02)
+    await recorder.until_event("feed_requested", None)
+    with sending(slowly):
+        second.feed_full(Offset(offset), "one")
+        await until_offset(second, recorder, offset)
+    assert await digest_of(second) == await digest_of(first)
 
 
 @pytest.mark.parametrize("kind", REAL)
-def test_a_feed_that_breaks_in_the_middle_is_asked_for_again(tmp_path: Path, kind: str) -> None:
+async def test_a_feed_that_breaks_in_the_middle_is_asked_for_again(make: Maker, kind: str) -> None:
     sent = breaks = 0
 
     def watched(send: Send) -> Send:
@@ -439,48 +409,40 @@ def test_a_feed_that_breaks_in_the_middle_is_asked_for_again(tmp_path: Path, kin
 
         return watching_send
 
-    async def story() -> None:
-        async with engines(kind, tmp_path) as make:
-            first, offset = await populated(make, 300, 100_000)
-            # Values that do not shrink, so that the file is large.
-            client = Client(first)
-            for n in range(30):
-                await client.call("SET", f"big{n}", os.urandom(1_000_000))
-            offset = await client.role_offset()
-            assert await dumped(first, "one") == ""
-            second, recorder = await make()
-            more = pack("SELECT", 0) + pack("SET", "k", 1)
-            with sending(watched):
-                for n in range(3):
-                    assert await recorder.until_event("feed_requested") == ("feed_requested", None), n
-                    second.feed_full(Offset(offset), "one")
-                    second.feed(more)
-                await until_offset(second, recorder, offset + len(more))
-            assert breaks == 2
-            assert await Client(second).call("GET", "k") == b"1"
-            assert await Client(second).call("STRLEN", "big29") == 1_000_000
-            assert ("died",) not in [event[:1] for event in recorder.log]
-
-    run(story())
-
-
-def test_an_engine_killed_while_it_is_given_a_snapshot_starts_anew(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with engines("valkey", tmp_path) as make:
-            first, offset = await populated(make, 50_000, 100)
-            assert await dumped(first, "one") == ""
-            second, recorder = await make()
-            for _ in range(3):
-                await recorder.until_event("feed_requested", None)
-                second.feed_full(Offset(offset), "one")
-                second.kill()
-                second.boot()
-            await recorder.until_event("feed_requested", None)
+    first, offset = await populated(make, 300, 100_000)
+    # Values that do not shrink, so that the file is large.
+    client = Client(first)
+    for n in range(30):
+        await client.call("SET", f"big{n}", os.urandom(1_000_000))
+    offset = await client.role_offset()
+    assert await dumped(first, "one") == ""
+    second, recorder = await make()
+    more = pack("SELECT", 0) + pack("SET", "k", 1)
+    with sending(watched):
+        for n in range(3):
+            assert await recorder.until_event("feed_requested") == ("feed_requested", None), n
             second.feed_full(Offset(offset), "one")
-            await until_offset(second, recorder, offset)
-            assert await digest_of(second) == await digest_of(first)
+            second.feed(more)
+        await until_offset(second, recorder, offset + len(more))
+    assert breaks == 2
+    assert await Client(second).call("GET", "k") == b"1"
+    assert await Client(second).call("STRLEN", "big29") == 1_000_000
+    assert ("died",) not in [event[:1] for event in recorder.log]
 
-    run(story())
+
+async def test_an_engine_killed_while_it_is_given_a_snapshot_starts_anew(make_valkey: Maker) -> None:
+    first, offset = await populated(make_valkey, 50_000, 100)
+    assert await dumped(first, "one") == ""
+    second, recorder = await make_valkey()
+    for _ in range(3):
+        await recorder.until_event("feed_requested", None)
+        second.feed_full(Offset(offset), "one")
+        second.kill()
+        second.boot()
+    await recorder.until_event("feed_requested", None)
+    second.feed_full(Offset(offset), "one")
+    await until_offset(second, recorder, offset)
+    assert await digest_of(second) == await digest_of(first)
 
 
 # ---------------------------------------------------------------- files

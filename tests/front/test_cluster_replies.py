@@ -1,7 +1,6 @@
 """CLUSTER's replies: formats as Valkey 9.1's, read by redis-py's parsers, and what they say in trouble."""
 
 import re
-import socket
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -17,6 +16,7 @@ from azimuth.cluster.shard.shard_map import ShardMap
 from azimuth.cluster.shard.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT, Az, NodeId, ShardId, Slot, Term
 from tests.front.engine import Connection, stock_engine, valkey_binary
+from tests.programs import free_port
 
 parse_cluster_info: Callable[[Any], dict[str, str]] = helpers.parse_cluster_info
 parse_cluster_nodes: Callable[[Any], dict[str, dict[str, Any]]] = helpers.parse_cluster_nodes
@@ -229,12 +229,6 @@ def test_several_ranges_and_single_slots() -> None:
 
 
 # -- beside Valkey in cluster mode ----------------------------------------------------------------------
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 @pytest.fixture(scope="module")

@@ -1,7 +1,6 @@
 """The examples in `examples/`: their programs work, and each notices when its promise is broken."""
 
 import importlib
-import os
 import shutil
 import socket
 import subprocess
@@ -16,6 +15,7 @@ from azimuth.cli.commands import cli
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.example import ADDRESS, ExampleResult, constants, names, opened, run_example
 from azimuth.cluster.runtime.valkey_binary import find_engine
+from tests.programs import AZIMUTH
 from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2] / "examples"
@@ -110,7 +110,7 @@ def test_a_broken_promise_is_said_and_is_the_exit_code(monkeypatch: pytest.Monke
 def test_an_example_keeps_its_promise_when_a_zone_is_lost(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a process of its own: a program connects when it is imported."""
     done = subprocess.run(
-        [os.sys.executable, "-P", "-m", "azimuth.cli.main", "example", "run", name, "--kill-az"],
+        [*AZIMUTH, "example", "run", name, "--kill-az"],
         capture_output=True,
         text=True,
     )

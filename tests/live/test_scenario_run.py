@@ -6,10 +6,7 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
-import tempfile
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +20,8 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.netns import check_possible
 from azimuth.cluster.live.netns import leftovers as namespaces
 from azimuth.cluster.live.tmpfs import leftovers
+from tests.programs import AZIMUTH
 
-AZIMUTH = (sys.executable, "-P", "-m", "azimuth.cli.main")
 DEADLINE_S = 800.0  # below pytest's own limit, so that processes are ended
 
 try:
@@ -110,30 +107,22 @@ target = "az-a"
 """
 
 
-@pytest.fixture
-def work() -> Iterator[Path]:
-    """A short path: engines have sockets in it."""
-    path = Path(tempfile.mkdtemp(prefix="azt-"))
-    yield path
-    shutil.rmtree(path, ignore_errors=True)
-
-
-def write(work: Path, text: str, name: str = "short.toml") -> Path:
+def write(short_path: Path, text: str, name: str = "short.toml") -> Path:
     """With all its times longer on a slow machine: then as much happens in them."""
-    path = work / name
+    path = short_path / name
     path.write_text(re.sub(r"(?<=_ms = )\d+", lambda found: str(round(int(found[0]) * slowness())), text))
     return path
 
 
-def start(work: Path, *words: str) -> "subprocess.Popen[str]":
-    environment = {**os.environ, "TMPDIR": str(work)}
+def start(short_path: Path, *words: str) -> "subprocess.Popen[str]":
+    environment = {**os.environ, "TMPDIR": str(short_path)}
     return subprocess.Popen(
         [*AZIMUTH, *words], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment
     )
 
 
-def run(work: Path, *words: str) -> "subprocess.CompletedProcess[str]":
-    child = start(work, *words)
+def run(short_path: Path, *words: str) -> "subprocess.CompletedProcess[str]":
+    child = start(short_path, *words)
     try:
         out, err = child.communicate(timeout=DEADLINE_S)
     except BaseException:
@@ -143,33 +132,35 @@ def run(work: Path, *words: str) -> "subprocess.CompletedProcess[str]":
     return subprocess.CompletedProcess(child.args, child.returncode, out, err)
 
 
-def processes_of(work: Path) -> list[list[str]]:
+def processes_of(short_path: Path) -> list[list[str]]:
     """Everything that still runs out of this directory."""
     found: list[list[str]] = []
     for process in psutil.process_iter():
         try:
             words = process.cmdline()
-            if process.status() != psutil.STATUS_ZOMBIE and any(str(work) in word for word in words):
+            if process.status() != psutil.STATUS_ZOMBIE and any(str(short_path) in word for word in words):
                 found.append(words)
         except psutil.Error:
             continue
     return found
 
 
-def assert_nothing_left(work: Path) -> None:
+def assert_nothing_left(short_path: Path) -> None:
     deadline = time.monotonic() + DEADLINE_S
-    while (processes_of(work) or any(work.glob("azlive-*"))) and time.monotonic() < deadline:
+    while (processes_of(short_path) or any(short_path.glob("azlive-*"))) and time.monotonic() < deadline:
         time.sleep(0.1)  # a client process ends by itself; a killed run is tidied up by its keeper
-    assert processes_of(work) == []
-    assert list(work.glob("az*-*")) == []
-    assert leftovers(work) == [], "small disks"
+    assert processes_of(short_path) == []
+    assert list(short_path.glob("az*-*")) == []
+    assert leftovers(short_path) == [], "small disks"
 
 
 @pytest.mark.e2e
-def test_a_file_runs_on_real_processes_and_beside_async(work: Path) -> None:
-    path = write(work, SHORT)
-    report = work / "out"
-    done = run(work, "scenario", "run", str(path), "--compare", "async", "--report", str(report), "--json")
+def test_a_file_runs_on_real_processes_and_beside_async(short_path: Path) -> None:
+    path = write(short_path, SHORT)
+    report = short_path / "out"
+    done = run(
+        short_path, "scenario", "run", str(path), "--compare", "async", "--report", str(report), "--json"
+    )
     assert done.returncode == 0, (done.stdout, done.stderr)
     told: dict[str, Any] = json.loads(done.stdout)
     assert set(told) == {"azimuth", "async"}
@@ -188,26 +179,26 @@ def test_a_file_runs_on_real_processes_and_beside_async(work: Path) -> None:
     assert full["azimuth"]["digests"]["0001"].keys() == {"0001-001", "0001-002", "0001-003"}
     assert len(set(full["azimuth"]["digests"]["0001"].values())) == 1
     assert (report / "short.html").stat().st_size > 10_000
-    assert_nothing_left(work)
+    assert_nothing_left(short_path)
 
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("name", ["az_drain", "rolling_upgrade", "replicas_under_load"])
-def test_planned_steps_hold_on_real_processes(work: Path, name: str) -> None:
+def test_planned_steps_hold_on_real_processes(short_path: Path, name: str) -> None:
     """In a file that expects it, nobody is in doubt."""
-    done = run(work, "scenario", "run", name, "--json")
+    done = run(short_path, "scenario", "run", name, "--json")
     assert done.returncode == 0, (done.stdout, done.stderr)
     told = json.loads(done.stdout)
     assert told["ok"]
     assert told["planned_failover_ms"]["each"] or name == "replicas_under_load"
-    assert_nothing_left(work)
+    assert_nothing_left(short_path)
 
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-def test_an_interrupt_leaves_nothing_behind(work: Path, number: signal.Signals) -> None:
-    path = write(work, SHORT.replace("duration_ms = 5000", "duration_ms = 60000") + FULL_DISK)
-    child = start(work, "scenario", "run", str(path))
+def test_an_interrupt_leaves_nothing_behind(short_path: Path, number: signal.Signals) -> None:
+    path = write(short_path, SHORT.replace("duration_ms = 5000", "duration_ms = 60000") + FULL_DISK)
+    child = start(short_path, "scenario", "run", str(path))
     assert child.stderr is not None
     said: list[str] = []
     for line in child.stderr:  # in the middle of the faults, when a zone is dead
@@ -219,14 +210,23 @@ def test_an_interrupt_leaves_nothing_behind(work: Path, number: signal.Signals) 
     out, err = child.communicate(timeout=DEADLINE_S)
     codes = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGKILL: -signal.SIGKILL}
     assert child.returncode == codes[number], (out, err)
-    assert_nothing_left(work)
+    assert_nothing_left(short_path)
 
 
 @pytest.mark.e2e
-def test_runs_side_by_side_are_told_one_by_one_and_together(work: Path) -> None:
-    path = write(work, SHORT)
+def test_runs_side_by_side_are_told_one_by_one_and_together(short_path: Path) -> None:
+    path = write(short_path, SHORT)
     done = run(
-        work, "scenario", "run", str(path), "--times", "3", "--jobs", "2", "--report", str(work / "out")
+        short_path,
+        "scenario",
+        "run",
+        str(path),
+        "--times",
+        "3",
+        "--jobs",
+        "2",
+        "--report",
+        str(short_path / "out"),
     )
     assert done.returncode == 0, (done.stdout, done.stderr)
     lines = done.stdout.splitlines()
@@ -235,37 +235,37 @@ def test_runs_side_by_side_are_told_one_by_one_and_together(work: Path) -> None:
         f"short, seed {seed}" for seed in (1, 2, 3)
     }
     assert lines[-1].split()[:3] == ["short", "3", "3"]
-    assert {path.name for path in (work / "out").glob("*.html")} == {
+    assert {path.name for path in (short_path / "out").glob("*.html")} == {
         "short.html", "short-2.html", "short-3.html",
     }  # fmt: skip
-    assert_nothing_left(work)
+    assert_nothing_left(short_path)
 
 
 @pytest.mark.e2e
-def test_an_interrupt_ends_all_runs_side_by_side(work: Path) -> None:
-    path = write(work, SHORT.replace("duration_ms = 5000", "duration_ms = 60000"))
-    child = start(work, "scenario", "run", str(path), "--times", "3", "--jobs", "2", "--json")
+def test_an_interrupt_ends_all_runs_side_by_side(short_path: Path) -> None:
+    path = write(short_path, SHORT.replace("duration_ms = 5000", "duration_ms = 60000"))
+    child = start(short_path, "scenario", "run", str(path), "--times", "3", "--jobs", "2", "--json")
     deadline = time.monotonic() + DEADLINE_S
-    while len(list(work.glob("azlive-*/ops-*"))) < 8 and time.monotonic() < deadline:
+    while len(list(short_path.glob("azlive-*/ops-*"))) < 8 and time.monotonic() < deadline:
         time.sleep(0.05)  # until the clients of both are at work
     child.send_signal(signal.SIGINT)
     out, err = child.communicate(timeout=DEADLINE_S)
     assert (child.returncode, out, err.strip()) == (130, "", "")
-    assert_nothing_left(work)
+    assert_nothing_left(short_path)
 
 
-def test_what_cannot_be_done_is_refused_before_anything_starts(work: Path) -> None:
-    path = write(work, REFUSED, "refused.toml")
-    done = run(work, "scenario", "run", str(path))
+def test_what_cannot_be_done_is_refused_before_anything_starts(short_path: Path) -> None:
+    path = write(short_path, REFUSED, "refused.toml")
+    done = run(short_path, "scenario", "run", str(path))
     assert done.returncode == 1
     lines = done.stderr.splitlines()
     assert lines == ["azimuth: refused: line 24: isolate: clients can only be cut off with --netns"]
-    assert_nothing_left(work)
+    assert_nothing_left(short_path)
 
 
-def test_a_file_that_async_is_no_subject_of_is_not_compared(work: Path) -> None:
-    path = write(work, SHORT.replace('subjects = ["azimuth", "async"]\n', ""))
-    done = run(work, "scenario", "run", str(path), "--compare", "async")
+def test_a_file_that_async_is_no_subject_of_is_not_compared(short_path: Path) -> None:
+    path = write(short_path, SHORT.replace('subjects = ["azimuth", "async"]\n', ""))
+    done = run(short_path, "scenario", "run", str(path), "--compare", "async")
     assert done.returncode == 1
     assert "does not name async among its subjects" in done.stderr
     assert len(done.stderr.splitlines()) == 1
@@ -289,9 +289,9 @@ def test_nonsense_is_a_usage_error_of_one_line(words: tuple[str, ...]) -> None:
     assert len(caught.value.format_message().splitlines()) == 1
 
 
-def test_the_same_file_runs_in_the_simulator(work: Path) -> None:
-    path = write(work, SHORT)
-    done = run(work, "scenario", "run", str(path), "--on", "sim", "--seed", "7", "--json")
+def test_the_same_file_runs_in_the_simulator(short_path: Path) -> None:
+    path = write(short_path, SHORT)
+    done = run(short_path, "scenario", "run", str(path), "--on", "sim", "--seed", "7", "--json")
     assert done.returncode == 0, done.stderr
     told = json.loads(done.stdout)
     assert (told["scenario"], told["on"], told["seed"], told["ok"]) == ("short", "sim", 7, True)
@@ -299,45 +299,45 @@ def test_the_same_file_runs_in_the_simulator(work: Path) -> None:
 
 
 @pytest.mark.e2e
-def test_a_run_that_breaks_a_promise_keeps_its_logs(work: Path) -> None:
-    path = write(work, SHORT.replace("acked_min = 20", "acked_min = 1000000"))
-    done = run(work, "scenario", "run", str(path), "--json")
+def test_a_run_that_breaks_a_promise_keeps_its_logs(short_path: Path) -> None:
+    path = write(short_path, SHORT.replace("acked_min = 20", "acked_min = 1000000"))
+    done = run(short_path, "scenario", "run", str(path), "--json")
     assert done.returncode == 1
     logs = Path(json.loads(done.stdout)["logs"])
-    assert logs.parent == work
+    assert logs.parent == short_path
     assert len(list(logs.glob("*.msgpack"))) >= 4
     assert {path.stem for path in logs.glob("*.log")} >= {"0001-001", "0001-002", "0001-003"}
     shutil.rmtree(logs)
-    assert_nothing_left(work)
+    assert_nothing_left(short_path)
 
 
 @pytest.mark.e2e
-def test_chaos_breaks_things_and_finds_nothing_lost(work: Path) -> None:
-    done = run(work, "chaos", "--minutes", f"{0.2 * slowness():.2f}", "--seed", "1", "--json")
+def test_chaos_breaks_things_and_finds_nothing_lost(short_path: Path) -> None:
+    done = run(short_path, "chaos", "--minutes", f"{0.2 * slowness():.2f}", "--seed", "1", "--json")
     told = json.loads(done.stdout)
     assert (done.returncode, told["lost"], told["linearizable"], told["ok"]) == (0, 0, True, True), (
         done.stderr
     )
     assert told["acked"] > 100
-    assert_nothing_left(work)
+    assert_nothing_left(short_path)
 
 
 @pytest.mark.e2e
 @pytest.mark.skipif(bool(WHY_NO_NAMESPACES), reason=WHY_NO_NAMESPACES)
-def test_zones_in_namespaces_of_their_own_go_with_the_run_even_if_it_is_killed(work: Path) -> None:
+def test_zones_in_namespaces_of_their_own_go_with_the_run_even_if_it_is_killed(short_path: Path) -> None:
     before = namespaces()
-    done = run(work, "scenario", "run", str(write(work, SHORT)), "--netns", "--json")
+    done = run(short_path, "scenario", "run", str(write(short_path, SHORT)), "--netns", "--json")
     told = json.loads(done.stdout)
     assert (done.returncode, told["lost"], told["ok"]) == (0, 0, True), done.stderr
     assert namespaces() == before
-    path = write(work, SHORT.replace("duration_ms = 5000", "duration_ms = 60000"))
-    child = start(work, "scenario", "run", str(path), "--netns")
+    path = write(short_path, SHORT.replace("duration_ms = 5000", "duration_ms = 60000"))
+    child = start(short_path, "scenario", "run", str(path), "--netns")
     assert child.stderr is not None
     assert any("power_cut" in line for line in child.stderr)
     assert namespaces() != before
     child.kill()
     child.communicate(timeout=DEADLINE_S)
-    assert_nothing_left(work)
+    assert_nothing_left(short_path)
     deadline = time.monotonic() + DEADLINE_S
     while namespaces() != before and time.monotonic() < deadline:
         time.sleep(0.1)

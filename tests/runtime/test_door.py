@@ -8,57 +8,49 @@ from azimuth.cluster.runtime.door import Door
 from azimuth.cluster.types import NullLog
 
 
-def test_silent_connections_take_no_more_than_their_share() -> None:
-    async def test() -> None:
-        listening = socket.create_server(("127.0.0.1", 0))
-        address = listening.getsockname()
-        door = Door(
-            listening,
-            asyncio.Protocol,
-            lambda host, arriving, from_there: "full" if arriving >= 3 else "",
-            lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
-            NullLog(),
-        )
-        try:
-            async with asyncio.timeout(30):
-                silent = [await asyncio.open_connection(*address) for _ in range(5)]
-                for reader, _ in silent[3:]:
-                    assert await reader.read() == b"", "closed at once"
-                assert not any(reader.at_eof() for reader, _ in silent[:3])
-                silent[0][1].close()  # one goes, and the next one may try
-                while True:
-                    reader, writer = await asyncio.open_connection(*address)
-                    try:
-                        await asyncio.wait_for(reader.read(), 0.2)
-                    except TimeoutError:
-                        break
-                for _, each in [*silent, (reader, writer)]:
-                    each.close()
-        finally:
-            door.close()
-
-    asyncio.run(test())
+async def test_silent_connections_take_no_more_than_their_share() -> None:
+    listening = socket.create_server(("127.0.0.1", 0))
+    address = listening.getsockname()
+    door = Door(
+        listening,
+        asyncio.Protocol,
+        lambda host, arriving, from_there: "full" if arriving >= 3 else "",
+        lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
+        NullLog(),
+    )
+    try:
+        async with asyncio.timeout(30):
+            silent = [await asyncio.open_connection(*address) for _ in range(5)]
+            for reader, _ in silent[3:]:
+                assert await reader.read() == b"", "closed at once"
+            assert not any(reader.at_eof() for reader, _ in silent[:3])
+            silent[0][1].close()  # one goes, and the next one may try
+            while True:
+                reader, writer = await asyncio.open_connection(*address)
+                try:
+                    await asyncio.wait_for(reader.read(), 0.2)
+                except TimeoutError:
+                    break
+            for _, each in [*silent, (reader, writer)]:
+                each.close()
+    finally:
+        door.close()
 
 
-def test_who_is_not_admitted_is_not_listened_to() -> None:
-    async def test() -> None:
-        listening = socket.create_server(("127.0.0.1", 0))
-        made: list[asyncio.Protocol] = []
+async def test_who_is_not_admitted_is_not_listened_to() -> None:
+    listening = socket.create_server(("127.0.0.1", 0))
+    made: list[asyncio.Protocol] = []
 
-        def make() -> asyncio.Protocol:
-            made.append(asyncio.Protocol())
-            return made[-1]
+    def make() -> asyncio.Protocol:
+        made.append(asyncio.Protocol())
+        return made[-1]
 
-        door = Door(
-            listening, make, lambda host, arriving, there: "", None, NullLog(), admits=lambda host: False
-        )
-        try:
-            reader, writer = await asyncio.open_connection(*listening.getsockname())
-            async with asyncio.timeout(30):
-                assert await reader.read() == b""
-            writer.close()
-            assert made == []
-        finally:
-            door.close()
-
-    asyncio.run(test())
+    door = Door(listening, make, lambda host, arriving, there: "", None, NullLog(), admits=lambda host: False)
+    try:
+        reader, writer = await asyncio.open_connection(*listening.getsockname())
+        async with asyncio.timeout(30):
+            assert await reader.read() == b""
+        writer.close()
+        assert made == []
+    finally:
+        door.close()

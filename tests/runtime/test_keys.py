@@ -3,7 +3,6 @@
 import asyncio
 import stat
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -128,27 +127,10 @@ def test_a_command_wraps(tmp_path: Path) -> None:
         provider_of(f"command:{tmp_path}/nothing").wrap(KEY)
 
 
-@pytest.fixture(scope="module")
-def kms(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """moto's server; its address."""
-    from moto.server import ThreadedMotoServer
-
-    server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
-    server.start()
-    host, port = server.get_host_and_port()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("AWS_ENDPOINT_URL", f"http://{host}:{port}")
-        patch.setenv("AWS_ACCESS_KEY_ID", "test")
-        patch.setenv("AWS_SECRET_ACCESS_KEY", "test")
-        patch.setenv("AWS_DEFAULT_REGION", "eu-central-1")
-        patch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-        yield f"http://{host}:{port}"
-    server.stop()
-
-
-def test_a_kms_wraps_and_says_what_is_wrong(kms: str) -> None:
+def test_a_kms_wraps_and_says_what_is_wrong(amazon: str, monkeypatch: pytest.MonkeyPatch) -> None:
     import boto3
 
+    monkeypatch.setenv("AWS_ENDPOINT_URL", amazon)
     made: Any = boto3.client("kms").create_key()["KeyMetadata"]
     for name in (made["KeyId"], made["Arn"]):
         keys = provider_of(f"kms:{name}")

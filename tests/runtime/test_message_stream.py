@@ -9,7 +9,6 @@ from typing import Any
 
 import grpc
 import pytest
-import uvloop
 from grpc import aio
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -154,7 +153,7 @@ def test_one_acknowledgement_of_settings_is_held_back(
     assert said == PREFACE + b"".join(rest)
 
 
-def test_a_server_of_grpcio_takes_it_for_one_of_its_own() -> None:
+async def test_a_server_of_grpcio_takes_it_for_one_of_its_own() -> None:
     """As old nodes are servers."""
 
     async def echo(requests: Any, context: Any) -> None:
@@ -163,26 +162,23 @@ def test_a_server_of_grpcio_takes_it_for_one_of_its_own() -> None:
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "as you like")
             await context.write(message)
 
-    async def test() -> None:
-        server = aio.server(options=[("grpc.max_receive_message_length", MOST)])
-        handler = grpc.stream_stream_rpc_method_handler(echo)
-        server.add_generic_rpc_handlers(
-            (grpc.method_handlers_generic_handler("azimuth.raft.Peer", {"Exchange": handler}),)
-        )
-        port = server.add_insecure_port("127.0.0.1:0")
-        await server.start()
-        wire = Wire(MessageStream(PATH, MOST, authority="there"))
-        await asyncio.get_running_loop().create_connection(lambda: wire, "127.0.0.1", port)
-        for message in (b"", b"small", bytes(20 << 20)):
-            wire.send(message)
-            assert await wire.first_message() == message
-        wire.send(b"enough")
-        with pytest.raises(CallEnded) as ended:
-            await wire.first_message()
-        assert ended.value.status == Status(module.FAILED_PRECONDITION, "as you like")
-        await server.stop(None)
-
-    asyncio.run(test())
+    server = aio.server(options=[("grpc.max_receive_message_length", MOST)])
+    handler = grpc.stream_stream_rpc_method_handler(echo)
+    server.add_generic_rpc_handlers(
+        (grpc.method_handlers_generic_handler("azimuth.raft.Peer", {"Exchange": handler}),)
+    )
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    wire = Wire(MessageStream(PATH, MOST, authority="there"))
+    await asyncio.get_running_loop().create_connection(lambda: wire, "127.0.0.1", port)
+    for message in (b"", b"small", bytes(20 << 20)):
+        wire.send(message)
+        assert await wire.first_message() == message
+    wire.send(b"enough")
+    with pytest.raises(CallEnded) as ended:
+        await wire.first_message()
+    assert ended.value.status == Status(module.FAILED_PRECONDITION, "as you like")
+    await server.stop(None)
 
 
 class Caller(asyncio.Protocol):
@@ -193,14 +189,11 @@ class Caller(asyncio.Protocol):
         self.gone.set()
 
 
-def test_what_comes_for_a_caller_that_has_gone_is_dropped() -> None:
-    async def test() -> None:
-        server = await asyncio.start_server(lambda reader, writer: None, "127.0.0.1", 0)
-        port = server.sockets[0].getsockname()[1]
-        transport, caller = await asyncio.get_running_loop().create_connection(Caller, "127.0.0.1", port)
-        transport.close()
-        await caller.gone.wait()
-        _Pipe(transport, asyncio.Event()).data_received(b"a late answer")
-        server.close()
-
-    uvloop.run(test())
+async def test_what_comes_for_a_caller_that_has_gone_is_dropped() -> None:
+    server = await asyncio.start_server(lambda reader, writer: None, "127.0.0.1", 0)
+    port = server.sockets[0].getsockname()[1]
+    transport, caller = await asyncio.get_running_loop().create_connection(Caller, "127.0.0.1", port)
+    transport.close()
+    await caller.gone.wait()
+    _Pipe(transport, asyncio.Event()).data_received(b"a late answer")
+    server.close()

@@ -355,19 +355,14 @@ def test_recent_entries_forget_the_oldest_and_what_was_replaced() -> None:
     assert recent.entries(5, 5, 1000) and recent.entries(4, 5, 1000) is None, "a large one stays, alone"
 
 
-def test_callbacks_run_on_the_event_loops_thread(tmp_path: Path) -> None:
-    async def test() -> None:
-        loop = asyncio.get_running_loop()
-        wal = open_wal(tmp_path)
-        wal.start(loop.call_soon_threadsafe, never_fails)
-        done: asyncio.Future[str] = loop.create_future()
-        wal.append(
-            HardState(Term(1), None), [entry(1)], lambda: done.set_result(threading.current_thread().name)
-        )
-        assert await asyncio.wait_for(done, 30) == threading.current_thread().name
-        wal.close()
-
-    asyncio.run(test())
+async def test_callbacks_run_on_the_event_loops_thread(tmp_path: Path) -> None:
+    loop = asyncio.get_running_loop()
+    wal = open_wal(tmp_path)
+    wal.start(loop.call_soon_threadsafe, never_fails)
+    done: asyncio.Future[str] = loop.create_future()
+    wal.append(HardState(Term(1), None), [entry(1)], lambda: done.set_result(threading.current_thread().name))
+    assert await asyncio.wait_for(done, 30) == threading.current_thread().name
+    wal.close()
 
 
 CHILD = """

@@ -1,7 +1,6 @@
 """The proof counts what is so: nothing lost on a healthy server, and every loss that somebody makes."""
 
 import json
-import socket
 import subprocess
 import sys
 import time
@@ -14,6 +13,7 @@ import redis
 
 from azimuth.cluster.runtime.valkey_binary import find_engine
 from azimuth.cluster.service.console.proof import KEYS
+from tests.programs import free_port
 from tests.waiting import DEADLINE_S, wait_until
 
 
@@ -45,11 +45,6 @@ def valkey(server: Any) -> Any:
     server.execute_command("ACL SETUSER", "default", "on", "nopass")
     server.flushall()
     return server
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return int(free.getsockname()[1])
 
 
 def answers(client: Any) -> bool:

@@ -1,4 +1,4 @@
-"""A snapshot's way to a follower, over a network that loses, doubles, damages and reorders (faults.md 19)."""
+"""A snapshot's way to a follower, over a network that loses, doubles, damages and reorders."""
 
 import random
 from collections.abc import Callable

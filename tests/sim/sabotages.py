@@ -4,7 +4,7 @@ many."""
 from dataclasses import dataclass
 
 LEADERSHIP, ELECTIONS = "cluster/raft/leadership.py", "cluster/raft/elections.py"
-NODE, LOG, LEASE = "cluster/raft/node.py", "cluster/raft/log.py", "cluster/raft/lease.py"
+NODE, LOG = "cluster/raft/node.py", "cluster/raft/log.py"
 JOURNAL, DURABLE_LOG = "cluster/raft/journal.py", "cluster/raft/durable_log.py"
 REPLICA, CUTTER, GATE = "cluster/shard/replica.py", "cluster/shard/cutter.py", "cluster/shard/gate.py"
 SNAPSHOTS, SNAPSHOT_STORE = "cluster/shard/snapshots.py", "cluster/shard/snapshot_store.py"

@@ -2,9 +2,10 @@
 
 import json
 import subprocess
-import sys
 
 import pytest
+
+from tests.programs import AZIMUTH
 
 
 @pytest.mark.parametrize(
@@ -19,7 +20,7 @@ import pytest
     ids=str,
 )
 def test_a_run_is_its_seed_and_nothing_else(options: tuple[str, ...]) -> None:
-    command = [sys.executable, "-P", "-m", "azimuth.cli.main", "sim", "determinism", *options, "--json"]
+    command = [*AZIMUTH, "sim", "determinism", *options, "--json"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     found = json.loads(result.stdout)

@@ -178,27 +178,12 @@ def rewritten(store: DirectoryRepository, made: SnapshotSet, **changes: Any) -> 
     publish(store, replace(made, **changes))
 
 
-@pytest.fixture(scope="session")
-def s3_server() -> Iterator[str]:
-    """moto's server; its address."""
-    from moto.server import ThreadedMotoServer
-
-    server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
-    server.start()
-    host, port = server.get_host_and_port()
-    yield f"http://{host}:{port}"
-    server.stop()
-
-
 @pytest.fixture
-def bucket(s3_server: str, monkeypatch: pytest.MonkeyPatch) -> str:
+def bucket(amazon: str, monkeypatch: pytest.MonkeyPatch) -> str:
     """An empty bucket, and the environment through which boto3 finds it."""
     import boto3
 
-    monkeypatch.setenv("AWS_ENDPOINT_URL", s3_server)
-    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test")
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "test")
-    monkeypatch.setenv("AWS_DEFAULT_REGION", "us-east-1")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", amazon)
     name = f"b-{os.urandom(6).hex()}"
     boto3.client("s3").create_bucket(Bucket=name)
     return name

@@ -1,4 +1,4 @@
-"""The regression scenarios of the design's faults.md, each a fixed script: see `table`.
+"""The regression scenarios, each a fixed script: see `table`.
 
 | module | scenarios | runs |
 |---|---|---|

@@ -14,7 +14,7 @@ from azimuth.cluster.sim.process import Machine
 from tests.runtime.memory_disk import MemoryDisk, PowerCut
 from tests.sim.regressions import compaction, snapshots
 from tests.sim.regressions.journals import entry, open_journal, state_of, voted
-from tests.sim.regressions.stage import MS, SECOND, Stage
+from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
 from tests.sim.regressions.table import Regression, attempt
 
 # -- the journal alone -------------------------------------------------------------------------------------
@@ -122,28 +122,24 @@ def scenario_07_torn_tail() -> list[str]:
 # -- a whole cluster ---------------------------------------------------------------------------------------
 
 
-def scenario_04_all_restart_cold() -> list[str]:
+@played_on(lambda: Stage("list", "register", sync_min_us=5 * MS, sync_max_us=20 * MS))
+def scenario_04_all_restart_cold(stage: Stage) -> None:
     """All die at once, and start in every order, some of them late. Replicas are asked all the while. Their
     disks are slow, so that a leader is known for a while before anything of its term is committed."""
-    stage = Stage("list", "register", sync_min_us=5 * MS, sync_max_us=20 * MS)
-
-    def script() -> None:
-        term = 0
-        value = str(stage.acked(stage.set()).argument)
-        for number, order in enumerate(itertools.permutations(stage.others())):
-            stage.acked(stage.rpush())
-            stage.settle()
-            stage.kill(*order, power=bool(number % 2))
-            for machine in order:
-                stage.start(machine)
-                stage.go(60 * MS)
-            shown = _ask_replicas(stage)
-            stage.expect(shown <= {value}, f"after a restart of all a replica showed {sorted(shown)}")
-            stage.acked(stage.rpush(), 5 * SECOND)
-            stage.expect(stage.highest_term() > term, f"term {term} fell to {stage.highest_term()}")
-            term = stage.highest_term()
-
-    return stage.play(script)
+    term = 0
+    value = str(stage.acked(stage.set()).argument)
+    for number, order in enumerate(itertools.permutations(stage.others())):
+        stage.acked(stage.rpush())
+        stage.settle()
+        stage.kill(*order, power=bool(number % 2))
+        for machine in order:
+            stage.start(machine)
+            stage.go(60 * MS)
+        shown = _ask_replicas(stage)
+        stage.expect(shown <= {value}, f"after a restart of all a replica showed {sorted(shown)}")
+        stage.acked(stage.rpush(), 5 * SECOND)
+        stage.expect(stage.highest_term() > term, f"term {term} fell to {stage.highest_term()}")
+        term = stage.highest_term()
 
 
 def _ask_replicas(stage: Stage) -> set[str]:
@@ -161,19 +157,15 @@ def _ask_replicas(stage: Stage) -> set[str]:
     return {line for line in lines if line.startswith("v") or line == "$-1"}
 
 
-def scenario_05_ack_before_fsync() -> list[str]:
+@played_on(lambda: Stage("list", sync_min_us=5 * MS, sync_max_us=20 * MS))
+def scenario_05_ack_before_fsync(stage: Stage) -> None:
     """Slow disks; the instant a client hears of its write all nodes lose what is not synced."""
-    stage = Stage("list", sync_min_us=5 * MS, sync_max_us=20 * MS)
-
-    def script() -> None:
-        stage.spoil_disks()
-        for _ in range(6):
-            stage.acked(stage.rpush())
-            stage.kill(*stage.others(), power=True)
-            stage.start(*stage.others())
-            stage.primary()
-
-    return stage.play(script)
+    stage.spoil_disks()
+    for _ in range(6):
+        stage.acked(stage.rpush())
+        stage.kill(*stage.others(), power=True)
+        stage.start(*stage.others())
+        stage.primary()
 
 
 def _rot(segment_bytes: int) -> list[str]:
@@ -215,85 +207,73 @@ def scenario_08_mid_log_rot() -> list[str]:
     return _rot(4 << 10) + _rot(64 << 10) + snapshots.scenario_08_with_snapshots()
 
 
-def scenario_09_fsync_eio_once() -> list[str]:
+@played_on(lambda: Stage("list", restart_us=50 * MS))
+def scenario_09_fsync_eio_once(stage: Stage) -> None:
     """A replica whose ack counts gets EIO once. Then the page cache lies: what it read back after its restart
     is on no disk unless it was written again."""
-    stage = Stage("list", restart_us=50 * MS)
-
-    def script() -> None:
-        stage.spoil_disks()
-        stage.acked(stage.rpush())
-        stage.settle()
-        primary = stage.primary()
-        victim, away = stage.others(primary)
-        stage.kill(away)
-        victim.disk.fail_syncs = 1
-        lives = victim.lives
-        op = stage.rpush(primary)
-        stage.until(lambda: victim.process is None, "the end of a process whose fsync failed")
-        stage.expect(not stage.is_over(op), "acknowledged although one fsync of two failed")
-        stage.until(lambda: victim.lives > lives and victim.node is not None, "its restart")
-        stage.acked(op)
-        # All power goes, and the old primary does not come back: now only the victim's disk has it.
-        stage.kill(primary, victim, power=True)
-        stage.start(victim, away)
-        stage.primary(but=primary)
-        stage.acked(stage.rpush())
-        stage.start(primary)
-
-    return stage.play(script)
+    stage.spoil_disks()
+    stage.acked(stage.rpush())
+    stage.settle()
+    primary = stage.primary()
+    victim, away = stage.others(primary)
+    stage.kill(away)
+    victim.disk.fail_syncs = 1
+    lives = victim.lives
+    op = stage.rpush(primary)
+    stage.until(lambda: victim.process is None, "the end of a process whose fsync failed")
+    stage.expect(not stage.is_over(op), "acknowledged although one fsync of two failed")
+    stage.until(lambda: victim.lives > lives and victim.node is not None, "its restart")
+    stage.acked(op)
+    # All power goes, and the old primary does not come back: now only the victim's disk has it.
+    stage.kill(primary, victim, power=True)
+    stage.start(victim, away)
+    stage.primary(but=primary)
+    stage.acked(stage.rpush())
+    stage.start(primary)
 
 
 def scenario_10_disk_full_and_stall() -> list[str]:
     return _disk_full() + _disk_stall() + snapshots.no_room_for_a_snapshot()
 
 
-def _disk_full() -> list[str]:
+@played_on(lambda: Stage("list", segment_bytes=4 << 10))
+def _disk_full(stage: Stage) -> None:
     """The primary's disk is full when its log needs another segment: it goes, another serves in time."""
-    stage = Stage("list", segment_bytes=4 << 10)
-
-    def script() -> None:
-        stage.acked(stage.rpush())
-        stage.settle()
-        primary = stage.primary()
-        stage.sim.faults.disk_full([primary])
-        for _ in range(200):
-            stage.done(stage.rpush())
-            if primary.process is None:
-                break
-        stage.expect(primary.process is None, "a node with a full disk goes on")
-        stage.primary(but=primary, within_us=3 * 300 * MS + 100 * MS)
-        stage.acked(stage.rpush())
-        stage.expect(not (primary.node and primary.node.leads), "a node with a full disk leads")
-
-    return stage.play(script)
+    stage.acked(stage.rpush())
+    stage.settle()
+    primary = stage.primary()
+    stage.sim.faults.disk_full([primary])
+    for _ in range(200):
+        stage.done(stage.rpush())
+        if primary.process is None:
+            break
+    stage.expect(primary.process is None, "a node with a full disk goes on")
+    stage.primary(but=primary, within_us=3 * 300 * MS + 100 * MS)
+    stage.acked(stage.rpush())
+    stage.expect(not (primary.node and primary.node.leads), "a node with a full disk leads")
 
 
-def _disk_stall() -> list[str]:
+@played_on(lambda: Stage("list", op_timeout_us=4 * SECOND))
+def _disk_stall(stage: Stage) -> None:
     """Disks hang: no ack that would need one of them, and service as long as a majority writes."""
-    stage = Stage("list", op_timeout_us=4 * SECOND)
-
-    def script() -> None:
-        stage.acked(stage.rpush())
-        stage.settle()
-        primary = stage.primary()
-        slow, other = stage.others(primary)
-        # The leader's own disk: the other two write.
-        unstall = stage.sim.faults.disk_stall([primary], 30 * SECOND)
-        stage.acked(stage.rpush(primary), 900 * MS)
-        # And a replica's: what is written is on one disk, and nobody may hear that it is safe. The leader
-        # gives way, so its client hears that it is in doubt.
-        unstall_both = stage.sim.faults.disk_stall([slow], 30 * SECOND)
-        op = stage.rpush(primary)
-        stage.go(2 * SECOND)
-        stage.expect(op.result is not Result.OK, "acknowledged with one durable copy")
-        unstall_both()
-        stage.done(op)
-        stage.acked(stage.rpush(stage.primary()))
-        unstall()
-        stage.expect(other.node is not None, "a healthy node has gone")
-
-    return stage.play(script)
+    stage.acked(stage.rpush())
+    stage.settle()
+    primary = stage.primary()
+    slow, other = stage.others(primary)
+    # The leader's own disk: the other two write.
+    unstall = stage.sim.faults.disk_stall([primary], 30 * SECOND)
+    stage.acked(stage.rpush(primary), 900 * MS)
+    # And a replica's: what is written is on one disk, and nobody may hear that it is safe. The leader
+    # gives way, so its client hears that it is in doubt.
+    unstall_both = stage.sim.faults.disk_stall([slow], 30 * SECOND)
+    op = stage.rpush(primary)
+    stage.go(2 * SECOND)
+    stage.expect(op.result is not Result.OK, "acknowledged with one durable copy")
+    unstall_both()
+    stage.done(op)
+    stage.acked(stage.rpush(stage.primary()))
+    unstall()
+    stage.expect(other.node is not None, "a healthy node has gone")
 
 
 REGRESSIONS = (

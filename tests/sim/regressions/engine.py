@@ -9,7 +9,7 @@ from azimuth.cluster.sim.client import Driver
 from azimuth.cluster.sim.history import Op, Result
 from azimuth.cluster.sim.process import KILL_POINTS, SNAPSHOT_POINTS, Machine
 from azimuth.cluster.types import Index
-from tests.sim.regressions.stage import MS, SECOND, Stage
+from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
 from tests.sim.regressions.table import Regression
 
 
@@ -51,33 +51,29 @@ class Chopper:
 # -- what a reply means ------------------------------------------------------------------------------------
 
 
-def _ambiguous(begin: Callable[[Stage, Machine], Op], *, survives: bool) -> list[str]:
+@played_on(lambda: Stage("register", "counter", "transaction"))
+def _ambiguous(stage: Stage, begin: Callable[[Stage, Machine], Op], *, survives: bool) -> None:
     """The primary appends, and loses its role before it can commit. `survives`: a replica has the entry, so
     the next primary commits it; else it is gone. The client must not be told that nothing happened."""
-    stage = Stage("register", "counter", "transaction")
-
-    def script() -> None:
-        stage.acked(stage.set())
-        stage.settle()
-        primary = stage.primary()
-        near, far = stage.others(primary)
-        stage.cut(near, primary)
-        stage.cut(far, primary)
-        stage.cut(primary, far)
-        if not survives:
-            stage.cut(primary, near)
-        op = begin(stage, primary)
-        stage.go(5 * MS)
-        read = stage.get(primary)
-        stage.done(op)
-        stage.done(read)
-        stage.expect(op.result is Result.DOUBT, f"told that a write {op.result.value}")
-        if begin is Stage.set:  # the key that is read; of others nothing is in doubt
-            stage.expect(read.result is Result.FAIL, f"told that a read {read.result.value}")
-        stage.heal()
-        stage.primary()
-
-    return stage.play(script)
+    stage.acked(stage.set())
+    stage.settle()
+    primary = stage.primary()
+    near, far = stage.others(primary)
+    stage.cut(near, primary)
+    stage.cut(far, primary)
+    stage.cut(primary, far)
+    if not survives:
+        stage.cut(primary, near)
+    op = begin(stage, primary)
+    stage.go(5 * MS)
+    read = stage.get(primary)
+    stage.done(op)
+    stage.done(read)
+    stage.expect(op.result is Result.DOUBT, f"told that a write {op.result.value}")
+    if begin is Stage.set:  # the key that is read; of others nothing is in doubt
+        stage.expect(read.result is Result.FAIL, f"told that a read {read.result.value}")
+    stage.heal()
+    stage.primary()
 
 
 def scenario_23_ambiguous_write() -> list[str]:
@@ -129,53 +125,45 @@ def _killed_at(point: str, *, power: bool) -> list[str]:
     return [f"killed at {point}: {line}" for line in stage.play(script)]
 
 
-def _feed_breaks_inside_an_entry() -> list[str]:
+@played_on(lambda: Stage("counter"))
+def _feed_breaks_inside_an_entry(stage: Stage) -> None:
     """A replica's engine has applied the first of five INCRs of one entry when its feed breaks."""
-    stage = Stage("counter")
+    stage.acked(stage.incr())
+    stage.settle()
+    primary = stage.primary()
+    engine = stage.node(stage.others(primary)[0]).engine
+    assert engine is not None
+    feed = engine.feed
 
-    def script() -> None:
-        stage.acked(stage.incr())
-        stage.settle()
-        primary = stage.primary()
-        engine = stage.node(stage.others(primary)[0]).engine
-        assert engine is not None
-        feed = engine.feed
+    def feed_one_command(data: bytes) -> None:
+        del engine.feed
+        feed(data[: data.index(b"*2", 1) + 5])  # and a piece of the second
+        engine.break_feed()
 
-        def feed_one_command(data: bytes) -> None:
-            del engine.feed
-            feed(data[: data.index(b"*2", 1) + 5])  # and a piece of the second
-            engine.break_feed()
-
-        engine.feed = feed_one_command  # type: ignore[method-assign]
-        ops = [stage.incr(primary) for _ in range(5)]
-        for op in ops:
-            stage.acked(op)
-        stage.settle()
-
-    return stage.play(script)
+    engine.feed = feed_one_command  # type: ignore[method-assign]
+    ops = [stage.incr(primary) for _ in range(5)]
+    for op in ops:
+        stage.acked(op)
+    stage.settle()
 
 
-def _replaced_entry() -> list[str]:
+@played_on(lambda: Stage("counter"))
+def _replaced_entry(stage: Stage) -> None:
     """The primary has executed INCRs that a newer leader's entries replace: its engine must forget them. It
     is primary again afterwards."""
-    stage = Stage("counter")
-
-    def script() -> None:
-        stage.acked(stage.incr())
-        stage.settle()
-        old = stage.primary()
-        stage.isolate(old)
-        stage.incr(old)
-        newer = stage.primary(but=old)
-        for _ in range(3):
-            stage.acked(stage.incr(newer))
-        stage.heal()
-        stage.settle()
-        stage.kill(newer)
-        stage.acked(stage.incr(stage.primary(but=newer)))
-        stage.start(newer)
-
-    return stage.play(script)
+    stage.acked(stage.incr())
+    stage.settle()
+    old = stage.primary()
+    stage.isolate(old)
+    stage.incr(old)
+    newer = stage.primary(but=old)
+    for _ in range(3):
+        stage.acked(stage.incr(newer))
+    stage.heal()
+    stage.settle()
+    stage.kill(newer)
+    stage.acked(stage.incr(stage.primary(but=newer)))
+    stage.start(newer)
 
 
 def scenario_24_apply_once() -> list[str]:
@@ -185,25 +173,21 @@ def scenario_24_apply_once() -> list[str]:
     return found + _feed_breaks_inside_an_entry() + _replaced_entry()
 
 
-def _transaction_cut(keep: Callable[[bytes], int]) -> list[str]:
+@played_on(lambda: Stage("transaction"))
+def _transaction_cut(stage: Stage, keep: Callable[[bytes], int]) -> None:
     """Part of a transaction's effects have come out of the tap when the primary dies."""
-    stage = Stage("transaction")
-
-    def script() -> None:
-        stage.acked(stage.transaction())
-        stage.settle()
-        primary = stage.primary()
-        chopper = Chopper(stage, primary)
-        chopper.keep = keep
-        op = stage.transaction(primary)
-        stage.go(20 * MS)
-        stage.expect(chopper.arrived == 1, "the story has gone wrong")
-        stage.expect(not stage.is_over(op), "acknowledged before all of it was there")
-        stage.kill(primary)
-        stage.acked(stage.transaction(stage.primary(but=primary)))
-        stage.start(primary)
-
-    return stage.play(script)
+    stage.acked(stage.transaction())
+    stage.settle()
+    primary = stage.primary()
+    chopper = Chopper(stage, primary)
+    chopper.keep = keep
+    op = stage.transaction(primary)
+    stage.go(20 * MS)
+    stage.expect(chopper.arrived == 1, "the story has gone wrong")
+    stage.expect(not stage.is_over(op), "acknowledged before all of it was there")
+    stage.kill(primary)
+    stage.acked(stage.transaction(stage.primary(but=primary)))
+    stage.start(primary)
 
 
 def scenario_30_transaction_cut() -> list[str]:
@@ -220,43 +204,35 @@ def scenario_30_transaction_cut() -> list[str]:
 # -- equal replicas ----------------------------------------------------------------------------------------
 
 
-def _effects() -> list[str]:
+@played_on(lambda: Stage("effects"))
+def _effects(stage: Stage) -> None:
     """Commands whose effects differ from what was asked, while primaries change; digests must agree."""
-    stage = Stage("effects")
-
-    def script() -> None:
-        driver = Driver(stage.client(), stage.workload("effects"), 400.0, 8, probe=True)
-        driver.start()
-        for turn in range(4):
-            stage.go(400 * MS)
-            primary = stage.primary()
-            if turn % 2:
-                stage.kill(primary)
-                stage.go(500 * MS)
-                stage.start(primary)
-            else:
-                stage.isolate(primary)
-                stage.go(500 * MS)
-                stage.heal()
-        driver.stop()
-        stage.go(SECOND)
-
-    return stage.play(script)
-
-
-def _expiry_without_clients() -> list[str]:
-    """A key expires and nobody sends anything: the deletion goes through the log all the same."""
-    stage = Stage("effects")
-
-    def script() -> None:
-        wire = stage.wire(stage.primary())
-        wire.send("SET", stage.key("effects"), "soon gone", "PX", "40")
-        stage.until(lambda: wire.raw == b"+OK\r\n", "the reply")
-        offset = stage.replica(stage.primary()).commit_offset
+    driver = Driver(stage.client(), stage.workload("effects"), 400.0, 8, probe=True)
+    driver.start()
+    for turn in range(4):
         stage.go(400 * MS)
-        stage.expect(stage.replica(stage.primary()).commit_offset > offset, "the expiry is in no entry")
+        primary = stage.primary()
+        if turn % 2:
+            stage.kill(primary)
+            stage.go(500 * MS)
+            stage.start(primary)
+        else:
+            stage.isolate(primary)
+            stage.go(500 * MS)
+            stage.heal()
+    driver.stop()
+    stage.go(SECOND)
 
-    return stage.play(script)
+
+@played_on(lambda: Stage("effects"))
+def _expiry_without_clients(stage: Stage) -> None:
+    """A key expires and nobody sends anything: the deletion goes through the log all the same."""
+    wire = stage.wire(stage.primary())
+    wire.send("SET", stage.key("effects"), "soon gone", "PX", "40")
+    stage.until(lambda: wire.raw == b"+OK\r\n", "the reply")
+    offset = stage.replica(stage.primary()).commit_offset
+    stage.go(400 * MS)
+    stage.expect(stage.replica(stage.primary()).commit_offset > offset, "the expiry is in no entry")
 
 
 def _diverged_halts() -> list[str]:
@@ -283,33 +259,29 @@ def _diverged_halts() -> list[str]:
     return stage.play(script)
 
 
-def _older_engines() -> list[str]:
+@played_on(lambda: Stage("register"))
+def _older_engines(stage: Stage) -> None:
     """In an upgrade the newest engine writes what older ones do not know. These serve nothing from then on,
     whoever leads, until they are newer themselves."""
-    stage = Stage("register")
-
-    def script() -> None:
-        stage.acked(stage.set())
-        stage.settle()
-        first = stage.primary()
-        newest = stage.others(first)[0]
-        older = stage.others(newest)
-        stage.sim.faults.change_engine([newest])
-        stage.settle()
-        stage.node(first).inner.transfer(newest.id)
-        stage.until(lambda: stage.primary() is newest, "the newest engine serves")
-        stage.acked(stage.set(newest))
-        stage.go(SECOND)
-        stage.kill(newest)
-        stage.go(SECOND)
-        for machine in older:
-            told = stage.done(stage.get(machine))
-            stage.expect(told.result is not Result.OK, f"{machine.id} is too old, and answers {told.reply}")
-        stage.sim.faults.change_engine(older)
-        stage.acked(stage.get())
-        stage.start(newest)
-
-    return stage.play(script)
+    stage.acked(stage.set())
+    stage.settle()
+    first = stage.primary()
+    newest = stage.others(first)[0]
+    older = stage.others(newest)
+    stage.sim.faults.change_engine([newest])
+    stage.settle()
+    stage.node(first).inner.transfer(newest.id)
+    stage.until(lambda: stage.primary() is newest, "the newest engine serves")
+    stage.acked(stage.set(newest))
+    stage.go(SECOND)
+    stage.kill(newest)
+    stage.go(SECOND)
+    for machine in older:
+        told = stage.done(stage.get(machine))
+        stage.expect(told.result is not Result.OK, f"{machine.id} is too old, and answers {told.reply}")
+    stage.sim.faults.change_engine(older)
+    stage.acked(stage.get())
+    stage.start(newest)
 
 
 def scenario_28_engine_divergence() -> list[str]:
@@ -351,24 +323,20 @@ def _engine_killed(role: str) -> list[str]:
     return [f"engine of a {role} killed: {line}" for line in stage.play(script)]
 
 
-def _engine_hangs(duration_us: int) -> list[str]:
+@played_on(lambda: Stage("register", op_timeout_us=20 * SECOND))
+def _engine_hangs(stage: Stage, duration_us: int) -> None:
     """It is stopped: no ack and no read; it wakes, or is declared dead."""
-    stage = Stage("register", op_timeout_us=20 * SECOND)
-
-    def script() -> None:
-        stage.acked(stage.set())
-        stage.settle()
-        primary = stage.primary()
-        stage.sim.faults.hang_engine(primary, duration_us)
-        write, read = stage.set(primary), stage.get(primary)
-        stage.go(min(duration_us, 9 * SECOND) - 50 * MS)
-        stage.expect(not stage.is_over(write), "a stopped engine's write is acknowledged")
-        stage.expect(not stage.is_over(read), f"a stopped engine's read shows {read.reply}")
-        stage.done(write)
-        stage.done(read)
-        stage.acked(stage.get())
-
-    return stage.play(script)
+    stage.acked(stage.set())
+    stage.settle()
+    primary = stage.primary()
+    stage.sim.faults.hang_engine(primary, duration_us)
+    write, read = stage.set(primary), stage.get(primary)
+    stage.go(min(duration_us, 9 * SECOND) - 50 * MS)
+    stage.expect(not stage.is_over(write), "a stopped engine's write is acknowledged")
+    stage.expect(not stage.is_over(read), f"a stopped engine's read shows {read.reply}")
+    stage.done(write)
+    stage.done(read)
+    stage.acked(stage.get())
 
 
 def _slow_feed(stage: Stage, machine: Machine) -> None:
@@ -379,46 +347,38 @@ def _slow_feed(stage: Stage, machine: Machine) -> None:
     engine.feed = lambda data: process.after(60 * MS, lambda: feed(data))  # type: ignore[method-assign]
 
 
-def _rebuilds_slowly() -> list[str]:
+@played_on(lambda: Stage("register"))
+def _rebuilds_slowly(stage: Stage) -> None:
     """A replica whose engine died and is fed again: it shows nothing before it has applied that."""
-    stage = Stage("register")
-
-    def script() -> None:
-        value = str(stage.acked(stage.set()).argument)
-        stage.settle()
-        victim = stage.others(stage.primary())[0]
-        _slow_feed(stage, victim)
-        wire = stage.wire(victim)
-        wire.send("READONLY")
-        stage.sim.faults.kill_engine(victim)
-        stage.go(20 * MS)
-        wire.take()
-        for _ in range(400):
-            wire.send("GET", stage.key("register"))
-            stage.go(2 * MS)
-        answers = {line for line in wire.take().decode().split("\r\n") if line.startswith(("v", "$-1"))}
-        stage.expect(answers == {value}, f"a replica that is being rebuilt showed {sorted(answers)}")
-
-    return stage.play(script)
+    value = str(stage.acked(stage.set()).argument)
+    stage.settle()
+    victim = stage.others(stage.primary())[0]
+    _slow_feed(stage, victim)
+    wire = stage.wire(victim)
+    wire.send("READONLY")
+    stage.sim.faults.kill_engine(victim)
+    stage.go(20 * MS)
+    wire.take()
+    for _ in range(400):
+        wire.send("GET", stage.key("register"))
+        stage.go(2 * MS)
+    answers = {line for line in wire.take().decode().split("\r\n") if line.startswith(("v", "$-1"))}
+    stage.expect(answers == {value}, f"a replica that is being rebuilt showed {sorted(answers)}")
 
 
-def _applies_slowly() -> list[str]:
+@played_on(lambda: Stage("list"))
+def _applies_slowly(stage: Stage) -> None:
     """A new primary whose engine has been fed and has not applied it yet waits for it."""
-    stage = Stage("list")
-
-    def script() -> None:
-        stage.acked(stage.rpush())
-        stage.settle()
-        old = stage.primary()
-        for machine in stage.others(old):
-            _slow_feed(stage, machine)
-        stage.acked(stage.rpush(old))
-        target = stage.node(old).inner.transfer(None)
-        stage.until(lambda: any(m.id == target for m in stage.sim.primaries_of(old.shard)), "the successor")
-        stage.expect(stage.replica(stage.primary()).serving is Serving.PRIMARY, "no primary")
-        stage.acked(stage.rpush(stage.primary()))
-
-    return stage.play(script)
+    stage.acked(stage.rpush())
+    stage.settle()
+    old = stage.primary()
+    for machine in stage.others(old):
+        _slow_feed(stage, machine)
+    stage.acked(stage.rpush(old))
+    target = stage.node(old).inner.transfer(None)
+    stage.until(lambda: any(m.id == target for m in stage.sim.primaries_of(old.shard)), "the successor")
+    stage.expect(stage.replica(stage.primary()).serving is Serving.PRIMARY, "no primary")
+    stage.acked(stage.rpush(stage.primary()))
 
 
 def scenario_29_orphan_engine() -> list[str]:

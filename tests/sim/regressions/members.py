@@ -10,7 +10,7 @@ from azimuth.cluster.sim.members import Replacement
 from azimuth.cluster.sim.process import Machine
 from azimuth.cluster.sim.scaling import SPARES, scale
 from azimuth.cluster.types import NodeId
-from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
+from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage, played_on
 from tests.sim.regressions.table import Regression
 
 
@@ -32,163 +32,143 @@ def _replacement(stage: Stage, goes: Machine) -> Replacement:
     return replacement
 
 
-def scenario_16_single_server_2015() -> list[str]:
+@played_on(lambda: Stage("list"))
+def scenario_16_single_server_2015(stage: Stage) -> None:
     """A leader that has committed nothing yet does not know what its predecessor has begun (Ongaro, raft-dev,
     10 July 2015)."""
-    stage = Stage("list")
+    stage.acked(stage.rpush())
+    stage.settle()
+    first = stage.primary()
+    stage.kill(first)
+    second, third = stage.others(first)
 
-    def script() -> None:
-        stage.acked(stage.rpush())
-        stage.settle()
-        first = stage.primary()
-        stage.kill(first)
-        second, third = stage.others(first)
+    def fresh() -> bool:
+        leads = [machine for machine in (second, third) if stage.raft(machine).is_leader]
+        return any(stage.raft(machine).commit_index < stage.raft(machine).last_index for machine in leads)
 
-        def fresh() -> bool:
-            leads = [machine for machine in (second, third) if stage.raft(machine).is_leader]
-            return any(stage.raft(machine).commit_index < stage.raft(machine).last_index for machine in leads)
-
-        stage.until(fresh, "a leader whose no-op is not committed")
-        leader = second if stage.raft(second).is_leader else third
-        said = _ask(stage, leader, second.id, third.id)
-        stage.expect("committed nothing" in said, f"a change began before the no-op was committed: {said!r}")
-        stage.start(first)
-
-    return stage.play(script)
+    stage.until(fresh, "a leader whose no-op is not committed")
+    leader = second if stage.raft(second).is_leader else third
+    said = _ask(stage, leader, second.id, third.id)
+    stage.expect("committed nothing" in said, f"a change began before the no-op was committed: {said!r}")
+    stage.start(first)
 
 
-def scenario_17_removed_node_returns() -> list[str]:
+@played_on(lambda: Stage("list", spare_azs=("az-c",)))
+def scenario_17_removed_node_returns(stage: Stage) -> None:
     """It slept while it was replaced. With it alone for company, a member is no majority."""
-    stage = Stage("list", spare_azs=("az-c",))
-
-    def script() -> None:
-        stage.acked(stage.rpush())
-        stage.settle()
-        gone = next(machine for machine in stage.others() if machine.az == "az-c")
-        if stage.primary() is gone:
-            stage.sim.faults.transfer(gone)
-            stage.primary(but=gone)
-        stage.kill(gone)
-        replacement = _replacement(stage, gone)
-        stage.until(lambda: replacement.over, "the replacement is over")
-        stage.acked(stage.rpush())
-        left, *others = stage.others()
-        stage.kill(*others)
-        stage.start(gone)
-        stage.go(3 * SECOND)
-        for machine in (left, gone):
-            stage.expect(not stage.node(machine).serves, f"{machine.id} serves without a majority")
-            op = stage.done(stage.rpush(machine))
-            stage.expect(op.result is not Result.OK, f"{machine.id} acknowledges a write without a majority")
-        stage.start(*others)
-        stage.acked(stage.rpush(stage.primary()))
-        stage.until(lambda: stage.node(gone).inner.roster.was_removed, f"{gone.id} knows that it was removed")
-        stage.kill(gone)
-
-    return stage.play(script)
+    stage.acked(stage.rpush())
+    stage.settle()
+    gone = next(machine for machine in stage.others() if machine.az == "az-c")
+    if stage.primary() is gone:
+        stage.sim.faults.transfer(gone)
+        stage.primary(but=gone)
+    stage.kill(gone)
+    replacement = _replacement(stage, gone)
+    stage.until(lambda: replacement.over, "the replacement is over")
+    stage.acked(stage.rpush())
+    left, *others = stage.others()
+    stage.kill(*others)
+    stage.start(gone)
+    stage.go(3 * SECOND)
+    for machine in (left, gone):
+        stage.expect(not stage.node(machine).serves, f"{machine.id} serves without a majority")
+        op = stage.done(stage.rpush(machine))
+        stage.expect(op.result is not Result.OK, f"{machine.id} acknowledges a write without a majority")
+    stage.start(*others)
+    stage.acked(stage.rpush(stage.primary()))
+    stage.until(lambda: stage.node(gone).inner.roster.was_removed, f"{gone.id} knows that it was removed")
+    stage.kill(gone)
 
 
-def scenario_18_island() -> list[str]:
+@played_on(lambda: Stage("list"))
+def scenario_18_island(stage: Stage) -> None:
     """A leader that is cut off is told to remove all the others."""
-    stage = Stage("list")
-
-    def script() -> None:
-        client = stage.client()
-        stage.acked(stage.rpush(client=client))
-        stage.settle()
-        island = stage.primary()
-        stage.isolate(island)
-        before = stage.raft(island).commit_index
-        said = _ask(stage, island, island.id)
-        stage.expect(said == "", f"the leader does not know yet, and refuses: {said}")
-        alone = stage.rpush(island)
-        stage.go(100 * MS)
-        stage.expect(stage.raft(island).commit_index == before, "a lone leader has committed something")
-        stage.acked(stage.rpush(stage.primary(but=island)))
-        stage.done(alone)
-        stage.expect(alone.result is not Result.OK, "a lone leader has acknowledged a write")
-        stage.heal()
-        stage.settle()
-        stage.expect(len(stage.raft(island).membership.voters) == 3, "what was cut off still holds")
-
-    return stage.play(script)
+    client = stage.client()
+    stage.acked(stage.rpush(client=client))
+    stage.settle()
+    island = stage.primary()
+    stage.isolate(island)
+    before = stage.raft(island).commit_index
+    said = _ask(stage, island, island.id)
+    stage.expect(said == "", f"the leader does not know yet, and refuses: {said}")
+    alone = stage.rpush(island)
+    stage.go(100 * MS)
+    stage.expect(stage.raft(island).commit_index == before, "a lone leader has committed something")
+    stage.acked(stage.rpush(stage.primary(but=island)))
+    stage.done(alone)
+    stage.expect(alone.result is not Result.OK, "a lone leader has acknowledged a write")
+    stage.heal()
+    stage.settle()
+    stage.expect(len(stage.raft(island).membership.voters) == 3, "what was cut off still holds")
 
 
-def scenario_27_swizzle() -> list[str]:
+@played_on(lambda: Stage("list", spare_azs=("az-c",)))
+def scenario_27_swizzle(stage: Stage) -> None:
     """Links are clogged one after the other while a node is replaced, and unclogged in another order. Then
     the leader is cut off in the middle of the next change: that is undone, and everybody goes by the old
     members."""
-    stage = Stage("list", spare_azs=("az-c",))
+    stage.acked(stage.rpush())
+    stage.settle()
+    gone = next(machine for machine in stage.others() if machine.az == "az-c")
+    replacement = _replacement(stage, gone)
+    stuck = []
+    for machine in stage.others():
+        stuck.append(stage.sim.faults.clog([machine]))
+        stage.go(40 * MS)
+    for unclog in (stuck[1], stuck[3], stuck[0], stuck[2]):
+        unclog()
+        stage.go(40 * MS)
+    stage.until(lambda: replacement.over, "the replacement is over")
+    stage.acked(stage.rpush(stage.primary()))
+    stage.settle()
 
-    def script() -> None:
-        stage.acked(stage.rpush())
-        stage.settle()
-        gone = next(machine for machine in stage.others() if machine.az == "az-c")
-        replacement = _replacement(stage, gone)
-        stuck = []
-        for machine in stage.others():
-            stuck.append(stage.sim.faults.clog([machine]))
-            stage.go(40 * MS)
-        for unclog in (stuck[1], stuck[3], stuck[0], stuck[2]):
-            unclog()
-            stage.go(40 * MS)
-        stage.until(lambda: replacement.over, "the replacement is over")
-        stage.acked(stage.rpush(stage.primary()))
-        stage.settle()
-
-        leader = stage.primary()
-        second, third = stage.others(leader)
-        stage.isolate(leader)
-        _ask(stage, leader, leader.id, second.id)
-        stage.go(20 * MS)
-        stage.acked(stage.rpush(stage.primary(but=leader)))
-        stage.heal()
-        stage.settle()
-        stage.kill(second)
-        stage.acked(stage.rpush(stage.primary(but=second)))
-        if stage.primary() is third:
-            stage.sim.faults.transfer(third)
-        stage.until(lambda: stage.node(leader).serves, "who was cut off in a change can lead again")
-        stage.start(second)
-
-    return stage.play(script)
+    leader = stage.primary()
+    second, third = stage.others(leader)
+    stage.isolate(leader)
+    _ask(stage, leader, leader.id, second.id)
+    stage.go(20 * MS)
+    stage.acked(stage.rpush(stage.primary(but=leader)))
+    stage.heal()
+    stage.settle()
+    stage.kill(second)
+    stage.acked(stage.rpush(stage.primary(but=second)))
+    if stage.primary() is third:
+        stage.sim.faults.transfer(third)
+    stage.until(lambda: stage.node(leader).serves, "who was cut off in a change can lead again")
+    stage.start(second)
 
 
-def scenario_39_node_that_stays_away() -> list[str]:
+@played_on(lambda: Stage("list", replicas=4, spare_azs=("az-a",), auto_replace_after_us=2 * SECOND))
+def scenario_39_node_that_stays_away(stage: Stage) -> None:
     """Five members in three zones: two in az-a and az-b, one in az-c."""
-    stage = Stage("list", replicas=4, spare_azs=("az-a",), auto_replace_after_us=2 * SECOND)
+    stage.acked(stage.rpush())
+    stage.settle()
+    primary = stage.primary()
+    alone, second, third = (
+        next(machine for machine in stage.others(primary) if machine.az == az)
+        for az in ("az-c", "az-a", "az-b")
+    )
 
-    def script() -> None:
-        stage.acked(stage.rpush())
-        stage.settle()
-        primary = stage.primary()
-        alone, second, third = (
-            next(machine for machine in stage.others(primary) if machine.az == az)
-            for az in ("az-c", "az-a", "az-b")
-        )
+    def lost() -> NodeId | None:
+        return stage.node(primary).inner.caretaking.lost
 
-        def lost() -> NodeId | None:
-            return stage.node(primary).inner.caretaking.lost
+    def stay_away(*away: Machine) -> None:
+        for machine in away:
+            stage.kill(machine)
+        for _ in range(80):
+            stage.go(100 * MS)
+            stage.expect(lost() is None, f"{lost()} is to be replaced")
 
-        def stay_away(*away: Machine) -> None:
-            for machine in away:
-                stage.kill(machine)
-            for _ in range(80):
-                stage.go(100 * MS)
-                stage.expect(lost() is None, f"{lost()} is to be replaced")
-
-        stay_away(alone)  # its zone as a whole
-        stage.start(alone)
-        stage.settle()
-        stay_away(second, third)  # two at a time
-        stage.start(third)
-        stage.until(lambda: lost() == second.id, f"{second.id} is to be replaced", 10 * SECOND)
-        replacement = _replacement(stage, second)
-        stage.until(lambda: replacement.over, "the replacement is over")
-        stage.until(lambda: lost() is None, "that is enough")
-        stage.acked(stage.rpush(stage.primary()))
-
-    return stage.play(script)
+    stay_away(alone)  # its zone as a whole
+    stage.start(alone)
+    stage.settle()
+    stay_away(second, third)  # two at a time
+    stage.start(third)
+    stage.until(lambda: lost() == second.id, f"{second.id} is to be replaced", 10 * SECOND)
+    replacement = _replacement(stage, second)
+    stage.until(lambda: replacement.over, "the replacement is over")
+    stage.until(lambda: lost() is None, "that is enough")
+    stage.acked(stage.rpush(stage.primary()))
 
 
 def _any_number_of_replicas() -> list[str]:
@@ -213,22 +193,18 @@ def _any_number_of_replicas() -> list[str]:
     return stage.play(script)
 
 
-def _older_engine() -> list[str]:
-    stage = Stage("list")
-
-    def script() -> None:
-        stage.acked(stage.rpush())
-        stage.settle()
-        old = stage.primary()
-        stage.sim.faults.change_engine(stage.others(old))
-        stage.settle()
-        stage.kill(old)
-        stage.acked(stage.rpush(stage.primary(but=old)))
-        stage.start(old)
-        stage.go(SECOND)
-        stage.expect(bool(stage.replica(old).outdated), "an older engine was fed what a newer one wrote")
-
-    return stage.play(script)
+@played_on(lambda: Stage("list"))
+def _older_engine(stage: Stage) -> None:
+    stage.acked(stage.rpush())
+    stage.settle()
+    old = stage.primary()
+    stage.sim.faults.change_engine(stage.others(old))
+    stage.settle()
+    stage.kill(old)
+    stage.acked(stage.rpush(stage.primary(but=old)))
+    stage.start(old)
+    stage.go(SECOND)
+    stage.expect(bool(stage.replica(old).outdated), "an older engine was fed what a newer one wrote")
 
 
 def scenario_41_maintenance() -> list[str]:

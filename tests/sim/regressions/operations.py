@@ -3,7 +3,7 @@ lost, no term storm."""
 
 from azimuth.cluster.sim.history import Result
 from azimuth.cluster.sim.process import Machine
-from tests.sim.regressions.stage import MS, SECOND, SHARD, ScriptClient, Stage
+from tests.sim.regressions.stage import MS, SECOND, SHARD, ScriptClient, Stage, played_on
 from tests.sim.regressions.table import Regression
 
 ELECTION_US = 300 * MS  # the longest patience
@@ -69,136 +69,116 @@ def _transfer(stage: Stage, machine: Machine, to: Machine) -> None:
     stage.node(machine).inner.transfer(to.id)
 
 
-def _target_sleeps() -> list[str]:
+@played_on(lambda: Stage("list"))
+def _target_sleeps(stage: Stage) -> None:
     """The successor is stopped before it hears that it is to lead: given up after one election timeout."""
-    stage = Stage("list")
-
-    def script() -> None:
-        stage.acked(stage.rpush())
-        stage.settle()
-        primary = stage.primary()
-        target = stage.others(primary)[0]
-        assert target.process is not None
-        target.process.pause()
-        _transfer(stage, primary, target)
-        stage.acked(stage.rpush(primary), 4 * ELECTION_US)
-        target.process.resume()
-        stage.settle()
-        stage.acked(stage.rpush(stage.primary()))
-
-    return stage.play(script)
+    stage.acked(stage.rpush())
+    stage.settle()
+    primary = stage.primary()
+    target = stage.others(primary)[0]
+    assert target.process is not None
+    target.process.pause()
+    _transfer(stage, primary, target)
+    stage.acked(stage.rpush(primary), 4 * ELECTION_US)
+    target.process.resume()
+    stage.settle()
+    stage.acked(stage.rpush(stage.primary()))
 
 
-def _leader_falls() -> list[str]:
+@played_on(lambda: Stage("list"))
+def _leader_falls(stage: Stage) -> None:
     """It loses its role in the middle of handing over, is elected again, and hands over once more."""
-    stage = Stage("list")
-
-    def script() -> None:
-        stage.acked(stage.rpush())
-        stage.settle()
-        primary = stage.primary()
-        target, third = stage.others(primary)
-        stage.cut(primary, target)
-        _transfer(stage, primary, target)
-        stage.isolate(primary)
-        stage.until(lambda: not stage.raft(primary).is_leader, "its fall")
-        stage.kill(target)
-        stage.heal()
-        # Of the two that are left it has the newest log, or asks first: make sure that it leads again.
-        for _ in range(10):
-            leader = stage.primary()
-            if leader is primary:
-                break
-            _transfer(stage, leader, primary)
-            stage.go(ELECTION_US)
-        stage.expect(stage.primary() is primary, "the story has gone wrong: it leads no more")
-        stage.acked(stage.rpush(primary), 4 * ELECTION_US)
-        _transfer(stage, primary, third)
-        stage.acked(stage.rpush(stage.primary(but=primary, within_us=SERVES_US)))
-        stage.start(target)
-
-    return stage.play(script)
+    stage.acked(stage.rpush())
+    stage.settle()
+    primary = stage.primary()
+    target, third = stage.others(primary)
+    stage.cut(primary, target)
+    _transfer(stage, primary, target)
+    stage.isolate(primary)
+    stage.until(lambda: not stage.raft(primary).is_leader, "its fall")
+    stage.kill(target)
+    stage.heal()
+    # Of the two that are left it has the newest log, or asks first: make sure that it leads again.
+    for _ in range(10):
+        leader = stage.primary()
+        if leader is primary:
+            break
+        _transfer(stage, leader, primary)
+        stage.go(ELECTION_US)
+    stage.expect(stage.primary() is primary, "the story has gone wrong: it leads no more")
+    stage.acked(stage.rpush(primary), 4 * ELECTION_US)
+    _transfer(stage, primary, third)
+    stage.acked(stage.rpush(stage.primary(but=primary, within_us=SERVES_US)))
+    stage.start(target)
 
 
-def _target_dies() -> list[str]:
+@played_on(lambda: Stage("list"))
+def _target_dies(stage: Stage) -> None:
     """The successor has heard and dies at once; the shard elects."""
-    stage = Stage("list")
-
-    def script() -> None:
-        stage.acked(stage.rpush())
-        stage.settle()
-        primary = stage.primary()
-        target = stage.others(primary)[0]
-        target.kill_at = "persist"
-        _transfer(stage, primary, target)
-        stage.until(lambda: target.process is None, "its death")
-        stage.acked(stage.rpush(stage.primary(within_us=SERVES_US)))
-
-    return stage.play(script)
+    stage.acked(stage.rpush())
+    stage.settle()
+    primary = stage.primary()
+    target = stage.others(primary)[0]
+    target.kill_at = "persist"
+    _transfer(stage, primary, target)
+    stage.until(lambda: target.process is None, "its death")
+    stage.acked(stage.rpush(stage.primary(within_us=SERVES_US)))
 
 
 def scenario_26_transfer_interrupted() -> list[str]:
     return _target_sleeps() + _leader_falls() + _target_dies()
 
 
-def _under_load() -> list[str]:
+@played_on(lambda: Stage("register", "counter", "list", op_timeout_us=5 * SECOND))
+def _under_load(stage: Stage) -> None:
     """Three planned failovers while clients write and read; nobody is left in doubt, nothing rolls back."""
-    stage = Stage("register", "counter", "list", op_timeout_us=5 * SECOND)
-
-    def script() -> None:
-        ops = []
-        for _ in range(3):
-            stage.settle()
-            primary = stage.primary()
-            target = stage.others(primary)[0]
-            for turn in range(30):
-                if turn == 10:
-                    _transfer(stage, primary, target)
-                ops += [stage.set(), stage.incr(), stage.rpush(), stage.get()]
-                stage.go(MS)
-            stage.until(lambda: target in stage.sim.primaries_of(SHARD), "the successor", SERVES_US)  # noqa: B023
-            stage.acked(stage.get(target))
-        for op in ops:
-            stage.done(op)
-        doubts = [op.number for op in ops if op.result is Result.DOUBT]
-        stage.expect(not doubts, f"{len(doubts)} operations are in doubt after planned failovers")
-        stage.expect(sum(op.result is Result.OK for op in ops) > 300, "too few acknowledged: a weak story")
-
-    return stage.play(script)
+    ops = []
+    for _ in range(3):
+        stage.settle()
+        primary = stage.primary()
+        target = stage.others(primary)[0]
+        for turn in range(30):
+            if turn == 10:
+                _transfer(stage, primary, target)
+            ops += [stage.set(), stage.incr(), stage.rpush(), stage.get()]
+            stage.go(MS)
+        stage.until(lambda: target in stage.sim.primaries_of(SHARD), "the successor", SERVES_US)  # noqa: B023
+        stage.acked(stage.get(target))
+    for op in ops:
+        stage.done(op)
+    doubts = [op.number for op in ops if op.result is Result.DOUBT]
+    stage.expect(not doubts, f"{len(doubts)} operations are in doubt after planned failovers")
+    stage.expect(sum(op.result is Result.OK for op in ops) > 300, "too few acknowledged: a weak story")
 
 
-def _late_timeout_now() -> list[str]:
+@played_on(lambda: Stage("register", op_timeout_us=3 * SECOND))
+def _late_timeout_now(stage: Stage) -> None:
     """The word to campaign is stuck on its way; the leader gives the transfer up; then the word arrives. The
     successor is elected at once, past all promises, and the old leader, which hears nothing of it, must not
     answer by its lease."""
-    stage = Stage("register", op_timeout_us=3 * SECOND)
-
-    def script() -> None:
-        stage.acked(stage.set())
-        stage.settle()
-        old = stage.primary()
-        target, third = stage.others(old)
-        stage.sim.network.clog(old.id, target.id)
-        _transfer(stage, old, target)
-        stage.until(lambda: stage.raft(old).transferring_to is not None, "the transfer")
-        stage.until(lambda: stage.raft(old).transferring_to is None, "its end")
-        stage.acked(stage.get(old))
-        stage.go(100 * MS)
-        stage.cut(target, old)
-        stage.cut(third, old)
-        stage.sim.network.unclog(old.id, target.id)
-        client = stage.client()
-        reads = []
-        written = None
-        for _ in range(120):
-            reads.append(stage.get(old, client))
-            stage.go(MS)
-            if written is None and target in stage.sim.primaries_of(SHARD):
-                written = stage.set(target)
-        stage.expect(written is not None, "the story has gone wrong: the word did not arrive")
-        stage.heal()
-
-    return stage.play(script)
+    stage.acked(stage.set())
+    stage.settle()
+    old = stage.primary()
+    target, third = stage.others(old)
+    stage.sim.network.clog(old.id, target.id)
+    _transfer(stage, old, target)
+    stage.until(lambda: stage.raft(old).transferring_to is not None, "the transfer")
+    stage.until(lambda: stage.raft(old).transferring_to is None, "its end")
+    stage.acked(stage.get(old))
+    stage.go(100 * MS)
+    stage.cut(target, old)
+    stage.cut(third, old)
+    stage.sim.network.unclog(old.id, target.id)
+    client = stage.client()
+    reads = []
+    written = None
+    for _ in range(120):
+        reads.append(stage.get(old, client))
+        stage.go(MS)
+        if written is None and target in stage.sim.primaries_of(SHARD):
+            written = stage.set(target)
+    stage.expect(written is not None, "the story has gone wrong: the word did not arrive")
+    stage.heal()
 
 
 def scenario_33_planned_failover() -> list[str]:
@@ -224,27 +204,23 @@ def _goes_on(stage: Stage, client: ScriptClient, primary: Machine) -> None:
         stage.expect(answer.endswith(address), f"{machine.id} says {answer!r}, the primary is at {address}")
 
 
-def scenario_34_two_failovers() -> list[str]:
+@played_on(lambda: Stage("list", shards=2, azs=AZS, replicas=4, op_timeout_us=500 * MS))
+def scenario_34_two_failovers(stage: Stage) -> None:
     """The second primary dies while the first is still away. One client that knew only the first goes on, and
     every node, also of another shard, names the newest primary."""
-    stage = Stage("list", shards=2, azs=AZS, replicas=4, op_timeout_us=500 * MS)
-
-    def script() -> None:
-        client = stage.client()
-        first = stage.primary()
-        stage.acked(stage.rpush(first, client))
-        stage.settle()
-        stage.kill(first)
-        second = stage.primary(but=first, within_us=SERVES_US)
-        _goes_on(stage, client, second)
-        stage.kill(second)
-        third = stage.primary(but=second, within_us=SERVES_US)
-        _goes_on(stage, client, third)
-        stage.start(first, second)
-        stage.settle()
-        _goes_on(stage, client, stage.primary())
-
-    return stage.play(script)
+    client = stage.client()
+    first = stage.primary()
+    stage.acked(stage.rpush(first, client))
+    stage.settle()
+    stage.kill(first)
+    second = stage.primary(but=first, within_us=SERVES_US)
+    _goes_on(stage, client, second)
+    stage.kill(second)
+    third = stage.primary(but=second, within_us=SERVES_US)
+    _goes_on(stage, client, third)
+    stage.start(first, second)
+    stage.settle()
+    _goes_on(stage, client, stage.primary())
 
 
 REGRESSIONS = (

@@ -7,7 +7,7 @@ takes writes, and all the while clients ask the old one.
 from azimuth.cluster.sim.history import Op, Result
 from azimuth.cluster.sim.process import Machine
 from tests.sim.regressions.raft import Story
-from tests.sim.regressions.stage import MS, SECOND, SHORT, Stage
+from tests.sim.regressions.stage import MS, SECOND, SHORT, Stage, played_on
 from tests.sim.regressions.table import Regression, attempt
 
 
@@ -58,58 +58,46 @@ def _ask_old_primary(stage: Stage, old: Machine) -> list[Op]:
     return reads
 
 
-def _drifting(percents: tuple[float, float]) -> list[str]:
+@played_on(lambda: Stage("register", raft=SHORT, client_delay_us=100))
+def _drifting(stage: Stage, percents: tuple[float, float]) -> None:
     """The primary's clock runs that much fast, the others' that much."""
-    stage = Stage("register", raft=SHORT, client_delay_us=100)
-
-    def script() -> None:
-        stage.acked(stage.set())
-        stage.settle()
-        old = stage.primary()
-        stage.sim.faults.drift_clock([old], percents[0])
-        stage.sim.faults.drift_clock(stage.others(old), percents[1])
-        stage.go(500 * MS)
-        stage.acked(stage.get(old))
-        stage.isolate(old)
-        reads = _ask_old_primary(stage, old)
-        stage.expect(any(op.result is Result.OK for op in reads), "no read within the lease: a weak story")
-        stage.heal()
-
-    return stage.play(script)
+    stage.acked(stage.set())
+    stage.settle()
+    old = stage.primary()
+    stage.sim.faults.drift_clock([old], percents[0])
+    stage.sim.faults.drift_clock(stage.others(old), percents[1])
+    stage.go(500 * MS)
+    stage.acked(stage.get(old))
+    stage.isolate(old)
+    reads = _ask_old_primary(stage, old)
+    stage.expect(any(op.result is Result.OK for op in reads), "no read within the lease: a weak story")
+    stage.heal()
 
 
-def _suspended(ahead_us: int) -> list[str]:
+@played_on(lambda: Stage("register", raft=SHORT))
+def _suspended(stage: Stage, ahead_us: int) -> None:
     """The machine sleeps: its clock jumps ahead when it wakes. Its lease must be over, whatever it did not
     live through."""
-    stage = Stage("register", raft=SHORT)
-
-    def script() -> None:
-        stage.acked(stage.set())
-        stage.settle()
-        old = stage.primary()
-        wake = stage.sim.faults.suspend([old], ahead_us)
-        stage.isolate(old)
-        get = stage.get(old)
-        stage.acked(stage.set(stage.primary(but=old)))
-        wake()
-        stage.done(get)
-        stage.expect(get.result is not Result.OK, f"after its sleep it showed {get.reply}")
-
-    return stage.play(script)
+    stage.acked(stage.set())
+    stage.settle()
+    old = stage.primary()
+    wake = stage.sim.faults.suspend([old], ahead_us)
+    stage.isolate(old)
+    get = stage.get(old)
+    stage.acked(stage.set(stage.primary(but=old)))
+    wake()
+    stage.done(get)
+    stage.expect(get.result is not Result.OK, f"after its sleep it showed {get.reply}")
 
 
-def _clock_jumps() -> list[str]:
+@played_on(lambda: Stage("register"))
+def _clock_jumps(stage: Stage) -> None:
     """The primary's own clock jumps ahead while it works: its leases end early, nothing else."""
-    stage = Stage("register")
-
-    def script() -> None:
-        primary = stage.primary()
-        for ahead_us in (50 * MS, 120 * MS, 90 * SECOND):
-            stage.acked(stage.set(primary))
-            stage.sim.faults.jump_clock([primary], ahead_us)
-            stage.acked(stage.get(primary))
-
-    return stage.play(script)
+    primary = stage.primary()
+    for ahead_us in (50 * MS, 120 * MS, 90 * SECOND):
+        stage.acked(stage.set(primary))
+        stage.sim.faults.jump_clock([primary], ahead_us)
+        stage.acked(stage.get(primary))
 
 
 def scenario_21_lease_clock() -> list[str]:
@@ -134,68 +122,60 @@ def _core_waits() -> list[str]:
     return story.lines
 
 
-def _node_waits(how: str) -> list[str]:
+@played_on(lambda: Stage("register", op_timeout_us=8 * SECOND, unavailable_wait_us=6 * SECOND))
+def _node_waits(stage: Stage, how: str) -> None:
     """A whole node: after election, restart or transfer the others' disks hang, so the no-op cannot commit;
     a GET waits."""
-    stage = Stage("register", op_timeout_us=8 * SECOND, unavailable_wait_us=6 * SECOND)
-
-    def script() -> None:
-        stage.acked(stage.set())
-        stage.settle()
-        old = stage.primary()
-        if how == "election":
-            # With a write in its successor's log of which nobody knows yet that it is committed.
-            for other in stage.others(old):
-                stage.cut(other, old)
-            stage.set(old)
-            stage.go(5 * MS)
-            stage.kill(old)
-            stage.heal()
-        elif how == "restart":
-            stage.kill(*stage.others())
-            stage.start(*stage.others())
-        else:
-            assert old.node is not None
-            stage.expect(old.node.transfer(), "no transfer")
-        leads = [m for m in stage.others() if how == "restart" or m is not old]
-        stage.until(lambda: any(m.node is not None and m.node.leads for m in leads), "an election")
-        leader = next(m for m in leads if m.node is not None and m.node.leads)
-        unstall = stage.sim.faults.disk_stall(stage.others(leader), 30 * SECOND)
-        raft = stage.raft(leader)
-        assert raft._leadership is not None
-        assert raft.commit_index < raft._leadership.noop_index, "the story has gone wrong: too late"
-        get = stage.get(leader)
-        stage.go(250 * MS)
-        stage.expect(not stage.is_over(get), f"answered {get.reply} before the no-op was committed")
-        unstall()
-        stage.done(get)
-        stage.start(old)
-
-    return stage.play(script)
-
-
-def _of_changed_keys() -> list[str]:
-    """A write is under way that may yet be lost. Whoever reads its key waits, and nobody else does."""
-    stage = Stage("register", "counter")
-
-    def script() -> None:
-        stage.acked(stage.set())
-        stage.acked(stage.incr())
-        stage.settle()
-        primary = stage.primary()
-        unstall = stage.sim.faults.disk_stall(stage.others(primary), 30 * SECOND)
-        stage.set(primary)
+    stage.acked(stage.set())
+    stage.settle()
+    old = stage.primary()
+    if how == "election":
+        # With a write in its successor's log of which nobody knows yet that it is committed.
+        for other in stage.others(old):
+            stage.cut(other, old)
+        stage.set(old)
         stage.go(5 * MS)
-        same, other = stage.wire(primary), stage.wire(primary)
-        same.send("GET", stage.key("register"))
-        other.send("GET", stage.key("counter"))
-        stage.go(50 * MS)
-        stage.expect(same.raw == b"", f"a read of a key that is being changed was answered {same.raw!r}")
-        stage.expect(other.raw == b"$1\r\n1\r\n", f"a read of another key was answered {other.raw!r}")
-        unstall()
-        stage.until(lambda: same.raw != b"", "the reply")
+        stage.kill(old)
+        stage.heal()
+    elif how == "restart":
+        stage.kill(*stage.others())
+        stage.start(*stage.others())
+    else:
+        assert old.node is not None
+        stage.expect(old.node.transfer(), "no transfer")
+    leads = [m for m in stage.others() if how == "restart" or m is not old]
+    stage.until(lambda: any(m.node is not None and m.node.leads for m in leads), "an election")
+    leader = next(m for m in leads if m.node is not None and m.node.leads)
+    unstall = stage.sim.faults.disk_stall(stage.others(leader), 30 * SECOND)
+    raft = stage.raft(leader)
+    assert raft._leadership is not None
+    assert raft.commit_index < raft._leadership.noop_index, "the story has gone wrong: too late"
+    get = stage.get(leader)
+    stage.go(250 * MS)
+    stage.expect(not stage.is_over(get), f"answered {get.reply} before the no-op was committed")
+    unstall()
+    stage.done(get)
+    stage.start(old)
 
-    return stage.play(script)
+
+@played_on(lambda: Stage("register", "counter"))
+def _of_changed_keys(stage: Stage) -> None:
+    """A write is under way that may yet be lost. Whoever reads its key waits, and nobody else does."""
+    stage.acked(stage.set())
+    stage.acked(stage.incr())
+    stage.settle()
+    primary = stage.primary()
+    unstall = stage.sim.faults.disk_stall(stage.others(primary), 30 * SECOND)
+    stage.set(primary)
+    stage.go(5 * MS)
+    same, other = stage.wire(primary), stage.wire(primary)
+    same.send("GET", stage.key("register"))
+    other.send("GET", stage.key("counter"))
+    stage.go(50 * MS)
+    stage.expect(same.raw == b"", f"a read of a key that is being changed was answered {same.raw!r}")
+    stage.expect(other.raw == b"$1\r\n1\r\n", f"a read of another key was answered {other.raw!r}")
+    unstall()
+    stage.until(lambda: same.raw != b"", "the reply")
 
 
 def scenario_22_read_before_noop() -> list[str]:

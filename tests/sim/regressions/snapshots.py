@@ -10,7 +10,7 @@ from azimuth.cluster.shard.snapshots import ShardSnapshots
 from azimuth.cluster.sim.process import Machine, SimProcess
 from azimuth.cluster.sim.process_files import BESIDE
 from tests.raft import test_recollection
-from tests.sim.regressions.stage import MS, SECOND, Stage
+from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
 from tests.sim.regressions.table import Regression, attempt
 
 SNAPSHOT_BYTES = 400  # of log: every few writes
@@ -63,63 +63,55 @@ def scenario_08_with_snapshots() -> list[str]:
     return found + rotten_snapshots(both=False) + rotten_snapshots(both=True)
 
 
-def rotten_log() -> list[str]:
+@played_on(lambda: make_stage())
+def rotten_log(stage: Stage) -> None:
     """A bit flips in a committed record of a node that is then needed for a majority. It votes again when it
     has heard of both others, and has everything: then one of them may go for good."""
-    stage = make_stage()
-
-    def script() -> None:
-        for _ in range(40):
-            stage.acked(stage.rpush())
-        stage.settle()
-        rotten, other, gone = stage.others()
-        stage.kill(rotten, gone)
-        logs = [rotten.disk.names[name] for name in sorted(rotten.disk.names) if name.endswith(".wal")]
-        file = [log for log in logs if b"\r\nv" in log.durable][-1]
-        file.rot(file.durable.index(b"\r\nv") + 3, 0)
-        rotten.disk.damages += 1
-        stage.start(rotten)
-        stage.go(2 * SECOND)
-        stage.expect(rotten.node is not None, f"{rotten.id} does not start")
-        stage.expect(rotten.recovering, f"{rotten.id} has not noticed what its disk lost")
-        stage.expect(not stage.sim.primaries_of(rotten.shard), "a primary by the vote of who has forgotten")
-        stage.start(gone)
-        stage.acked(stage.rpush(stage.primary()))
-        stage.until(lambda: not rotten.recovering, "the end of its recovery")
-        stage.kill(other)
-        stage.acked(stage.rpush(stage.primary(but=other)))
-        stage.start(other)
-
-    return stage.play(script)
+    for _ in range(40):
+        stage.acked(stage.rpush())
+    stage.settle()
+    rotten, other, gone = stage.others()
+    stage.kill(rotten, gone)
+    logs = [rotten.disk.names[name] for name in sorted(rotten.disk.names) if name.endswith(".wal")]
+    file = [log for log in logs if b"\r\nv" in log.durable][-1]
+    file.rot(file.durable.index(b"\r\nv") + 3, 0)
+    rotten.disk.damages += 1
+    stage.start(rotten)
+    stage.go(2 * SECOND)
+    stage.expect(rotten.node is not None, f"{rotten.id} does not start")
+    stage.expect(rotten.recovering, f"{rotten.id} has not noticed what its disk lost")
+    stage.expect(not stage.sim.primaries_of(rotten.shard), "a primary by the vote of who has forgotten")
+    stage.start(gone)
+    stage.acked(stage.rpush(stage.primary()))
+    stage.until(lambda: not rotten.recovering, "the end of its recovery")
+    stage.kill(other)
+    stage.acked(stage.rpush(stage.primary(but=other)))
+    stage.start(other)
 
 
-def asked_too_early() -> list[str]:
+@played_on(lambda: make_stage(chunk_bytes=50))
+def asked_too_early(stage: Stage) -> None:
     """What is committed is on two of three disks. One of them is lost; while it is being filled again, the
     other dies. The third, which lacks it, asks for the vote of who has forgotten."""
-    stage = make_stage(chunk_bytes=50)
-
-    def script() -> None:
-        stage.acked(stage.rpush())
-        stage.settle()
-        leader = stage.primary()
-        forgets, lacks = stage.others(leader)
-        stage.isolate(lacks)
-        write_until(stage, lambda: stage.raft(leader).first_index > 1, "no log is cut", leader)
-        stage.kill(forgets, power=True)
-        forgets.wipe()
-        stage.heal()
-        stage.cut(leader, lacks)
-        stage.cut(lacks, leader)
-        stage.start(forgets)
-        stage.until(lambda: forgets.node is not None and stage.node(forgets).installing, "a transfer")
-        stage.kill(leader)
-        stage.go(2 * SECOND)
-        stage.expect(not stage.sim.primaries_of(leader.shard), "a primary without what was committed")
-        stage.heal()
-        stage.start(leader)
-        stage.acked(stage.rpush(stage.primary()))
-
-    return stage.play(script)
+    stage.acked(stage.rpush())
+    stage.settle()
+    leader = stage.primary()
+    forgets, lacks = stage.others(leader)
+    stage.isolate(lacks)
+    write_until(stage, lambda: stage.raft(leader).first_index > 1, "no log is cut", leader)
+    stage.kill(forgets, power=True)
+    forgets.wipe()
+    stage.heal()
+    stage.cut(leader, lacks)
+    stage.cut(lacks, leader)
+    stage.start(forgets)
+    stage.until(lambda: forgets.node is not None and stage.node(forgets).installing, "a transfer")
+    stage.kill(leader)
+    stage.go(2 * SECOND)
+    stage.expect(not stage.sim.primaries_of(leader.shard), "a primary without what was committed")
+    stage.heal()
+    stage.start(leader)
+    stage.acked(stage.rpush(stage.primary()))
 
 
 def replaced_leader() -> list[str]:
@@ -153,29 +145,25 @@ def rotten_snapshots(*, both: bool) -> list[str]:
 # -- 19: races ---------------------------------------------------------------------------------------------
 
 
-def killed_at_each_step(*, power: bool) -> list[str]:
+@played_on(lambda: make_stage())
+def killed_at_each_step(stage: Stage, *, power: bool) -> None:
     """A follower is sent a snapshot, and dies at the first piece of work on its disk, at the second …"""
-    stage = make_stage()
-
-    def script() -> None:
-        for step in range(1, INSTALL_STEPS + 1):
-            stage.settle()
-            leader = stage.primary()
-            victim = stage.others(leader)[0]
-            last = stage.raft(victim).last_index
-            stage.kill(victim)
-            leave_behind(stage, victim, last)
-            stage.start(victim)
-            assert victim.process is not None
-            victim.kill_loses = power
-            if step == INSTALL_STEPS:
-                victim.kill_at = "mark"  # the log is about to be told
-            else:
-                _die_at(victim.process, step)
-            lives = victim.lives
-            stage.until(lambda: victim.lives > lives, f"a death at step {step}")  # noqa: B023
-
-    return stage.play(script)
+    for step in range(1, INSTALL_STEPS + 1):
+        stage.settle()
+        leader = stage.primary()
+        victim = stage.others(leader)[0]
+        last = stage.raft(victim).last_index
+        stage.kill(victim)
+        leave_behind(stage, victim, last)
+        stage.start(victim)
+        assert victim.process is not None
+        victim.kill_loses = power
+        if step == INSTALL_STEPS:
+            victim.kill_at = "mark"  # the log is about to be told
+        else:
+            _die_at(victim.process, step)
+        lives = victim.lives
+        stage.until(lambda: victim.lives > lives, f"a death at step {step}")  # noqa: B023
 
 
 def _die_at(process: SimProcess, step: int) -> None:
@@ -238,32 +226,28 @@ def _flip_pieces(stage: Stage) -> None:
     network.send = damaging  # type: ignore[method-assign]
 
 
-def conflicting_entry() -> list[str]:
+@played_on(lambda: make_stage())
+def conflicting_entry(stage: Stage) -> None:
     """A leader that was cut off has an entry of its own where the snapshot ends that it is sent."""
-    stage = make_stage()
-
-    def script() -> None:
-        stage.acked(stage.rpush())
-        stage.settle()
-        old = stage.primary()
-        last = stage.raft(old).last_index
-        stage.isolate(old)
-        wire = stage.wire(old)
-        for _ in range(6):  # each so large that it gets an entry for itself
-            wire.send("SET", stage.key("large"), "x" * 40_000)
-            stage.go(2 * MS)
-        own = stage.raft(old).last_index
-        newer = stage.primary(but=old)
-        for _ in range(2):
-            stage.acked(stage.rpush(newer))
-            newest = _take(stage, newer)
-        stage.expect(last + 1 < stage.raft(newer).first_index, "the story has gone wrong: nothing is cut")
-        stage.expect(newest.index <= own, f"the story has gone wrong: {newest.index} is behind {own}")
-        stage.heal()
-        stage.settle()
-        stage.expect(stage.sim.trace.marks["began_anew"] > 0, "the story has gone wrong: none is sent")
-
-    return stage.play(script)
+    stage.acked(stage.rpush())
+    stage.settle()
+    old = stage.primary()
+    last = stage.raft(old).last_index
+    stage.isolate(old)
+    wire = stage.wire(old)
+    for _ in range(6):  # each so large that it gets an entry for itself
+        wire.send("SET", stage.key("large"), "x" * 40_000)
+        stage.go(2 * MS)
+    own = stage.raft(old).last_index
+    newer = stage.primary(but=old)
+    for _ in range(2):
+        stage.acked(stage.rpush(newer))
+        newest = _take(stage, newer)
+    stage.expect(last + 1 < stage.raft(newer).first_index, "the story has gone wrong: nothing is cut")
+    stage.expect(newest.index <= own, f"the story has gone wrong: {newest.index} is behind {own}")
+    stage.heal()
+    stage.settle()
+    stage.expect(stage.sim.trace.marks["began_anew"] > 0, "the story has gone wrong: none is sent")
 
 
 def _take(stage: Stage, machine: Machine) -> Snapshot:
@@ -283,57 +267,49 @@ def _take(stage: Stage, machine: Machine) -> Snapshot:
     return snapshot
 
 
-def two_at_once() -> list[str]:
+@played_on(lambda: make_stage(chunk_bytes=10, sync_min_us=8 * MS, sync_max_us=10 * MS))
+def two_at_once(stage: Stage) -> None:
     """While a follower on a slow link, with a slow disk, fetches a snapshot in small pieces, the leadership
     changes hands, and the new leader offers its own."""
-    stage = make_stage(chunk_bytes=10, sync_min_us=8 * MS, sync_max_us=10 * MS)
-
-    def script() -> None:
-        for _ in range(30):
-            stage.acked(stage.rpush())
-        for _ in range(4):
-            stage.settle()
-            victim = stage.others(stage.primary())[0]
-            last = stage.raft(victim).last_index
-            stage.kill(victim)
-            leave_behind(stage, victim, last)
-            mend = stage.sim.faults.slow([victim], 20 * MS)
-            stage.start(victim)
-            stage.until(lambda: victim.node is not None and stage.node(victim).installing, "a transfer")  # noqa: B023
-            stage.sim.faults.transfer(stage.primary())
-            stage.go(600 * MS)
-            mend()
-        replaced = stage.sim.trace.marks["snapshot_transfer_replaced"]
-        stage.expect(replaced > 1, f"a weak story: {replaced} transfers gave way to another")
-
-    return stage.play(script)
-
-
-def newer_and_newer() -> list[str]:
-    """While a follower on a slow link fetches a snapshot, its leader makes others: it must come to an end."""
-    stage = make_stage(chunk_bytes=10)
-
-    def script() -> None:
-        for _ in range(150):
-            stage.acked(stage.rpush())
+    for _ in range(30):
+        stage.acked(stage.rpush())
+    for _ in range(4):
         stage.settle()
-        leader = stage.primary()
-        victim = stage.others(leader)[0]
+        victim = stage.others(stage.primary())[0]
         last = stage.raft(victim).last_index
         stage.kill(victim)
         leave_behind(stage, victim, last)
-        stage.sim.faults.slow([victim], 20 * MS)
+        mend = stage.sim.faults.slow([victim], 20 * MS)
         stage.start(victim)
-        made, writes = snapshots_of(stage, leader).made, 0
-        while not stage.sim.trace.marks["began_anew"] and writes < 100:
-            writes += 1
-            stage.acked(stage.rpush(leader))
-            stage.go(40 * MS)
-        stage.expect(writes < 100, "a transfer that never ends")
-        stage.expect(snapshots_of(stage, leader).made > made + 1, "a weak story: no newer snapshots")
-        stage.heal()
+        stage.until(lambda: victim.node is not None and stage.node(victim).installing, "a transfer")  # noqa: B023
+        stage.sim.faults.transfer(stage.primary())
+        stage.go(600 * MS)
+        mend()
+    replaced = stage.sim.trace.marks["snapshot_transfer_replaced"]
+    stage.expect(replaced > 1, f"a weak story: {replaced} transfers gave way to another")
 
-    return stage.play(script)
+
+@played_on(lambda: make_stage(chunk_bytes=10))
+def newer_and_newer(stage: Stage) -> None:
+    """While a follower on a slow link fetches a snapshot, its leader makes others: it must come to an end."""
+    for _ in range(150):
+        stage.acked(stage.rpush())
+    stage.settle()
+    leader = stage.primary()
+    victim = stage.others(leader)[0]
+    last = stage.raft(victim).last_index
+    stage.kill(victim)
+    leave_behind(stage, victim, last)
+    stage.sim.faults.slow([victim], 20 * MS)
+    stage.start(victim)
+    made, writes = snapshots_of(stage, leader).made, 0
+    while not stage.sim.trace.marks["began_anew"] and writes < 100:
+        writes += 1
+        stage.acked(stage.rpush(leader))
+        stage.go(40 * MS)
+    stage.expect(writes < 100, "a transfer that never ends")
+    stage.expect(snapshots_of(stage, leader).made > made + 1, "a weak story: no newer snapshots")
+    stage.heal()
 
 
 def overtaken() -> list[str]:

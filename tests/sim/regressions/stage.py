@@ -8,6 +8,7 @@ is read: whatever that finds is a line, and so is what the script itself found (
 
 import random
 from collections.abc import Callable, Sequence
+from functools import wraps
 from typing import Any
 
 from azimuth.cluster.front.session import Session
@@ -271,3 +272,17 @@ class Stage:
         """From now on a power cut takes all that was not synced."""
         for machine in self.sim.machines_in_order:
             machine.disk.rng = WorstCase(machine.id)
+
+
+def played_on(make_stage: Callable[[], Stage]) -> Callable[[Callable[..., None]], Callable[..., list[str]]]:
+    """Turns `script(stage, ...)` into a function that plays it on a new stage and returns what broke."""
+
+    def decorate(script: Callable[..., None]) -> Callable[..., list[str]]:
+        @wraps(script)
+        def play(*args: Any, **options: Any) -> list[str]:
+            stage = make_stage()
+            return stage.play(lambda: script(stage, *args, **options))
+
+        return play
+
+    return decorate

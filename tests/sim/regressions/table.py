@@ -1,7 +1,7 @@
 """What a regression scenario is, and how a script's findings become lines.
 
-A regression is a story that went wrong in some system before (the list is the design's faults.md, 1 to 34),
-told as a fixed script: same seed, same faults at the same instants, every time. It returns one line for each
+A regression is a story that went wrong in some system before, told as a fixed script: same seed, same
+faults at the same instants, every time. It returns one line for each
 promise that was broken; none means that it holds. An assertion, in the script or in the product, is such a
 line too: the product's own assertions are the sharpest checks there are.
 
@@ -17,7 +17,7 @@ Scenario = Callable[[], list[str]]
 
 @dataclass(frozen=True, slots=True)
 class Regression:
-    number: int  # in faults.md
+    number: int
     name: str
     holds: str  # what must hold, one sentence
     run: Scenario
