@@ -404,6 +404,18 @@ def test_a_huge_reply_is_read_in_turns_and_what_follows_too(piece: int) -> None:
     assert two.data == b"+OK\r\n:1\r\n"
 
 
+def test_a_huge_reply_is_announced_before_it_is_whole() -> None:
+    soon: list[Callable[[], None]] = []
+    lane, _, _ = make(None, soon)
+    sizes: list[int] = []
+    lane._turns.expect = sizes.append
+    lane.submit(Receiver(), b"A")
+    lane.flush()
+    lane.on_data(b"$4000000\r\n" + bytes(3_900_000))
+    _go_round(soon)
+    assert max(sizes) > 3_800_000
+
+
 def _go_round(soon: list[Callable[[], None]]) -> int:
     """Until nothing is left to do; how often that was."""
     rounds = 0
