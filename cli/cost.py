@@ -25,7 +25,7 @@ from azimuth.cluster.control.launcher import Launcher
 def cost(seconds: float, prices: Path | None, directory: Path, as_json: bool) -> None:
     """Say what this cluster would cost a month as Amazon MemoryDB, and as ElastiCache.
 
-    It measures the traffic for some seconds, and takes it for that of the whole month. The prices are in a
+    It measures the traffic for some seconds, and assumes the same for the whole month. The prices are in a
     small file, which says where they come from and how old they are.
 
     \b

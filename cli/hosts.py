@@ -79,7 +79,7 @@ def say_last_steps(lines: Sequence[str]) -> None:
     default=DEFAULT_PORT,
     help=f"Each host's first client port.  [default: {DEFAULT_PORT}]",
 )
-@click.option("--plain", is_flag=True, help="One Redis for programs that know no cluster.")
+@click.option("--plain", is_flag=True, help="Act as a single Redis, for clients without cluster support.")
 @click.option(
     "--encrypt", metavar="KEY", help="Encrypt all files, with a key that every host has: see `azimuth keys`."
 )

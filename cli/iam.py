@@ -30,9 +30,9 @@ def iam_group() -> None:
 
 @iam_group.group("key")
 def key_group() -> None:
-    """Make and delete access keys. Nodes take changes over at once.
+    """Make and delete access keys. Nodes apply changes at once.
 
-    The keys stand in iam-keys.json beside cluster.toml. With nodes on several hosts, copy it to all of them.
+    The keys are stored in iam-keys.json beside cluster.toml. With nodes on several hosts, copy it to each.
 
     \b
     Example:
@@ -41,12 +41,14 @@ def key_group() -> None:
 
 
 @key_group.command("create")
-@click.option("--region", default="us-east-1", show_default=True, help="For which its tokens are signed.")
+@click.option(
+    "--region", default="us-east-1", show_default=True, help="The region for which its tokens are signed."
+)
 @click.option(
     "--user",
     "users",
     multiple=True,
-    help="Whom it may log in; may be given again.  [default: all with --iam]",
+    help="A user that may log in with this key; repeatable.  [default: all with --iam]",
 )
 @dir_option
 @json_option
@@ -76,7 +78,7 @@ def create_key(region: str, users: tuple[str, ...], directory: Path, as_json: bo
 @dir_option
 @json_option
 def list_keys(directory: Path, as_json: bool) -> None:
-    """Show the keys that there are, without their secrets.
+    """List the access keys, without their secrets.
 
     \b
     Example:
@@ -101,7 +103,7 @@ def list_keys(directory: Path, as_json: bool) -> None:
 @dir_option
 @json_option
 def delete_key(key: str, directory: Path, as_json: bool) -> None:
-    """Delete an access key. Its tokens are refused from now on. Who is connected stays for at most 12 hours.
+    """Delete an access key. Its tokens are refused from now on. Open connections last at most 12 hours.
 
     \b
     Example:

@@ -34,10 +34,10 @@ RETRY_S = 5.0
     required=False,
     shell_complete=complete(lambda topology: (node.id for node in topology.nodes)),
 )
-@click.option("--slow", is_flag=True, help="Commands that took an engine long, of all nodes.")
-@click.option("--engine", is_flag=True, help="What the engines say, of all nodes.")
+@click.option("--slow", is_flag=True, help="The slow commands of all nodes.")
+@click.option("--engine", is_flag=True, help="The engine logs of all nodes.")
 @click.option("--audit", is_flag=True, help="Administrative acts and refused logins, of all nodes.")
-@click.option("-f", "--follow", is_flag=True, help="Go on with what is added, until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines, until Ctrl-C.")
 @click.option(
     "-n", "--lines", type=click.IntRange(min=0), default=50, show_default=True, help="How many lines."
 )
@@ -55,7 +55,7 @@ RETRY_S = 5.0
     help="Begin another file at this size; five older ones are kept.",
 )
 @click.option(
-    "--endpoint-url", metavar="URL", help="Another server than Amazon's that speaks like CloudWatch Logs."
+    "--endpoint-url", metavar="URL", help="A compatible server in place of Amazon CloudWatch Logs."
 )
 @dir_option
 def logs(
@@ -72,8 +72,8 @@ def logs(
 ) -> None:
     """Print a log, one JSON object a line.
 
-    With NODE alone it is what that node reports. --slow, --engine and --audit are of the whole cluster, or of
-    NODE, and may be combined. With --to everything is sent that was not sent to that place before.
+    With only NODE, it prints that node's own log. --slow, --engine and --audit are of the whole cluster, or of
+    NODE, and may be combined. --to sends all lines that it has not yet sent to that destination.
 
     \b
     Examples:

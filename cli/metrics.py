@@ -26,9 +26,9 @@ PERIOD_S = 60.0  # MemoryDB's own
 )
 @click.option("--cloudwatch", is_flag=True, help="Send MemoryDB's metrics to CloudWatch until Ctrl-C.")
 @click.option(
-    "--endpoint-url", metavar="URL", help="Another server than Amazon's that speaks like CloudWatch."
+    "--endpoint-url", metavar="URL", help="A compatible server in place of Amazon CloudWatch."
 )
-@click.option("--namespace", help="Under which CloudWatch has them.  [default: MemoryDB]")
+@click.option("--namespace", help="The namespace in CloudWatch.  [default: MemoryDB]")
 @click.option(
     "--period",
     "period_s",

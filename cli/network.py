@@ -17,11 +17,11 @@ Networks = tuple[str, ...]
 
 @click.group("network")
 def network_group() -> None:
-    """Say from where clients may connect.
+    """Choose the networks from which clients may connect.
 
-    Without a rule, everybody may who can reach a node: with `azimuth up` only loopback, which always may.
-    The networks stand in cluster.toml. Nodes take changes over within a second, and disconnect whoever
-    may not be there any more. With nodes on several hosts, copy the file to all of them.
+    Without a rule, every client that reaches a node may connect. Loopback is always allowed.
+    The networks are stored in cluster.toml. Nodes apply changes within a second, and disconnect clients that
+    are no longer allowed. With nodes on several hosts, copy the file to all of them.
 
     \b
     Examples:
@@ -43,7 +43,7 @@ def _show(allow: tuple[str, ...] | None, *, as_json: bool) -> None:
     if as_json:
         print_json({"allow": None if allow is None else list(allow)})
     elif allow is None:
-        click.echo("no rule: whoever can reach a node may connect")
+        click.echo("no rule: every client that can reach a node may connect")
     else:
         click.echo("\n".join(("loopback", *allow)))
 
@@ -58,7 +58,7 @@ def network_allow(networks: tuple[str, ...], directory: Path, as_json: bool) -> 
     \b
     Examples:
         azimuth network allow 10.0.0.0/16 192.168.7.9
-        azimuth network allow 0.0.0.0/0 ::/0     # everybody
+        azimuth network allow 0.0.0.0/0 ::/0     # all addresses
     """
     added = [checked_network(network) for network in networks]
     _change(directory, lambda allowed: sorted_networks([*allowed, *added]), as_json=as_json)
@@ -69,7 +69,7 @@ def network_allow(networks: tuple[str, ...], directory: Path, as_json: bool) -> 
 @dir_option
 @json_option
 def network_deny(networks: tuple[str, ...], directory: Path, as_json: bool) -> None:
-    """Take networks, or parts of them, out of what is allowed. After the last only loopback may connect.
+    """Stop allowing networks, or parts of them. If none is left, only loopback may connect.
 
     \b
     Examples:

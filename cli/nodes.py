@@ -95,7 +95,7 @@ def names(nodes: Sequence[NodeId]) -> str:
 
 NODE_ACTIONS: dict[str, tuple[Callable[[Launcher, str, Sequence[NodeId]], Acted], str]] = {
     "kill": (kill_nodes, "Kill {} at once, with SIGKILL. Nothing is flushed."),
-    "start": (start_nodes, "Start {}, and wait until it serves. What runs already stays as it is."),
+    "start": (start_nodes, "Start {}, and wait until it serves. Running nodes are left alone."),
     "pause": (pause_nodes, "Stop {} with SIGSTOP. All connections stay open."),
     "resume": (resume_nodes, "Let {} go on after `pause`."),
 }

@@ -29,7 +29,7 @@ complete_node = complete(lambda topology: (node.id for node in topology.nodes if
     "--to",
     metavar="NODE",
     shell_complete=complete_node,
-    help="Who shall be primary.  [default: the replica that has most of the data]",
+    help="The new primary.  [default: the replica that has most of the data]",
 )
 @dir_option
 @json_option
@@ -81,7 +81,7 @@ def drain(zone: str, directory: Path, as_json: bool) -> None:
     First every shard must be able to go on without the zone. Then primaries move to other zones, and the
     zone's nodes stop, one shard after another. If the command is interrupted, run it again.
 
-    What a supervisor runs is not stopped: its primaries move away, and you stop the nodes on their hosts.
+    Supervised nodes are not stopped: their primaries move away, and you stop the nodes on their hosts.
 
     \b
     Example:
@@ -112,8 +112,8 @@ def drain(zone: str, directory: Path, as_json: bool) -> None:
 def undrain(zone: str, directory: Path, as_json: bool) -> None:
     """Start a drained zone again, and give it its share of the primaries.
 
-    It returns when the zone's nodes have caught up, and all zones have equally many primaries. What a
-    supervisor runs, start there first.
+    It returns when the zone's nodes have caught up, and all zones have equally many primaries. Start
+    supervised nodes on their hosts first.
 
     \b
     Example:
@@ -151,7 +151,7 @@ class Since(click.ParamType[str]):
 
 
 @click.command()
-@click.option("-f", "--follow", is_flag=True, help="Go on with what happens, until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new events, until Ctrl-C.")
 @click.option("--since", type=Since(), metavar="TIME", help="Only what is newer: 15m, 2h, 2026-05-04T10:00.")
 @dir_option
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object a line instead.")
@@ -159,8 +159,8 @@ def events(follow: bool, since: str | None, directory: Path, as_json: bool) -> N
     """Tell what happened to the cluster, in order: failovers, lost and recovered nodes and zones, changed
     members, moved slots, snapshots.
 
-    Every node remembers what it has seen, also after a restart: some thousand events. What only a node saw
-    that is now away on another host is missing until it is back.
+    Every node remembers what it has seen, also after a restart: some thousand events. The events of an
+    unreachable node on another host are missing until it returns.
 
     \b
     Examples:
@@ -173,7 +173,7 @@ def events(follow: bool, since: str | None, directory: Path, as_json: bool) -> N
     told: set[Event] = set()
     while True:
         history = read_history(launcher)
-        # What has just happened may not be known yet by whoever comes before it.
+        # What has just happened may not be known yet by the nodes that were asked earlier.
         settled = (datetime.now(UTC) - SETTLED).isoformat() if follow else "9"
         for event in history:
             if event not in told and (since or "") <= event.at < settled:
@@ -209,7 +209,7 @@ def replica_command(name: str, by: Literal[1, -1], text: str) -> None:
         multiple=True,
         help="Under a supervisor: the host for a new member in that zone.  [default: one that the zone has]",
     )
-    @click.option("--dry-run", is_flag=True, help="Only say what would come and go.")
+    @click.option("--dry-run", is_flag=True, help="Only show which members would join and leave.")
     @dir_option
     @json_option
     def command(

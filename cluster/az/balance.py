@@ -2,7 +2,7 @@
 (cluster/node/balancing.py), for `azimuth az undrain`, and for the simulator.
 
 A primary moves only if its zone has at least two more than the one it goes to. So each move brings zones
-nearer to each other, nobody can be sent back by the same rule, and it comes to an end.
+nearer to each other, no primary can be sent back by the same rule, and it comes to an end.
 """
 
 from collections import Counter
@@ -15,7 +15,7 @@ from azimuth.cluster.types import NodeId, ShardId
 def better_place(
     topology: Topology, shard: ShardId, primaries: Mapping[ShardId, NodeId], able: Collection[NodeId]
 ) -> NodeId | None:
-    """Who should lead `shard` instead of who does; None: leave it. `able`: who could do so at once."""
+    """The node that should take over `shard`; None: leave it. `able`: nodes that could do so at once."""
     leading = [topology.find(node) for node in primaries.values()]
     load = Counter(node.az for node in leading if node is not None)
     now = topology.find(primaries.get(shard))

@@ -1,9 +1,9 @@
 """Which node of a shard another one should take the place of: the rule behind `auto_replace_after_s`.
 
-1. Only one at a time: while two members are away, or somebody else is joining, the shard has no member to
+1. Only one at a time: while two members are away, or another node is joining, the shard has no member to
    spare for a change.
 2. Never when its zone is away as a whole: that comes back, or is a matter for people. So a node that is alone
-   in its zone is never replaced; nobody can tell which of the two is lost.
+   in its zone is never replaced; it is unknown which of the two is lost.
 3. A replacement that was begun is finished.
 """
 
@@ -14,7 +14,7 @@ from azimuth.cluster.types import NodeId, ShardId
 
 
 def node_to_replace(topology: Topology, shard: ShardId, silent: Collection[NodeId]) -> NodeId | None:
-    """`silent`: who of the whole cluster does not answer."""
+    """`silent`: all nodes of the cluster that do not answer."""
     nodes = topology.shard(shard).nodes
     joining = [node for node in nodes if node.joining]
     away = [node for node in nodes if node.id in silent and not node.joining]

@@ -4,9 +4,9 @@ Journal-only members follow from the others: so many that the number of voters i
 in the zone that has fewest members. So they come and go by themselves, and with three zones no single one
 ever holds a majority.
 
-The rule knows only who is there. After an interruption it finds what is left to do: first that the members
-are right for the number of engines, then, asked again, the next replica. Who is `joining` is taken if such a
-one is wanted, and else has to go.
+The rule knows only the present members. After an interruption it finds what is left to do: first that the
+members are right for the number of engines, then, asked again, the next replica. A node that is `joining` is
+taken if such a one is wanted, and else has to go.
 """
 
 from collections import Counter
@@ -21,7 +21,7 @@ from azimuth.cluster.types import Az, NodeId
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """For a member that is to come. `taken`: by whom, if somebody is on the way there."""
+    """For a member that is to come. `taken`: the node that is already joining there, if any."""
 
     az: Az
     journal_only: bool

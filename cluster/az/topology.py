@@ -1,8 +1,8 @@
 """A cluster's description: its shards, their slots, their nodes, and the AZ of each.
 
-Everything is frozen and checked when it is made, so whoever holds a `Topology` need not ask again whether ids
-are unique or every slot has one owner. A layout can be *valid* and still be unsafe (one AZ holds a majority
-of a shard); that is for `check_placement` to say and for the command line to refuse.
+Everything is frozen and checked when it is made, so code that holds a `Topology` need not ask again whether
+ids are unique or every slot has one owner. A layout can be *valid* and still be unsafe (one AZ holds a
+majority of a shard); that is for `check_placement` to say and for the command line to refuse.
 
 Placement: shard i begins in AZ i mod n, its further members follow round-robin. So the preferred leaders,
 which are the first members, are spread over the AZs, and no AZ holds more than ⌈voters / n⌉ members of a
@@ -52,7 +52,7 @@ class NodeSpec:
     shard: ShardId
     az: Az
     host: str  # name or address that clients and peers connect to
-    port: int  # clients; of a journal-only node nobody listens there
+    port: int  # clients; a journal-only node does not listen there
     peer_port: int  # other nodes, and the admin service
     journal_only: bool = False  # votes and keeps the log, has no engine and no clients
     joining: bool = False  # it learns, and does not vote or serve clients yet
@@ -116,7 +116,7 @@ class Topology:
         return tuple(node for node in self._nodes.values() if node.az == az)
 
     def shard_of_slot(self, slot: Slot) -> ShardSpec:
-        """Who owns the slot according to the description. IndexError outside 0 … 16383."""
+        """The shard that owns the slot according to the description. IndexError outside 0 … 16383."""
         return self._owners[slot]
 
 

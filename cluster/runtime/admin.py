@@ -54,11 +54,11 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self._changing = asyncio.Lock()  # users
 
     async def _admit(self, context: Context) -> None:
-        """Ends the call of whoever has no business here."""
+        """Ends the call unless the caller belongs to this cluster."""
         if not self._process.transport.admits(context):
             self._process.log.warning("administrator_refused", **self._process.transport.caller(context))
             await context.abort(
-                grpc.StatusCode.PERMISSION_DENIED, "the certificate is of nobody in this cluster"
+                grpc.StatusCode.PERMISSION_DENIED, "the certificate does not belong to this cluster"
             )
 
     async def Status(self, request: admin_pb2.StatusRequest, context: Context) -> admin_pb2.StatusReply:
@@ -100,7 +100,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
     async def _is_confirmed(self) -> bool:
         """Does a majority follow us now? A lease says so at once; there is none after a planned failover that
-        came to nothing, nor for who does not trust clocks."""
+        came to nothing, nor with quorum reads."""
         node = self._process.node
         raft = node.raft
         if node.settings.use_lease and raft.lease_valid(self._process.now_us()):

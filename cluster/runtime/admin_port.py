@@ -1,12 +1,12 @@
 """Administration: grpcio's server, which other nodes and the command line reach through the peer port.
 
 The log's messages and administration share a port, as they always have, but not their implementation: only
-the log needs a fast one. Whoever opens the port and asks for something else than the log's stream is passed
-on to grpcio's server, which listens on a socket in the node's own directory. It hears the caller from the
-first byte on, in clear; TLS ends at the port.
+the log needs a fast one. A caller that opens the port and asks for something else than the log's stream is
+passed on to grpcio's server, which listens on a socket in the node's own directory. It hears the caller from
+the first byte on, in clear; TLS ends at the port.
 
-**Who calls.** Each connection that is passed on comes from an address of its own, a file name in that
-directory. `caller_names` finds by it what the certificate said.
+**The caller's identity.** Each connection that is passed on comes from an address of its own, a file name in
+that directory. `caller_names` finds by it what the certificate said.
 
 **One thing is held back.** A client speaks only after a server's SETTINGS, so it has got some from the port,
 and acknowledges them. grpcio's server sends its own, and takes one acknowledgement too many for a fault.
@@ -46,7 +46,7 @@ _OPTIONS: Final = [
 
 class AdminPort:
     def __init__(self, directory: Path, register: Callable[[aio.Server], None]) -> None:
-        """`register` puts services on the server. `directory` is made, and is nobody else's."""
+        """`register` puts services on the server. `directory` is made, and belongs to this port alone."""
         self._directory = directory
         self._sockets = directory
         self._register = register
@@ -82,7 +82,7 @@ class AdminPort:
         return self._caller(context)[0]
 
     def caller(self, context: Any) -> dict[str, str]:
-        """What is known of who calls, for people."""
+        """Describes the caller, for logs."""
         names, address = self._caller(context)
         return {"address": address, "certificate": ", ".join(sorted(names))}
 

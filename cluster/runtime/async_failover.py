@@ -1,20 +1,20 @@
 """What ElastiCache's control plane does for its nodes, as far as it is needed here: the part that decides.
 
 Valkey's primaries elect a replica in place of one of theirs, if a majority of them lives. That is missing
-with one shard or two, and when two primaries of three are lost at once. Somebody outside must then decide.
-Here the nodes' wrappers do, by asking each other over the admin service (`Survey`), which no cut link of the
-engines touches. Two questions are answered:
+with one shard or two, and when two primaries of three are lost at once. Something outside the engines must
+then decide. Here the nodes' wrappers do, by asking each other over the admin service (`Survey`), which no cut
+link of the engines touches. Two questions are answered:
 
-1. `takes_over`: shall this replica make itself primary, without anybody's vote? Only if its primary has been
+1. `takes_over`: shall this replica make itself primary, without a vote? Only if its primary has been
    suspected for TAKEOVER_AFTER_S, which is enough for an election to have succeeded, if most engines that may
    live suspect it too, and if no other replica of the shard is further.
 2. `may_come_up_empty`: may an engine start that will be a primary without data? Its replicas would throw
    theirs away and copy the nothing. So it waits until one of them has been promoted, or none holds anything.
 
 A node that cannot be asked counts as gone only if its port refuses connections, which proves that the
-process is dead. Of one that is silent nobody knows, so it counts as alive, and as one that suspects nobody:
-a replica that a cut has left alone never promotes itself. The price is that a takeover after the loss of
-whole hosts, which refuse nothing, needs most nodes to be left.
+process is dead. The state of a silent one is unknown, so it counts as alive, and as one that suspects no
+node: a replica that a cut has left alone never promotes itself. The price is that a takeover after the loss
+of whole hosts, which refuse nothing, needs most nodes to be left.
 
 This is no consensus. Two replicas may both take over when they see different things at the same moment; the
 higher configuration epoch wins then, and what the other had acknowledged is lost. Asynchronous replication
@@ -47,7 +47,7 @@ _make_stub: Any = admin_pb2_grpc.AdminStub  # generated code, not annotated
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """Who answered what when all were asked. Who is in neither is silent."""
+    """The answers of all nodes. A node that is in neither field is silent."""
 
     answers: Mapping[NodeId, admin_pb2.StatusReply]
     gone: frozenset[NodeId]

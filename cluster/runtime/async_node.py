@@ -18,8 +18,8 @@ Rules:
    (async_failover.py), COME_UP_EMPTY_AFTER_S at most. ElastiCache replaces such a node and does not let it
    lead.
 3. An engine that never answered ends the wrapper with 64 and one line: its options or its port are wrong.
-4. Links are the engines' own. `Isolate` can only refuse to cut. Whoever wants to cut them stands between the
-   nodes and says so with `--links FILE` (`load_links`): each engine then announces the address at which
+4. Links are the engines' own. `Isolate` can only refuse to cut. A tool that wants to cut them stands between
+   the nodes and says so with `--links FILE` (`load_links`): each engine then announces the address at which
    others shall reach it, and connects from one by which it can be told.
 
 Left out: killing an engine that hangs (its peers replace it in time, and it follows when it goes on);

@@ -7,8 +7,8 @@ with ids that follow from the description, so all nodes may start at once and in
 file is Valkey's.
 
 Every order goes over one unix socket, whose path is relative to the engine's directory: its name cannot be
-too long for the system, and DEBUG DIGEST is allowed to local connections alone. Whoever opens an `EngineLink`
-must be in that directory.
+too long for the system, and DEBUG DIGEST is allowed to local connections alone. Code that opens an
+`EngineLink` must be in that directory.
 """
 
 import asyncio
@@ -55,7 +55,7 @@ class Addresses:
 
 
 def direct_addresses(topology: Topology) -> dict[NodeId, Addresses]:
-    """Everybody where the description says. ConfigError if a name is unknown."""
+    """All nodes at their configured addresses. ConfigError if a name is unknown."""
     return {node.id: Addresses(_resolve(node), node.port, bus_port(node)) for node in topology.nodes}
 
 
@@ -204,7 +204,7 @@ class View:
     syncing: bool  # of a replica: a full copy is on its way
     offset: Offset  # a primary's end of its stream; how much of it a replica has applied
     epoch: Term  # configuration epoch of the node's shard
-    primary: NodeId | None  # whom it takes for the primary of its shard, itself perhaps
+    primary: NodeId | None  # the node that it takes for the primary of its shard, itself perhaps
     failed: frozenset[NodeId]  # nodes that it suspects, or that a majority of primaries gave up
 
 

@@ -1,4 +1,4 @@
-"""A line for each administrative act that a node is asked for: who, from where, what, and if it was refused.
+"""A line for each administrative act that a node is asked for: user, address, act, and if it was refused.
 
 `Audited` stands between the network and the Admin service, so no call of the service can be forgotten: all
 that is not known to change nothing is written down. The answer leaves when the line is on disk.
@@ -7,7 +7,7 @@ that is not known to change nothing is written down. The answer leaves when the 
 that its own line has, too (cluster/control/acts.py). `certificate` and `address` are what the node has seen.
 
 No secret gets here: of passwords only hashes are sent, and those are left out. In an access string the words
-that hold a password are left out as well, should somebody have tried that.
+that hold a password are left out as well, if there are any.
 """
 
 import asyncio
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 READS: Final = frozenset({"Status", "EngineInfo", "Digest", "Slots", "Events", "Logs"})
 CAN_ASK: Final = frozenset({"Access", "Keys"})  # without anything given they change nothing
 BY, ACT = "azimuth-by-bin", "azimuth-act"  # names of a call's metadata
-SYNC_S: Final = 1.0  # a disk that hangs must not keep anybody from administering its node
-TEXT_MAX: Final = 200  # characters of whatever somebody sends
+SYNC_S: Final = 1.0  # a disk that hangs must not keep operators from administering its node
+TEXT_MAX: Final = 200  # characters of any text from a caller
 _SECRET: Final = re.compile(r"(^|\s)([<>#!])\S+")  # in an access string: a password, or its hash
 _LOGIN: Final = re.compile(r"(?<=://)[^/@\s]+@")  # in a URL
 
@@ -66,7 +66,7 @@ class Audited:
     def __init__(
         self, service: Any, log: Log, history: History, caller: Callable[[Any], dict[str, str]]
     ) -> None:
-        """`caller`: what is known of who is at the other end of a call."""
+        """`caller`: describes the other end of a call."""
         self._service = service
         self._log = log
         self._history = history

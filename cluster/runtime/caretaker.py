@@ -1,10 +1,10 @@
 """A node that stays away is replaced, if cluster.toml asks for it (`auto_replace_after_s`).
 
-Whom, the primary of its shard knows (cluster/node/caretaking.py). Where `azimuth` started the nodes, on this
-machine, the primary gives the same command as an operator would: `azimuth node replace`, as a process of its
-own. If the primary goes meanwhile, the next one gives it again, and it goes on.
+The shard's primary names the lost member (cluster/node/caretaking.py). Where `azimuth` started the nodes, on
+this machine, the primary gives the same command as an operator would: `azimuth node replace`, as a process of
+its own. If the primary goes meanwhile, the next one gives it again, and it goes on.
 
-On several hosts nobody here can start a process elsewhere. So there it is an event that says what to type.
+On several hosts a node cannot start a process elsewhere. So there it is an event that says what to type.
 """
 
 import asyncio

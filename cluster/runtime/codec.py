@@ -1,6 +1,6 @@
 """Our dataclasses to protobuf and back: the one place where both are known.
 
-Decoding trusts nobody. Whatever bytes a peer sends, the answer is a message that keeps what
+Decoding trusts no peer. Whatever bytes a peer sends, the answer is a message that keeps what
 `raft/messages.py` promises, or `ProtocolError` with one line; never another exception. Checked here, so
 that the core may assert it: known kinds and bodies, indexes and terms in range, entries that follow
 `prev_index` without a gap and whose terms neither fall nor exceed the message's, names of sane length.
@@ -49,7 +49,7 @@ from azimuth.cluster.shard.slot_messages import MoveAnswer, MoveQuestion, MoveRe
 from azimuth.cluster.types import Index, NodeId, ShardId, Term
 
 PROTOCOL_VERSION = 1
-NUMBER_MAX = 1 << 62  # terms, indexes, offsets: nobody gets there, and sums stay in 63 bits
+NUMBER_MAX = 1 << 62  # terms, indexes, offsets: never reached, and sums stay in 63 bits
 NAME_BYTES_MAX = 255
 GOSSIP_MAX = 16384  # a shard owns at least one slot
 

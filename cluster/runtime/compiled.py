@@ -6,7 +6,7 @@ of the simulator then run as they do without. The workers of sweeps use it after
 what is hot in them is cluster/native.
 
 A build belongs to exactly the sources from which it was made: its directory is named after their checksum. So
-what somebody changed, or sabotaged in a scratch copy, runs as it is written, in plain Python. Nothing is ever
+code that was changed, or sabotaged in a scratch copy, runs as it is written, in plain Python. Nothing is ever
 put beside the sources, and a seed that fails in a build is run again without it before it counts.
 
 Left out are modules whose objects travel between processes as pickles (mypyc's classes don't), those that

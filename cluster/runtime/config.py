@@ -39,7 +39,7 @@ FILE_BYTES_MAX: Final = 8 << 20  # 500 shards of 7 nodes take about 0.5 MB
 COMMAND_BYTES_LEAST: Final = 1 << 20
 RETURN_AFTER_S: Final = 30
 RETURN_AFTER_S_MAX: Final = 86_400
-AUTO_REPLACE_AFTER_S_LEAST: Final = 10  # who restarts must not be taken for lost
+AUTO_REPLACE_AFTER_S_LEAST: Final = 10  # a node that restarts must not be taken for lost
 BUS_PORT_OFFSET: Final = 5_000  # half-way to the peer ports: neither row reaches there with 500 shards of 7
 RETENTION_DAYS_MAX: Final = 35
 LOG_BYTES_LEAST: Final = 64 << 10
@@ -119,8 +119,8 @@ class SnapshotSettings:
         return now.astimezone(UTC).time() >= time(hour, minute)
 
     def store_in(self, directory: Path) -> str:
-        """Where user snapshots are kept unless somebody says another place. `directory` holds cluster.toml; a
-        relative path begins there; `~` and `$HOME` are whose who asks."""
+        """Where user snapshots are kept unless the user names another place. `directory` holds cluster.toml;
+        a relative path begins there; `~` and `$HOME` are those of the calling user."""
         if "://" in self.store:
             return self.store
         return str(directory / expanded(self.store or SNAPSHOTS_NAME))
@@ -148,7 +148,8 @@ class ClusterConfig:
     network_allow: tuple[str, ...] | None = None  # from where clients may connect (network.py)
     encryption: str = ""  # the key provider (master_keys.py); "": data are not encrypted
     auto_replace_after_s: int = 0  # a node that stays away (control/caretaker.py); 0: never
-    new_until: str = ""  # a time: who finds no log before it takes the cluster for new, and no disk for lost
+    # A time: a node that finds no log before it takes the cluster for new, and no disk for lost.
+    new_until: str = ""
 
     def __post_init__(self) -> None:
         if self.auto_replace_after_s and self.auto_replace_after_s < AUTO_REPLACE_AFTER_S_LEAST:
@@ -177,7 +178,7 @@ class ClusterConfig:
 
     @property
     def needs_users(self) -> bool:
-        """Whether nobody may log in before there is a user: other machines may reach a node."""
+        """Whether all logins are refused until there is a user: other machines may reach a node."""
         return bool(beyond_loopback(self.topology)) and not self.allow_insecure_network
 
     def tls_in(self, directory: Path) -> Path:

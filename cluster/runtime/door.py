@@ -1,6 +1,6 @@
 """Where connections come in: clients, and other nodes. They count from their first packet on.
 
-A server of asyncio's tells nobody of a connection before its TLS handshake is over. Whoever opened some
+An asyncio server does not report a connection before its TLS handshake is over. A client that opened some
 thousand and said nothing would take all descriptors, and a node whose log finds none for its next file ends.
 """
 
@@ -23,7 +23,7 @@ TLS_HANDSHAKE_S = 10.0
 # As Valkey's tcp-keepalive of 300: silent for so long, then asked three times.
 KEEPALIVE = {"TCP_KEEPIDLE": 300, "TCP_KEEPINTVL": 100, "TCP_KEEPCNT": 3}
 NO_DESCRIPTOR_PAUSE_S = 0.1
-ACCEPTED_A_ROUND = 16  # of the event loop: thousands who come at once must not keep heartbeats waiting
+ACCEPTED_A_ROUND = 16  # of the event loop: a burst of clients must not keep heartbeats waiting
 
 
 def prepare(connection: socket.socket) -> None:
@@ -49,10 +49,11 @@ class Door:
         admits: Callable[[str], bool] = lambda host: True,
     ) -> None:
         """`crowded(host, arriving, arriving_from_there)`: why one more may not come in from that host while
-        so many others are still shaking hands. Without TLS nobody has to, and the session itself says why.
+        so many others are still shaking hands. Without TLS there is no handshake, and the session itself says
+        why.
         `context`: what it says is used for the next connection.
         `adopt(connection, address, tls)` takes a client in place of asyncio.
-        `admits(host)`: may anybody come in from there? Else not a byte is read."""
+        `admits(host)`: may clients connect from there? Else not a byte is read."""
         listening.setblocking(False)
         self._listening = listening
         self._make_protocol = make_protocol
@@ -66,7 +67,7 @@ class Door:
         self._accepting = asyncio.get_running_loop().create_task(self._accept_all(), name="accept")
 
     def close(self) -> None:
-        """Nobody comes in any more. Who is in stays. Idempotent."""
+        """Stops accepting. Open connections stay. Idempotent."""
         self._accepting.cancel()
         for task in self._tasks:
             task.cancel()
@@ -77,10 +78,10 @@ class Door:
         accepted = 0
         while True:
             if accepted % ACCEPTED_A_ROUND == 0:
-                await asyncio.sleep(0)  # accepting waits only if nobody is there
+                await asyncio.sleep(0)  # accepting waits only if no connection is pending
             try:
                 connection, address = await loop.sock_accept(self._listening)
-            except OSError as error:  # whoever it was has gone again, or there is no descriptor
+            except OSError as error:  # the client has left, or there is no descriptor
                 if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
                     self._log.warning("client_not_accepted", error=error.strerror)
                     await asyncio.sleep(NO_DESCRIPTOR_PAUSE_S)
@@ -152,7 +153,7 @@ def bind(host: str, port: int) -> socket.socket:
 
 
 def listen(bound: socket.socket) -> None:
-    """Raises ConfigError: somebody else bound the same address at the same time, and listened first."""
+    """Raises ConfigError: another process bound the same address at the same time, and listened first."""
     try:
         bound.listen(BACKLOG)
     except OSError as error:

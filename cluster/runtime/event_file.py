@@ -3,8 +3,8 @@
 | file | what | for |
 |---|---|---|
 | `events.jsonl` | what it saw of the cluster's history | `azimuth events` |
-| `audit.jsonl` | who has administered it | `azimuth logs --audit` |
-| `refused.jsonl` | whom it did not let in | the same |
+| `audit.jsonl` | administrative acts | `azimuth logs --audit` |
+| `refused.jsonl` | refused connections and logins | the same |
 
 A line is on disk within a second or two, and an act before it is answered. The refused have a file of their
 own: however many they are, they push no act out.

@@ -5,7 +5,7 @@ symbolic link and created exclusively. The directory is locked with flock for as
 two processes can't write one log. `write_durable` is one system call where the system has RWF_DSYNC (Linux),
 because each return from a system call has to win the interpreter lock again.
 
-A directory keeps some descriptors in reserve: connections that take all others, whoever opens them, must not
+A directory keeps some descriptors in reserve: connections that take all others must not
 cost the log its next file.
 
 Large files are removed gently. A file system that gives back 200 MB at once keeps every fdatasync beside it
@@ -139,7 +139,7 @@ class RealDirectory:
             except OSError as error:
                 if error.errno != errno.EMFILE or not self._spare:
                     raise
-            os.close(self._spare.pop())  # somebody else may be faster: then the next one
+            os.close(self._spare.pop())  # another thread may be faster: then the next one
         self._save_descriptors()
         return descriptor
 
@@ -193,7 +193,7 @@ class RealDirectory:
 
 
 def _is_ours_alone(descriptor: int) -> bool:
-    """Of a file without this name: nobody has it under another one, or open (fcntl(2), F_SETLEASE)."""
+    """Of a file without this name: no process has it under another one, or open (fcntl(2), F_SETLEASE)."""
     if _SET_LEASE is None or os.fstat(descriptor).st_nlink:
         return False
     try:

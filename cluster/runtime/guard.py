@@ -8,7 +8,7 @@ node is SIGKILLed and can tidy up nothing. Two ways, chosen by HOW:
   of the guard remains. The parent may have died before the kernel was asked; then our parent is no longer
   PARENT_PID, and we do not start at all.
 * `pipe` (elsewhere): the guard stays as the program's parent and watches its standard input, a pipe that
-  nobody but the node holds. When it closes, the program is killed. When the program ends first, the guard
+  only the node holds. When it closes, the program is killed. When the program ends first, the guard
   ends as it did.
 
 Only the standard library, and little of it: this runs at every start of an engine. It is a script, never

@@ -1,4 +1,4 @@
-"""The machine under a node, for `azimuth metrics`: looked at when somebody asks, never by itself."""
+"""The machine under a node, for `azimuth metrics`: measured only on request."""
 
 import os
 from contextlib import suppress

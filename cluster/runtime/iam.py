@@ -1,7 +1,7 @@
 """Identity tokens: what clients of Amazon MemoryDB and ElastiCache send in place of a password. Pure.
 
 A token is a request that is never sent, `CLUSTER/?Action=connect&User=…`, presigned with an access key by
-Signature Version 4. So the key itself never travels, and a token that somebody reads on the way is worth
+Signature Version 4. So the key itself never travels, and a token that an attacker reads on the way is worth
 nothing a quarter of an hour later.
 """
 
@@ -25,7 +25,7 @@ class IamKey(NamedTuple):
 
     secret: str
     region: str
-    users: tuple[str, ...] = ()  # whom it may log in; none: every user of tokens
+    users: tuple[str, ...] = ()  # that may log in with it; none: every user of tokens
 
 
 def verifies(token: str, user: str, cluster: str, keys: Mapping[str, IamKey], now_s: float) -> bool:

@@ -1,6 +1,6 @@
 """The access keys that sign identity tokens (iam.py): one file beside cluster.toml, 0600.
 
-Whoever checks a signature needs the key itself, so this is not in the cluster's record of users, which only
+Checking a signature needs the key itself, so this is not in the cluster's record of users, which only
 has hashes. With nodes on several hosts the file goes to all of them, as certificates do.
 """
 

@@ -1,12 +1,12 @@
-"""An orderly end, as a supervisor asks for it with SIGTERM: nobody is left in doubt.
+"""An orderly end, as a supervisor asks for it with SIGTERM: no client is left in doubt.
 
 A primary hands over first. Then the node goes on sending clients to the new one. Each that speaks gets its
 reply, and its connection ends with that: it is waiting for us then, so nothing of it can be under way. When
-all have gone, or have been silent for a moment, nobody comes in any more, and the last connections end.
+all have gone, or have been silent for a moment, the node stops accepting, and the last connections end.
 Only then does anything else: what a client says to a socket of a process that does not listen is in doubt.
 
-So a restart costs clients no error, whoever does it: systemd, an orchestrator, `azimuth upgrade`. Where
-nobody could take over, as when the whole cluster ends, it goes at once, and so it does at a second signal.
+So a restart costs clients no error, whatever causes it: systemd, an orchestrator, `azimuth upgrade`. Where
+no member could take over, as when the whole cluster ends, it goes at once, and so it does at a second signal.
 """
 
 import asyncio
@@ -17,13 +17,13 @@ from azimuth.cluster.node import Node
 
 HAND_OVER_S: Final = 5.0
 QUIET_S: Final = 0.3
-FAREWELL_S: Final = 3.0  # for those who never wait for a reply
+FAREWELL_S: Final = 3.0  # for clients that never wait for a reply
 GOODBYE_S: Final = 1.0  # until the last connections have ended
 POLL_S: Final = 0.01
 
 
 async def leave(node: Node, shut: Callable[[], None], *, is_asked: bool) -> None:
-    """`shut` lets nobody in any more. `is_asked`: clients have sent commands just now."""
+    """`shut` stops accepting clients. `is_asked`: clients have sent commands just now."""
     clients = node.clients
     if node.is_primary:
         is_asked = True

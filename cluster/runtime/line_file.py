@@ -5,7 +5,7 @@ What cannot be written is left out: a node does not end for it. A line outlives 
 power cut after `sync`.
 
 `read_after` gives the lines behind a position. It also reads a file whose owner does not know of this one and
-only appends, as an engine's log: then whoever rotates it copies and empties it.
+only appends, as an engine's log: then rotation copies and empties it.
 """
 
 import os

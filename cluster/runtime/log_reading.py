@@ -6,7 +6,7 @@
 | `slow` | commands that took the engine long | in the engine's memory: the last `slowlog-max-len` |
 | `audit` | administrative acts, and refused logins | `audit.jsonl`, `refused.jsonl` |
 
-Each line has `log`, `timestamp`, `node`, `shard` and `az`. Whoever reads keeps the position, and the node
+Each line has `log`, `timestamp`, `node`, `shard` and `az`. The reader keeps the position, and the node
 nothing. Of a slow command its name is told and not its arguments: keys and values stay in the cluster,
 wherever its logs go.
 """

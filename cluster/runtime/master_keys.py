@@ -1,4 +1,4 @@
-"""Key providers: who keeps the master key, which never lies beside the data that it protects.
+"""A key provider keeps the master key, which never lies beside the data that it protects.
 
     file:PATH          a file of ours, 0600. The last key in it wraps; older ones still open what they wrapped
     kms:KEY            AWS KMS, or what speaks like it: boto3 finds region, endpoint and credentials
@@ -6,7 +6,7 @@
 
 A provider wraps keys of 32 bytes; what is wrapped is a text, and begins with the provider's kind. A provider
 is asked when a node starts, when keys are rotated, and now and then whether it is still there. The rest of
-the time nobody needs it.
+the time it is not needed.
 """
 
 import base64
@@ -114,8 +114,8 @@ class FileProvider:
         return self._path.exists()
 
     def create(self) -> None:
-        """A new file with one key, unless somebody has just made it: an overwritten key is lost. Raises
-        KeyUnavailable."""
+        """A new file with one key, unless another process has just made it: an overwritten key is lost.
+        Raises KeyUnavailable."""
         with self._alone():
             if not self.exists():
                 self._save([secrets.token_bytes(KEY_BYTES)])

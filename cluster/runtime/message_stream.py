@@ -6,7 +6,7 @@ rules there. What happens for every message is done here, at a tenth of the pric
 windows. h2 is never shown those two, so its own idea of the windows stands still and is not used.
 
 1. A side may send what the other's windows allow (RFC 9113, 5.2). What does not fit waits in `_waiting`;
-   `is_blocked` tells that something does, and whoever fills a stream should stop then.
+   `is_blocked` tells that something does, and the sender should stop then.
 2. We give credit back in large pieces, since whatever has come has been taken already.
 3. A message is refused from its length on, before memory is spent on it.
 4. Whatever ends the call ends the connection, and is told once, in `ended`.
@@ -80,9 +80,7 @@ class MessageStream:
         self._message_bytes_max = message_bytes_max
         self._is_caller = bool(authority)
         self.ended: Status | None = None
-        self.is_foreign = (
-            False  # the first request is another one: whoever serves it begins at the first byte
-        )
+        self.is_foreign = False  # the first request is another one: its server begins at the first byte
         self._out: list[bytes | memoryview] = []
         self._waiting: deque[memoryview] = deque()
         self._kept = b""  # the beginning of a frame
@@ -92,7 +90,7 @@ class MessageStream:
         self._connection_window = self._call_window = _DEFAULT_WINDOW
         self._frame_max = _DEFAULT_FRAME
         self._has_spoken = self._is_caller  # our headers are out
-        self._call = 1 if self._is_caller else 0  # number of its HTTP/2 stream; 0: nobody has called yet
+        self._call = 1 if self._is_caller else 0  # number of its HTTP/2 stream; 0: no call yet
         self._preface_left = 0 if self._is_caller else len(PREFACE)
         self._h2 = H2Connection(H2Configuration(client_side=self._is_caller, header_encoding="utf-8"))
         if self._is_caller:
@@ -166,8 +164,8 @@ class MessageStream:
                 waiting.popleft()
 
     def lend(self) -> "StreamStanding | None":
-        """For who goes on with whole messages, one in each frame, until `resume`. None while anything is
-        under way."""
+        """For a borrower that continues with whole messages, one in each frame, until `resume`. None while
+        anything is under way."""
         is_calm = not (self._waiting or self._kept or self._body or self._data_left or self._out)
         if not is_calm or self.ended is not None or not self._has_spoken or self._frame_max < FRAME_BYTES_MAX:
             return None
@@ -178,7 +176,7 @@ class MessageStream:
         self._taken += standing.taken
 
     def ping(self) -> None:
-        """Whoever lives says something."""
+        """A live peer answers."""
         if self.ended is None:
             self._h2.ping(bytes(8))
             self._say()

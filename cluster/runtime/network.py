@@ -1,4 +1,4 @@
-"""Who may open a client's connection: `[network] allow` in cluster.toml, as networks in CIDR notation.
+"""From where clients may connect: `[network] allow` in cluster.toml, as networks in CIDR notation.
 
 Loopback always may. Without the key the address that a node listens on decides alone.
 """
@@ -41,7 +41,7 @@ def without_network(networks: Sequence[str], denied: str) -> tuple[str, ...]:
 
 
 class Admitted:
-    """The networks of one description; None: everybody who can reach us."""
+    """The networks of one description; None: all networks."""
 
     def __init__(self, allow: Sequence[str] | None) -> None:
         self._networks = None if allow is None else [ipaddress.ip_network(network) for network in allow]

@@ -39,7 +39,7 @@ def is_possible(commands: Sequence[Sequence[str]]) -> bool:
     return OWN_MEMORY.exists() and all(tuple(argv[: len(PYTHON)]) == PYTHON for argv in commands)
 
 
-# -- who asks ---------------------------------------------------------------------------------------------
+# -- the caller -------------------------------------------------------------------------------------------
 
 
 class Nursery:
@@ -81,7 +81,7 @@ def main() -> int:
     importlib.import_module("azimuth.cluster.runtime.main")
     gc.collect()
     gc.freeze()  # or the copies' collectors touch every object, and so every page
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for a copy that ends at once
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # no process waits for a copy that ends at once
     for line in iter(sys.stdin.buffer.readline, b""):
         birth = Birth(**json.loads(line))
         pid = os.fork()

@@ -13,8 +13,8 @@
 3. `recovering` is durable before anything is made or moved that could be taken for a sound start, and stays
    until the node says that it remembers. It wins over `new`.
 4. `new` goes when log and snapshots are open, so before the node can promise anything.
-5. Whoever cannot ask two others does not recover: a shard of one or two voters starts as it always did, and a
-   corrupt log is the end (WalCorrupt).
+5. A member that cannot ask two others does not recover: a shard of one or two voters starts as it always did,
+   and a corrupt log is the end (WalCorrupt).
 
 6. Without its key nothing of an encrypted node is looked at, moved or made: it does not start.
 7. A node whose cluster has become an encrypted one first writes its log and its snapshots anew, encrypted,

@@ -3,7 +3,7 @@
 The names are Valkey's, which MemoryDB's parameter groups have, too. What is not listed here belongs to the
 node, or would let engines of one shard differ in what they hold.
 
-Every node reads the file again when it changes, and tells its engine: nobody has to be restarted.
+Every node reads the file again when it changes, and tells its engine: no node has to be restarted.
 """
 
 import os

@@ -78,7 +78,7 @@ def keep_memory() -> None:
 
 class Stderr(io.TextIOBase):
     """Standard error as far as it can be written. Its disk may be the full one that the node is about to end
-    for: whoever says why must get on with it, and with the right exit code."""
+    for: a process that reports why it ends must still end, and with the right exit code."""
 
     def write(self, text: str) -> int:
         with suppress(OSError):

@@ -1,9 +1,9 @@
-"""Processes that outlive the command which started them: who they are, and ending them for certain.
+"""Processes that outlive the command which started them: identifying them, and ending them for certain.
 
-A pid alone names nobody: the kernel gives it out again. A `ProcessRef` is a pid and a birth mark, and every
-signal goes through one, so a stale record can never hit a stranger. On Linux the mark is the boot id and the
-start time in clock ticks since boot, which no change of the wall clock can move; elsewhere it is psutil's
-creation time.
+A pid alone identifies no process: the kernel gives it out again. A `ProcessRef` is a pid and a birth mark,
+and every signal goes through one, so a stale record can never hit a stranger. On Linux the mark is the boot
+id and the start time in clock ticks since boot, which no change of the wall clock can move; elsewhere it is
+psutil's creation time.
 
 A node is started as leader of a session of its own. Its *family* is what descends from it or lives in its
 session:
@@ -66,7 +66,7 @@ def _read_stat(pid: int) -> tuple[str, str] | None:
 
 
 def identify(pid: int) -> ProcessRef | None:
-    """Who has this pid now; None if nobody, or only a zombie."""
+    """The process that has this pid now; None if there is none, or only a zombie."""
     found = _read_stat(pid)
     return None if found is None or found[0] in "ZXx" else ProcessRef(pid, found[1])
 

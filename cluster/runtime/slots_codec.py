@@ -1,6 +1,6 @@
 """The messages of slots on their way to protobuf and back; part of codec.py, which knows all the others.
 
-Decoding trusts nobody: ValueError with one line for whatever no correct peer of this version sends.
+Decoding trusts no peer: ValueError with one line for whatever no correct peer of this version sends.
 """
 
 from typing import Final, assert_never

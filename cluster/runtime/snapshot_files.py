@@ -12,7 +12,7 @@ from azimuth.cluster.raft.sealed_files import SealedDirectory
 from azimuth.cluster.raft.sealing import FileKeys
 from azimuth.cluster.runtime.files import RealDirectory
 
-CLOSE_TIMEOUT_S = 10.0  # checking a large file takes its time, and nobody needs the result any more
+CLOSE_TIMEOUT_S = 10.0  # checking a large file takes its time, and the result is no longer needed
 _T = TypeVar("_T")
 _Work = tuple[Callable[[Directory], Any], Callable[[Any], None]]
 
@@ -38,7 +38,7 @@ class SnapshotWorker:
             self._queue.put((work, on_done))
 
     def close(self) -> None:
-        """What is being done is finished, what waits is not begun, and nobody is told. Idempotent."""
+        """What is being done is finished, what waits is not begun, and no callback runs. Idempotent."""
         if not self._closed:
             self._closed = True
             self._queue.put(None)

@@ -56,7 +56,7 @@ class ProcessSnapshots:
         self._node: Node | None = None
         self._snapshots: ShardSnapshots | None = None  # the node's, to notice that it has begun anew
         self._made_before = self._failed_before = 0  # by what was before the node last began anew
-        self._asked: set[asyncio.Future[Snapshot]] = set()  # whoever waits for a snapshot
+        self._asked: set[asyncio.Future[Snapshot]] = set()  # requests that wait for a snapshot
 
     def follow(self, node: Node) -> None:
         """It has been made."""
@@ -94,7 +94,7 @@ class ProcessSnapshots:
         self._wal.compact(up_to)
 
     def on_snapshot_installed(self) -> None:
-        """Whoever waits for a snapshot of before will not get one."""
+        """Fails the requests that still wait for an earlier snapshot."""
         if self._node is None:
             return
         if self._snapshots is not None:

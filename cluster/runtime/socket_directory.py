@@ -1,8 +1,8 @@
 """Where an engine's socket lies if the name of its own directory is too long for one.
 
 It gets a directory in the system's temporary one; a link in the engine's own directory says which. The
-engine's node removes it. A node that was killed cannot: whoever kills nodes does it, or the node at its next
-start.
+engine's node removes it. A node that was killed cannot: the command that kills nodes does it, or the node at
+its next start.
 """
 
 import os

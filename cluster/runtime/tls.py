@@ -1,12 +1,12 @@
-"""Certificates: who a node is to its peers, to the command line and to clients.
+"""Certificates: how a node identifies itself to its peers, to the command line and to clients.
 
     DIR/ca.crt, ca.key         the authority; its key is only needed where certificates are made
     DIR/0001-001.crt, .key     a node's: for clients, and both ways between nodes
     DIR/admin.crt, admin.key   the command line's
 
-1. **Bound to node and cluster.** A certificate names `NODE.CLUSTER-ID.azimuth`. Whoever dials a node wants
-   that name, and a node that is dialed wants the name of whom the hello claims. So a certificate of another
-   node, or of another cluster with the same authority, opens nothing.
+1. **Bound to node and cluster.** A certificate names `NODE.CLUSTER-ID.azimuth`. A caller that dials a node
+   wants that name, and a node that is dialed wants the name that the hello claims. So a certificate of
+   another node, or of another cluster with the same authority, opens nothing.
 2. **Reloaded.** Files that are replaced are used for the next connections, without a restart. A pair that
    does not fit, or cannot be read, changes nothing and is logged.
 3. TLS 1.2 and 1.3 only. Clients are not asked for certificates: they have users.
@@ -34,7 +34,7 @@ AUTHORITY: Final = "ca"
 
 
 def caller(config: ClusterConfig, beside: Path, name: str = ADMIN) -> "Identity | None":
-    """Who somebody is that talks to the nodes of this cluster; None where there is no TLS. `beside`: the
+    """The identity of a caller of the nodes of this cluster; None where there is no TLS. `beside`: the
     directory of cluster.toml."""
     return Identity(config.tls_in(beside), config.topology.cluster_id, name) if config.tls else None
 
@@ -46,7 +46,8 @@ def identity(cluster_id: str, name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Somebody's files. ConfigError, in one line, when they cannot be used."""
+    """The certificate files of one node or administrator. ConfigError, in one line, when they cannot be
+    used."""
 
     directory: Path
     cluster_id: str
@@ -96,7 +97,7 @@ class Identity:
         return context
 
     def peer_port(self) -> ssl.SSLContext:
-        """Whoever comes shows a certificate of the authority; `names_of` tells which."""
+        """Every caller must show a certificate of the authority; `names_of` tells which."""
         context = self.client_port()
         self._trust(context)
         context.verify_mode = ssl.CERT_REQUIRED
@@ -110,7 +111,8 @@ class Identity:
             raise ConfigError(f"tls: {self.certificate} and its key cannot be used: {reason}") from None
 
     def _trust(self, context: ssl.SSLContext) -> None:
-        """Whoever is in the authority's file, be it one in between. And speak HTTP/2, as gRPC wants it."""
+        """Trust every certificate in the authority's file, also an intermediate one. And speak HTTP/2, as
+        gRPC wants it."""
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         context.set_alpn_protocols(["h2"])
         try:
@@ -122,7 +124,7 @@ class Identity:
     # -- callers -------------------------------------------------------------------------------------------
 
     def peer_caller(self) -> ssl.SSLContext:
-        """To be used with the `identity` of whoever is called as its host name."""
+        """To be used with the `identity` of the called node as its host name."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         self._load_into(context)
@@ -138,7 +140,7 @@ class Identity:
         return [("grpc.ssl_target_name_override", identity(self.cluster_id, name))]
 
     def is_one_of(self, said: Collection[str], names: Iterable[str]) -> bool:
-        """Is whoever has a certificate with these names one of ours?"""
+        """Does a certificate with these names belong to this cluster?"""
         return any(identity(self.cluster_id, name) in said for name in names)
 
 

@@ -14,7 +14,7 @@ READ_BYTES = 256 << 10
 
 
 class Tls:
-    """One side of a connection. `server_name`: of whom we call; None: somebody calls us."""
+    """One side of a connection. `server_name`: of the node that we call; None: we are the server."""
 
     def __init__(self, context: ssl.SSLContext, server_name: str | None = None) -> None:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -28,7 +28,7 @@ class Tls:
         return self.object._sslobj  # type: ignore[attr-defined]
 
     async def shake_hands(self, connection: socket.socket) -> None:
-        """Raises OSError. Whoever calls limits the time."""
+        """Raises OSError. The caller limits the time."""
         loop = asyncio.get_running_loop()
         while True:
             try:

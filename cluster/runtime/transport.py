@@ -1,16 +1,16 @@
 """Messages between nodes: one gRPC stream per pair, ordered, with a session, and never in the sender's way.
 
 **One stream per pair.** The node with the smaller id dials; both directions use that stream. The first
-frame each way is a hello: protocol version, cluster, who speaks to whom, and the session, which the dialer
-draws anew for each stream and the other side echoes. Whoever does not fit is refused with one log line.
+frame each way is a hello: protocol version, cluster, sender, receiver, and the session, which the dialer
+draws anew for each stream and the other side echoes. A peer that does not fit is refused with one log line.
 After it every frame carries the session and a sequence number; what is of another session or out of
 sequence is dropped and ends the stream, so nothing of an older connection is ever believed. A newer stream
 of the same peer replaces the older one.
 
-**Who was away** while a member came does not know it, and so does not dial it. If nobody else is left who
-could tell, the two would never meet. So the node with the larger id dials too, when there has been no stream
-for a few seconds; and a node of this cluster is let in though we don't know it, unless we know that it has
-left.
+**A node that was away** while a member came does not know it, and so does not dial it. If no other member is
+left that could tell, the two would never meet. So the node with the larger id dials too, when there has been
+no stream for a few seconds; and a node of this cluster is let in though we don't know it, unless we know that
+it has left.
 
 **Sending never blocks and may lose.** Raft tolerates loss. A message for a peer that is not connected,
 blocked, or has too much queued is dropped and counted. What gathers in a turn of the loop goes into *one*
@@ -21,7 +21,8 @@ back within a few hundred ms of listening. A hello that stays unanswered ends th
 nothing comes, not even the answer to a ping, ends within seconds.
 
 **On the wire** it is gRPC (message_stream.py), and grpcio on the other side is served as well. The port is
-shared with administration: whoever asks for something else than this stream is passed on (admin_port.py).
+shared with administration: a caller that asks for something else than this stream is passed on
+(admin_port.py).
 
 **TLS.** With an `identity` both sides show certificates (tls.py). A peer is believed to be the node of its
 hello only if its certificate says so.
@@ -68,14 +69,14 @@ QUEUE_BYTES_MAX = 16 << 20  # a message larger than a frame enters where a frame
 QUEUE_COUNT_MAX = 4096
 BACKOFF_MIN_S = 0.05
 BACKOFF_MAX_S = 0.3
-REFUSED_BACKOFF_S = 2.0  # somebody has to change a configuration first
+REFUSED_BACKOFF_S = 2.0  # an operator has to change a configuration first
 REQUEST_TIMEOUT_S = 10.0
 HELLO_TIMEOUT_S = 3.0
 FAREWELL_S = 1.0
 AWAY_S = 3.0
 STABLE_S = 1.0  # a stream that lived this long was a good one: dial again without back-off
 
-# Whoever connects and says nothing holds a descriptor until its time is over; the log and clients
+# A caller that connects and says nothing holds a descriptor until its time is over; the log and clients
 # need theirs. Nodes dial each other once, and once more before the old connection is known to be dead.
 CONNECTIONS_A_PEER = 2
 CONNECTIONS_BESIDE = 64  # for administration
@@ -84,7 +85,7 @@ OnMessages = Callable[[NodeId, Sequence[PeerMessage]], None]
 
 
 class _Refused(Exception):
-    """The other side is not whom we want to talk to. The text says why."""
+    """The other side is not the expected peer. The text says why."""
 
 
 class Link:
@@ -129,7 +130,7 @@ class Link:
     def flush(self) -> None:
         """Send what is queued, as far as the other side takes it."""
         self._is_woken = False
-        while self.queued and self.wire.has_room:  # whoever woke us may have taken it back since
+        while self.queued and self.wire.has_room:  # the room may be gone since we were woken
             frame = self.next_frame()
             self.wire.send(*frame)
             self._on_frame_sent(sum(map(len, frame)))
@@ -202,7 +203,7 @@ class PeerTransport:
         log: Log,
         identity: Identity | None = None,
     ) -> None:
-        """`identity`: this node's; None: nothing is encrypted, and everybody believed."""
+        """`identity`: this node's; None: nothing is encrypted, and every peer is trusted."""
         assert node_id not in peers
         self._identity = identity
         self._node_id = node_id
@@ -241,7 +242,7 @@ class PeerTransport:
         }
 
     def bind(self) -> None:
-        """Take the address; nobody is answered yet. Raises ConfigError if it cannot be had. `port` is the
+        """Take the address; no caller is answered yet. Raises ConfigError if it cannot be had. `port` is the
         real one afterwards, if 0 was asked for."""
         try:
             self._bound = bind(*self._listen)
@@ -283,7 +284,7 @@ class PeerTransport:
         self._links.clear()
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
-        """From now on these, and where they are. Who is not among them any more is told what is queued for
+        """Sets the peers and their addresses. A removed peer is still sent what is queued for
         it, then cut off, and refused."""
         for peer in sorted(self._peers.keys() - peers.keys()):
             asyncio.get_running_loop().call_later(FAREWELL_S, self._dismiss, peer)
@@ -328,7 +329,7 @@ class PeerTransport:
         self.counters["messages_dropped"] += 1
 
     def admits(self, context: Any) -> bool:
-        """May whoever calls ask what the command line asks? It, and nodes of this cluster."""
+        """May the caller administer this node? The command line and this cluster's nodes may."""
         own, administration = self._identity, self._administration
         if own is None:
             return True
@@ -336,7 +337,7 @@ class PeerTransport:
         return own.is_one_of(administration.caller_names(context), [ADMIN, self._node_id, *self._peers])
 
     def caller(self, context: Any) -> dict[str, str]:
-        """Who calls, for people."""
+        """Describes the caller, for logs."""
         return {} if self._administration is None else self._administration.caller(context)
 
     def set_blocked(self, nodes: set[NodeId]) -> None:
@@ -431,7 +432,7 @@ class PeerTransport:
             self._report_bug(error)
 
     async def _receive(self, wire: Wire) -> None:
-        """One connection that somebody opened, from its first request to its end."""
+        """One incoming connection, from its first request to its end."""
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 is_for_us = await wire.called()

@@ -11,8 +11,8 @@ Rules
    committed one is the node's to judge.
 3. Every doubt about the process ends in its death (`Life.doom`): SIGKILL first, then `on_died`. Nothing is
    repaired.
-4. Whoever connects to the feed port must show a secret drawn for this life. The engine learns it over the
-   unix socket and not on its command line, where the process list would show it.
+4. A process that connects to the feed port must show a secret drawn for this life. The engine learns it over
+   the unix socket and not on its command line, where the process list would show it.
 5. The loop that boots engines must run in the process's main thread: on Linux the engine is killed when the
    *thread* that started it ends.
 6. A snapshot is never repaired, tried without its bad part, or taken for an empty one: an engine that breaks
@@ -96,7 +96,7 @@ class ValkeyEngine(EngineState):
         return lane
 
     def connect(self) -> socket.socket:
-        """As a client, for who needs no lane: nobody closes it but they. OSError if there is no engine."""
+        """A client's socket without a lane. The caller closes it. OSError if there is no engine."""
         if self._life is None:
             raise ConnectionRefusedError("there is no engine")
         return self._life.connect()

@@ -8,8 +8,8 @@
 Every connection, timer and callback belongs to a life, and a life that is over says nothing more: events of a
 killed engine cannot surface. The rules are those of valkey.py; the process itself is in valkey_process.py.
 
-The file is long because an answer on one connection may cross with any event on another: whoever changes one
-of them has to see them all.
+The file is long because an answer on one connection may cross with any event on another: a developer who
+changes one of them has to see them all.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ class State(Enum):
     REPLICA = "replica"
     PROMOTING = "promoting"
     PRIMARY = "primary"
-    DETACHED = "detached"  # a primary that nobody writes to, and that deletes nothing by itself
+    DETACHED = "detached"  # a primary that no client writes to, and that deletes nothing by itself
     OVER = "over"
 
 
@@ -140,7 +140,7 @@ class Life:
         self._admin = admin
 
     async def _introduce(self) -> None:
-        """Check who answers, give it the feed's secret, report, and point it at the feed."""
+        """Check the engine's version, give it the feed's secret, report, and point it at the feed."""
         info = parse_info(await self._ask("INFO", "server"))
         version = version_in_info(info)
         command_table = await self._ask("COMMAND")
@@ -577,8 +577,8 @@ class Life:
     # -- snapshots
 
     def dump(self, snapshot: Path, on_dumped: Callable[[str], None]) -> None:
-        """SAVE and not BGSAVE: nobody waits for this engine, and a fork would double its memory. Unless the
-        file is to be encrypted."""
+        """SAVE and not BGSAVE: no client waits for this engine, and a fork would double its memory. Unless
+        the file is to be encrypted."""
         keys, needs_new_version = self.engine.keys, True
 
         def on_keyspace(reply: object) -> None:
@@ -606,7 +606,7 @@ class Life:
         self._when_standing(save)
 
     def _say_stream_database(self) -> None:
-        """An RDB tells whoever is fed on from there in which database the stream is. A replica writes down
+        """An RDB tells the engine that loads it in which database the stream is. A replica writes down
         where its primary was, a primary where its own stream is: a message in that database brings it there.
         """
         self._order("SELECT", self._stream_database)

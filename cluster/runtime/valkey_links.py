@@ -32,7 +32,7 @@ FLUSH_POLL_S = 0.001
 
 
 class Owner(Protocol):
-    """Whom feeds and taps tell what they hear."""
+    """Receives the events of feeds and taps."""
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop: ...

@@ -138,7 +138,7 @@ def _wait_exit(
     loop: asyncio.AbstractEventLoop, process: "subprocess.Popen[bytes]", on_exit: Callable[[], None]
 ) -> None:
     process.wait()
-    with contextlib.suppress(RuntimeError):  # the loop is closed: nobody is left to tell
+    with contextlib.suppress(RuntimeError):  # the loop is closed: no callback can run
         loop.call_soon_threadsafe(on_exit)
 
 

@@ -1,10 +1,10 @@
 """A connection that carries one `MessageStream`: asyncio's side of it.
 
 1. **Nothing piles up.** While the kernel does not take what is written, or the other side gives no credit,
-   `has_room` is false, and `on_room` tells when to go on. Whoever sends pings and never reads is cut off.
+   `has_room` is false, and `on_room` tells when to go on. A peer that sends pings and never reads is cut off.
 2. **Silence is asked about**: a ping after QUIET_S, and the end if nothing has come for some times as long.
-3. The end comes once, in `ended`, whoever brings it about.
-4. On a port that is shared, nothing but our SETTINGS is said before it is clear who is wanted.
+3. The end comes once, in `ended`, whichever side causes it.
+4. On a port that is shared, nothing but our SETTINGS is said before it is clear which service is wanted.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ class Wire(asyncio.Protocol):
         self._stream = stream
         self._on_arrival = on_arrival
         self._news = asyncio.Event()
-        self._first: list[bytes] = []  # messages for which nobody listens yet
+        self._first: list[bytes] = []  # messages that have no listener yet
         self._on_message: Callable[[bytes], None] = self._first.append
         self._on_room: Callable[[], None] = lambda: None
         self._heard: list[bytes] | None = (
@@ -49,7 +49,7 @@ class Wire(asyncio.Protocol):
         self._is_full = False  # what was written has not left
         self._quiet = 0  # how many times QUIET_S nothing has come
         self._watch: asyncio.TimerHandle | None = None
-        self.recall: Callable[[], None] | None = None  # while somebody else reads and writes: what ends that
+        self.recall: Callable[[], None] | None = None  # while a borrower reads and writes: what ends that
         self._lent: int | None = None
         self.on_part: Callable[[], None] = lambda: None  # something large is on its way
 
@@ -113,7 +113,7 @@ class Wire(asyncio.Protocol):
         self.transport.abort()
 
     def lend(self, recall: Callable[[], None]) -> tuple[int, object, StreamStanding] | None:
-        """A socket on which somebody else goes on until `resume`, and its TLS. None while anything is under
+        """A socket on which a borrower continues until `resume`, and its TLS. None while anything is under
         way, or if the core can't do TLS."""
         tls = self.transport.tls.for_core if isinstance(self.transport, TlsLayer) else None
         if not self.has_room or (tls is not None and not native.HAS_TLS):
@@ -179,7 +179,7 @@ class Wire(asyncio.Protocol):
     def _is_wanted(self, data: bytes, heard: list[bytes]) -> bool:
         """Whether the request is there, and for this stream."""
         heard.append(data)
-        if self._stream.is_foreign:  # from here on somebody else reads and writes
+        if self._stream.is_foreign:  # from here on the admin port reads and writes
             self.transport.pause_reading()
             self._news.set()
             return False

@@ -1,6 +1,6 @@
 """`azimuth serve`: any number of clusters under one directory, a console and MemoryDB's API in front of them.
 
-    app.py        one port: who may come in, and where a request goes
+    app.py        one port: access checks, and where a request goes
     server.py     uvicorn, and how it ends
     guards.py     Host, Origin, token, login
     registry.py   which clusters there are

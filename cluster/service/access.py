@@ -1,7 +1,7 @@
 """The service's users and ACLs in a cluster's own record of them.
 
-Here they belong to nobody in particular, as at MemoryDB, and a cluster names one ACL. There each cluster has
-a record of its own (cluster/shard/access.py), which this brings in line. Users that somebody made there with
+Here they belong to no single cluster, as at MemoryDB, and a cluster names one ACL. There each cluster has
+a record of its own (cluster/shard/access.py), which this brings in line. Users that were made there with
 `azimuth user` stay; they are on no list of ours, so they cannot log in.
 """
 
@@ -21,7 +21,7 @@ from azimuth.cluster.shard.access import OPEN_ACCESS
 
 
 def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[str]) -> None:
-    """From now on those on the list may log in, and nobody else. Can be repeated."""
+    """From now on only the users on the list may log in. Can be repeated."""
     known = read_access(launcher)
     if acl == OPEN_ACCESS:
         if not known.is_open:
@@ -45,7 +45,7 @@ def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[s
 
 
 def _let_tokens_in(registry: Registry, launcher: Launcher) -> None:
-    """Who may sign requests to us may sign tokens for our clusters."""
+    """Keys that may sign requests to us may sign tokens for our clusters."""
     with iam_keys.changing(registry.root) as ours, iam_keys.changing(launcher.directory) as theirs:
         theirs.update(ours)
 

@@ -1,9 +1,9 @@
-"""Who has asked the service for what, and whom it did not let in: `audit.jsonl` and `refused.jsonl` in its
-directory. What came of it in a cluster is in that cluster's audit log, with the same number
+"""The requests that the service carried out, and those that it refused: `audit.jsonl` and `refused.jsonl` in
+its directory. What came of it in a cluster is in that cluster's audit log, with the same number
 (cluster/control/acts.py).
 
 An access key and a login are what the request says; as long as the service has no keys and no password,
-nobody checks them.
+they are not checked.
 """
 
 import base64
@@ -21,7 +21,7 @@ from azimuth.cluster.runtime.audit import without_secrets
 from azimuth.cluster.runtime.event_file import AUDIT_BYTES_MAX, REFUSED_NAME
 from azimuth.cluster.runtime.line_file import LineFile
 
-ASKED: Final = "asked"  # among the arguments of long work: who wants it
+ASKED: Final = "asked"  # among the arguments of long work: the requesting user
 ITEMS_MAX: Final = 50
 
 
@@ -49,7 +49,7 @@ def login_of(authorization: str) -> tuple[str, bytes]:
 
 
 def without_passwords(given: Any) -> Any:
-    """What somebody has sent, fit to be kept. What was not said is left out."""
+    """What a client has sent, fit to be kept. What was not said is left out."""
     match given:
         case Mapping():
             told = {str(name): value for name, value in given.items() if value is not None and name != ASKED}
@@ -66,7 +66,7 @@ def without_passwords(given: Any) -> Any:
 
 
 def note_refused(root: Path, asker: Asker, why: str) -> None:
-    """Not synced: whoever tries a thousand times is not to keep our disk busy."""
+    """Not synced: a client that tries a thousand times is not to keep our disk busy."""
     line = {
         "event": "login_refused",
         "by": asker.by,

@@ -1,11 +1,11 @@
-"""Who may come in. A browser on this machine shows pages of strangers, and any of them can send
+"""Access checks. A browser on this machine shows pages of strangers, and any of them can send
 requests here.
 
 1. `Host` must be a name of ours. A stranger's name that suddenly leads to 127.0.0.1 is not.
 2. `Origin`, which browsers send with every request that may change something, must be our own.
 3. A change needs what no stranger's page can send: the console's token in a header, or an AWS signature.
-4. Beyond loopback everybody must log in, by HTTP's basic authentication; an AWS signature counts as a login,
-   since it is checked there (api/signing.py).
+4. Beyond loopback every client must log in, by HTTP's basic authentication; an AWS signature counts as a
+   login, since it is checked there (api/signing.py).
 """
 
 import hashlib
@@ -29,7 +29,7 @@ _READS: Final = ("GET", "HEAD", "OPTIONS")
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """What somebody has to have."""
+    """The credentials that a request needs."""
 
     token: str
     names: Collection[str] = LOOPBACK_NAMES

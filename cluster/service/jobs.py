@@ -15,7 +15,7 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.service.records import Job, Records
 
 RETRY_S: Final = 5.0
-SAY_EVERY_S: Final = 0.25  # progress comes more often than anybody reads it
+SAY_EVERY_S: Final = 0.25  # progress comes more often than it is read
 log = logging.getLogger(__name__)
 
 Progress = Callable[[str], None]
@@ -57,7 +57,7 @@ class Jobs:
             if cluster in self._busy:
                 return
             self._busy.add(cluster)
-        # A daemon: whoever ends the service need not wait, since the work goes on next time.
+        # A daemon: the service's shutdown need not wait, since the work goes on next time.
         threading.Thread(target=self._work, args=(cluster,), name=f"work-{cluster}", daemon=True).start()
 
     def _work(self, cluster: str) -> None:

@@ -28,7 +28,7 @@ def provider_for_key(key_id: str) -> str:
 
 
 def key_of(provider: str) -> str | None:
-    """None if nobody has named one."""
+    """None if no key was named."""
     kind, _, rest = provider.partition(":")
     if kind == "kms":
         return rest

@@ -1,5 +1,5 @@
-"""How a cluster is now, for many who ask at once: its nodes are asked once, and whoever comes soon after gets
-the same answer. While nobody asks, neither do we.
+"""How a cluster is now, for many requests at once: its nodes are asked once, and a request that comes soon
+after gets the same answer. Without requests no node is asked.
 """
 
 import threading
@@ -72,7 +72,7 @@ class Look:
             return self._launcher
 
     def runs(self) -> bool:
-        """Whether anybody of it is there, also under a supervisor."""
+        """Whether any of its nodes runs, also under a supervisor."""
         try:
             launcher = self.launcher()
             if launcher.running():
@@ -99,7 +99,7 @@ class Look:
             return self._acl.get()
 
     def renew(self) -> None:
-        """The cluster was changed: whoever asks from now on sees that."""
+        """The cluster was changed: every later request sees that."""
         with self._asking:
             for kept in (self._overview, self._events, self._acl):
                 kept.forget()
@@ -131,5 +131,5 @@ class Look:
 
 
 def _is_supervised(launcher: Launcher) -> bool:
-    """Whether others start its nodes, so that these must be asked. Of our own we know who lives."""
+    """Whether others start its nodes, so that these must be asked. Of our own we know which ones run."""
     return not (launcher.directory / STATE_NAME).exists()

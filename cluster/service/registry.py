@@ -4,8 +4,8 @@
     ROOT/clusters/NAME/      a cluster that was made here, as `azimuth up --dir` makes it
     ROOT/snapshots/          the snapshots of all of them
     ROOT/tls/                the authority that signs the certificates of all of them
-    ROOT/iam-keys.json       who may use the API, if it is not everybody (`azimuth iam key create --dir ROOT`)
-    ROOT/audit.jsonl         who has asked for what (audit.py)
+    ROOT/iam-keys.json       access keys, if the API requires them (`azimuth iam key create --dir ROOT`)
+    ROOT/audit.jsonl         the requests that it carried out (audit.py)
     ROOT/token               what the console's page sends with every change
     ROOT/lock                held by the one service that works here
 
@@ -15,7 +15,7 @@ whether it runs or not; it stays where it is.
 Rules:
 1. A cluster's directory is the truth about it. A record only adds what no file there says.
 2. Each `Launcher` belongs to one thread. `Cluster.launcher()` makes a new one.
-3. Who holds the lock of the records (`changing`) asks no node and waits for nobody.
+3. A thread that holds the lock of the records (`changing`) asks no node and waits for nothing.
 """
 
 import fcntl
@@ -55,12 +55,12 @@ NAME: Final = re.compile(r"[a-z](-?[a-z0-9])*")
 
 
 class NoSuchCluster(AzimuthError):
-    """Nobody of that name."""
+    """There is no cluster of that name."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """One cluster as it was when somebody asked."""
+    """One cluster as it was at the time of the request."""
 
     record: ClusterRecord
     look: Look
@@ -75,7 +75,7 @@ class Cluster:
 
     @property
     def status(self) -> str:
-        """What is being done to it; else whether it runs, whoever has started or stopped it."""
+        """What is being done to it; else whether it runs."""
         if self.record.status != "available":
             return self.record.status
         return "available" if self.look.runs() else "stopped"
@@ -97,7 +97,7 @@ class Registry:
     """Raises AzimuthError if the directory cannot be used, or another service works there."""
 
     def __init__(self, root: Path, adopted: list[Path] | None = None, host: str = "") -> None:
-        """`host`: the address of this machine on which new clusters listen; "": nobody else reaches them."""
+        """`host`: the address of this machine on which new clusters listen; "": loopback only."""
         self.root = root.absolute()
         self.host = host
         try:
@@ -126,10 +126,10 @@ class Registry:
         """Where the snapshots of clusters that were made here are kept."""
         return self.root / "snapshots"
 
-    # -- who is there --------------------------------------------------------------------------------------
+    # -- the clusters --------------------------------------------------------------------------------------
 
     def clusters(self) -> list[Cluster]:
-        """Without those that somebody has deleted with `azimuth down --wipe`."""
+        """Without those that were deleted with `azimuth down --wipe`."""
         found = [self._cluster(record) for record in self.records.clusters()]
         for cluster in found:
             if _is_gone(cluster.record):
@@ -150,7 +150,7 @@ class Registry:
         return Cluster(record, look)
 
     def take_in(self, directories: Iterable[Path]) -> None:
-        """Those that were found. One whose description cannot be read is in nobody's way."""
+        """Those that were found. One whose description cannot be read is skipped."""
         for directory in sorted(directories):
             try:
                 self.adopt(directory)
@@ -292,7 +292,7 @@ def _token(path: Path) -> str:
     with open(path, "a+", encoding="ascii", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         file.seek(0)
         token = file.read().strip()
-        if not token:  # also if we were killed before it was written: everybody has an empty one
+        if not token:  # also if we were killed before it was written: an empty token protects nothing
             token = secrets.token_urlsafe(32)
             file.write(token)
     return token

@@ -20,7 +20,7 @@ class Server(uvicorn.Server):
         self._on_ready = on_ready
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """Whoever is told that it is ready may end it at once, and uvicorn must hear that."""
+        """A program that is told that it is ready may end it at once, and uvicorn must hear that."""
         await super().startup(sockets)
         self._on_ready()
 

@@ -126,7 +126,7 @@ def delete(task: Task) -> None:
 
 
 def delete_daily_snapshots(registry: Registry, cluster_id: str) -> None:
-    """They go with their cluster, as at MemoryDB; those that somebody made stay."""
+    """They go with their cluster, as at MemoryDB; those that a user made stay."""
     store = open_repository(str(registry.snapshots))
     if registry.snapshots.is_dir():
         for each in list_sets(store).sets:
@@ -231,7 +231,7 @@ def set_parameters(task: Task) -> None:
 
 
 def set_access(task: Task) -> None:
-    """`acl`: a list that the service knows; `gone`: users who are no more."""
+    """`acl`: a list that the service knows; `gone`: deleted users."""
     apply_acl(task.registry, task.launcher(), task.arguments["acl"], task.arguments.get("gone", ()))
 
 

@@ -119,7 +119,7 @@ class Faults:
     # -- links -----------------------------------------------------------------------------------------
 
     def isolate(self, machines: Sequence[Machine], direction: str = "both", *, clients: bool = False) -> Undo:
-        """Cut off from all others. `in`: they hear nothing; `out`: nobody hears them."""
+        """Cut off from all others. `in`: they hear nothing; `out`: no node hears them."""
         inside = {machine.id for machine in machines}
         links = []
         for a, b in sorted(self.sim.network.links):
@@ -141,8 +141,8 @@ class Faults:
         return mend
 
     def topple(self, shard: ShardId, lag_us: int) -> Undo:
-        """Whoever comes to lead the shard is cut off at once or soon, though not from its clients. The one
-        before is back among the others `lag_us` later."""
+        """Each node that comes to lead the shard is cut off at once or soon, though not from its clients. The
+        one before is back among the others `lag_us` later."""
         rng = random.Random(f"topple {self.sim.config.seed} {self.sim.world.now}")
         members = [machine for machine in self._members if machine.shard == shard]
         led: set[str] = set()
@@ -309,7 +309,7 @@ class Faults:
         return nothing
 
     def wipe(self, machine: Machine) -> Undo:
-        """Its disk is replaced by an empty one; until undone it is off. Without snapshots nobody could fill
+        """Its disk is replaced by an empty one; until undone it is off. Without snapshots no peer could fill
         it again in time, so then it stays out."""
         if not machine.keeps_snapshots:
             return nothing
@@ -323,7 +323,7 @@ class Faults:
         return nothing
 
     def misread(self, machines: Sequence[Machine]) -> Undo:
-        """The next piece that each reads of a snapshot has a flipped bit, and nobody there knows."""
+        """The next piece that each reads of a snapshot has a flipped bit, and the reader does not notice."""
         for machine in machines:
             machine.disk.misread_next = True
 

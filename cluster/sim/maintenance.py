@@ -93,8 +93,8 @@ def finish_upgrades(sim: SimCluster, machines: Sequence[Machine]) -> None:
 
 
 def upgrade_outdated(sim: SimCluster) -> None:
-    """From now on whoever meets what is too new for its engine gets the newest. The others keep theirs, and
-    must hold the same data."""
+    """From now on each node that meets what is too new for its engine gets the newest. The others keep
+    theirs, and must hold the same data."""
     if sim.newest_engine == MODEL_VERSION:
         return
     outdated = [

@@ -5,8 +5,8 @@ take it in place of another one in the same AZ (`Node.change_members`), and aske
 the command line does. Then the cluster's description is written anew; some machines keep the old one, and
 start with it again.
 
-Who goes may be lost for good before, with its disk: only in the AZ whose disks may be lost. Otherwise it is
-stopped afterwards, or left running, or comes back later as if nothing had happened (regression 17).
+The leaving node may be lost for good before, with its disk: only in the AZ whose disks may be lost. Otherwise
+it is stopped afterwards, or left running, or comes back later as if nothing had happened (regression 17).
 """
 
 import random

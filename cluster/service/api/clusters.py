@@ -291,7 +291,7 @@ def found_acl(call: Call, *, tls: bool | None = None, host: str | None = None) -
     if acl == OPEN_ACCESS:
         if (call.service.host if host is None else host) not in ("", HOST):
             raise bad_combination(
-                f"Other machines reach the cluster, and with {acl} nobody has to log in: "
+                f"Other machines reach the cluster, and with {acl} no client has to log in: "
                 "name an ACL with users."
             )
         return acl
@@ -301,7 +301,7 @@ def found_acl(call: Call, *, tls: bool | None = None, host: str | None = None) -
     if not (call.get("TLSEnabled", True) if tls is None else tls):
         raise bad_combination(f"A cluster without TLS must have the ACL {OPEN_ACCESS}.")
     if not listed["users"]:
-        raise Fault("InvalidACLStateFault", f"ACL {acl} has no users, so nobody could log in.")
+        raise Fault("InvalidACLStateFault", f"ACL {acl} has no users, so no client could log in.")
     return acl
 
 

@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 
 def routes(service: Service, *, needs_keys: bool = False) -> list[BaseRoute]:
-    """`needs_keys`: others than this machine reach us, so without access keys nobody comes in."""
+    """`needs_keys`: other machines reach us, so without access keys every request is refused."""
     keys = KeyFile(service.root)
 
     async def answer(request: Request) -> Response:

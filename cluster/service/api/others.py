@@ -138,7 +138,7 @@ def untag_resource(call: Call) -> Answer:
 
 
 def _none_of(name: str, result: str, wanted: str = "", fault: str = "") -> None:
-    """An empty list; who asks for a certain one hears that it does not exist."""
+    """An empty list; a request for a certain one is told that it does not exist."""
 
     @operation(name, "refused")
     def answer(call: Call) -> Answer:

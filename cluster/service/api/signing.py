@@ -1,4 +1,4 @@
-"""Whether a request is signed, and by whom: Signature Version 4 in the `Authorization` header.
+"""Whether a request is signed, and with which key: Signature Version 4 in the `Authorization` header.
 
 Every request must carry such a header: a stranger's page in a browser cannot send one. As long as there are
 no access keys, whatever it says is right, so any credentials do. `azimuth iam key create --dir ROOT` makes
@@ -30,7 +30,7 @@ class Signed(NamedTuple):
 
 
 class Refused(Fault):
-    """Somebody with an access key that is not right."""
+    """A request with a wrong access key."""
 
     def __init__(self, code: str, message: str, key: str) -> None:
         super().__init__(code, message, 403)
@@ -40,7 +40,7 @@ class Refused(Fault):
 def check_signed(
     method: str, path: str, headers: Mapping[str, str], body: bytes, keys: Mapping[str, IamKey]
 ) -> Signed:
-    """Who sends it. Raises Fault."""
+    """The sender of the request. Raises Fault."""
     told = headers.get("authorization")
     if not told:
         raise Fault("MissingAuthenticationTokenException", "the request is not signed", 403)

@@ -35,7 +35,8 @@ def snapshots(call: Call, *, detail: bool = False) -> list[Answer]:
     under_way = _under_way(call)  # first, or one that is completed just now would be in neither
     stored, recorded = _stored(call), call.service.records.things("snapshot")
     return [
-        # Who has waited for it goes on with its cluster, which is available only when the work is over.
+        # A client that has waited for it goes on with its cluster, which is available only when the work is
+        # over.
         _answer(
             call, name, None if name in under_way else stored[name], recorded.get(name, {}), detail=detail
         )

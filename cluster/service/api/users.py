@@ -78,7 +78,7 @@ def _user_answer(call: Call, name: str, user: dict[str, Any], status: str = "") 
 
 
 def _default_user(call: Call) -> Answer:
-    """Whom a cluster with open access lets in."""
+    """The user of a cluster with open access."""
     return {
         "Name": DEFAULT_USER,
         "Status": "active",
@@ -107,7 +107,7 @@ def _passwords(mode: dict[str, Any]) -> list[str]:
 
 @lru_cache(100)
 def _access(text: str) -> str:
-    """An engine without data is asked now. Those of a cluster would refuse it when nobody listens."""
+    """An engine without data is asked now. Those of a cluster would refuse it after the request is over."""
     try:
         access = checked_access(text)
         with (
@@ -253,7 +253,7 @@ def update_acl(call: Call) -> Answer:
             raise bad_value(f"UserNamesToRemove: {sorted(absent)[0]} is not on the list.")
         users = [user for user in (*users, *comes) if user not in goes]
         if not users and clusters_of(call, name):
-            raise Fault("InvalidACLStateFault", f"{name} is in use: then nobody could log in.")
+            raise Fault("InvalidACLStateFault", f"{name} is in use: then no client could log in.")
         call.service.records.put_thing("acl", name, {"users": users})
         _tell_clusters(call, [name])
     return {"ACL": _acl_answer(call, name, users)}

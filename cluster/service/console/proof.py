@@ -58,7 +58,7 @@ class Proof:
         self._last: Report = {}
 
     def run(self, job: dict[str, Any]) -> None:
-        """Start it, or tell it what has changed. Whoever calls is one thread."""
+        """Start it, or tell it what has changed. Call it from one thread only."""
         if self._process is not None and self._process.poll() is not None:
             self._forget()
         if self._process is None:

@@ -75,7 +75,7 @@ class Tally:
     duplicated: int = 0
     ghosts: int = 0
     findings: list[str] = field(default_factory=list)
-    trouble: str = ""  # why nobody can write at all
+    trouble: str = ""  # why no client can write at all
     last_gap: Gap | None = None
     lock: threading.Lock = field(default_factory=threading.Lock)
     _acked_at_us: dict[str, int] = field(default_factory=dict)
@@ -158,7 +158,7 @@ class Tally:
 
 
 class Round:
-    """Some seconds of writes to one shard, with keys that nobody else has."""
+    """Some seconds of writes to one shard, with keys that no other writer has."""
 
     def __init__(self, job: dict[str, Any], shard: str, number: int, tally: Tally) -> None:
         self.ops: list[Op] = []
@@ -335,7 +335,7 @@ class ShardProof:
         todo = this.places
         found: dict[tuple[Kind, str], Any] = {}
         while len(found) < len(todo):
-            client.use(self.job)  # somebody may have said how to log in
+            client.use(self.job)  # the user may have said how to log in
             try:
                 found.update(read_batch(client.get(), todo[len(found) : len(found) + READ_BATCH]))
             except CLIENT_ERRORS:

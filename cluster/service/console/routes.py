@@ -118,7 +118,7 @@ class Console:
         return JSONResponse({"clusters": await asyncio.to_thread(self._list)})
 
     def _list(self) -> list[Body]:
-        """No node is asked: the files say who should be there, and the system who lives."""
+        """No node is asked: the files say which nodes exist, and the system which of them run."""
         return [listed(cluster) for cluster in self._service.clusters()]
 
     async def stream(self, request: Request) -> Response:
@@ -170,7 +170,7 @@ class Console:
     async def _act(
         self, request: Request, what: str, body: Body, do: Callable[[], Value], cluster: Cluster | None = None
     ) -> Value:
-        """Written down with who wants it; what is done to a `cluster` at once, there, too."""
+        """Logged with the requesting user; what is done to a `cluster` at once, there, too."""
         asker = by_login(request.headers.get("authorization", ""), request.client)
         given = without_passwords(body | request.path_params)
         places = [self._service.root, *([cluster.directory] if cluster is not None else [])]

@@ -32,7 +32,7 @@ class Scenarios:
         self._known: tuple[object, list[Row]] = (None, [])
 
     def known(self) -> list[Row]:
-        """As `azimuth scenario list --json`. That takes a moment, so it is asked again only when somebody has
+        """As `azimuth scenario list --json`. That takes a moment, so it is asked again only when a user has
         written one."""
         own = sorted((path.name, path.stat().st_mtime_ns) for path in OWN.glob("*.toml"))
         if self._known[0] != own:

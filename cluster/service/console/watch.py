@@ -1,7 +1,7 @@
-"""What open pages see of one cluster. While no page is open, nobody asks its nodes anything.
+"""What open pages see of one cluster. While no page is open, its nodes are not polled.
 
 One thread looks once a second, more often while something is being done, and hands what has changed to all
-pages. After a minute in which nobody has touched a page and nothing has happened, it rests: nodes are asked,
+pages. After a minute in which no user has touched a page and nothing has happened, it rests: nodes are asked,
 and the proof writes, only now and then. Files and processes are still looked at, which costs a node
 nothing, and whatever happens there ends the rest.
 
