@@ -17,7 +17,7 @@ PURE = ("cluster.raft", "cluster.az", "cluster.engine", "cluster.shard", "cluste
 NEUTRAL = ("cluster.types", "cluster.errors", "cluster.strict_toml", "cluster.ticks")
 
 # Who may import which of our packages, besides itself and the neutral modules. A longer name counts first.
-# The front needs two interfaces that are nobody's behaviour: the topology's types and the Protocol of an
+# The front needs two interfaces without behaviour: the topology's types and the Protocol of an
 # engine.
 LAYERS: dict[str, tuple[str, ...]] = {
     "cluster.types": (),
@@ -139,7 +139,10 @@ def imports(tree: ast.Module, module: str, *, package: bool) -> Iterator[tuple[i
             for alias in node.names:
                 # `from cluster.raft import messages` imports a module, `from cluster.raft import RaftNode`
                 # a name: either lies within what the table says of cluster.raft.
-                yield node.lineno, f"{base}.{alias.name}" if within(base, "cluster") else base
+                yield (
+                    node.lineno,
+                    f"{base}.{alias.name}" if base.split(".")[0] in ("cluster", "cli") else base,
+                )
 
 
 def may_import(module: str, target: str) -> bool:
@@ -178,10 +181,6 @@ def call_breaches(where: str, tree: ast.Module) -> Iterator[str]:
                 yield f"{where}:{node.lineno}: Random() without a seed draws one from the system"
 
 
-def is_for_annotations(statement: ast.stmt) -> bool:
-    return isinstance(statement, ast.If) and ast.unparse(statement.test) == "TYPE_CHECKING"
-
-
 def cycle_breaches(imported: dict[str, set[str]]) -> Iterator[str]:
     graph = {
         module: {name if name in imported else name.rpartition(".")[0] for name in names} - {module}
@@ -195,7 +194,7 @@ def cycle_breaches(imported: dict[str, set[str]]) -> Iterator[str]:
 
 def breaches(root: Path) -> list[str]:
     found: list[str] = []
-    at_run_time: dict[str, set[str]] = {}
+    imported: dict[str, set[str]] = {}
     for top in ("cluster", "cli"):
         for path in sorted((root / top).rglob("*.py")):
             if path.is_relative_to(root / "cluster" / "runtime" / "pb"):
@@ -207,9 +206,8 @@ def breaches(root: Path) -> list[str]:
             found += import_breaches(module, where, tree, package=package)
             if is_pure(module):
                 found += call_breaches(where, tree)
-            tree.body = [statement for statement in tree.body if not is_for_annotations(statement)]
-            at_run_time[module] = {name for _, name in imports(tree, module, package=package)}
-    return [*found, *cycle_breaches(at_run_time)]
+            imported[module] = {name for _, name in imports(tree, module, package=package)}
+    return [*found, *cycle_breaches(imported)]
 
 
 def test_no_layer_imports_what_it_may_not_and_pure_packages_stay_pure() -> None:
@@ -298,10 +296,14 @@ CLEAN = {
 }
 
 
-def test_an_import_cycle_is_found(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "back",
+    ["def f(): import azimuth.cli.a", "if TYPE_CHECKING: from azimuth.cli.a import A", "from . import a"],
+)
+def test_an_import_cycle_is_found(tmp_path: Path, back: str) -> None:
     (tmp_path / "cli").mkdir()
     (tmp_path / "cli" / "a.py").write_text("from azimuth.cli.b import f")
-    (tmp_path / "cli" / "b.py").write_text("def f(): import azimuth.cli.a")
+    (tmp_path / "cli" / "b.py").write_text(back)
     assert breaches(tmp_path) == ["import cycle: cli.a, cli.b"]
 
 
