@@ -54,9 +54,7 @@ RETRY_S = 5.0
     show_default=True,
     help="Begin another file at this size; five older ones are kept.",
 )
-@click.option(
-    "--endpoint-url", metavar="URL", help="A compatible server in place of Amazon CloudWatch Logs."
-)
+@click.option("--endpoint-url", metavar="URL", help="A compatible server in place of Amazon CloudWatch Logs.")
 @dir_option
 def logs(
     node_id: str | None,
@@ -72,7 +70,7 @@ def logs(
 ) -> None:
     """Print a log, one JSON object a line.
 
-    With only NODE, it prints that node's own log. --slow, --engine and --audit are of the whole cluster, or of
+    With only NODE, it prints that node's own log. --slow, --engine and --audit cover the whole cluster, or
     NODE, and may be combined. --to sends all lines that it has not yet sent to that destination.
 
     \b

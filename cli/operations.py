@@ -301,7 +301,7 @@ replica_command(
 
 @click.command()
 @click.option("--engine", metavar="PATH", help="From now on use this Valkey.  [default: the one in use]")
-@click.option("--all", "everybody", is_flag=True, help="Also restart nodes that run this version already.")
+@click.option("--all", "all_nodes", is_flag=True, help="Also restart nodes that run this version already.")
 @click.option(
     "--restart",
     metavar="COMMAND",
@@ -309,7 +309,7 @@ replica_command(
 )
 @dir_option
 @json_option
-def upgrade(engine: str | None, everybody: bool, restart: str | None, directory: Path, as_json: bool) -> None:
+def upgrade(engine: str | None, all_nodes: bool, restart: str | None, directory: Path, as_json: bool) -> None:
     """Restart node after node with the version that is installed now, while clients go on working.
 
     Install the new version first. Replicas restart first. Each primary hands over before its turn. If the
@@ -326,7 +326,7 @@ def upgrade(engine: str | None, everybody: bool, restart: str | None, directory:
     from azimuth.cluster.control.upgrade import upgrade as upgrade_cluster
 
     with progress("upgrading") as say:
-        done = upgrade_cluster(Launcher(directory), engine, say, everybody=everybody, restart=restart)
+        done = upgrade_cluster(Launcher(directory), engine, say, all_nodes=all_nodes, restart=restart)
     if as_json:
         moved = [described(each) for each in done.moved]
         print_json(

@@ -1,4 +1,5 @@
-"""Changing users and ACLs of a running cluster from outside: ask whoever may, see that all have heard."""
+"""Changing users and ACLs of a running cluster from outside: ask the first shard's primary, then wait for all
+nodes."""
 
 import time
 from dataclasses import dataclass
@@ -12,7 +13,7 @@ from azimuth.cluster.shard.access import Access, decode
 from azimuth.cluster.types import NodeId
 
 FIND_S = 10.0  # an election, and a primary that takes over
-SPREAD_S = 10.0  # gossip reaches everybody who answers within a second or two
+SPREAD_S = 10.0  # gossip reaches every node that answers within a second or two
 POLL_S = 0.05
 
 

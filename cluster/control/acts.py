@@ -1,10 +1,11 @@
-"""Who administers a cluster from here: the command line's side of cluster/runtime/audit.py.
+"""Which user administers a cluster from here: the command line's side of cluster/runtime/audit.py.
 
 A command that changes something is an act. It leaves one line in `audit.jsonl` beside cluster.toml when it is
 over, however it ended. The nodes that it asks write down what they were asked for, with the act's number, so
 that a reader can put them together (cluster/control/logs.py), and with the name of its user.
 
-`azimuth serve` acts for others (`on_behalf`), in many threads at once. So who that is belongs to the context.
+`azimuth serve` acts for others (`on_behalf`), in many threads at once. So the acting user belongs to the
+context.
 """
 
 import getpass
@@ -31,7 +32,7 @@ KEEPERS: Final = ("cluster.toml", RECORDS_NAME)  # where one of these is, acts a
 
 @dataclass(frozen=True, slots=True)
 class Asker:
-    """Who wants what is being done."""
+    """The user that requested the current act."""
 
     by: str = ""  # "": the user of this machine
     address: str = ""
@@ -43,7 +44,7 @@ _present: ContextVar[Asker] = ContextVar("asker", default=Asker())  # noqa: B039
 
 @cache
 def user() -> str:
-    """Of this machine: alice@laptop. With `sudo` who has called it, and over SSH from where."""
+    """Of this machine: alice@laptop. With `sudo` the calling user, and over SSH from where."""
     try:
         name = os.environ.get("SUDO_USER") or getpass.getuser()
     except (OSError, KeyError):  # a container without a list of users
@@ -58,7 +59,7 @@ def asker() -> Asker:
 
 @contextmanager
 def on_behalf(of: Asker) -> Iterator[None]:
-    """What happens inside is what somebody else wants."""
+    """Acts inside this block are logged under another user."""
     before = _present.set(of)
     try:
         yield

@@ -90,7 +90,7 @@ class AdminClient:
     """
 
     def __init__(self, nodes: Iterable[NodeSpec], identity: Identity | None = None) -> None:
-        """`identity`: who asks, in a cluster with TLS."""
+        """`identity`: the caller's certificate, in a cluster with TLS."""
         self._identity = identity
         self._addresses = {node.id: f"{node.host}:{node.peer_port}" for node in nodes}
         self._channels: dict[NodeId, grpc.Channel] = {}

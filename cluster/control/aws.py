@@ -1,4 +1,4 @@
-"""AWS' services through boto3, for whoever sends something there: any server that speaks like them will do.
+"""AWS' services through boto3. Any compatible server will do.
 
 boto3 finds credentials and region as it always does.
 """

@@ -26,7 +26,7 @@ CLOCKS_APART: Final = timedelta(hours=1)
 
 
 def ensure_certificates(directory: Path, topology: Topology, *, renew: bool = False) -> list[str]:
-    """Make what is missing or cannot be used, and what ends within RENEW_DAYS; with `renew` everybody's but
+    """Make what is missing or cannot be used, and what ends within RENEW_DAYS; with `renew` all but
     the authority's. Returns whose were made. Raises ConfigError."""
     wanted = [ADMIN, *(node.id for node in topology.nodes)]
     soon = datetime.now(UTC) + timedelta(days=RENEW_DAYS)

@@ -1,4 +1,4 @@
-"""What a cluster on this machine is on the disk, and who may change it. Its processes: launcher.py.
+"""What a cluster on this machine is on the disk, and the lock for changing it. Its processes: launcher.py.
 
     DIR/cluster.toml         the cluster's description, written by `create`, and when members or shards change
     DIR/state.json           which process each node is (pid and birth mark), which AZs are isolated, and what
@@ -72,7 +72,8 @@ class State:
 
     @classmethod
     def read(cls, path: Path) -> "State":
-        """A file that is missing or damaged says nothing; whoever changes something looks for processes."""
+        """A file that is missing or damaged says nothing; a command that changes something looks for
+        processes."""
         try:
             raw = json.loads(path.read_text(encoding="utf-8"))
             nodes = {
@@ -239,8 +240,8 @@ class ClusterDirectory:
 
     @contextmanager
     def locked(self, on_wait: Progress | None = None) -> Iterator[None]:
-        """Only one command at a time changes a cluster. The directory must exist. Re-entrant. Whoever had it
-        before may have changed the description, so that is read again."""
+        """Only one command at a time changes a cluster. The directory must exist. Re-entrant. A command that
+        had it before may have changed the description, so that is read again."""
         if self._lock_depth:
             yield
             return
@@ -295,7 +296,7 @@ class ClusterDirectory:
 
     def note_begun(self, command: str, found: dict[str, int]) -> None:
         """See `State.begun`; with nothing found it is over. It takes the place of commands with the same
-        first word: who gives another one has changed their mind."""
+        first word: a user who gives another one has changed their mind."""
         with self.locked():
             state, kind = self.state(), command.split()[0]
             state.begun = {other: it for other, it in state.begun.items() if other.split()[0] != kind}
@@ -315,7 +316,7 @@ class ClusterDirectory:
 
     def create(self, config: ClusterConfig, *, restoring: bool = False) -> bool:
         """Make the directory and its cluster.toml, and mark its nodes as new. Returns whether the directory
-        itself was made (for undoing). `restoring`: it is `half_restored` until somebody says otherwise.
+        itself was made (for undoing). `restoring`: it is `half_restored` until the mark is removed.
         """
         self.check_usable()
         made = not self.directory.exists()
@@ -355,7 +356,8 @@ class ClusterDirectory:
         self._describe(shard.nodes, replace(self.topology, shards=(*self.topology.shards, shard)))
 
     def _describe(self, new: Sequence[NodeSpec], topology: Topology) -> None:
-        """Last of all, for whoever goes on after an interruption takes a node that is described for ready."""
+        """Last of all, for a command that goes on after an interruption takes a node that is described for
+        ready."""
         self.mark_new(node.id for node in new)
         if self.config.tls:
             ensure_certificates(self.config.tls_in(self.directory), topology)

@@ -177,7 +177,7 @@ def usage_between(launcher: Launcher, before: _Reading, after: _Reading) -> Usag
     seconds = max(after.at - before.at, 1e-3)
 
     def rate(old: Mapping[str, int], new: Mapping[str, int]) -> float:
-        """Whoever was started again meanwhile has begun at zero, and is left out."""
+        """A node that was started again meanwhile has begun at zero, and is left out."""
         return sum(max(0, new[key] - old[key]) for key in new if key in old) / seconds
 
     topology = launcher.topology

@@ -1,8 +1,8 @@
 """`azimuth events`: one history out of what every node has seen (cluster/runtime/event_file.py).
 
-`tell` is the rule, without I/O: from the same lines it makes the same events in the same order, whoever asks
-and whenever. Nodes only say what happened to themselves, and leaders whom they miss; that a failover is
-complete, or a whole zone lost, follows from that.
+`tell` is the rule, without I/O: from the same lines it makes the same events in the same order, whichever
+command asks and whenever. Nodes only say what happened to themselves, and leaders which members they miss;
+that a failover is complete, or a whole zone lost, follows from that.
 
 Order is that of the nodes' clocks, but what a new primary has caused never stands before it.
 """

@@ -1,4 +1,4 @@
-"""`azimuth failover`: another node becomes a shard's primary, on purpose. Nobody's write is in doubt after
+"""`azimuth failover`: another node becomes a shard's primary, on purpose. No client's write is in doubt after
 it: the old primary holds new commands back, lets everything executed commit, and only then hands over.
 
 How long writes stood still is said by one clock alone, ours: from when the old primary was asked, until the
@@ -74,7 +74,7 @@ def check_shard(launcher: Launcher, shard_id: str) -> ShardId:
 
 
 def check_has_successor(launcher: Launcher, shard: ShardId, gone: Collection[NodeId]) -> None:
-    """LaunchError if nobody but these could ever serve the shard."""
+    """LaunchError if no node but these could ever serve the shard."""
     able = [node.id for node in launcher.topology.shard(shard).nodes if not node.journal_only]
     if all(node in gone for node in able):
         raise LaunchError(
@@ -98,7 +98,7 @@ def _wait_ready(
     avoid: Collection[NodeId],
     on_progress: Progress,
 ) -> NodeId:
-    """Who shall lead: it serves, and has applied what was committed when we began. While it has not, writes
+    """The next primary: it serves, and has applied what was committed when we began. While it has not, writes
     would wait for it."""
     shard = launcher.topology.shard(launcher.node(old).shard)
     engines = [node.id for node in shard.nodes if not (node.journal_only or node.joining)]
@@ -125,7 +125,7 @@ def _wait_ready(
 
 def _await_primary(admin: AdminClient, old: NodeId, new: NodeId, deadline: float) -> float | None:
     """Since when the new one serves, on our clock; None if the old one goes on after all. Each is asked
-    alone: who says nothing would keep the other's answer waiting."""
+    alone: a silent node would keep the other's answer waiting."""
     while time.monotonic() < deadline:
         said = admin.statuses([new]).get(new)
         heard = time.monotonic()

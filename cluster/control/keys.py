@@ -52,7 +52,7 @@ def rotate(launcher: Launcher, to: str | None, on_progress: Progress) -> list[No
 
 
 def enable_on_hosts(launcher: Launcher, asked: str, on_progress: Progress) -> list[Path]:
-    """Where supervisors run the nodes nobody can restart them from here. Returns what has to be copied, a
+    """Where supervisors run the nodes we cannot restart them from here. Returns what has to be copied, a
     directory a host. Raises ConfigError."""
     if asked == NEW_KEY_FILE and not launcher.config.encryption:
         raise ConfigError(

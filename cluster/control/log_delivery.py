@@ -22,7 +22,7 @@ FILES_KEPT: Final = 5
 EVENTS_MAX, EVENTS_BYTES_MAX, EVENT_BYTES = 10_000, 1_000_000, 26  # CloudWatch's, of a request
 AGE_MAX_MS: Final = 23 * 3_600_000
 SYSLOG_PORT: Final = 514
-_LIKE_A_SERVICE: Final = re.compile(r"(syslog|cloudwatch)(:|$)|\w+://")  # nobody means a file of that name
+_LIKE_A_SERVICE: Final = re.compile(r"(syslog|cloudwatch)(:|$)|\w+://")  # never meant as a file name
 _SYSLOG: Final = re.compile(r"syslog(?:://([^/:]+|\[[^]]+\])(?::(\d+))?)?")
 
 
@@ -68,7 +68,7 @@ class _File(RotatingFileHandler):
         super().__init__(path, maxBytes=bytes_max, backupCount=FILES_KEPT, encoding="utf-8")
 
     def _open(self) -> TextIOWrapper:
-        """Nobody else's: it says who administers the cluster."""
+        """Private, because it names the cluster's administrators."""
         return open(self.baseFilename, "a", encoding="utf-8", opener=_private)
 
     def handleError(self, record: logging.LogRecord) -> None:

@@ -1,6 +1,6 @@
 """The cluster's figures in Prometheus' text format: what `azimuth metrics` prints and serves.
 
-Everything is asked for when somebody looks, of all nodes at once. A node that does not answer has one figure,
+Everything is asked for on request, of all nodes at once. A node that does not answer has one figure,
 `azimuth_node_up 0`. Names and units are as Prometheus wants them: seconds, bytes, and what only grows ends in
 `_total`; it begins anew with each life of a node or an engine. docs/metrics.md has the list.
 Beside them stand MemoryDB's own (memorydb_metrics.py).
@@ -71,7 +71,7 @@ ENGINE = (
 
 @dataclass(slots=True)
 class _Families:
-    """One of each name, whoever fills it."""
+    """One of each name, shared by all nodes."""
 
     found: dict[str, Metric] = field(default_factory=dict)
 
@@ -120,7 +120,7 @@ def families(sight: Sight) -> Iterator[Metric]:
 
 
 def _voters(shard: ShardSpec, answers: Answers) -> Collection[str]:
-    """As whoever has most of the shard's log says; else those of the description."""
+    """As the node that has most of the shard's log says; else those of the description."""
     own = [answers[node.id] for node in shard.nodes if node.id in answers and answers[node.id].voters]
     if own:
         return max(own, key=lambda answer: (answer.term, answer.commit_index)).voters

@@ -11,7 +11,7 @@ The form is that of `azimuth status --json`:
             "installing", "path"}]}]}
 
 `alive` is whether the process lives: we started it, or it answers under its address as this node of this
-cluster (then somebody else did, and `pid` is null). `state` is running, paused, silent (lives, does not
+cluster (then a supervisor did, and `pid` is null). `state` is running, paused, silent (lives, does not
 answer) or dead;
 `role` is what the node says of itself (primary, replica, promoting, rebuilding, journal …) and null if it
 says nothing, as are the offsets. `lag` is how many bytes the primary has committed that this engine has not
@@ -21,7 +21,7 @@ disk and may not vote yet. `path` is how it executes clients' plain commands:
 "native" (in C) or "python", with the same answers.
 
 `verdict`: `down` is a cluster in which some shard serves no writes, `degraded` one that serves and lacks
-somebody, `ok` every other; `reason` says it in words.
+a member, `ok` every other; `reason` says it in words.
 """
 
 import time
@@ -63,7 +63,7 @@ def look(launcher: Launcher, admin: AdminClient) -> Seen:
     asked = [node.id for node in topology.nodes if node.id not in held]
     answers = ask(topology, admin, asked)
     # A node asks its engine for the applied offset when it is asked itself, and answers with what it knew
-    # before. Who lives and said nothing is asked again, too.
+    # before. A node that lives and said nothing is asked again, too.
     lag = any(it.engine_pid and it.applied_offset < it.commit_offset for it in answers.values())
     if lag:
         time.sleep(OFFSET_ANSWER_S)
@@ -134,7 +134,7 @@ def has_caught_up(shards: Sequence[Mapping[str, Any]], targets: dict[str, int]) 
 def ask(
     topology: Topology, admin: AdminClient, nodes: Sequence[NodeId]
 ) -> dict[NodeId, admin_pb2.StatusReply]:
-    """The answers of those that are who they should be: the ports of a dead node may be another cluster's."""
+    """The answers of nodes with the expected identity: the ports of a dead node may be another cluster's."""
     found = admin.statuses(nodes)
     ours = topology.cluster_id
     return {node: it for node, it in found.items() if it.cluster_id == ours and it.node == node}
@@ -165,7 +165,7 @@ def describe_shard(
 def owned_slots(
     shard: ShardSpec, primary: NodeId | None, answers: Mapping[NodeId, admin_pb2.StatusReply]
 ) -> list[str]:
-    """As its primary says, or else any of its nodes; if nobody does, as the cluster was made."""
+    """As its primary says, or else any of its nodes; if none does, as the cluster was made."""
     order = sorted(answers, key=lambda node: (node != primary, node))
     told = (list(answers[node].slots) for node in order if answers[node].tells_slots)
     return next(told, [str(slots) for slots in shard.slots])

@@ -1,7 +1,7 @@
 """Ports that nodes are to listen on.
 
 A connection that has ended keeps its port for a minute (TIME_WAIT). Of connections to a node that does no
-harm, but a port that the system had given to somebody's outgoing one is not to be had until then.
+harm, but a port that the system had given to another process's outgoing one is not to be had until then.
 """
 
 import socket
@@ -27,7 +27,7 @@ class PortsLinger(ConfigError):
 
 
 def once_released(action: Callable[[], _T], on_progress: Callable[[str], None] | None) -> _T:
-    """`action`, again and again while it raises `PortsLinger`, if there is somebody to be told."""
+    """`action`, again and again while it raises `PortsLinger`, if there is a callback for progress."""
     deadline = time.monotonic() + RELEASED_WITHIN_S
     while True:
         try:
@@ -80,8 +80,8 @@ def node_here(topology: Topology) -> NodeId:
 
 
 def port_is_free(host: str, port: int) -> bool:
-    """Nobody listens there. To bind is enough to learn that, and two commands may ask at the same time: if
-    the probe listened, each would take the other's for somebody."""
+    """No process listens there. To bind is enough to learn that, and two commands may ask at the same time:
+    if the probe listened, each would take the other's for a server."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -92,7 +92,7 @@ def port_is_free(host: str, port: int) -> bool:
 
 
 def _only_linger(ports: Sequence[int]) -> bool:
-    """False also if nobody tells us (macOS, without root)."""
+    """False also if the system does not tell us (macOS, without root)."""
     try:
         connections = psutil.net_connections("tcp")
     except psutil.Error:

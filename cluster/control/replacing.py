@@ -1,4 +1,4 @@
-"""`azimuth node replace`: a new node, at a new address, takes the place of one, while everybody works.
+"""`azimuth node replace`: a new node, at a new address, takes the place of one, while clients work.
 
 Each step can be interrupted, and the same command again goes on from there:
 
@@ -9,12 +9,12 @@ Each step can be interrupted, and the same command again goes on from there:
 3. cluster.toml says so, and what was left of the other node is ended and deleted.
 
 The description is written when the change is committed, never before: a node that has lost its disk asks
-those whom it names (cluster/raft/recollection.py).
+the members that it names (cluster/raft/recollection.py).
 
 A newcomer that can never start would be in the way for ever. So as long as it does not vote it can be given
 up (`--undo`), and the shard is what it was.
 
-With `--host` somebody else starts the newcomer, there, under a supervisor, and we wait for it. Nor do we end,
+With `--host` the operator starts the newcomer, there, under a supervisor, and we wait for it. Nor do we end,
 or delete, what a supervisor runs.
 """
 
@@ -56,7 +56,7 @@ def replace_node(
     on_described: Callable[[NodeSpec], None] = lambda node: None,
 ) -> Replaced:
     """Returns when it is committed, and the other node is no more. With a `host` the newcomer is to be
-    started there by whoever hears `on_described`. Raises ConfigError, LaunchError."""
+    started there by the receiver of `on_described`. Raises ConfigError, LaunchError."""
     begin = time.monotonic()
     with launcher.locked(on_progress):
         gone, comes = plan_replacement(launcher, node_id, host)
@@ -68,7 +68,7 @@ def replace_node(
             on_described(comes)
         if launcher.state().isolated:
             launcher.apply_isolation()
-    # This may take long, and need somebody to start a node or heal a zone: the cluster is not locked.
+    # This may take long, and need an operator to start a node or heal a zone: the cluster is not locked.
     with launcher.admin() as admin:
         change_members(launcher, admin, gone.shard, [comes], [gone.id], on_progress, ours=host is None)
         let_clients_go(admin, gone)
@@ -78,7 +78,7 @@ def replace_node(
 
 
 def plan_replacement(launcher: Launcher, node_id: str, host: str | None) -> tuple[NodeSpec, NodeSpec]:
-    """Who would go, and who would come. Raises ConfigError."""
+    """The node that would leave, and the one that would join. Raises ConfigError."""
     if launcher.config.durability == "async":
         raise ConfigError("nodes of an asynchronous cluster cannot be replaced")
     gone = launcher.node(node_id)
@@ -99,9 +99,9 @@ def plan_replacement(launcher: Launcher, node_id: str, host: str | None) -> tupl
 
 
 def write_down(launcher: Launcher, shard: ShardId, *changes: tuple[NodeSpec | None, NodeSpec | None]) -> None:
-    """That these are committed: who came, and who has gone. At once, for half of it may have too many voters
-    in one zone, and nothing starts by such a description. The same command may have been given twice, and the
-    other was faster."""
+    """That these are committed: the new members, and the removed ones. At once, for half of it may have too
+    many voters in one zone, and nothing starts by such a description. The same command may have been given
+    twice, and the other was faster."""
     came = {comes.id for comes, _ in changes if comes is not None}
     gone = sorted(node.id for _, node in changes if node is not None)
     launcher.kill(gone)
@@ -194,7 +194,7 @@ def newcomer(launcher: Launcher, admin: AdminClient, shard: ShardSpec, gone: Nod
     if 2 * len(answers) <= len(shard.nodes):
         raise ConfigError(f"shard {shard.id} has no majority: start more of its nodes first")
     used = max(answer.counters["members_numbers_used"] for answer in answers.values())
-    used = max(used, *(number_of(node.id) for node in shard.nodes))  # who is to come is in no log yet
+    used = max(used, *(number_of(node.id) for node in shard.nodes))  # a joining node is in no log yet
     there = [node for node in launcher.topology.nodes if node.host == host]
     taken = {port for node in there for port in (node.port, node.peer_port)}
     port = max((node.port + 1 for node in there), default=gone.port)

@@ -4,7 +4,7 @@ A new shard owns no slots, so nothing depends on it until `azimuth slots rebalan
 shard that owns none can go. In between each step can be interrupted:
 
 1. the shard stands in cluster.toml, its nodes are marked as new, run, and elect a primary;
-2. one node after the other is told of it (`Introduce`); whoever is not hears of it by gossip.
+2. one node after the other is told of it (`Introduce`); a node that is not hears of it by gossip.
 
 To take one away is the reverse: its nodes end, the others are told, cluster.toml forgets it, its data go.
 What it owned at first is written down as whose it is now.
@@ -47,7 +47,7 @@ def add_shard(launcher: Launcher, on_progress: Progress) -> Added:
     _check_can_change(launcher)
     with launcher.locked(on_progress):
         with launcher.admin() as admin:
-            read_owners(launcher, admin)  # or say that nobody answers
+            read_owners(launcher, admin)  # or say that no node answers
             _check_databases(launcher, admin)
             shard = _begun(launcher, admin) or _plan(launcher, admin)
         if all(known.id != shard.id for known in launcher.topology.shards):
@@ -62,7 +62,8 @@ def add_shard(launcher: Launcher, on_progress: Progress) -> Added:
 
 
 def is_half_added(launcher: Launcher) -> bool:
-    """Whether the last shard is described, and who added it was interrupted: `add_shard` finishes that."""
+    """Whether the last shard is described, and the command that added it was interrupted: `add_shard`
+    finishes that."""
     with launcher.admin() as admin:
         return _begun(launcher, admin) is not None
 
@@ -90,7 +91,7 @@ def _check_databases(launcher: Launcher, admin: AdminClient) -> None:
 
 
 def _begun(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
-    """By an earlier command that was interrupted: not everybody has heard of the last one. If it was to be
+    """By an earlier command that was interrupted: not every node has heard of the last one. If it was to be
     removed, they have."""
     last = launcher.topology.shards[-1]
     others = [node for node in launcher.node_ids() if node not in [member.id for member in last.nodes]]
@@ -124,7 +125,7 @@ def _plan(launcher: Launcher, admin: AdminClient) -> ShardSpec:
 
 
 def _free_ports(topology: Topology, host: str, count: int) -> int:
-    """The first of so many in a row that nobody has, nor listens on 10,000 above."""
+    """The first of so many in a row that are free, as are the ports 10,000 above them."""
     port = max(node.port for node in topology.nodes) + 1
     while port + count - 1 + PEER_PORT_OFFSET <= PORT_MAX:
         wanted = [port + offset + place for offset in (0, PEER_PORT_OFFSET) for place in range(count)]
@@ -149,7 +150,7 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> li
         with launcher.admin() as admin:
             _owners_without(launcher, admin, shard.id)
             ran = launcher.stop(nodes)
-            try:  # again, for from now on nobody can begin to give it any
+            try:  # again, for from now on no shard can begin to give it any
                 owners = _owners_without(launcher, admin, shard.id)
             except AzimuthError:
                 launcher.start(ran)
@@ -168,8 +169,8 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> li
 
 
 def _owners_without(launcher: Launcher, admin: AdminClient, gone: ShardId) -> ShardMap:
-    """ConfigError unless it is certain that this shard owns nothing. Who has given it slots has that in its
-    log, and nobody else need have heard: so the primaries of all others have to answer."""
+    """ConfigError unless it is certain that this shard owns nothing. A shard that has given it slots has that
+    in its log, and no other node need have heard: so the primaries of all others have to answer."""
     others = [shard.id for shard in launcher.topology.shards if shard.id != gone]
     for other in others:
         primary = find_primary(admin, launcher, other)

@@ -59,7 +59,7 @@ def _newest(launcher: Launcher, answers: Iterable[admin_pb2.SlotsReply]) -> Shar
 
 
 def known_owners(launcher: Launcher) -> ShardMap:
-    """As above, and as the cluster was made where nobody knows better."""
+    """As above, and as the cluster was made where no node knows better."""
     with launcher.admin() as client:
         return _newest(launcher, client.slots(launcher.node_ids()).values())
 
@@ -163,7 +163,7 @@ def plan_rebalance(owners: ShardMap, without: Collection[ShardId] = ()) -> list[
         raise ConfigError("--without names every shard, but one must own the slots")
     share, more = divmod(SLOT_COUNT, len(keeping))
     owned = {shard: [slot for run in owners.slots_of(shard) for slot in _all(run)] for shard in shards}
-    # Who has most keeps one more, where there is something left over.
+    # The shard that has most keeps one more, where there is something left over.
     ranked = sorted(keeping, key=lambda shard: (-len(owned[shard]), shard))
     due = {shard: share + (place < more) for place, shard in enumerate(ranked)}
     spare = {shard: owned[shard][due.get(shard, 0) :] for shard in shards}

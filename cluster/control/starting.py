@@ -1,5 +1,5 @@
-"""Nodes that come back: what has to hold again before anybody relies on them. A new process knows nothing of
-links that are cut, and one that was stopped has missed what was cut or mended meanwhile.
+"""Nodes that come back: what has to hold again before the cluster relies on them. A new process knows nothing
+of links that are cut, and one that was stopped has missed what was cut or mended meanwhile.
 """
 
 from collections.abc import Sequence

@@ -50,10 +50,10 @@ def upgrade(
     engine: str | None,
     on_progress: Progress,
     *,
-    everybody: bool,
+    all_nodes: bool,
     restart: str | None = None,
 ) -> Upgraded:
-    """Returns when every node runs what is installed. `everybody`: those that do are restarted, too.
+    """Returns when every node runs what is installed. `all_nodes`: those that do are restarted, too.
     `restart`: the shell command for a supervisor's nodes. Raises AzimuthError; every shard serves, and the
     same command goes on later."""
     if launcher.config.durability == "async":
@@ -78,8 +78,8 @@ def upgrade(
             try_engine(path)
             left = [node for node, it in answers.items() if now_ms - it.uptime_ms <= begun.get(node, 0)]
             is_other_engine = engine is not None and str(path) != launcher.config.engine_path
-            everybody = is_other_engine or (everybody and not left and not silent)
-            due = [node for node, it in answers.items() if everybody or node in left or is_old(it, done)]
+            all_nodes = is_other_engine or (all_nodes and not left and not silent)
+            due = [node for node, it in answers.items() if all_nodes or node in left or is_old(it, done)]
             for node in due:
                 check_has_successor(launcher, launcher.node(node).shard, [node])
             launcher.note_begun(COMMAND, dict.fromkeys([*silent, *due], now_ms))

@@ -1,6 +1,6 @@
 """Looking at a whole cluster again and again, for its metrics.
 
-Nodes are asked when somebody looks, all at once, and keep nothing for it. What was seen before, and since
+Nodes are asked on request, all at once, and keep nothing for it. What was seen before, and since
 when a replica is behind, is remembered here.
 """
 
@@ -80,7 +80,7 @@ class Watcher:
             return Sight(topology, answers, reports, before, now)
 
     def _ask(self, topology: Topology, admin: AdminClient) -> Answers:
-        """Twice if somebody seems to be behind: a node answers with what its engine told before."""
+        """Twice if a replica seems to be behind: a node answers with what its engine told before."""
         nodes = [node.id for node in topology.nodes]
         answers = ask(topology, admin, nodes)
         self._mark(topology, answers)

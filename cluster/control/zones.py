@@ -50,7 +50,7 @@ def drain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
             here = [node.id for node in shard.nodes if node.id in zone]
             say = within(on_progress, f"shard {shard.id}", number, len(launcher.topology.shards))
             stands_without(launcher, admin, shard.id, here, say)
-            leave(launcher, admin, here, change.moved, say)  # nearly always: nobody does
+            leave(launcher, admin, here, change.moved, say)  # nearly always: no node does
             say(f"stopping {', '.join(here)}")
             change.nodes += launcher.stop(here)
     return change
@@ -83,7 +83,7 @@ def stands_without(
     on_progress: Progress,
 ) -> None:
     """Waits until a majority of the shard's voters, and an engine that has everything, are elsewhere.
-    LaunchError names who is missing."""
+    LaunchError names the missing nodes."""
     check_has_successor(launcher, shard_id, gone)
     voters = [node for node in launcher.topology.shard(shard_id).nodes if not node.joining]
     others = [node for node in voters if node.id not in gone]
@@ -96,7 +96,7 @@ def stands_without(
             for node in others
             if node.id in answers
             and answers[node.id].serving in SERVING_ROLES
-            and not answers[node.id].counters["recovering"]  # it could elect nobody
+            and not answers[node.id].counters["recovering"]  # it could not vote
             and (node.journal_only or answers[node.id].applied_offset >= committed)
         ]
         if 2 * len(ready) > len(voters) and any(not node.journal_only for node in ready):
@@ -130,8 +130,8 @@ def undrain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
 def await_caught_up(
     launcher: Launcher, admin: AdminClient, nodes: Collection[NodeId], on_progress: Progress
 ) -> None:
-    """They have what was committed when we came. Others may be away: who needs them says so. LaunchError if
-    one that we started has ended."""
+    """They have what was committed when we came. Others may be away: a caller that needs them says so.
+    LaunchError if one that we started has ended."""
     targets: dict[str, int] = {}
     applied, deadline, lag_most = -1, 0.0, 0
     while True:

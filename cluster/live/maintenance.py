@@ -69,7 +69,7 @@ class Upgrading(Work):
 
     def __init__(self, launcher: Launcher) -> None:
         super().__init__(launcher)
-        restart = partial(upgrade, self._launcher, None, lambda text: None, everybody=True)
+        restart = partial(upgrade, self._launcher, None, lambda text: None, all_nodes=True)
         self._begin(lambda: insist(self._launcher, restart, until=self._ended))
 
 

@@ -1,9 +1,9 @@
 """A zone that comes back gets its share of the primaries back.
 
 Only a loss starts this: a primary that was elected because the one before it had gone looks, once its shard
-has been whole for a while, whether another zone has too few (cluster/az/balance.py). Who was made primary on
-purpose stays. It looks until it has moved or there is nothing to gain, and then not again. So nothing goes to
-and fro, and nothing comes between an operator and a zone that is to be empty.
+has been whole for a while, whether another zone has too few (cluster/az/balance.py). A node that was made
+primary on purpose stays. It looks until it has moved or there is nothing to gain, and then not again. So
+nothing goes to and fro, and nothing comes between an operator and a zone that is to be empty.
 """
 
 import random

@@ -1,8 +1,8 @@
-"""A shard's primary notices that a member stays away, and says whom another node should replace.
+"""A shard's primary notices that a member stays away, and says which member another node should replace.
 
-Who is silent it knows from its own members, and of other shards from their leaders (cluster/shard/health.py).
-The rule is cluster/az/lost.py. Whoever runs the node starts the newcomer, since only that is I/O. A new
-primary begins to count anew.
+It sees which of its own members are silent, and learns of other shards from their leaders
+(cluster/shard/health.py). The rule is cluster/az/lost.py. The runtime starts the newcomer, since only that is
+I/O. A new primary begins to count anew.
 """
 
 from azimuth.cluster.az.lost import node_to_replace

@@ -251,7 +251,7 @@ class Node(NodeContext):
         if engine is not None and engine.busy_reply:
             lanes.refuse_gathered(engine.busy_reply)
         if self.replica.draining_to is not None:
-            self.clients.recall_blocked()  # also who was only about to block
+            self.clients.recall_blocked()  # also clients that were only about to block
 
     def _mind_own_disk(self, now_us: int) -> None:
         """With the others' disks alone a shard goes on committing, and what ours has not taken stays in
@@ -261,7 +261,7 @@ class Node(NodeContext):
         elif now_us - self._unwritten_since_us > UNWRITTEN_US_MAX and self.replica.draining_to is None:
             self._unwritten_since_us = now_us
             self.log.warning("disk_too_slow", unwritten_bytes=self.raft.memory_bytes)
-            with suppress(ValueError):  # nobody else could
+            with suppress(ValueError):  # no other member can lead
                 self.transfer(None)
 
     # -- snapshots (`SnapshotsHost`) -------------------------------------------------------------------
@@ -451,24 +451,26 @@ class Node(NodeContext):
         self._use_topology()
 
     def _settle_members(self, entry: Entry) -> None:
-        """A membership is committed: the other shards, and whoever is not in it any more, hear of it."""
+        """A membership is committed: the other shards, and removed members, hear of it."""
         membership = decode_membership(entry.payload)
         record = self.roster.on_committed(entry.index, membership)
         self._use_topology()
         if record is not None and self.raft.is_leader:
             self.log.info("members_changed", members=sorted(membership.members))
-            named = {node.id for node in self.roster.members(membership).nodes}  # also who has just left
+            # Also members that have just left.
+            named = {node.id for node in self.roster.members(membership).nodes}
             for peer in sorted({*named, *self.peers} - {self.node_id}):
                 self.host.send(peer, record)
 
     def hear_members(self, record: MembersRecord) -> None:
-        """Committed in that shard, or from who adds or removes it."""
+        """Committed in that shard, or from the command that adds or removes it."""
         self.roster.hear(record)
         self._recall_members()
         self._use_topology()
 
     def _recall_members(self) -> None:
-        """Who has lost its log asks them. A description, and a snapshot, may name some who are gone."""
+        """A member that has lost its log asks them. A description, and a snapshot, may name members that are
+        gone."""
         if self.raft.recovering and (known := self.roster.voters()) is not None:
             self.raft.learn_membership(*known)
 
@@ -492,8 +494,8 @@ class Node(NodeContext):
         self, comes: Sequence[NodeSpec], goes: Sequence[NodeId], *, can_serve: bool = True
     ) -> str:
         """Take the next step towards a shard with `comes` and without `goes`. Returns what it waits for, in
-        words; "" once it is so. To be asked again until then, of whoever leads. `can_serve`: so say `comes`
-        of themselves. NotLeader; ConfigError, ValueError if it cannot be."""
+        words; "" once it is so. To be asked again until then, of the current leader. `can_serve`: so say
+        `comes` of themselves. NotLeader; ConfigError, ValueError if it cannot be."""
         raft = self.raft
         if not raft.is_leader:
             raise NotLeader(f"{self.node_id} does not lead shard {self.shard.id}")
@@ -517,7 +519,7 @@ class Node(NodeContext):
         """We lead, and are not to belong to the shard any more: another has to finish the change."""
         if self.raft.must_hand_over and now_us >= self._next_way_us and self.raft.transferring_to is None:
             self._next_way_us = now_us + MAKE_WAY_US
-            with suppress(ValueError):  # nobody answers who could
+            with suppress(ValueError):  # no member that could lead answers
                 if self.is_primary:
                     self.transfer(None)
                 else:

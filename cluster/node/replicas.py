@@ -73,7 +73,7 @@ class Replicas:
         self._context.host.call_soon(self.look)
 
     def look(self) -> None:
-        """For all who wait for them, in one go."""
+        """For all clients that wait for them, in one go."""
         waiting, self._awaiting = self._awaiting, []
         matches = self._context.raft.match_indexes()
         own = matches.pop(self._context.node_id, Index(0))

@@ -28,7 +28,7 @@ The loop that a caller writes, in full::
 
 Messages (from → to, when)
 
-**RequestVote** (candidate → voters). With `pre_vote`: would you vote for me in this term? Nobody's term
+**RequestVote** (candidate → voters). With `pre_vote`: would you vote for me in this term? No member's term
 changes. Without: after the candidate's own vote is durable. With `transfer`: the leader asked for it,
 promises do not hold it back.
 

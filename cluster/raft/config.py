@@ -34,8 +34,8 @@ class RaftConfig:
     yield_ms: int = (
         0  # in a brand-new group: how much longer it leaves the first election to the preferred one
     )
-    # A journal-only member: it adds a whole maximum timeout before it campaigns, unless whoever asks for its
-    # vote lacks entries that it has.
+    # A journal-only member: it adds a whole maximum timeout before it campaigns, unless the candidate that
+    # asks for its vote lacks entries that it has.
     reluctant: bool = False
 
     def __post_init__(self) -> None:

@@ -1,4 +1,4 @@
-"""The durable log as its readers see it: a `LogStorage` over a journal that somebody else writes.
+"""The durable log as its readers see it: a `LogStorage` over a journal that another thread writes.
 
 Writing has two shells: a thread with real fsyncs (`cluster/runtime/wal.py`) and the simulator's disk
 (`cluster/sim/wal.py`). What is known to be durable, and how it is read back, is here, once for both:
@@ -78,7 +78,7 @@ class DurableLog:
             self.reader.let_go()
 
     def compact(self, up_to: Index) -> None:
-        """From now on nothing up to that entry is read, so whoever writes may remove it
+        """From now on nothing up to that entry is read, so the writer may remove it
         (`Journal.compact`). A durable snapshot must cover it."""
         assert self._snapshot is not None and up_to <= self._snapshot.index, "no snapshot covers that"
         self._positions.compact(up_to)

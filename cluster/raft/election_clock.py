@@ -1,9 +1,9 @@
-"""Time as one member lives it: when it loses patience with its leader, and until when it votes for nobody.
+"""One member's timers: when it starts an election, and until when it refuses to vote.
 
 * **Promise.** A node that heard from a leader refuses votes and pre-votes for `election_timeout_min`, both in
   absolute time and on the tick clock (so a clock that jumps ahead breaks no promise), unless the leader
-  itself asked for the election. After a restart it cannot remember whom it promised, so it refuses for the
-  same time from its start. Leases rest on this.
+  itself asked for the election. After a restart it cannot remember which leader it promised, so it refuses
+  for the same time from its start. Leases rest on this.
 * **Patience.** The election timer counts ticks, each capped at two tick lengths more than the caller meant to
   rest: a process that was itself stopped does not blame the leader on waking.
 * **Grace.** While a leader works on something large that it has announced, the election timer stands still.
@@ -71,11 +71,12 @@ class ElectionClock:
         self.timeout_us = drawn + self.patience_us if config.reluctant else drawn
 
     def ask_again_soon(self) -> None:
-        """After a pre-vote that was refused: that disturbs nobody, for it promises nothing."""
+        """After a pre-vote that was refused: that disturbs no member, for it promises nothing."""
         self.timeout_us = self._rng.randint(self.promise_us // 2, self.promise_us)
 
     def hear_leader(self, heard_at_us: int) -> None:
-        """It spoke then. If that seems long ago, it may be us who stood still: some patience is left."""
+        """The leader was last heard then. If that seems long ago, this process may have been paused: some
+        patience is left."""
         ago_us = self.now_us - heard_at_us
         self.elapsed_us = min(ago_us, _SILENCE_MAX * self._config.heartbeat_ms * 1000)
         self.promise_until_us = max(self.promise_until_us, heard_at_us + self.promise_us)

@@ -129,7 +129,7 @@ class Elections:
 
     def _yield_once(self) -> None:
         """Two ask at the same time. Each would get the other's word, then keep its own vote, and the term
-        would be lost. Once only: whoever goes first may be one that hears nobody."""
+        would be lost. Once only: the member that goes first may be unable to receive."""
         node = self._node
         self._has_yielded = True
         self._become_follower(RoleEvent.VOTE_GRANTED, node.term, None)

@@ -60,7 +60,7 @@ _ZERO_AHEAD_BYTES = 1 << 20
 
 @dataclass(slots=True)
 class Written:
-    """One durable batch, for whoever keeps the positions. A snapshot's mark is a batch of its own."""
+    """One durable batch, for the index of positions. A snapshot's mark is a batch of its own."""
 
     segment: int
     hard_state: HardState | None  # the last one of the batch
@@ -80,17 +80,17 @@ class Written:
 
 
 class Place(NamedTuple):
-    """Where the next batch goes, for somebody else who writes it."""
+    """Where the next batch goes, for a borrower that writes it."""
 
     seed: int  # of each record's crc
     position: int
     zeroed: int  # as far as blocks were written with zeros
     end: int
     descriptor: int = -1  # of the file, where there is one
-    key: bytes = b""  # of an encrypted log: whoever writes seals as sealing.py does
+    key: bytes = b""  # of an encrypted log: the borrower seals as sealing.py does
 
     def decode(self, records: bytes, position: int) -> Iterator[Record]:
-        """What somebody else has written, or was to write. It comes back as it was before it was sealed."""
+        """What a borrower has written, or was to write. It comes back as it was before it was sealed."""
         return decode_records(self.seed, records, position, has_room=bool(self.key))
 
 
@@ -98,7 +98,7 @@ class Journal:
     """The writing side. One thread at a time may call its methods; `open` recovers.
 
     `write` returns only when the batch is durable. An OSError out of any method is final: the caller must not
-    use the journal again, because nobody can say what is on the disk (an fsync that failed may succeed
+    use the journal again, because it is unknown what is on the disk (an fsync that failed may succeed
     falsely later).
     """
 
@@ -213,7 +213,7 @@ class Journal:
         return Place(self._codec.seed, self._position, zeroed, self._size, key=key)
 
     def adopt(self, records: bytes) -> Written:
-        """Somebody else has made these durable, at the end of the segment in use. Of an encrypted log they
+        """A borrower has made these durable, at the end of the segment in use. Of an encrypted log they
         come back as they were before they were sealed."""
         written = Written(self._segment, None, [], [], len(records))
         self._sealed = self._sealed and not records
@@ -229,7 +229,7 @@ class Journal:
         return written
 
     def sealed_batch(self, position: int, records: bytes) -> bytes:
-        """What somebody else is to write there, as it must stand on the disk. For who cannot seal."""
+        """What a borrower is to write there, as it must stand on the disk. For one that cannot seal."""
         if self._codec.sealer is None:
             return records
         found = decode_records(self._codec.seed, records, position, has_room=True)
@@ -273,7 +273,7 @@ class Journal:
 
     def compact_step(self, up_to: int) -> bool:
         """Remove one segment. False: there is none left to remove. Not to be asked for more than a durable
-        snapshot covers. Whoever reads must have stopped to read entries up to `up_to`."""
+        snapshot covers. Readers must have stopped reading entries up to `up_to`."""
         assert self._snapshot is not None and up_to <= self._snapshot.index, "no snapshot covers that"
         self._outline.compact(up_to)
         oldest = next(iter(self._segment_sizes))
@@ -311,7 +311,7 @@ class Journal:
         return True
 
     def idle(self) -> bool:
-        """One short piece of work that is better done now than when somebody waits. False: nothing left to
+        """One short piece of work that is better done now than when a write waits. False: nothing left to
         do.
 
         Overwrites reserved blocks with zeros a little ahead (a sync of a block that was reserved but never

@@ -176,7 +176,8 @@ def decode_record(seed: int, data: bytes, at: int, position: int) -> Record | No
 
 def decode_records(seed: int, data: bytes, position: int, *, has_room: bool = False) -> Iterator[Record]:
     """All that `data` consists of, which was written to `position`. `has_room`: each payload has some for a
-    seal, which it gets on the way to the disk. So does who writes an encrypted log in our place."""
+    seal, which it gets on the way to the disk. So does a borrower that writes an encrypted log in our
+    place."""
     at = 0
     while at < len(data):
         record = decode_record(seed, data, at, position + at)
@@ -205,7 +206,7 @@ class RecordCodec(NamedTuple):
         return encode_record(self.seed, position, batch, kind, index, term, payload)
 
     def opened(self, record: Record) -> Record:
-        """As it was before it was encoded. WalCorrupt if somebody has changed it, checksum and all."""
+        """As it was before it was encoded. WalCorrupt if it was altered, checksum and all."""
         if self.sealer is None:
             return record
         context = _CONTEXT.pack(record.kind, record.batch, record.entry_index, record.term)

@@ -10,7 +10,7 @@ missing or short segment, a segment that does not end where its successor says, 
 
 **After a failed fsync** the kernel may call a page clean that never reached the disk, and a restarted process
 would read it. Recovery therefore writes the last batch again (also if it is a seal: that is a batch of its
-own), syncs it, and seals it, before anybody believes it. The zeros of a cut may be lost in the same way, and
+own), syncs it, and seals it, before it is used. The zeros of a cut may be lost in the same way, and
 the torn batch come back behind what is written next; but a seal stands between, and behind a seal only a new
 batch is believed.
 

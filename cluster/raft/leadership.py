@@ -109,7 +109,7 @@ class Leadership:
             if progress.heard_ticked_us < impatient_before_us:
                 break
         else:
-            return False  # nearly always: nobody is missing, so there is nothing to count
+            return False  # nearly always: no member is missing, so there is nothing to count
         heard = {peer: progress.heard_ticked_us for peer, progress in self.progress.items()}
         heard[self._node.node_id] = self._clock.ticked_us
         return self._node.quorum.value(heard) < impatient_before_us
@@ -117,7 +117,7 @@ class Leadership:
     def _disk_holds_up(self) -> bool:
         """Nothing has been committed for long, though there is something, and our own disk has taken none of
         it: with the members that we reach there is no durable quorum. One that reaches others may have one,
-        but as long as we are heard nobody elects it. With enough others we go on without our disk."""
+        but as long as we are heard no member elects it. With enough others we go on without our disk."""
         log, ticked_us = self._log, self._clock.ticked_us
         if log.commit_index == log.last_index or log.commit_index > self._commit_seen or not self.progress:
             self._commit_seen = log.commit_index
@@ -161,7 +161,7 @@ class Leadership:
         if current.outgoing or node.membership_index > commit_index:
             raise ValueError("another change is under way")
         if not wanted.voters:
-            raise ValueError("nobody would vote")
+            raise ValueError("no member would vote")
         for peer in sorted(wanted.voters - current.voters):
             if not self.has_caught_up(peer):
                 raise ValueError(f"{peer} has not caught up")
@@ -315,7 +315,7 @@ class Leadership:
         progress.become_snapshot()
         self._events.warning("peer_needs_snapshot", peer=peer, first_index=self._log.first_index)
 
-    # ── who could lead next ─────────────────────────────────────────────────────────────────────────────────
+    # ── possible successors ─────────────────────────────────────────────────────────────────────────────────
 
     def answers(self, peer: NodeId) -> bool:
         """It has, within a promise."""

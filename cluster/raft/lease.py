@@ -1,4 +1,4 @@
-"""Proof by time and by rounds that nobody else leads (6.4, 6.4.1).
+"""Proof by time and by rounds that no other member leads (6.4, 6.4.1).
 
 Every AppendEntries carries a round, drawn anew from a counter that never goes back while the process lives.
 Its reply, also a rejection, echoes it: the peer still followed us when it got the message, hence also at
@@ -8,7 +8,7 @@ every moment before we *sent* it.
   in.
 * **lease**: a follower refuses votes for `election_timeout_min` after it heard from its leader, and a new
   leader needs a vote from at least one member of any quorum. So if a quorum answered messages sent at s or
-  later, nobody is elected before s + election_timeout_min. We trust only `lease_ms` of that, on our own
+  later, no member is elected before s + election_timeout_min. We trust only `lease_ms` of that, on our own
   clock. Absolute time: a pause or a suspend uses the lease up.
 * TimeoutNow lifts the promise (its election is flagged `transfer`), and it may sit in a socket for any length
   of time. So a term in which one was sent has no lease any more, even if the transfer is given up: `void`.
@@ -49,7 +49,7 @@ class LeaderLease:
         self.quorum_sent_at_us = quorum.value(self._sent_at_of)
 
     def change_quorum(self, peers: tuple[NodeId, ...], quorum: Quorum) -> None:
-        """Others belong to the group now. Who is new has answered nothing. The leases of before and after
+        """The membership has changed. A new member has answered nothing. The leases of before and after
         exclude each other's elections, because a change of voters goes through both their majorities."""
         self._quorum = quorum
         for peer in peers:
@@ -81,7 +81,7 @@ class LeaderLease:
         return self._round_of[peer], self._sent_at_of[peer]
 
     def adopt(self, round_: int, answers: Mapping[NodeId, tuple[int, int, int]]) -> None:
-        """Somebody else drew rounds up to this one, and heard these answers: (…, round, sent at)."""
+        """The borrower drew rounds up to this one, and heard these answers: (…, round, sent at)."""
         self.round = max(self.round, round_)
         for peer, (_, answered, sent_at_us) in answers.items():
             if answered > self._round_of[peer]:

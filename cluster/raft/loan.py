@@ -1,4 +1,5 @@
-"""One term of the log, lent to who runs its steady path faster (cluster/native/log.c), and taken back.
+"""One term of the log, lent to a borrower that runs its steady path faster (cluster/native/log.c), and taken
+back.
 
 All rules stay with `RaftNode`. Only what is left of them while a term is stable goes out of its hands:
 entries of effects that continue the log in the same term, their acknowledgements, and the counting of both.
@@ -37,7 +38,7 @@ class Loan(NamedTuple):
     last_index: Index  # all of it is durable, and of this term at the end
     commit_index: Index
     round: int
-    heard_at_us: int  # when a follower heard its leader; it is patient, and votes for nobody, from there
+    heard_at_us: int  # when a follower heard its leader; its timers count from there
     heartbeat_us: int
     lease_us: int
     peers: dict[NodeId, PeerStanding]  # a follower's leader, or a leader's followers
@@ -147,7 +148,9 @@ def _hear_followers(node: RaftNode, leadership: Leadership, news: News) -> None:
         reached[peer] = standing.match_index
         progress.match_index = max(progress.match_index, min(standing.match_index, log.last_index))
         if progress.state is ProgressState.REPLICATE:
-            assert standing.match_index <= log.last_index or not news.is_over, "acknowledged what nobody sent"
+            assert standing.match_index <= log.last_index or not news.is_over, (
+                "acknowledged what was never sent"
+            )
             progress.next_index = Index(log.last_index + 1)
             is_behind = news.is_over and progress.match_index < log.last_index
             progress.inflight = deque([log.last_index] if is_behind else ())

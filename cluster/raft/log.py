@@ -152,7 +152,7 @@ class RaftLog:
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def hand_out(self) -> Sequence[Entry]:
-        """The entries that nobody was yet told to write."""
+        """The entries that were not yet handed out for writing."""
         if self.handed_index == self.last_index:
             return ()
         new = self._window[self.handed_index - self._offset :]

@@ -1,22 +1,22 @@
-"""Who belongs to a group, as its log says it (thesis 4).
+"""The members of a group, as its log says it (thesis 4).
 
 A membership is an entry like any other (`EntryKind.MEMBERSHIP`). Rules:
 
 1. A member goes by the newest membership *in its log*, committed or not (4.1). If that entry is cut off
    again, it goes by the one before.
-2. Who votes changes in two steps (4.3): first a **joint** membership, in which the old voters and the new
-   ones must each agree by a majority, then the new one alone, which the leader appends as soon as the joint
-   one is committed. So any number of members can change at once, and no majority of the old ones ever decides
-   anything beside a majority of the new ones. Learners come and go in one step: they decide nothing.
+2. The set of voters changes in two steps (4.3): first a **joint** membership, in which the old voters and the
+   new ones must each agree by a majority, then the new one alone, which the leader appends as soon as the
+   joint one is committed. So any number of members can change at once, and no majority of the old ones ever
+   decides anything beside a majority of the new ones. Learners come and go in one step: they decide nothing.
 3. A change begins only when everything before it is decided: the last membership is committed, and so is an
    entry of the leader's own term. Otherwise a leader might begin a second change beside one that it does not
    know of (Ongaro, raft-dev, 10 July 2015).
-4. Whoever becomes a voter has been a learner that has caught up (4.2.1): a new voter with an empty log would
-   cost the group a majority for as long as it takes to fill it.
+4. A member that becomes a voter has been a learner that has caught up (4.2.1): a new voter with an empty log
+   would cost the group a majority for as long as it takes to fill it.
 
-`details` belongs to whoever uses Raft: where members are to be found. Left out: a member that was removed is
-not told by the group that it is. It learns so otherwise, and until then its campaigns find nobody who votes
-for it: the others hear a leader, and have a newer log.
+`details` belongs to the layer above Raft: where members are to be found. Left out: a member that was removed
+is not told by the group that it is. It learns so otherwise, and until then its campaigns find no member that
+votes for it: the others hear a leader, and have a newer log.
 """
 
 from dataclasses import replace
@@ -53,7 +53,7 @@ def decode_membership(payload: bytes) -> Membership:
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise ValueError(f"not a membership: {error}") from None
     if not found.voters:
-        raise ValueError("not a membership: nobody votes")
+        raise ValueError("not a membership: no member votes")
     return found
 
 
@@ -62,7 +62,7 @@ def _names(values: list[str]) -> frozenset[NodeId]:
 
 
 def joint(old: Membership, new: Membership) -> Membership:
-    """The step from `old` to `new` (rule 2). Whoever is to go stays a voter until then."""
+    """The step from `old` to `new` (rule 2). A leaving member stays a voter until then."""
     return replace(new, outgoing=old.voters, learners=new.learners - old.voters)
 
 
@@ -106,6 +106,6 @@ class MembershipLog:
         return len(self._found) < count
 
     def forget(self, index: Index) -> None:
-        """Nobody asks for those before the one that held at `index`."""
+        """Drops the memberships before the one that held at `index`."""
         while len(self._found) > 1 and self._found[1][0] <= index:
             del self._found[0]

@@ -23,7 +23,7 @@ _NO_TERM = Term(0)
 class EntryKind(IntEnum):
     NOOP = 0  # appended by a new leader; its commit proves the leader's log (6.4, step 1)
     EFFECTS = 1  # bytes of the shard's effect stream
-    MEMBERSHIP = 2  # who belongs to the group from here on (membership.py)
+    MEMBERSHIP = 2  # the members of the group from here on (membership.py)
     CONTROL = 3  # a msgpack record of the shard: its users
     SLOTS = 4  # another: which slots have moved
 
@@ -48,12 +48,12 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """Who votes. `outgoing` is non-empty only while a joint configuration is in force (4.3)."""
+    """The voters and learners. `outgoing` is non-empty only while a joint configuration is in force (4.3)."""
 
     voters: frozenset[NodeId]
     outgoing: frozenset[NodeId] = frozenset()
     learners: frozenset[NodeId] = frozenset()
-    details: bytes = b""  # what whoever uses Raft knows of the members; Raft never looks into it
+    details: bytes = b""  # what the layer above knows of the members; Raft never looks into it
 
     @property
     def members(self) -> frozenset[NodeId]:
@@ -125,7 +125,7 @@ class Recall:
 @dataclass(frozen=True, slots=True)
 class RecallAnswer:
     """`leads_to`: the last index of the answering leader's log; None if it does not lead. `recovering`: it
-    has lost its memory as well, and its term says nothing. The rest is the membership it goes by: who votes,
+    has lost its memory as well, and its term says nothing. The rest is the membership it goes by: the voters,
     the index of the entry that says so, and whether that is committed."""
 
     term: Term

@@ -5,7 +5,7 @@ membership are in state.py; how a member comes to lead, in elections.py; what ex
 leadership.py.
 
 Rules worth knowing before reading on
-* **Promise and patience** decide who may be elected when: election_clock.py.
+* **Promise and patience** decide which member may be elected when: election_clock.py.
 * **Durable before said.** Nothing that speaks of our term, vote or log leaves before it is durable, with two
   exceptions that are safe: a leader's AppendEntries (10.2.1; it counts itself only at stable_index) and
   pre-votes (they promise nothing).
@@ -17,9 +17,9 @@ Rules worth knowing before reading on
 * **Memory.** A member whose disk was lost is `recovering`: no votes until it has learned what it may have
   promised (recollection.py).
 * **Membership** is what the log says (membership.py). A leader that is to go does not finish the change: it
-  hands over first (`must_hand_over`), so that whoever leads always votes.
+  hands over first (`must_hand_over`), so that the leader always votes.
 
-Left out: sending snapshots (a peer that needs one is put into SNAPSHOT and gets heartbeats; who sends it is
+Left out: sending snapshots (a peer that needs one is put into SNAPSHOT and gets heartbeats; the sender is
 cluster/shard/install.py), forwarding of proposals (clients are redirected instead).
 """
 
@@ -81,7 +81,7 @@ class RaftNode(RaftState):
         """Starts as a follower with what `storage` holds. `applied`: everything up to there is in a snapshot
         and is not handed out again. `membership`: what holds until the log says otherwise behind `applied`;
         `membership_index`: of the entry that said so, as far as that is known. `recovering`: see
-        recollection.py. ValueError if nobody votes in `membership`."""
+        recollection.py. ValueError if `membership` has no voter."""
         memberships = MembershipLog(membership, membership_index)
         super().__init__(node_id, memberships, config, storage, applied, rng, now_us, log)
         self.recall: Callable[[], None] | None = None  # while the log is lent (loan.py): what takes it back …
@@ -91,7 +91,7 @@ class RaftNode(RaftState):
         self._leadership: Leadership | None = None  # while it leads
         self._persists = PersistQueue()
         self._next_recall_ticked_us = 0
-        self._listens = not recovering  # False: whoever speaks may have been replaced long ago
+        self._listens = not recovering  # False: a sender may have been replaced long ago
         self._recollected: HardState | None = None  # what ends recovering, once it is durable
         self.remembers = not recovering  # and that is durable: it need not start as recovering again
         if recovering:
@@ -141,7 +141,7 @@ class RaftNode(RaftState):
 
     @property
     def transferring_to(self) -> NodeId | None:
-        """Whom leadership is being handed to; proposals are refused meanwhile."""
+        """The target of the leadership transfer; proposals are refused meanwhile."""
         transfer = None if self._leadership is None else self._leadership.transfer
         return None if transfer is None else transfer.to
 
@@ -201,7 +201,7 @@ class RaftNode(RaftState):
 
     def rest_us(self) -> int:
         """How long no tick is needed, if nothing is heard and nothing proposed meanwhile; 0: as long as
-        usual. Whoever then hears something ticks before `step`."""
+        usual. A caller that then gets a message ticks before `step`."""
         if self._leadership is not None:
             return self._leadership.rest_us()
         if self.role is Role.FOLLOWER and self.leader is not None and self.recollection is None:
@@ -284,8 +284,8 @@ class RaftNode(RaftState):
         return self._leadership.change_membership(wanted)
 
     def learn_membership(self, membership: Membership, index: Index) -> None:
-        """Somebody says that this one, which is not joint, is committed since that entry. Only who has lost
-        its log makes use of it: it needs to know whom to ask."""
+        """A peer says that this one, which is not joint, is committed since that entry. Only a member that
+        has lost its log makes use of it: it needs to know which members to ask."""
         if self.recollection is not None:
             self.recollection.learn(membership, index)
 
@@ -303,9 +303,9 @@ class RaftNode(RaftState):
         return [] if self._leadership is None else self._leadership.successors()
 
     def transfer(self, to: NodeId | None, now_us: int, avoid: Collection[NodeId] = ()) -> NodeId:
-        """Hand leadership to `to`, or to the most caught-up voter, one of `avoid` only if there is nobody
-        else; returns to whom. Given up after one election timeout. The lease ends here, proposals are refused
-        until it is decided. ValueError, with the reason as text, if it cannot be begun."""
+        """Hand leadership to `to`, or to the most caught-up voter, one of `avoid` only if there is no member
+        besides them; returns the target. Given up after one election timeout. The lease ends here, proposals
+        are refused until it is decided. ValueError, with the reason as text, if it cannot be begun."""
         self.take_back()
         self.clock.see(now_us)
         if self._leadership is None:
@@ -408,7 +408,7 @@ class RaftNode(RaftState):
     # ── roles ───────────────────────────────────────────────────────────────────────────────────────────────
 
     def _become_follower(self, event: RoleEvent, term: Term, leader: NodeId | None) -> None:
-        """`leader`: who made us follow, if that is known."""
+        """`leader`: the member that made us follow, if that is known."""
         was = self.role
         self.move(event)
         if term > self.term:
@@ -485,7 +485,7 @@ class RaftNode(RaftState):
         durable already."""
         log = self.log
         index = verified if message.entries else min(verified, log.stable_index)
-        # Compacted entries were committed: whoever leads has them, up to where our snapshot ends.
+        # Compacted entries were committed: every leader has them, up to where our snapshot ends.
         index = max(index, Index(log.first_index - 1))
         reply = AppendResponse(self.term, True, index, log.term(index), message.round)
         self._reply_to_append(leader, reply)
@@ -514,7 +514,7 @@ class RaftNode(RaftState):
         held = min(self.log.commit_index, self.log.stable_index)
         if recollection.suffices(self.term, self.leader, held):
             self.recollection = None
-            self.vote = self.leader  # in this term we may have voted for anybody
+            self.vote = self.leader  # in this term we may have voted for any candidate
             self._recollected = HardState(self.term, self.vote)
             self.events.info("recollected", term=self.term, index=held)
         elif self.clock.ticked_us >= self._next_recall_ticked_us:
@@ -523,7 +523,7 @@ class RaftNode(RaftState):
             self.messages.extend((peer, recall) for peer in recollection.others())
 
     def _maybe_listen(self, recollection: Recollection) -> None:
-        """Once we know a term that nobody whom we must not follow any more can have."""
+        """Once we know a term that no deposed leader can have."""
         term = recollection.term_known()
         if self._listens or term is None:
             return

@@ -23,7 +23,7 @@ class Quorum:
     """The majorities of one membership, prepared once because they are asked on every ack."""
 
     def __init__(self, membership: Membership) -> None:
-        """ValueError if nobody votes."""
+        """ValueError if there is no voter."""
         if not membership.voters:
             raise ValueError("a membership needs at least one voter")
         self.voters: Final = membership.voters | membership.outgoing

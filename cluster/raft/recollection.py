@@ -2,11 +2,11 @@
 
 A disk was wiped, or the log on it cannot be trusted and was put aside. Such a member may have voted, and may
 have acknowledged entries, and knows of neither. So it is **recovering**: it grants no vote, asks for none,
-and does not lead, until nothing that it ever promised can be broken any more. Nobody else has to notice, and
-no operator has to remove and add it.
+and does not lead, until nothing that it ever promised can be broken any more. No other member has to notice,
+and no operator has to remove and add it.
 
 **At first it does not even listen.** A leader that was replaced and does not know it yet would find in us,
-who have forgotten the newer term, the majority that it lacks, and commit over what we had committed with
+that have forgotten the newer term, the majority that it lacks, and commit over what we had committed with
 others. So first so many others must have named their terms that one of them was in every majority to which
 we ever belonged (`term_known`). With the highest of those terms as our own we follow, and acknowledge what
 we now hold. In a shard of three that takes both others, and it has to: if one of them is down, it may hold
@@ -15,8 +15,9 @@ the only copy of what the lost disk had.
 It asks every other voter (`Recall`), each answers with its term, and the leader also with its last index
 (`RecallAnswer`). It remembers enough when, in answers of this life of its own:
 
-1. **every** other voter has answered. Whoever we can have voted for stood in a term that was durable on its
-   own disk before it asked, so all our votes were cast in terms up to the highest that they name, `M`.
+1. **every** other voter has answered. Any candidate that we can have voted for stood in a term that was
+   durable on its own disk before it asked, so all our votes were cast in terms up to the highest that they
+   name, `M`.
 2. The leader of our present term is among them, and that term is at least `M`. From now on we refuse votes in
    it (our vote counts as the leader's), so we vote in later terms only, where we have never voted.
 3. Everything up to that leader's last index is committed, and durable here. What we ever acknowledged in an
@@ -26,13 +27,13 @@ It asks every other voter (`Recall`), each answers with its term, and the leader
 A leader that hears of our new life forgets what it believed of the earlier one (`RaftNode`, `_on_recall`):
 otherwise it would go on counting entries that only the lost disk had.
 
-**Who the others are** may have changed since we last knew. Each answer names the membership that its sender
+**The membership** may have changed since we last knew. Each answer names the membership that its sender
 goes by. The newest one that is committed takes the place of what we started with; one that is newer still, or
 joint, counts besides. No change can have passed us by: a joint membership needs a majority of the old voters,
 and enough of those are asked that one of them knows it.
 
 Members that are themselves recovering don't count as answers: when a shard's members have forgotten together,
-nobody may lead, and that is right, because nobody knows what was promised. Five voters need all the other
+no member may lead, and that is right, because none knows what was promised. Five voters need all the other
 four: rarer than a quorum, but a majority would not do (rule 1). Compare Chandra et al., "Paxos made live"
 (2007), 5.1, for a disk that comes back empty, and the recovery of viewstamped replication (Liskov and Cowling
 2012, 4.3), whose members never have any durable state.
@@ -61,7 +62,7 @@ class Recollection:
             self._answers[from_node] = answer
 
     def learn(self, membership: Membership, since: Index) -> None:
-        """Somebody says that this one, which is not joint, is committed: those whom we knew may all be
+        """A peer says that this one, which is not joint, is committed: the members that we knew may all be
         gone."""
         assert not membership.outgoing, "joint"
         if since > self._since:
@@ -72,7 +73,7 @@ class Recollection:
         return sorted(frozenset().union(*self._groups()))
 
     def missing(self) -> list[NodeId]:
-        """Who has not answered, sorted."""
+        """The voters that have not answered, sorted."""
         return [node for node in self.others() if node not in self._answers]
 
     def term_known(self) -> Term | None:

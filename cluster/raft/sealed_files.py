@@ -1,4 +1,4 @@
-"""A directory whose files are encrypted, for whoever reads and writes them as if they were not. Pure.
+"""A directory whose files are encrypted. Callers read and write them as if they were not. Pure.
 
     file = head 64 | sealed block | sealed block | …        the last one may be short
 

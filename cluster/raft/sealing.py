@@ -1,8 +1,8 @@
 """Encryption of what lies on a disk: blocks of bytes, each bound to its file and to its place there. Pure.
 
-Every file has a key of its own, which stands at its head, wrapped (RFC 3394) by the `FileKeys` of whoever
-owns the file: a node, or a user snapshot. That key is on the disk too, wrapped by a master key that is not
-(cluster/runtime/master_keys.py).
+Every file has a key of its own, which stands at its head, wrapped (RFC 3394) by the `FileKeys` of the party
+that owns the file: a node, or a user snapshot. That key is on the disk too, wrapped by a master key that is
+not (cluster/runtime/master_keys.py).
 
     sealed block = salt 8 | ciphertext, as long as the block | tag 16        AES-256-GCM
 
@@ -72,7 +72,7 @@ class FileKeys:
         return Sealer(key, self._chance), aes_key_wrap(self._key, key)
 
     def open(self, wrapped: bytes) -> Sealer:
-        """Raises Altered, also if it is the key of somebody else's file."""
+        """Raises Altered, also if it is the key of another owner's file."""
         try:
             return Sealer(aes_key_unwrap(self._key, wrapped), self._chance)
         except (InvalidUnwrap, ValueError):

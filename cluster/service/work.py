@@ -209,7 +209,7 @@ def replica_count(launcher: Launcher, shard_id: str) -> int:
 
 
 def upgrade_all(task: Task) -> None:
-    upgrade(task.launcher(), None, task.say, everybody=False)
+    upgrade(task.launcher(), None, task.say, all_nodes=False)
 
 
 def drain_zone(task: Task) -> None:

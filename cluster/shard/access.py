@@ -1,4 +1,4 @@
-"""Who may come in: users, the lists (ACLs) that admit them, and how such a record changes. Pure.
+"""Access control: users, the lists (ACLs) that admit them, and how such a record changes. Pure.
 
 There is one record for the whole cluster. It is an entry of kind CONTROL in every shard's log, so it is as
 durable as data, and every node of a shard has it. Rules:
@@ -6,11 +6,11 @@ durable as data, and every node of a shard has it. Rules:
 1. A record has a version. The highest one wins, wherever it is met: in the log, in a snapshot, in gossip. So
    an old entry that is read again changes nothing, and a snapshot may hold a newer record than its index.
 2. Versions are given by the leader of the first shard alone; the others take over what it has decided.
-3. Nobody is asked for a name until there is a user. From then on the unnamed `default` user of Redis is off,
-   unless somebody is given that name, or `open-access` is put in force. When the last user goes, so does what
-   was put in force: the next first user closes the cluster again.
-4. A password is kept as its SHA-256, as Valkey keeps it. Whoever makes a user hashes it: in clear it never
-   leaves the command line.
+3. No client is asked for a name until there is a user. From then on the unnamed `default` user of Redis is
+   off, unless a user is given that name, or `open-access` is put in force. When the last user goes, so does
+   what was put in force: the next first user closes the cluster again.
+4. A password is kept as its SHA-256, as Valkey keeps it. The command that makes a user hashes it: in clear it
+   never leaves the command line.
 
 The words are MemoryDB's: a user has an access string in Redis' ACL syntax, an ACL is a list of users, and one
 ACL is in force.
@@ -26,15 +26,15 @@ import msgpack
 from azimuth.cluster.errors import ConfigError
 
 FORMAT_VERSION: Final = 1
-OPEN_ACCESS: Final = "open-access"  # nobody needs a name
-ALL_USERS: Final = "all-users"  # everybody that there is
+OPEN_ACCESS: Final = "open-access"  # requires no login
+ALL_USERS: Final = "all-users"  # admits every user
 USERS_MAX, PASSWORDS_MAX, ACCESS_CHARS_MAX, RECORD_BYTES_MAX = 1_000, 2, 4_096, 512 << 10
 # In place of a password's hash: this user has tokens (runtime/iam.py). No password has that hash, so a
 # node of an older version just refuses the user.
 BY_TOKEN: Final = b"iam".hex().ljust(64, "0")
 _NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,39}")
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
-# What an access string may not say, since it is said elsewhere: who a user is, and whether there is one.
+# What an access string may not say, since it is said elsewhere: a user's credentials and existence.
 _NOT_ACCESS: Final = re.compile(
     r"[<>#!].*|nopass|resetpass|reset|on|off|sanitize-payload|skip-sanitize-payload"
 )
@@ -69,11 +69,11 @@ class Access:
         return self.in_force == OPEN_ACCESS or (not self.in_force and not self.users)
 
     def admitted(self) -> dict[str, User]:
-        """Who may come in, by name, sorted; nobody needs to if `is_open`."""
+        """The users that may log in, sorted by name; no client needs to if `is_open`."""
         return {name: user for name, user in self.listed().items() if user.is_on}
 
     def listed(self) -> dict[str, User]:
-        """Also those who are off."""
+        """Also disabled users."""
         if self.is_open:
             return {}
         names = self.users if self.in_force in ("", ALL_USERS) else self.acls[self.in_force]
@@ -87,8 +87,8 @@ class Access:
 
 
 def decode(data: bytes) -> Access:
-    """ValueError if it is no record of this version. Whoever sent it: names, rules and hashes are as we make
-    them."""
+    """ValueError if it is no record of this version. The sender is not trusted: names, rules and hashes are
+    as we make them."""
     try:
         version, number, users, acls, in_force = msgpack.unpackb(data)
         if version != FORMAT_VERSION:
@@ -103,7 +103,7 @@ def decode(data: bytes) -> Access:
             in_force=str(in_force),
         )
         if any(name not in access.users for members in access.acls.values() for name in members):
-            raise ValueError("an ACL names a user who is not there")
+            raise ValueError("an ACL names an unknown user")
         access.admitted()
     except (ValueError, TypeError, KeyError, AttributeError, ConfigError, msgpack.UnpackException) as error:
         raise ValueError(f"not a record of users: {error}") from None
@@ -123,7 +123,7 @@ def change(access: Access, action: str, fields: Mapping[str, Any]) -> Access:
     if changed == access:
         return access
     if not changed.is_open and not changed.admitted():
-        raise ConfigError("then nobody could log in: another user has to be on before")
+        raise ConfigError("then no user could log in: enable another user first")
     changed = replace(changed, version=access.version + 1)
     if len(changed.encode()) > RECORD_BYTES_MAX:
         raise ConfigError(f"users and ACLs take more than {RECORD_BYTES_MAX >> 10} kB together")
@@ -185,8 +185,8 @@ def _update_user(
 
 
 def _delete_user(access: Access, name: str) -> Access:
-    """The ACLs lose the user, too. The last one who is admitted stays: without users everybody could come in,
-    without anybody in the ACL in force nobody."""
+    """The ACLs lose the user, too. The last admitted user stays: without users every client could connect,
+    and with an empty ACL in force none could."""
     _known_user(access, name)
     users = {other: user for other, user in access.users.items() if other != name}
     left = replace(
@@ -252,7 +252,7 @@ def _apply_acl(access: Access, name: str) -> Access:
         raise ConfigError(f"there is no ACL {name[:60]}; there are {known}")
     applied = replace(access, in_force=name)
     if not applied.is_open and not applied.admitted():
-        raise ConfigError(f"{name} has no users, so nobody could log in")
+        raise ConfigError(f"{name} has no users, so no user could log in")
     return applied
 
 

@@ -1,9 +1,9 @@
 """What scripts write without having named it, where it does not belong.
 
 Where a command goes is decided by the keys that it names. A script can touch others, and a key of another
-shard's slots is one that no client finds again: whoever asks for it is sent to the owner. In Redis Cluster
-the engine refuses such a key. Ours run by themselves and do not know that there are other shards, so it would
-be an acknowledged write that is lost, and a key that a snapshot holds twice.
+shard's slots is one that no client finds again: a client that asks for it is sent to the owner. In Redis
+Cluster the engine refuses such a key. Ours run by themselves and do not know that there are other shards, so
+it would be an acknowledged write that is lost, and a key that a snapshot holds twice.
 
 So the effects of each script are looked at once they are committed, before its reply leaves. What belongs to
 another shard is removed again, and the reply is INDOUBT: the script's other writes stay, as those of a script
@@ -90,7 +90,7 @@ class CrossShardWrites:
             self._remove(strays)
 
     def forget(self) -> None:
-        """Whoever waits has been answered."""
+        """Every waiting client has been answered."""
         self._scripts.clear()
         self._recent.clear()
 

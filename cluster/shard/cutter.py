@@ -27,7 +27,7 @@ ENTRY_BYTES_MAX = 72 << 20
 
 
 class StreamEnd(NamedTuple):
-    """The stream's end, where somebody else goes on to cut it."""
+    """The stream's end, where a borrower continues to cut it."""
 
     proposed: Offset
     crc: int  # of all before
@@ -96,7 +96,7 @@ class EffectCutter:
 
     @property
     def wants_boundary(self) -> bool:
-        """Effects have come that no client's batch accounts for (an expiry): somebody must ask for the
+        """Effects have come that no client's batch accounts for (an expiry): a lane must ask for the
         offset."""
         return not self.is_lent and self.tapped > (
             self._boundaries[-1] if self._boundaries else self.proposed
@@ -117,7 +117,7 @@ class EffectCutter:
         inflight = self.inflight
         while inflight and inflight[0][2] <= end:
             inflight.popleft()
-        # Those whose replies leave now will be back, together with those who gathered meanwhile.
+        # Clients whose replies leave now will be back, together with those that gathered meanwhile.
         self._usual_bytes = max(self.tapped - self._committed, self._usual_bytes * 7 // 8)
         self._committed = end
         self.maybe_propose(term)

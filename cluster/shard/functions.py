@@ -6,11 +6,12 @@ executed on all shards before it is answered.
 
 1. The primary of the first shard, the *sequencer*, executes all changes, one after the other. After each it
    sends the others all functions that there are now, not the command (FUNCTION DUMP, and RESTORE … FLUSH). So
-   all of them have the same in the end, whoever changes what at the same time, and whatever one has missed.
-2. A change has the sequencer's term and a number. Nobody follows one that is older than the last.
+   all of them have the same in the end, even after concurrent changes, and whatever one has missed.
+2. A change has the sequencer's term and a number. No shard follows one that is older than the last.
 3. Messages get lost and primaries change: everything is said again until it is answered. If a shard does not
    follow in time, the client is in doubt and hears which one it is; the sequencer goes on telling it, now and
-   then. One that has just begun to serve does not know who has followed its predecessor, and tells all.
+   then. One that has just begun to serve does not know which shards have followed its predecessor, and tells
+   all.
 4. A client that goes round asks the second shard for what the first has just done everywhere. An error would
    be wrong: each shard is asked for the same once more within a minute, and answers the same.
 """
@@ -102,7 +103,8 @@ class ClusterFunctions:
         self._answered: dict[tuple[NodeId, int], bytes] = {}
         self._done: dict[bytes, _Done] = {}  # by the SHA-256 of the command
         self._change = FunctionsChange(Term(0), 0, ())  # the sequencer's last; a follower's: that it knows of
-        # Who has not followed the sequencer's `_change` yet, and why. None: there may be other functions now.
+        # The shards that have not followed the sequencer's `_change` yet, and why. None: there may be other
+        # functions now.
         self._missing: dict[ShardId, str] | None = None
         self._next_attempt_us = 0
         self._followed = True
@@ -117,9 +119,9 @@ class ClusterFunctions:
         self._shards = shards
 
     def forget(self) -> None:
-        """Our engine serves nobody any more, and our clients have been told so."""
+        """Our engine serves no client any more, and our clients have been told so."""
         self._asked.clear()
-        if self._tasks:  # it may have been executed: whoever asks again must not hear "already exists"
+        if self._tasks:  # it may have been executed: a shard that asks again must not hear "already exists"
             doubt = InDoubt("The functions may or may not have been changed").resp()
             self._answered[self._tasks[0].asker, self._tasks[0].number] = doubt
         self._tasks.clear()
@@ -179,9 +181,9 @@ class ClusterFunctions:
             return
         now_us = self._host.now_us()
         if now_us > task.came_us + REPLY_US:
-            self._end(task, InDoubt("The functions have not been changed in time").resp())  # nobody waits
+            self._end(task, InDoubt("The functions have not been changed in time").resp())  # no client waits
             return
-        if self._host.served_term() is None:  # somebody else may be about to serve
+        if self._host.served_term() is None:  # another node may be about to serve
             self._host.call_later(AGAIN_US, lambda: self._begin(task))
             return
         done = self._done.get(_digest(task.words))
@@ -192,7 +194,7 @@ class ClusterFunctions:
         self._host.call_later(FOLLOW_US, lambda: self._give_up(task))
         shards, before, self._missing = self._shards, self._missing, None
 
-        def on_executed(reply: bytes) -> None:  # who has come meanwhile has to be told
+        def on_executed(reply: bytes) -> None:  # a shard that was added meanwhile has to be told
             self._on_executed(task, before if shards == self._shards else None, reply)
 
         self._host.execute(task.words, on_executed)
@@ -204,7 +206,7 @@ class ClusterFunctions:
         if reply[:1] == b"-" and before is not None:  # nothing has changed
             self._missing = before
             self._tell(task)
-        elif len(self._shards) == 1:  # whoever comes will be told all, because `_missing` is None
+        elif len(self._shards) == 1:  # a new shard will be told all, because `_missing` is None
             self._tell(task)
         else:
             self._host.execute((b"FUNCTION", b"DUMP"), lambda dump: self._on_dumped(task, dump))

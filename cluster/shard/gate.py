@@ -44,7 +44,7 @@ class ReplyGate:
         self._use_lease = use_lease
         self.committed = Offset(0)
         self._uncommitted = UncommittedKeys(keys_of)
-        self.is_clean: Callable[[bytes, Offset], bool] = self._uncommitted.is_clean  # or who has the effects
+        self.is_clean: Callable[[bytes, Offset], bool] = self._uncommitted.is_clean  # or the borrower's
         self._parked: deque[tuple[Offset, int | None, Callable[[], None], int, int]] = deque()
         self.parked_bytes = 0  # of the replies that wait
         self.waited = 0  # how many had to, and for how long in all
@@ -130,7 +130,7 @@ class ReplyGate:
             return None
 
     def abandon(self) -> None:
-        """Leadership or the engine is gone: whoever waits is answered by the session, in doubt."""
+        """Leadership or the engine is gone: each waiting client is answered by the session, in doubt."""
         self._parked.clear()
         self.parked_bytes = 0
         self._uncommitted.reset(self.committed)

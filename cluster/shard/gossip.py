@@ -1,5 +1,5 @@
-"""Who leads which shard, as nodes tell each other: pushed on change, exchanged now and then. The highest
-term wins; `ShardMap.learn` holds the rule.
+"""Which node leads which shard, as nodes tell each other: pushed on change, exchanged now and then. The
+highest term wins; `ShardMap.learn` holds the rule.
 
 Leaderships are a hint, never a proof: a node that wrongly believes itself primary is stopped by its lease and
 its log, not by this.
@@ -28,12 +28,12 @@ class Gossip:
     """Pushed on a change, and exchanged with one random peer twice a second.
 
     Leaderships the sender knows of, each `(shard, term, leader)`; at most one a shard, sorted by shard.
-    `access_version`: of the record of users that it has. Whoever has a newer one answers with it.
-    `members`: likewise of the members of each shard where they have changed, `(shard, version)`; whoever has
-    an older one sends its own Gossip back, to be told. `slots_digest`: of the moved slots that it knows of
-    (slot_record.py). Whoever knows others tells them. `loading`: the sender, `silent`: whoever is, in the
-    shard that it leads (health.py). `parameters`: all that clients have set. `grace_us`: for so long the
-    sender may be silent (node/grace.py).
+    `access_version`: of the record of users that it has. A peer that has a newer one answers with it.
+    `members`: likewise of the members of each shard where they have changed, `(shard, version)`; a peer that
+    has an older one sends its own Gossip back, to be told. `slots_digest`: of the moved slots that it knows
+    of (slot_record.py). A peer that knows others tells them. `loading`: the sender, `silent`: each node that
+    is, in the shard that it leads (health.py). `parameters`: all that clients have set. `grace_us`: for so
+    long the sender may be silent (node/grace.py).
     """
 
     leaderships: tuple[tuple[ShardId, Term, NodeId], ...]
@@ -95,7 +95,7 @@ class AccessRecord:
 
 @dataclass(frozen=True, slots=True)
 class MembersRecord:
-    """Who belongs to a shard from its log entry `version` on (members.py), encoded."""
+    """The members of a shard from its log entry `version` on (members.py), encoded."""
 
     shard: ShardId
     version: int

@@ -1,7 +1,7 @@
-"""Which nodes can answer clients, as far as is known: `CLUSTER SLOTS` sends nobody to the others.
+"""Which nodes can answer clients, as far as is known: `CLUSTER SLOTS` sends no client to the others.
 
-Each node says of itself whether its engine is still being filled. Who says nothing any more is missed by the
-leader of its shard, and the leader says so. Both go with gossip, and to everybody at once when they change.
+Each node says of itself whether its engine is still being filled. A silent node is missed by the
+leader of its shard, and the leader says so. Both go with gossip, and to all nodes at once when they change.
 """
 
 from collections.abc import Collection, Iterable
@@ -47,13 +47,13 @@ class KnownHealth:
 
 
 class Roll:
-    """Of a leader: who has not answered for `SILENT_US`."""
+    """Of a leader: the members that have not answered for `SILENT_US`."""
 
     def __init__(self) -> None:
         self._answered_us: dict[NodeId, int] = {}
 
     def forget(self) -> None:
-        """A new term: everybody has just answered, for all we know."""
+        """A new term: every member has just answered, for all we know."""
         self._answered_us.clear()
 
     def call(

@@ -12,8 +12,8 @@
 3. **Resumed.** How much is on the disk is noted now and then: after a lost link, another leader with the same
    snapshot, or a restart of the process it goes on from there.
 4. **Bounded.** A window of pieces in memory, and no more than `rate_bytes_s` from the wire.
-5. **No loop.** Whoever cannot write waits before it begins again, and a file that was not what its manifest
-   says is not fetched from the same leader again for a while.
+5. **No loop.** A follower that cannot write waits before it begins again, and a file that was not what its
+   manifest says is not fetched from the same leader again for a while.
 6. A newer offer does not interrupt a transfer from the same leader, or on a slow link none would ever end.
    When the leader has the old one no longer, it says so.
 
@@ -39,7 +39,7 @@ NOTE_BYTES = 16 << 20  # so much may have to be fetched again after a restart
 RETRY_US = 500_000
 PACE_US = 1_000  # no timer is finer than that
 RETRY_US_MAX = 4_000_000
-GIVE_UP_US = 10_000_000  # without a piece from whoever is asked
+GIVE_UP_US = 10_000_000  # without a piece from the sender
 PAUSE_US = 1_000_000  # after trouble with the own disk
 REFUSE_MAX_US = 30_000_000  # what was not what it should be, for as long as it took to get it
 RATE_BYTES_S = 200 << 20
@@ -157,7 +157,7 @@ class SnapshotReceiver:
         self._run(lambda directory: store.begin_part(directory, snapshot, has_room=has_room), self._on_opened)
 
     def _run(self, work: Callable[[Directory], object], on_done: Callable[[object], None]) -> None:
-        """Work on the disk for this transfer; if another has begun meanwhile, nobody is told."""
+        """Work on the disk for this transfer; if another has begun meanwhile, no callback runs."""
         transfer = self._transfer
 
         def done(result: object) -> None:

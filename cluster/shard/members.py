@@ -1,8 +1,8 @@
 """The nodes of a shard and where they are, as its log carries them, and the way from one set to the next.
 
 What Raft's membership (cluster/raft/membership.py) says in names, its `details` say in full: one `NodeSpec`
-for each member. So whoever has the log can find everybody in it, also one that came an hour ago at an address
-that stands in no description. The other shards are told by gossip.
+for each member. So a node that has the log can find every member in it, also one that came an hour ago at an
+address that stands in no description. The other shards are told by gossip.
 
 A **version** is the index of the log entry that the record comes from: it only rises, also across leaders.
 
@@ -14,7 +14,7 @@ A **version** is the index of the log entry that the record comes from: it only 
 Several come and go in one such change. One after the other, three members would become five by way of four,
 of which some zone has half.
 
-It says what is next from what the log says now, and remembers nothing. So whoever asks may ask again at any
+It says what is next from what the log says now, and remembers nothing. So the caller may ask again at any
 time, of any leader, and a change that was interrupted goes on where it was.
 
 Ids are never used again (regression 17): a node that comes back after years, with the vote of an earlier life
@@ -60,7 +60,7 @@ class Members:
 
 
 def decode_nodes(data: bytes) -> Members:
-    """ValueError if it is no such record. b"" is one of nobody: of a group that never changed."""
+    """ValueError if it is no such record. b"" is the empty record of a group that never changed."""
     if not data:
         return Members((), 0)
     try:

@@ -1,4 +1,4 @@
-"""PUBLISH reaches the subscribers of the whole cluster, as in Redis Cluster, whoever says it: a client, a
+"""PUBLISH reaches the subscribers of the whole cluster, as in Redis Cluster, whatever sends it: a client, a
 transaction or a script.
 
 The engine tells the subscribers of its own shard, on all its nodes: PUBLISH is in the effect stream. From

@@ -6,7 +6,7 @@ It owns the answer to "may this node serve?", which is more than "is it the Raft
 * **promoting**: elected. The no-op of the new term commits, everything in the log is applied to the own
   engine, then the engine is promoted and the tap opened at exactly the committed offset.
 * **primary**: the engine executes, the tap's effects are cut into entries, replies wait in the gate.
-* **demoting**: leadership is lost. Lanes are closed, whoever waits is in doubt. The engine says at which
+* **demoting**: leadership is lost. Lanes are closed, each waiting write is in doubt. The engine says at which
   offset it stands; if the committed log turns out to contain exactly what it executed, it is fed on from
   there. Otherwise it holds effects that never happened: it is emptied and rebuilt from the log. Nothing is
   served meanwhile.
@@ -169,7 +169,8 @@ class ShardReplica:
         self._maybe_promote()
         self._maybe_finish_drain()
         if self._leader_term is not None and (self.engine is None or self.outdated):
-            self.succession.next_us = self._clock.now_us()  # it is known who answers, and no engine will come
+            # It is known which member answers, and no engine will come.
+            self.succession.next_us = self._clock.now_us()
 
     @property
     def waiting_bytes(self) -> int:
@@ -216,7 +217,7 @@ class ShardReplica:
         self._maybe_promote()
 
     def on_step_down(self) -> None:
-        """Leadership is gone. Whoever waits is in doubt; the engine may not execute for anyone."""
+        """Leadership is gone. Each waiting write is in doubt; the engine may not execute for any client."""
         self._leader_term = None
         self.draining_to = None
         if self.serving is Serving.PRIMARY or (self.serving is Serving.PROMOTING and self._promote_sent):
@@ -306,7 +307,7 @@ class ShardReplica:
         self._follow_drain()
 
     def _follow_drain(self) -> None:
-        """Writes stand still, and nobody tells when the last reply has left: a tick would be late."""
+        """Writes stand still, and no event tells when the last reply has left: a tick would be late."""
         self._end_hold()
         self._maybe_finish_drain()
         if self.draining_to is not None and not self._transferring:
@@ -351,7 +352,7 @@ class ShardReplica:
         elif covering is None or covering[2] != offset:
             clean = False  # it executed effects that were never even proposed
         elif covering[0] < self.raft.first_index:
-            clean = False  # nobody can say any more
+            clean = False  # it is no longer known
         elif self.stream.index < covering[0]:
             if self.raft.last_index >= covering[0] and self.raft.term_at(covering[0]) == covering[1]:
                 return  # the entry is still in our log: its fate is not known yet
@@ -465,7 +466,7 @@ class ShardReplica:
     # -- the engine's offset ---------------------------------------------------------------------------
 
     def poll_offset(self) -> None:
-        """Learn how far the engine is; also for whoever asks for our status, at any time."""
+        """Learn how far the engine is; also for a status request, at any time."""
         # An engine that is still booting answers nothing, and one question at a time waits for its answer.
         if self._feeding and not self._polling and self.engine is not None:
             self._polling = True
@@ -513,8 +514,8 @@ class ShardReplica:
             self._check_oversized()
 
     def lend_stream(self, is_clean: Callable[[bytes, Offset], bool]) -> StreamEnd | None:
-        """Of a primary that nothing special is asked of; until `resume_stream`. `is_clean`: who has the
-        effects tells, as `UncommittedKeys` does."""
+        """Of a primary that nothing special is asked of; until `resume_stream`. `is_clean`: the borrower that
+        has the effects tells, as `UncommittedKeys` does."""
         if self.serving is not Serving.PRIMARY or self.draining_to is not None or len(self.gate):
             return None
         self.gate.is_clean = is_clean
@@ -531,8 +532,8 @@ class ShardReplica:
         self.gate.on_effects(end.effects)
 
     def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
-        """A lane learned that whole commands end at `offset`. `is_awaited`: replies wait for them. Whoever
-        has borrowed the log knows the offset, but not that."""
+        """A lane learned that whole commands end at `offset`. `is_awaited`: replies wait for them. The part
+        that has borrowed the log knows the offset, but not that."""
         if self.serving is Serving.PRIMARY and self._leader_term is not None:
             if self.cutter.is_lent:
                 if is_awaited and offset > self.gate.committed:
@@ -543,7 +544,8 @@ class ShardReplica:
 
     def _check_oversized(self) -> None:
         """A script or transaction did more than any entry can carry. It can't be cut and must not be
-        proposed, for no peer would ever get it: throw it away with the engine. Whoever waits is in doubt."""
+        proposed, for no peer would ever get it: throw it away with the engine. Each waiting write is in
+        doubt."""
         if self.cutter.oversized:
             self._log.error("effects_too_large", bytes=self.cutter.tapped - self.cutter.proposed)
             megabytes = ENTRY_BYTES_MAX >> 20

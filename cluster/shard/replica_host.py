@@ -61,5 +61,5 @@ class ReplicaHost(Protocol):
         ...
 
     def on_lent_boundary(self, offset: Offset) -> None:
-        """Whole commands end there, and whoever has the end of the stream has to know."""
+        """Whole commands end there, and the borrower that has the end of the stream has to know."""
         ...

@@ -1,20 +1,20 @@
-"""Who belongs to which shard, and where they are, as far as this node knows.
+"""The members of each shard, and where they are, as far as this node knows.
 
 It begins with the cluster's description. Then two things change it:
 
 1. For the node's own shard, the newest membership in its log, committed or not: Raft goes by that, and has to
-   find everybody in it.
+   find every member in it.
 2. Records of what is committed (`MembersRecord`), from its own log and, of all shards, by gossip. The highest
    version wins. One of its own shard that is newer than its log helps a node that was away for long: it may
-   know nobody any more who still lives where it thinks.
+   know no member's current address.
 
 A record of a shard that is not described is one of a **new shard**, which owns no slots yet; one without
 nodes says that the shard is **gone**, which owns none any more. The slots that such a one had at first fall
-to the first shard, as far as the description goes: in truth each has long been given to somebody
+to the first shard, as far as the description goes: in truth each has long been given to another shard
 (slot_record.py).
 
 A node that is not in the newest record of its own shard **was removed**. It keeps itself in its picture,
-hidden from clients, so that it can still say who it is.
+hidden from clients, so that it can still say which node it is.
 """
 
 from dataclasses import replace
@@ -37,15 +37,15 @@ class Roster:
         self._own: tuple[Index, tuple[NodeSpec, ...]] = (Index(0), self._described)  # what our log says
         self._followed: Membership | None = None
         self.was_removed = False
-        self.orphans: frozenset[Slot] = frozenset()  # of shards that are gone: given to somebody long ago
+        self.orphans: frozenset[Slot] = frozenset()  # of shards that are gone: given away long ago
 
     def described_membership(self) -> Membership:
         """Of our shard, from the description."""
         return Membership(voters=frozenset(node.id for node in self._described if not node.joining))
 
     def members(self, membership: Membership) -> Members:
-        """What `membership`, the newest in our log, says of its members. Who is to come, as far as the
-        description goes, was none yet: or it would seem to come for the second time."""
+        """What `membership`, the newest in our log, says of its members. A node that is to come, as far as
+        the description goes, was none yet: or it would seem to come for the second time."""
         if membership.details:
             return decode_nodes(membership.details)
         return members_of(node for node in self._described if not node.joining)
@@ -70,14 +70,14 @@ class Roster:
         return record
 
     def hear(self, record: MembersRecord) -> None:
-        """Somebody's log says so for good."""
+        """That shard's log has committed these members."""
         known = self._records.get(record.shard)
         if known is None or known.version < record.version:
             self._records[record.shard] = record
             self._draw()
 
     def voters(self) -> tuple[Membership, Index] | None:
-        """Of our shard, and since when, if anybody has told us."""
+        """Of our shard, and since when, if a peer has told us."""
         record = self._records.get(self._me.shard)
         if record is None:
             return None
@@ -94,14 +94,14 @@ class Roster:
         return tuple((shard, self._records[shard].version) for shard in sorted(self._records))
 
     def is_behind(self, versions: tuple[tuple[ShardId, int], ...]) -> bool:
-        """Does somebody who has these know what we don't?"""
+        """Does a peer with these versions know what we don't?"""
         return any(
             shard not in self._records or self._records[shard].version < version
             for shard, version in versions
         )
 
     def newer_than(self, versions: tuple[tuple[ShardId, int], ...]) -> list[MembersRecord]:
-        """What somebody who has these lacks."""
+        """What a peer with these versions lacks."""
         known = dict(versions)
         return [
             self._records[shard]
@@ -129,7 +129,7 @@ class Roster:
                 self._log.warning("members_contradict", reason=str(error))
 
     def _is_without_us(self, members: Members) -> bool:
-        """Did they let us go? Who has a higher number than any that they knew is still to come."""
+        """Was this node removed? A node with a higher number than any that they knew is still to come."""
         known = members_of(members.nodes, members.numbers_used).numbers_used
         is_to_come = bool(members.nodes) and number_of(self._me.id) > known
         return not is_to_come and all(node.id != self._me.id for node in members.nodes)

@@ -1,17 +1,17 @@
-"""Who owns a slot, and who leads a shard, as far as this node knows.
+"""Which shard owns a slot, and which node leads a shard, as far as this node knows.
 
 Owners come from the topology until slots move. Leaders are learned: from the node's own Raft group, and by
 gossip from others. Rules:
 
 1. The highest term wins. A term that is not above the known one changes nothing, so gossip may arrive late,
    twice and in any order.
-2. One term has one leader (3.2). Somebody who claims otherwise is not believed; the first word stands.
+2. One term has one leader (3.2). A peer that claims otherwise is not believed; the first word stands.
    (Our own Raft core asserts the same; here the claim comes from outside, so it is no assertion.)
-3. A leader that is lost (`lose`) stays known as the last one, until a higher term names another or somebody
+3. A leader that is lost (`lose`) stays known as the last one, until a higher term names another or a peer
    hears from it again in the same term.
 
-4. Slots that have moved belong to whom the highest epoch names (slot_record.py); all others are where the
-   topology has them.
+4. Slots that have moved belong to the shard that the highest epoch names (slot_record.py); all others are
+   where the topology has them.
 
 Left out: config epochs of slots. To clients a shard's config epoch is its term.
 """
@@ -45,7 +45,7 @@ class ShardMap:
         self._ranges: tuple[tuple[object, ...], dict[ShardId, list[SlotRange]]] | None = None  # made of what
 
     def learn(self, shard: ShardId, term: Term, leader: NodeId) -> bool:
-        """Somebody says that `leader` leads `shard` in `term`. True if that was news; nonsense is ignored."""
+        """A peer says that `leader` leads `shard` in `term`. True if that was news; nonsense is ignored."""
         node = self._member(shard, leader)
         if node is None or term < 1:
             return False
@@ -72,7 +72,7 @@ class ShardMap:
         return None if known is None or known.lost else known.leader
 
     def last_leader(self, shard: ShardId) -> NodeSpec | None:
-        """The leader, or who was it last."""
+        """The leader, or the last known one."""
         known = self._known.get(shard)
         return None if known is None else known.leader
 
@@ -113,7 +113,7 @@ class ShardMap:
             first = following
 
     def learn_slots(self, ownership: Ownership) -> bool:
-        """Somebody's committed record of moved slots. True if that was news."""
+        """A peer's committed record of moved slots. True if that was news."""
         before, self.ownership = self.ownership, self.ownership.merged(ownership)
         return self.ownership is not before
 

@@ -9,12 +9,12 @@
    names those that were there, the effect stream those that came since. Where an effect does not tell its
    keys (a newer engine's command), SCAN is asked again before the copy.
 2. Then, for a few slots at a time: new commands for them wait (HOLD) until the engine has executed, and the
-   log has committed, all that came before. So what is copied is all there is, and nobody can change it.
+   log has committed, all that came before. So what is copied is all there is, and no client can change it.
 3. Each piece is committed in the target before the next one leaves (COPY).
 4. One record in the source's own log gives the slots away (DECIDE). That is the only decision: before it,
-   giving up is always safe; once it is proposed, nobody may give up any more, for it may be committed.
-5. Whoever waits is sent to the target when that has committed the record, too (TELL); if that takes long, at
-   once.
+   giving up is always safe; once it is proposed, neither shard may give up any more, for it may be committed.
+5. A waiting client is sent to the target when that has committed the record, too (TELL); if that takes long,
+   at once.
 6. A move is a thing of one primary in one term. If it loses its role the move is over, and the target asks
    the next one what has become of it.
 
@@ -348,7 +348,7 @@ class Export:
         self._next_step()
 
     def _release(self) -> None:
-        """Whoever waits for these slots need not any more."""
+        """Releases the clients that wait for these slots."""
         if self.step:
             self.step = frozenset()
             self._on_step_changed()

@@ -3,10 +3,11 @@
 1. Before the first key comes, the log says that these slots are on their way here (`SlotRecord.incoming`).
    So every later primary knows whose keys these may be, and deletes none before it knows the end of the move.
 2. What has come is never shown: clients are sent to the source until the log says that a slot is ours.
-3. It says so once the source has committed that it gave the slot away, whoever tells us, and no earlier: and
-   not while a key of the move is still on its way into the engine, which could undo what a client writes.
-4. Whoever hears nothing of a move for a while asks the source's primary. That one knows the end, if it serves
-   in a term no older than the move's: everything that was ever decided is in its log.
+3. It says so once the source has committed that it gave the slot away, whichever node tells us, and no
+   earlier: and not while a key of the move is still on its way into the engine, which could undo what a
+   client writes.
+4. A target that hears nothing of a move for a while asks the source's primary. That one knows the end, if it
+   serves in a term no older than the move's: everything that was ever decided is in its log.
 5. What was not given in the end is deleted (slot_moves.py), before any of these slots is taken again.
 6. A command that may change any key (FLUSHALL, a script without keys) waits from the first key on until the
    fate of the slots is known: it must not take half of what has come. Scripts that say FLUSHALL are refused
@@ -45,7 +46,7 @@ class Import:
         self.forget()
 
     def forget(self) -> None:
-        """Our engine serves nobody any more. Whoever serves next may find keys in it that have come."""
+        """Our engine serves no client any more. The next primary may find keys in it that have come."""
         self._done: tuple[MoveId, int] | None = None  # the last piece that is committed here
         self._last: tuple[NodeId, MoveRequest] | None = None  # what is not answered yet
         self._ask_us = self._host.now_us() + ASK_AGAIN_US

@@ -28,7 +28,7 @@ class Settling(Protocol):
 class SlotsHost(Protocol):
     @property
     def orphans(self) -> frozenset[Slot]:
-        """Of shards that are gone: given to somebody long ago (roster.py)."""
+        """Of shards that are gone: given away long ago (roster.py)."""
         ...
 
     def now_us(self) -> int: ...

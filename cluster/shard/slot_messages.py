@@ -1,6 +1,6 @@
 """What two shards say to each other while slots move (slot_export.py, slot_import.py).
 
-The source asks, one request after the other, and says each again until it is answered: whoever is the
+The source asks, one request after the other, and says each again until it is answered: the node that is the
 target's primary by then answers it. `number` counts the requests of one move, so a late one is known for
 what it is.
 """

@@ -5,7 +5,8 @@ keeps in slot_record.py and slot_ledger.py. This module drives both sides, and o
 
 * **what is held back** (`held`): slots that are being copied away; and slots that are ours, as others have
   told us, while our own log does not say so, or our engine has not yet applied all that it says;
-* **the news**: every node learns who owns what, at once from the primary that commits it, later by gossip;
+* **the news**: every node learns the owners of slots, at once from the primary that commits it, later by
+  gossip;
 * **the leftovers**: keys of slots that are not the shard's, after a move from it or one to it that was given
   up. Its primary finds and deletes them, through its engine and so on all replicas.
 """
@@ -98,10 +99,10 @@ class SlotMoves(SlotLedger):
                 self.export.on_record()
             self.incoming.on_record()
 
-    # -- who owns what ---------------------------------------------------------------------------------
+    # -- slot owners -- ---------------------------------------------------------------------------------
 
     def learn_news(self, ownership: Ownership) -> None:
-        """From anybody: committed facts."""
+        """From any peer: committed facts."""
         if self.shard_map.learn_slots(ownership):
             held = self.held
             self.update_held()
@@ -118,7 +119,7 @@ class SlotMoves(SlotLedger):
         news = self.shard_map.ownership.news(self.record.ownership)
         ours = (change for change in news if change.since.shard == self.own)
         self.unclaimed = frozenset(slot for change in ours for slot in change.slots)
-        # Ours only because nobody has told us yet whose they are.
+        # Ours only because no peer has told us yet whose they are.
         held = self.unclaimed | {
             slot for slot in self.host.orphans if self.shard_map.ownership.since(slot) is None
         }
@@ -191,8 +192,8 @@ class SlotMoves(SlotLedger):
         self.update_held()
 
     def forget(self, *, is_primary: bool) -> None:
-        """Our engine's connections are gone, or it serves nobody any more. Only of a decision that may still
-        be committed its own primary waits for the end."""
+        """Our engine's connections are gone, or it serves no client any more. Only of a decision that may
+        still be committed its own primary waits for the end."""
         self._sweeping = None
         self.incoming.forget()
         if self.export is not None and (self.export.can_stop or not is_primary):

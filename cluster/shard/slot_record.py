@@ -1,7 +1,7 @@
-"""Who owns which slot since when, and what a shard's log remembers of slots on their way. Pure data.
+"""Which shard owns which slot since when, and what a shard's log remembers of slots on their way. Pure data.
 
-The description of the cluster (`Topology`) says who owned a slot in the beginning, with epoch 0. Each move
-gives the slot to another shard with the next epoch. Rules:
+The description of the cluster (`Topology`) says which shard owned a slot in the beginning, with epoch 0. Each
+move gives the slot to another shard with the next epoch. Rules:
 
 1. Only the owner gives a slot away: it commits that in its own log, once. So an epoch of a slot names one
    shard, for ever.
@@ -11,7 +11,7 @@ gives the slot to another shard with the next epoch. Rules:
    next version: so an old entry that is read again changes nothing, and a manifest holds one record.
 
 A record also names the slots whose keys may be here although the shard does not own them. While `incoming` is
-set they belong to a move that has not been decided, as far as we know: nobody may delete them. Those in
+set they belong to a move that has not been decided, as far as we know: no node may delete them. Those in
 `leftovers` are to be deleted.
 """
 
@@ -31,7 +31,7 @@ FORMAT_VERSION: Final = 1
 
 
 class Since(NamedTuple):
-    """Who owns a slot, and since which of its epochs. The higher one is true."""
+    """Which shard owns a slot, and since which of its epochs. The higher one is true."""
 
     epoch: int
     shard: ShardId
@@ -130,7 +130,7 @@ class Ownership:
 
     @property
     def digest(self) -> int:
-        """Who has another one does not know the same; 0 if no slot has ever moved."""
+        """A node that has another one does not know the same; 0 if no slot has ever moved."""
         return zlib.crc32(self.encode()) if self.runs else 0
 
 
@@ -152,7 +152,7 @@ NOTHING_MOVED: Final = Ownership()
 
 
 def decode_ownership(data: bytes) -> Ownership:
-    """ValueError if it is none. Whoever sent it: slots, epochs and names are as we make them."""
+    """ValueError if it is none. The sender is not trusted: slots, epochs and names are as we make them."""
     try:
         runs: list[Run] = []
         following = 0

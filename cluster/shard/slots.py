@@ -3,7 +3,7 @@
 The hash is CRC16/XMODEM modulo 16384, over the part of the key between the first `{` and the next `}` if
 there is something in between (the hash tag), else over the whole key. `binascii.crc_hqx` is that CRC, in C.
 
-A range is written `0-5460` or `42`, as in CLUSTER NODES. Who owns what is `shard_map`'s business.
+A range is written `0-5460` or `42`, as in CLUSTER NODES. Ownership is `shard_map`'s business.
 """
 
 import binascii

@@ -52,7 +52,7 @@ class Snapshot:
     digest: str  # DEBUG DIGEST of the data set
     engine_version: str
     size: int  # of the data file
-    sha256: str  # of the data file: what whoever gets it from somebody else checks
+    sha256: str  # of the data file: a receiver checks it
     crc32c: int  # of the same: what its own node checks when it starts, in a quarter of the time
     created_ms: int = 0  # wall clock, since 1970; for people
     access: str = ""  # the cluster's record of users (access.py) in hex; it may be newer than `index`

@@ -12,7 +12,7 @@
 5. A job that fails removes what it wrote. What one that was aborted left behind, the next one removes before
    it begins.
 6. An engine that says nothing for `STALL_US` has failed: a job that never ends would be the last one.
-7. From the first byte on somebody looks whether the log has room (`has_room`); if not, the job has failed.
+7. From the first byte on a timer checks whether the log has room (`has_room`); if not, the job has failed.
 
 Left out: going on with a job after a restart of the node (it begins again).
 """
@@ -168,7 +168,7 @@ class SnapshotJob(EngineEvents):
         store.sweep(directory)
 
     def _withdraw(self, directory: Directory) -> None:
-        """It may have been published, in part at least, and nobody is told of it."""
+        """It may have been published, in part at least, and no callback reports it."""
         if self._publishing and self._snapshot is not None:
             store.remove(directory, self._snapshot)
 

@@ -1,7 +1,7 @@
 """The snapshots in a node's directory: every step that must survive a power cut, in the order it must have.
 
 All functions do blocking input and output on a `Directory` (journal_format.py), real or simulated.
-Whoever calls them does so where blocking is allowed (`SnapshotFiles`). Errors are OSError, and
+Call them where blocking is allowed (`SnapshotFiles`). Errors are OSError, and
 `SnapshotInvalid` for what must not be used.
 
     NAME.rdb, NAME.json      a snapshot; the manifest comes last, and makes it one
@@ -9,7 +9,7 @@ Whoever calls them does so where blocking is allowed (`SnapshotFiles`). Errors a
     NAME.part, NAME.note     data under way from a peer, and how much of it is on the disk
     *.bad                    quarantined: never used, kept for a look at it, the newest one only
 
-Data without a manifest, and a *.tmp or *.moving that nobody works on, is left over from work that failed or
+Data without a manifest, and a *.tmp or *.moving that no job works on, is left over from work that failed or
 was interrupted: `sweep` removes it. A part stays, because its transfer may go on.
 """
 
@@ -45,7 +45,7 @@ _T = TypeVar("_T")
 
 
 class SnapshotFiles(Protocol):
-    """Where work on the snapshot directory is done without keeping anybody waiting."""
+    """Where work on the snapshot directory is done without blocking the node."""
 
     def run(self, work: Callable[[Directory], _T], on_done: Callable[[_T | Exception], None]) -> None:
         """Do `work` with the directory, one after another in the order of the calls; then, back on the loop,
@@ -55,8 +55,8 @@ class SnapshotFiles(Protocol):
 
 def load(directory: Directory, events: Log = _SILENT) -> list[Snapshot]:
     """All that count, oldest first. Removes what is left of work that was interrupted, also of a transfer
-    that nobody needs any more, and puts a snapshot whose files do not fit together into quarantine, which
-    `events` is told."""
+    that no transfer needs any more, and puts a snapshot whose files do not fit together into quarantine,
+    which `events` is told."""
     names = set(directory.list())
     found: list[Snapshot] = []
     for name in sorted(names):
@@ -86,7 +86,7 @@ def _report(events: Log, name: str, reason: str) -> None:
 
 
 def _drop_parts(directory: Directory, newest: Snapshot) -> None:
-    """Of transfers that nobody needs any more."""
+    """Of transfers that are no longer needed."""
     for name in directory.list():
         stem = name.removesuffix(PART_SUFFIX).removesuffix(NOTE_SUFFIX)
         if stem != name and stem <= newest.name:
@@ -157,7 +157,7 @@ def seal(directory: Directory, name: str) -> tuple[int, str, int]:
 
 
 def publish(directory: Directory, temporary: str, snapshot: Snapshot) -> None:
-    """Make a sealed file the data of `snapshot`, which counts from now on. If it fails, nobody knows whether
+    """Make a sealed file the data of `snapshot`, which counts from now on. If it fails, it is unknown whether
     it will count: `remove` it. Of transfers that bring no newer one nothing is kept."""
     if snapshot.name + MANIFEST_SUFFIX in directory.list():  # of the same index, and of another content
         directory.unlink(snapshot.name + MANIFEST_SUFFIX)

@@ -1,4 +1,4 @@
-"""A node's snapshots: when one is made, what is kept, what the log may forget, who gets one. Pure.
+"""A node's snapshots: when one is made, what is kept, what the log may forget, which peer gets one. Pure.
 
 1. A snapshot is due when the log behind the last one is so long that a restart would be busier with it than
    with loading the snapshot, or when the last one is old and something has happened (`SnapshotPolicy`). Each
@@ -130,7 +130,7 @@ class ShardSnapshots:
         self._held: dict[str, int] = {}
         self._marked = 0  # the log says durably that a snapshot covers everything up to here
         self._sending: dict[str, int] = {}  # name -> when a follower last asked for a piece of it
-        self._sent_all: set[tuple[NodeId, str]] = set()  # who asked for the last piece of which
+        self._sent_all: set[tuple[NodeId, str]] = set()  # which peer asked for the last piece of which
         self._doubted: str | None = None  # it is being read again
         self._stopped = False
         self.receiver = SnapshotReceiver(
@@ -148,7 +148,8 @@ class ShardSnapshots:
         return self.kept[-1] if self.kept else None
 
     def stop(self) -> None:
-        """Whoever waits for a snapshot is told that there will be none; what comes later has no effect."""
+        """Each request that waits for a snapshot is told that there will be none; what comes later has no
+        effect."""
         self._stopped = True
         if self.job is not None:
             self.job.abort()

@@ -99,8 +99,8 @@ class CommittedStream:
         return Offset(self._entry_ends[position - 1]) if position else self._start[0]
 
     def last_index_within(self, offset: Offset) -> Index | None:
-        """The last entry that ends at or before `offset`: everything behind it is to be fed to whoever stands
-        there. None if that is before the beginning."""
+        """The last entry that ends at or before `offset`: everything behind it is to be fed to an engine that
+        stands there. None if that is before the beginning."""
         position = bisect_right(self._entry_ends, offset)
         if position:
             return Index(self._entry_indexes[position - 1])
@@ -108,7 +108,7 @@ class CommittedStream:
         return index if offset >= start else None
 
     def forget_before(self, point: StreamPoint) -> None:
-        """A snapshot covers everything up to `point`, which has been committed: nobody is fed from before
+        """A snapshot covers everything up to `point`, which has been committed: no engine is fed from before
         it."""
         position = bisect_right(self._entry_indexes, point.index)
         del self._entry_indexes[:position], self._entry_ends[:position]

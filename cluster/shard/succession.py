@@ -1,4 +1,5 @@
-"""To whom a leader hands over, and when it rather stays: rules for a leader whose own engine cannot serve.
+"""To which member a leader hands over, and when it rather stays: rules for a leader whose own engine cannot
+serve.
 
 Two that cannot serve would give leadership to each other for ever, and each new leader sends a snapshot anew
 to the member that could serve. So when all have had a turn, a leader stays for a while, each time a longer
@@ -78,7 +79,7 @@ class Succession:
         if not self._handed_to.issuperset(successors) or not (raft.waits_for_snapshot or only_journals):
             return True
         if self._stays_until_us == 0:
-            self._log.info("handover_refused", reason="nobody who answers can serve yet")
+            self._log.info("handover_refused", reason="no reachable member can serve yet")
             self._stays_until_us = now_us + self._stay_us
             self._stay_us = min(2 * self._stay_us, STAY_MAX_US)
         if now_us < self._stays_until_us:

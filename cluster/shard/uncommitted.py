@@ -2,7 +2,7 @@
 
 A read waits for those alone (gate.py, rule 3), as in Amazon MemoryDB (SIGMOD 2024). What changed is read from
 the effect stream, not from clients' commands: so what a script changed is in it, an expiry, and a command
-whose client is gone. It is read only when somebody asks: while nobody reads, writes pay nothing for it.
+whose client is gone. It is read only on demand: while no client reads, writes pay nothing for it.
 
 A key is known by its name alone, whatever its database: a read may also wait for a write to another key of
 that name, which is safe, and rare.
@@ -54,7 +54,7 @@ class UncommittedKeys:
             self._skip(offset)
 
     def _skip(self, offset: Offset) -> None:
-        """What nobody has asked about, except perhaps for the beginning of a command."""
+        """What no read has asked about, except perhaps for the beginning of a command."""
         size = offset - self._read
         unread = self._unread
         while size >= len(unread[0]):

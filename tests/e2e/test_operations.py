@@ -117,7 +117,7 @@ def test_an_interrupted_upgrade_starts_what_it_had_stopped_and_goes_on(cluster: 
             return super().start(nodes)
 
     with pytest.raises(KeyboardInterrupt):
-        upgrade(Interrupted(cluster.directory), None, lambda text: None, everybody=True)
+        upgrade(Interrupted(cluster.directory), None, lambda text: None, all_nodes=True)
     rest = said(azimuth(cluster, "upgrade", "--all"))["restarted"]
     assert sorted([*started, *rest]) == ["0001-001", "0001-002", "0001-003"]
     assert said(azimuth(cluster, "upgrade"))["restarted"] == []

@@ -117,7 +117,7 @@ def test_an_access_string_may_begin_as_memorydbs_do(said: str, kept: str) -> Non
 def test_who_is_off_is_there_and_cannot_log_in() -> None:
     access = changed(("user update", {"name": "ann", "rules": "off ~* +@all"}), access=TWO)
     assert (list(access.listed()), list(access.admitted())) == (["ann", "bob"], ["bob"])
-    with pytest.raises(ConfigError, match="nobody could log in"):
+    with pytest.raises(ConfigError, match="no user could log in"):
         change(access, "user update", {"name": "bob", "rules": "off"})
-    with pytest.raises(ConfigError, match="nobody could log in"):
+    with pytest.raises(ConfigError, match="no user could log in"):
         changed(("user create", {**ANN, "rules": "off"}))

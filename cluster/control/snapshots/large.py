@@ -6,7 +6,7 @@ part does the same when it is sent twice; one that says an error the second time
 
 Both engines answer the same reads, and equal answers are equal values. Left out: single elements that are too
 large for a command, which only scripts can make; and entries of a stream that were deleted and are still
-pending in a group, which Valkey drops itself when somebody claims them.
+pending in a group, which Valkey drops itself when a consumer claims them.
 """
 
 import itertools

@@ -1,6 +1,6 @@
 """Room on the disk of a cluster that is being filled.
 
-A disk that fills up ends the nodes on it, and then nobody can take back what was written. So filling stops
+A disk that fills up ends the nodes on it, and then we cannot take back what was written. So filling stops
 while there is room for that, and for the snapshots by which the logs get short again.
 """
 
@@ -11,7 +11,7 @@ from typing import Final
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
 
-UNDER_WAY_BYTES: Final = 8 << 20  # a node: writes sent before anybody looked, its engine's files
+UNDER_WAY_BYTES: Final = 8 << 20  # a node: writes sent before the last check, its engine's files
 UNDO_BYTES: Final = 64  # that the log of one key's removal takes besides the key
 
 
@@ -30,7 +30,7 @@ class Room:
         self._undo = 0
 
     def check(self, size: int) -> None:
-        """ConfigError if that many bytes more cannot fit, as far as anybody can know."""
+        """ConfigError if that many bytes more cannot fit, as far as is known."""
         need = int((size + self._undo) * self._copies) + self._reserve
         free = shutil.disk_usage(self._directory).free
         if need > free:

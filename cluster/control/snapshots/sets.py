@@ -153,7 +153,7 @@ def _decode_set(name: str, data: bytes) -> SnapshotSet:
         )
     if record.get("sha256") != checksum(record, "sha256"):
         raise SnapshotInvalid("the manifest was altered: its checksum is not that of its text")
-    # From here on it is as somebody wrote it; but not everybody writes what we do.
+    # From here on it is undamaged, but another program may have written it.
     for key, kind in (("name", str), ("cluster_name", str), ("cluster_id", str), ("created_ms", int)):
         if type(record.get(key)) is not kind:
             raise SnapshotInvalid(f"the manifest's {key!r} is missing or no {kind.__name__}")
@@ -313,7 +313,7 @@ def _overtaken(store: SnapshotRepository, name: str) -> ConfigError:
 
 
 def remove_other_attempts(store: SnapshotRepository, name: str, attempt: str) -> None:
-    """Of commands that were killed, or are too slow: the name is taken, and nobody can finish one."""
+    """Of commands that were killed, or are too slow: the name is taken, and no command can finish one."""
     with suppress(StoreError):  # one that is still at work undoes its own
         for key, _ in store.list(f"{name}/"):
             if _is_ours(key) and key != f"{name}/{MANIFEST}" and not key.startswith(f"{name}/{attempt}/"):
