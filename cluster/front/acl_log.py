@@ -14,7 +14,7 @@ from azimuth.cluster.front.resp import (
 )
 
 KEPT: Final = 128  # as in the engine
-_USUAL: Final = 10  # entries, where nobody says how many
+_USUAL: Final = 10  # entries, unless the client says how many
 _SAME_US: Final = 60_000_000  # the same within a minute is one entry
 
 

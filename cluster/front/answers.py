@@ -52,7 +52,7 @@ class NodeView(ClientsView, Protocol):
     shard_map: ShardMap
 
     def log_in(self, name: str, password: bytes) -> bool:
-        """Is this somebody whom the cluster admits, with the right password?"""
+        """Is this a user that the cluster admits, with the right password?"""
         ...
 
     def by_token(self, name: str) -> bool:

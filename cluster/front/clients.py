@@ -1,7 +1,7 @@
-"""CLIENT: what a node knows of its clients, whom it ends, and when it keeps them waiting.
+"""CLIENT: what a node knows of its clients, which it ends, and when it keeps them waiting.
 
 Fields, filters and errors are Valkey 9.1's. Where a client has no part of its own in something, the field
-says nothing: what the engine has buffered for everybody, and descriptors.
+says nothing: what the engine has buffered for all clients, and descriptors.
 """
 
 from collections.abc import Callable, Sequence
@@ -108,7 +108,7 @@ def _library(session: Session, field: bytes) -> str:
     return session.library.get(field, b"").decode(errors="replace")
 
 
-# -- whom a command means ----------------------------------------------------------------------------------
+# -- the clients a command means ---------------------------------------------------------------------------
 
 Matches = Callable[[Session], bool]
 
@@ -193,7 +193,7 @@ _ONLY_POSITIVE: Final[dict[bytes, Callable[[bytes, ClientsView], Matches]]] = {
 
 
 def chosen(session: Session, words: Sequence[bytes], view: ClientsView, *, skip_me: bool) -> list[Session]:
-    """Whom the filters of CLIENT LIST and CLIENT KILL leave: `option value` each, of a repeated one the last,
+    """The clients that pass the filters of LIST and KILL: `option value` each, of a repeated one the last,
     and ID with several numbers, which add up."""
     filters: dict[bytes, Matches] = {}
     ids: dict[bytes, set[int]] = {}
@@ -242,7 +242,7 @@ def _not(matches: Matches) -> Matches:
 
 
 def kill(session: Session, args: list[bytes], view: ClientsView) -> bytes:
-    """CLIENT KILL address:port, or filters. Who asks is spared unless SKIPME no."""
+    """CLIENT KILL address:port, or filters. The caller is spared unless SKIPME no."""
     if len(args) == 1:
         found = [one for one in view.sessions.values() if one.address.encode() == args[0]]
         if not found:
@@ -331,7 +331,7 @@ def client(session: Session, args: list[bytes], view: ClientsView) -> bytes:
             return session.set_replies(args[2].lower())
         case b"capa":  # words that we don't know are for others
             words = set(map(bytes.lower, args[2:]))
-            if b"redirect" in words:  # nobody is: we pass commands on, or say MOVED
+            if b"redirect" in words:  # only shown: we pass commands on, or say MOVED
                 session.capabilities = "r"
             session.knows_doubt |= b"indoubt" in words
             return OK

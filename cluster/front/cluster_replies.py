@@ -2,7 +2,7 @@
 
 The formats (order of fields included) were compared with Valkey 9.1's own. What is told:
 
-* a shard's **primary** is its leader, or who was it last; without any the shard is missing from SLOTS, and
+* a shard's **primary** is its leader, or its last one; without any the shard is missing from SLOTS, and
   all its nodes are replicas in SHARDS and NODES (of an unknown primary, `-`);
 * **journal-only** nodes have no engine and no clients, so they are not mentioned. While one leads, a member
   with an engine stands for the primary: it holds commands back until the leader has handed over;

@@ -9,14 +9,14 @@ STORE may stand anywhere.
 do not name is refused: it may do anything to the engine under us.
 Dispositions:
 
-| disposition | who answers |
+| disposition | answered by |
 |---|---|
 | LOCAL | the front: state of the connection, what needs no data |
 | TRANSACTION | the front gathers, the engine executes at EXEC |
 | PLAIN | the engine, on the lane that all sessions share |
 | BLOCKING | the engine, on the session's own lane: it may wait for ever, or must overtake a script |
 | PUBSUB | the engine, on a connection for what comes unasked (pubsub.py) |
-| REFUSED | nobody; `CommandSpec.refusal` says why |
+| REFUSED | an error; `CommandSpec.refusal` says why |
 
 XREAD and XREADGROUP block only with BLOCK, and COPY is refused only towards another database: for these
 `lookup` returns a variant of the spec that fits the arguments.

@@ -125,7 +125,7 @@ class Connection(Client):
         self._express = None if host.express is None or host.express.has_thread else host.express
         self.express_id = 0 if self._express is None else self._express.open(self)
         self._in_express = False  # which has the client's bytes now
-        self._introduced: tuple[int, str | None] | None = None  # as whom
+        self._introduced: tuple[int, str | None] | None = None  # protocol and user
 
     @property
     @abstractmethod
@@ -155,7 +155,7 @@ class Connection(Client):
 
     @abstractmethod
     def lanes_lost(self, why: str = "") -> None:
-        """The engine serves nobody here any more: say to each waiting command what is certain about it."""
+        """The engine serves no client any more: say to each waiting command what is certain about it."""
 
     @property
     def buffered(self) -> int:
@@ -187,8 +187,9 @@ class Connection(Client):
 
     def end_of_input(self) -> bool:
         """The client will send no more. True if it may still want what it has asked for (`… | nc host port`);
-        then we close the connection. Who blocks is gone, for all we know, and is given nothing more."""
-        if (self._blocks and self._may_wait_long) or self._stall is Stall.UNAVAILABLE:
+        then we close the connection. A blocked client counts as gone, and gets nothing more."""
+        dials = self.leader is not None and not self.leader.reached
+        if (self._blocks and self._may_wait_long) or (self._stall is Stall.UNAVAILABLE and not dials):
             return False
         if self._stall is Stall.CLOSING:
             return bool(self._inflight)
@@ -210,7 +211,7 @@ class Connection(Client):
             self._pump()
 
     def sweep(self) -> None:
-        """A second has passed. Who keeps us waiting for the rest of a command, or for a login, has to go."""
+        """A second has passed. Disconnect a client that takes too long over a command or its login."""
         if self._stall is Stall.CLOSING and not self._inflight:
             self._seconds_closing += 1
             if self._seconds_closing >= CLOSE_S:
@@ -234,7 +235,7 @@ class Connection(Client):
     # -- the common path (express.py) --------------------------------------------------------------------
 
     def introduce(self, express: Express) -> None:
-        """It has our commands from now on: as whom does it speak to the engine?"""
+        """It has our commands from now on: as which user does it speak to the engine?"""
         identity = self.protocol, self._host.engine_user(self.user)
         if identity != self._introduced:
             self._introduced = identity
@@ -497,7 +498,7 @@ class Connection(Client):
             self._transport.close()
 
     def dismiss(self) -> None:
-        """The node is about to end. Who speaks once more gets its reply and is disconnected with it: at that
+        """The node is about to end. A client is disconnected together with its next reply: at that
         moment nothing else of a client can be on its way that waits for one reply before it goes on."""
         self._dismissed = True
 

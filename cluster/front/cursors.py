@@ -1,8 +1,8 @@
 """Cursors of SCAN, HSCAN, SSCAN and ZSCAN, over a failover.
 
 A cursor is a place in a hash table, and every engine process hashes in its own way. Given to another one it
-skips elements, and nobody notices. So clients get it with a mark of the engine that it belongs to, in bits
-that no table reaches; whoever brings a cursor of another engine begins at 0 again. That may name an element
+skips elements without an error. So clients get it with a mark of the engine that it belongs to, in bits
+that no table reaches; a scan with a cursor of another engine begins at 0 again. That may name an element
 twice, as SCAN always may.
 
 Left out: cursors that a script gives out or takes.

@@ -1,7 +1,7 @@
 """A session as a client of this node's engine: which of its connections a command takes, and what becomes of
 them.
 
-Plain commands share a lane with everybody's. What the engine remembers for one connection (WATCH, CLIENT
+Plain commands of all clients share a lane. What the engine remembers for one connection (WATCH, CLIENT
 TRACKING), and what blocks, needs a lane of the session's own; subscriptions have a connection besides
 (pubsub.py). Two lanes are two connections: before a session changes from one to the other it waits until
 nothing is in flight.
@@ -61,7 +61,7 @@ class EngineClient(Connection):
         self._remembered: dict[str, list[bytes]] = {}
         self._forgotten = False  # … which the engine has refused on the lane that we have now
         self._confirming: _Confirming | None = None
-        self._relay: Relay | None = None  # to whom its invalidations are redirected
+        self._relay: Relay | None = None  # where its invalidations are redirected
         self.relays: set[Relay] = set()  # of others, to it
         self._caching = b""  # CLIENT CACHING speaks of the next command
         self._writes: Command | None = None  # an FCALL that has to wait for the end of a pause
@@ -168,18 +168,18 @@ class EngineClient(Connection):
         return table.lookup(command.args).slot(command.args) in slots
 
     def lane_to_settle(self, slots: frozenset[Slot]) -> ClientLane | None:
-        """Its own lane, if something for these slots may be on its way there. Who blocks for others has
+        """Its own lane, if something for these slots may be on its way there. If it blocks for others, it has
         nothing else there."""
         waits_elsewhere = self._blocks is not None and self._may_wait_long and not self.blocks_in(slots)
         return self._own if self.awaits_primary and not waits_elsewhere else None
 
     def lose_watch(self, slots: frozenset[Slot]) -> None:
-        """Nobody here will say any more whether a key of these slots has changed."""
+        """This engine can no longer tell whether a key of these slots has changed."""
         if self._watching and any(key_slot(key) in slots for key in self._watched):
             self._watch_lost = True
 
     def slots_given(self, slots: frozenset[Slot]) -> None:
-        """They are another shard's: nobody here will speak of them any more."""
+        """They are another shard's: this engine will send no more messages about them."""
         if self.subscriptions is not None:
             self.subscriptions.end_channels(lambda channel: key_slot(channel) in slots)
         if self._hears_changes:
@@ -192,7 +192,7 @@ class EngineClient(Connection):
         return self.engine_client if self._recalled else 0
 
     def lanes_lost(self, why: str = "") -> None:
-        """The engine serves nobody here any more: say to each waiting command what is certain about it."""
+        """The engine serves no client any more: say to each waiting command what is certain about it."""
         self._say_subscriptions_again()
         self._close_own_lane()
         self.leader = None
@@ -216,7 +216,7 @@ class EngineClient(Connection):
             self._on_drained()
 
     def _go_on_without(self, inflight: list[int | bytes | Command]) -> None:
-        """These will not be answered. Reads are said again, to whoever leads next. For a write in doubt,
+        """These will not be answered. Reads are said again, to the next leader. For a write in doubt,
         programs that know no cluster know one sign: a broken connection."""
         again = [mark for mark in inflight if isinstance(mark, Command)]
         if len(again) < len(inflight):
@@ -454,7 +454,7 @@ class EngineClient(Connection):
                 if not self.closed:
                     self.disconnect()
             if self._hears_changes and not self.closed:
-                self._transport.write(_FORGET_ALL)  # nobody says any more what has changed since
+                self._transport.write(_FORGET_ALL)  # later changes will not be reported
 
     def _to_engine(self, command: Command, spec: CommandSpec, *, own: bool) -> bool:
         """Route it and send it. False if it has to wait."""

@@ -46,7 +46,7 @@ class Standing(NamedTuple):
     left: int
     role_refused: bool  # it did not tell one when it was asked
     broken: bool  # the connection has to go
-    slow: bool  # the engine has taken long over commands that nobody has asked for
+    slow: bool  # the engine has taken long over commands that were not fetched yet
 
 
 class Core(Protocol):
@@ -148,7 +148,7 @@ class Proof(Protocol):
 
 def greeting(protocol: int, user: str | None) -> bytes:
     """Makes a connection to the engine this user's, and its replies RESP of that version. `user` as in
-    users.py, of whom nobody has a password there; None: the node itself."""
+    users.py, which have no passwords there; None: the node itself."""
     return encode_command([b"HELLO", b"%d" % protocol, b"AUTH", (user or DEFAULT).encode(), b""])
 
 
@@ -213,7 +213,7 @@ class Express:
         return not (self.closed or self._held)
 
     def lose(self, why: str, *, breaks: bool = False) -> None:
-        """Everything in flight is answered, and every client is Python's. `breaks`: who waits for a reply is
+        """Everything in flight is answered, and every client is Python's. `breaks`: a waiting client is
         disconnected instead."""
         if self.closed:
             return
@@ -265,7 +265,7 @@ class Express:
 
     def advance(self, committed: Offset, proof: Proof) -> None:
         """To be called before a message leaves, and whenever some came."""
-        if self.closed or proof.recall is not None:  # who has the log tells the core
+        if self.closed or proof.recall is not None:  # the log's holder tells the core
             return
         lease_until_us = proof.lease_until_us()
         if lease_until_us <= self._host.now_us():
@@ -367,7 +367,7 @@ class Express:
 
     def _say(self) -> None:
         """To the engine and to clients. Sessions do not get their clients back here: they go on at once, and
-        whoever calls us may be in the middle of taking lanes away."""
+        the caller may be in the middle of taking lanes away."""
         for_engine, news = self.core.turn(self._host.now_us())
         if for_engine and self._lane is not None:
             self._lane.write(for_engine)

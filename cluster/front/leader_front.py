@@ -2,9 +2,9 @@
 
 A session's lanes usually lead to the engine of its node. Here they lead to another node's front, where the
 client then has a session as if it had connected there. So all that a session carries over from one engine to
-the next (WATCH, subscriptions, tracking, who it is) it carries over from one leader to the next as well.
+the next (WATCH, subscriptions, tracking, its user) it carries over from one leader to the next as well.
 
-Each connection begins with who the client is. Until that is answered nothing else is sent, so that a command
+Each connection begins with the client's name. Until that is answered nothing else is sent, so that a command
 is in doubt only if the leader may have seen it.
 """
 
@@ -53,8 +53,8 @@ class LeaderFront:
         on_unreached: Callable[[], None],
         farewell: bytes,
     ) -> None:
-        """`greeting`: commands whose replies are one line each. `on_unreached`: nobody has answered it.
-        `farewell`: the last that the leader says when somebody there has ended this client."""
+        """`greeting`: commands whose replies are one line each. `on_unreached`: it got no answer.
+        `farewell`: the last that the leader says when CLIENT KILL there has ended this client."""
         self.node = node
         self.reached = False
         self.is_left = False  # it does not lead any more

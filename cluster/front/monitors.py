@@ -1,6 +1,6 @@
 """MONITOR: what clients say to this node, as they say it, and what their scripts do.
 
-The node tells the first, since the engine does not know who says what. While somebody monitors, all commands
+The node tells the first, since the engine does not know the clients. While a client monitors, all commands
 take the path in Python. Of the engine's own MONITOR only the lines of scripts are passed on.
 """
 
@@ -39,7 +39,7 @@ class Monitors:
 
     @property
     def first(self) -> int:
-        """The number of somebody who listens; 0: nobody."""
+        """The number of a client that listens; 0: none does."""
         return next(iter(self._listeners), 0)
 
     def has(self, client: Client) -> bool:

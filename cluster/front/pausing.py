@@ -1,6 +1,6 @@
 """During CLIENT PAUSE the data stand still: the engine removes no expired key, and evicts none.
 
-It is not paused itself, or one write would hold up all who share its connection. Its `import-mode` has the
+It is not paused itself, or one write would hold up all clients on its lane. Its `import-mode` has the
 effect that is wanted. An engine that lacks the setting (before Valkey 8.1) refuses it, and goes on.
 """
 
@@ -12,7 +12,7 @@ from azimuth.cluster.front.rewriting import is_busy
 from azimuth.cluster.front.users import EngineUsers
 
 _SETTING: Final = b"import-mode"
-_TIMES: Final = 3  # a transaction that begins a pause may reach the engine late, and its reply nobody
+_TIMES: Final = 3  # a transaction that begins a pause may reach the engine late, and its reply get lost
 
 
 @dataclass(slots=True)

@@ -7,7 +7,7 @@ notices nothing but the messages that it missed. Pub/sub promises no more than t
 * In RESP2 a client with subscriptions may do little else, and confirmations are ordinary replies. So each of
   these commands is finished before the next one is looked at.
 * In RESP3 everything here is a push, between the replies to other commands.
-* A message is not held back until it is committed: it is no data, and nobody can read it again.
+* A message is not held back until it is committed: it is no data, and cannot be read again.
 """
 
 from collections.abc import Callable, Sequence
@@ -82,7 +82,7 @@ class Subscriptions:
             self._lane.write(raw)
 
     def lose(self) -> None:
-        """The engine serves nobody here any more."""
+        """The engine serves no client any more."""
         self.close()
         self.lost = self.count > 0
 

@@ -1,10 +1,10 @@
 """CLIENT TRACKING … REDIRECT: what one client has read is invalidated on the connection of another.
 
-The engine speaks to connections that it knows, and clients share these. So who has its invalidations
+The engine speaks to connections that it knows, and clients share these. So a client with its invalidations
 redirected gets one more, on which nothing else comes, and the node passes them on: in RESP3 as such, in RESP2
 as messages of a channel to which the other client has to listen.
 
-When that connection is lost, nobody can say any more what has changed. The other client is told to forget
+When that connection is lost, changes can no longer be reported. The other client is told to forget
 everything, and the one that reads is disconnected: it would go on and trust in being told.
 """
 

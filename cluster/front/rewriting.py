@@ -60,7 +60,7 @@ def change_elements(reply: bytes, change: Callable[[int, bytes], bytes]) -> byte
 
 
 class Noted:
-    """Lets somebody know what the reply is, just before its client does."""
+    """Shows the reply to a callback, just before its client gets it."""
 
     __slots__ = ("_on_reply", "receiver")
 

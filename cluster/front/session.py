@@ -16,7 +16,7 @@ Replies leave in the order of the commands (connection.py). On one lane the lane
 (engine_client.py). While a shard is between two primaries a command waits a little instead of failing at
 once; it has not been executed, so the error that ends the wait is definite.
 
-**Users.** Who has not said who they are, where that is asked, may only say it, and is believed little until
+**Users.** Where a login is required, a client may do nothing else first, and has small limits until
 then (`BEFORE_AUTH`). What a user may do the engine decides: every user has lanes of their own (users.py).
 """
 
@@ -84,7 +84,7 @@ class Session(EngineClient):
         super().__init__(session_id, host, transport, address, command_bytes_max)
         self.last_command = ""
         self._transaction: Transaction | None = None
-        self.login_ends_us = 0  # of who came with a token; 0: never
+        self.login_ends_us = 0  # of a login by token; 0: never
         self._executing: tuple[Command, Transaction] | None = None  # an EXEC that can be said again
 
     def connection_lost(self) -> None:
@@ -210,7 +210,7 @@ class Session(EngineClient):
         if not self.user and "no_auth" not in spec.flags:
             raise NoAuth("Authentication required.")
         self.last_command = spec.full_name
-        if self._host.holds_all and spec.full_name != "client|unpause":  # or nobody could end it
+        if self._host.holds_all and spec.full_name != "client|unpause":  # or no client could end it
             self._wait(command)
             return
         disposition = spec.disposition
@@ -290,7 +290,7 @@ class Session(EngineClient):
                 assert_never(disposition)
 
     def _change_functions(self, command: Command, spec: CommandSpec) -> None:
-        with suppress(ReadOnly):  # a client need not know who leads: another node executes it in any case
+        with suppress(ReadOnly):  # a client need not know the leader: another node executes it in any case
             if self._host.route(None, write=True, readonly=False) is Route.WAIT:
                 self._wait(command)
                 return
@@ -365,7 +365,7 @@ class Session(EngineClient):
             self.user = user
             self.credentials = None
             self._parser.limit(self._limits if user else BEFORE_AUTH)
-            self._say_subscriptions_again()  # whoever it is now may hear other channels
+            self._say_subscriptions_again()  # the new user may hear other channels
             self._close_own_lane()
             self._watch_lost = self._watching
 
@@ -380,7 +380,7 @@ class Session(EngineClient):
         self.database = 0
         self._caching = b""
         self._watching = self._watch_lost = self.readonly = self.no_evict = False
-        self._silent = self._skips_next = self._skipping = False
+        self._silent = self._skips_next = False
         self.name = b""
         self._close_own_lane()
         self.protocol = 2
@@ -397,7 +397,7 @@ class Session(EngineClient):
             return
         slot = spec.slot(command.args)
         if slot is not None:
-            # Only to learn whether it belongs here: somebody who serves is needed at EXEC.
+            # Only to learn whether it belongs here: a serving engine is needed at EXEC.
             self._host.route(slot, write=spec.is_write, readonly=self.readonly)
         writes = self.likeness.scripts.may_write(command, spec)
         # A pipeline goes on whatever it hears: it is not held up for what EXEC will say as well.

@@ -1,6 +1,6 @@
 """What a session needs of the world around it: the client's connection, and its node.
 
-The node decides where a command goes, and knows everybody else; a session knows its own client.
+The node decides where a command goes, and knows all clients; a session knows its own client.
 """
 
 from collections import Counter
@@ -94,7 +94,7 @@ class SessionHost(Protocol):
         ...
 
     def first_user(self) -> str:
-        """Who a client is that has not said it; "" if it has to."""
+        """The user of a client that has not logged in; "" if it has to."""
         ...
 
     def may(self, user: str, spec: CommandSpec) -> bool | None:
@@ -116,7 +116,7 @@ class SessionHost(Protocol):
         ...
 
     def engine_user(self, user: str) -> str | None:
-        """As whom the engine knows them; None: as the node itself, where no client needs a name."""
+        """The user's name in the engine; None: the node itself, where no client needs a name."""
         ...
 
     def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane: ...
@@ -187,7 +187,7 @@ class SessionHost(Protocol):
 
     @property
     def may_be_busy(self) -> bool:
-        """With a script that runs long. Who wants to know it exactly asks with `ping_engine`."""
+        """With a script that runs long. `ping_engine` tells for certain."""
         ...
 
     def ping_engine(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
@@ -224,6 +224,6 @@ class Likeness:
     scripts: Scripts = field(default_factory=lambda: Scripts(dict))
     answered: Answered = field(default_factory=Answered)
     standstill: Standstill = field(default_factory=lambda: Standstill(None))
-    logs_all: Callable[[], bool] = lambda: False  # somebody wants every command in this primary's SLOWLOG
+    logs_all: Callable[[], bool] = lambda: False  # every command belongs in this primary's SLOWLOG
     # Says `-OOM …` if the engine's memory is full; None: it has no limit.
     memory_check: Callable[[], HostAnswer | None] = lambda: None

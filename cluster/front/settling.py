@@ -1,7 +1,7 @@
 """Waits until all that clients have sent to the engine for some slots is executed, and committed.
 
 Every lane that may still carry some of it is asked for its ROLE once more: the engine answers in order, and
-the gate lets the answer out when everything before it is committed. Whoever blocks for a key of these slots
+the gate lets the answer out when everything before it is committed. A client blocked on a key of these slots
 is taken back, as for a planned failover. A lane that is closed meanwhile carries nothing any more.
 """
 
@@ -27,7 +27,7 @@ class Settling:
     def __init__(
         self, lanes: Sequence[Carries], recall: Callable[[], None], on_settled: Callable[[bool], None]
     ) -> None:
-        """`recall` takes back who blocks; it is called again, for somebody may only be about to. `on_settled`
+        """`recall` unblocks clients; it is called again, as one may be about to block. `on_settled`
         hears False if the engine did not do what it was asked: a script keeps it busy. Never called at
         once."""
         self._open = dict(enumerate(lanes))

@@ -75,7 +75,7 @@ class SlowClients:
                 self._noted.append(_Noted(raw, client.address.encode(), client.name))
 
     def rewrite(self, reply: bytes, args: list[bytes]) -> bytes:
-        """Entries are `id, time, µs, arguments, address, name`. Whom nobody knows any more has no address."""
+        """Entries are `id, time, µs, arguments, address, name`. A forgotten client has no address."""
         reader = hiredis.Reader()
         reader.feed(reply)
         entries = reader.gets()
@@ -108,7 +108,7 @@ class SlowClients:
         return encode_array(rows)
 
     def client_of(self, args: list[bytes]) -> tuple[bytes, bytes]:
-        """Address and name of the client whose slow command this was; nothing if nobody knows."""
+        """Address and name of the client whose slow command this was; nothing if that is unknown."""
         return _find(args, self._known())
 
     def _known(self) -> list[tuple[list[list[bytes]], _Noted]]:

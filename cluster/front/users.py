@@ -1,4 +1,4 @@
-"""Users as one engine knows them. The engine decides what a user may do; this tells it who there is.
+"""Users as one engine knows them. The engine decides what a user may do; this tells it the users.
 
 All plain sessions of one user share a connection to the engine on which that user is logged in, so the rules
 of an access string are Valkey's own. For what the front answers by itself, the engine is asked once whether
@@ -6,12 +6,12 @@ the user may (`ACL DRYRUN`), and the answer is kept.
 
 1. The engine's `default` user is the node's. It has every right, and only the node can reach the socket. The
    clients' `default` has another name there.
-2. A user has no password in the engine: whoever gets so far has been asked by the front.
+2. A user has no password in the engine: the front has checked it before.
 3. Whatever a user may not do, the lane needs a few commands of its own (`LANE_RULES`). No client can use them
    for more: the front asks before MULTI, and about ROLE it asks for a command of the same categories.
 4. What an engine was told is gone with its process, and unknown when the connection on which it was told is
    lost. Then it is told again; until that is done no user has a lane (`version`).
-5. Whoever is deleted, or has rules that this engine does not know, stays there without any rights. A
+5. A user that is deleted, or has rules that this engine does not know, stays there without any rights. A
    connection that many share changes from user to user (native/front.c): if one of them could not log in,
    the next commands would be executed with the rights of the one before.
 """
@@ -49,12 +49,12 @@ def engine_name(user: str) -> str:
 
 
 def known_users(access: Access) -> dict[str, User]:
-    """Whom ACL tells of, by name; where nobody needs one, all are `default`."""
+    """The users that ACL tells of, by name; without any, every client is `default`."""
     return access.listed() or {DEFAULT: User(DEFAULT, "~* &* +@all")}
 
 
 class EngineUsers:
-    """`on_change`: something that somebody may be waiting for is known now."""
+    """`on_change`: something that a client may be waiting for is known now."""
 
     def __init__(self, engine: Engine, log: Log, on_change: Callable[[], None]) -> None:
         self.version = UNTOLD  # of the record that the engine has been told whole
@@ -78,7 +78,7 @@ class EngineUsers:
         self._on_closed()
 
     def tell(self, version: int, users: Mapping[str, User]) -> None:
-        """Who there is from now on. Does nothing while the same is being told."""
+        """The users from now on. Does nothing while the same is being told."""
         if self._expected or self.version == version:
             return
         refused: set[str] = set()
@@ -154,7 +154,7 @@ class EngineUsers:
         self._write([b"CONFIG", b"SET", name, value], on_reply)
 
     def describe(self, user: User, on_reply: OnReply) -> None:
-        """What ACL GETUSER says of somebody with these passwords and rules, in RESP2. Their own entry has no
+        """What ACL GETUSER says of a user with these passwords and rules, in RESP2. Its own entry has no
         password (rule 2) and some rules more (rule 3)."""
         passwords = [f"#{password}" for password in user.passwords] or ["nopass"]
         refusal = b""
@@ -168,7 +168,7 @@ class EngineUsers:
         self._send(["ACL", "DELUSER", _PROBE], lambda reply: None)
 
     def _ask(self, words: list[bytes], on_reply: OnReply) -> None:
-        """For a client, who hears of it if the engine is lost."""
+        """For a client, which hears of it if the engine is lost."""
         self._questions.append(on_reply)
 
         def answered(reply: bytes) -> None:

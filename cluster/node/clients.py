@@ -1,4 +1,4 @@
-"""The clients of a node: their sessions, where a command of theirs goes, and who waits for what."""
+"""The clients of a node: their sessions, where a command of theirs goes, and what they wait for."""
 
 import hmac
 from collections import Counter
@@ -43,7 +43,7 @@ from azimuth.cluster.types import Offset, Slot
 SILENT_US = 100_000  # an engine that has not answered for so long may have a script that runs long
 # Of replies that wait for a commit, and effects without one; meanwhile no more commands are executed.
 PARKED_BYTES_MAX = 64 << 20
-NAME_CHARS_MAX = 200  # of whoever cannot log in
+NAME_CHARS_MAX = 200  # of a refused login
 
 
 class Clients:
@@ -166,7 +166,7 @@ class Clients:
             self.express.sweep()
 
     def disconnect_strangers(self, *, everybody: bool) -> None:
-        """Those who could not come in now; and when names begin or cease to matter, all others: their
+        """Clients that could not come in now; and when names begin or cease to matter, all others: their
         connections to the engine have the rights of before."""
         users = self._context.users
         for session_id in sorted(self.sessions):
@@ -182,7 +182,7 @@ class Clients:
                 session.disconnect()
 
     def dismiss_all(self) -> None:
-        """Also those who come from now on."""
+        """Also clients that connect from now on."""
         self._dismisses = True
         for session in self.sessions.values():
             session.dismiss()
@@ -442,7 +442,7 @@ class Clients:
 
     @property
     def awaits_tick(self) -> bool:
-        """Somebody waits for what is looked at in a tick."""
+        """A client waits for what is looked at in a tick."""
         passing = self.passing is not None and self.passing.awaits_tick
         return passing or bool(self._waiting or self._replicas.are_awaited)
 
@@ -459,7 +459,7 @@ class Clients:
     # -- lanes -----------------------------------------------------------------------------------------
 
     def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane:
-        """Of all plain sessions of this user in that database; of everybody where no client needs a name."""
+        """Of all plain sessions of this user in that database; of all users where no client needs a name."""
         return self.lanes.shared(route, protocol, self.engine_user(user), database)
 
     def renew_subscriptions(self, session: Client) -> None:
@@ -502,7 +502,7 @@ class Clients:
         return shared or any(session.awaits_primary for session in self.sessions.values())
 
     def recall_blocked(self, slots: frozenset[Slot] | None = None) -> None:
-        """A planned failover need not leave anybody in doubt: commands that block are taken back. Nor need a
+        """A planned failover need not leave clients in doubt: commands that block are taken back. Nor need a
         move of slots."""
         for session in list(self.sessions.values()):
             if (slots is None or session.blocks_in(slots)) and (client := session.recall()):
@@ -510,7 +510,7 @@ class Clients:
                 self.lanes.shared(Route.PRIMARY, 2, None).submit_unheard(encode_command(words))
 
     def settle(self, slots: frozenset[Slot], on_settled: Callable[[bool], None]) -> Settling:
-        self._context.raft.take_back()  # who has the log does not tell when replies have left
+        self._context.raft.take_back()  # the log's holder does not tell when replies have left
         lanes: list[Carries] = [*self.lanes.of_primary()]
         if self.express is not None and not self.express.closed:
             lanes.append(self.express)

@@ -1,4 +1,4 @@
-"""What INFO and CONFIG GET say about a node's clients, of whom its engine knows only the node."""
+"""What INFO and CONFIG GET say about a node's clients, which its engine does not know."""
 
 from collections import Counter
 from collections.abc import Callable, Mapping

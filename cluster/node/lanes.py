@@ -67,7 +67,7 @@ class Lanes:
         return self._open(route, 3, None, on_lost, relay, self._context.replica.engine)
 
     def engine_of(self, session: Client) -> tuple[OpensLanes, str | None]:
-        """What executes its commands, and who it is there."""
+        """What executes its commands, and its user there."""
         if self.passing is not None and not self._context.is_primary:
             front = self.passing.front(session)
             session.leader = session.leader or front

@@ -1,8 +1,8 @@
 """A plain cluster: clients of a node that does not lead are passed on to the one that does.
 
 A client stays where it is when the leader changes. What it has under way at the old one is still answered by
-that one, which passes on what it has not executed; terms only grow, so nothing goes round in circles. Who has
-nothing under way, or has waited too long, goes on to the new one.
+that one, which passes on what it has not executed; terms only grow, so nothing goes round in circles. One with
+nothing under way, or that has waited too long, goes on to the new one.
 """
 
 from collections.abc import Mapping
@@ -33,7 +33,7 @@ class Passing:
 
     @property
     def is_open(self) -> bool:
-        """There is a leader to whom commands can be passed."""
+        """There is a leader to which commands can be passed."""
         leader = self._context.topology.find(self._context.raft.leader)
         return (
             leader is not None

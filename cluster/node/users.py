@@ -1,4 +1,4 @@
-"""Who may come in: the users of the newest record that is committed here (cluster/shard/access.py)."""
+"""Logins: the users of the newest record that is committed here (cluster/shard/access.py)."""
 
 import hashlib
 import hmac
@@ -43,7 +43,7 @@ class Admission:
         return self.access.encode().hex() if self.access.version else ""
 
     def first_user(self) -> str:
-        """Who a client is before it has logged in: Redis' `default`, if that one needs no password."""
+        """A client's user before it has logged in: Redis' `default`, if that one needs no password."""
         default = self._admitted.get(DEFAULT)
         if self.is_open:
             return "" if self._needs_users else DEFAULT
@@ -84,7 +84,7 @@ class Admission:
         return self.is_open or (self.engine is not None and self.engine.version == self.access.version)
 
     def engine_user(self, name: str) -> str | None:
-        """As whom this user's lanes log in; None: as nobody in particular."""
+        """The name under which this user's lanes log in; None: they need none."""
         return None if self.is_open else engine_name(name)
 
     def engine_names(self) -> set[str]:

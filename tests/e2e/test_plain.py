@@ -1,5 +1,6 @@
 """`azimuth up --plain`: programs that know no cluster, on real nodes."""
 
+import socket
 from collections.abc import Callable
 
 import pytest
@@ -26,6 +27,11 @@ def test_one_redis_at_every_port_outlives_its_leader(
     first, second = (plain_client(cluster, address, **options) for address in others)
     assert first.info()["cluster_enabled"] == 0 and first.info()["tcp_port"] == others[0][1]
     assert first.mset({"a": 1, "b": 2}) and second.mget("a", "b") == [b"1", b"2"]
+    if not tls:  # as `echo … | nc -N`: the input ends before the leader is reached
+        with socket.create_connection(others[0]) as piped:
+            piped.sendall(b"INCR a\r\n")
+            piped.shutdown(socket.SHUT_WR)
+            assert piped.recv(100) == b":2\r\n"
     messages = second.pubsub()
     messages.subscribe("news")
     assert messages.get_message(timeout=60) is not None

@@ -131,7 +131,7 @@ class DirectoryRepository:
                     path = Path(directory, name)
                     key = path.relative_to(self._root).as_posix()
                     if key.startswith(prefix):
-                        with suppress(FileNotFoundError):  # somebody else's, and gone meanwhile
+                        with suppress(FileNotFoundError):  # another command's, and gone meanwhile
                             found.append(StoredObject(key, path.lstat().st_size))
         return sorted(found)
 

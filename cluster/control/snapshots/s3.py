@@ -3,7 +3,7 @@
 boto3 finds credentials, region and endpoint as it always does (`AWS_ENDPOINT_URL` for another server than
 Amazon's); none of them is looked at or stored here. Needs `pip install azimuth-db[s3]`. Large files go up in
 parts, which boto3 retries; S3 shows an object only when it is whole. Parts that a killed command has left are
-kept, and paid for, until somebody ends the upload: `list` shows it as an empty object, and `delete` ends it.
+kept, and paid for, until the upload is ended: `list` shows it as an empty object, and `delete` ends it.
 `create` relies on conditional writes (`If-None-Match: *`), which Amazon S3 and MinIO have.
 """
 
