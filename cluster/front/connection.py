@@ -11,6 +11,7 @@ What a command does is the business of `Session`.
 from abc import abstractmethod
 from collections import deque
 from enum import Enum, IntEnum
+from typing import NamedTuple
 
 from azimuth.cluster.errors import ClusterDown, Loading, ReplyError
 from azimuth.cluster.front.client import Client
@@ -70,6 +71,16 @@ class Stall(Enum):
     CLOSING = "closing"  # QUIT or a protocol error: nothing more is read
 
 
+class Usage(NamedTuple):
+    """What a client has done."""
+
+    commands: int
+    last_command: str  # one of the last
+    bytes_in: int
+    bytes_out: int
+    seconds_idle: int
+
+
 class Connection(Client):
     def __init__(
         self,
@@ -84,6 +95,7 @@ class Connection(Client):
         self.readonly = False
         self.commands = 0
         self.rejected = 0  # of them, before they were executed
+        self.last_command = ""
         self.since_us = host.now_us()
         self.seconds_idle = 0
         self.bytes_in = self.bytes_out = 0
@@ -161,6 +173,35 @@ class Connection(Client):
     def buffered(self) -> int:
         """Bytes of commands that were not taken yet."""
         return self._parser.buffered
+
+    @property
+    def is_idle(self) -> bool:
+        """None of its commands is under way."""
+        return not self._inflight
+
+    @property
+    def is_blocked(self) -> bool:
+        """By its command, or held back by a pause."""
+        held = self._stall is Stall.UNAVAILABLE and self._host.is_paused
+        return held or (self._blocks is not None and self._may_wait_long)
+
+    def usage(self) -> Usage:
+        own = Usage(
+            self.commands - self.rejected - self.is_blocked,
+            self.last_command,
+            self.bytes_in,
+            self.bytes_out,
+            self.seconds_idle,
+        )
+        express = self._host.express
+        if express is None or not self.express_id or self.closed:
+            return own
+        count, last, bytes_in, bytes_out, heard_us = express.core.taken(self.express_id)
+        commands, last_command = own.commands + count, last.decode() or self.last_command
+        if not express.has_thread:
+            return own._replace(commands=commands, last_command=last_command)
+        idle = (self._host.now_us() - heard_us) // 1_000_000
+        return Usage(commands, last_command, bytes_in, bytes_out, idle)
 
     # -- from the shell --------------------------------------------------------------------------------
 

@@ -68,11 +68,6 @@ class EngineClient(Connection):
 
     # -- at another node (leader_front.py) -------------------------------------------------------------------
 
-    @property
-    def is_idle(self) -> bool:
-        """None of its commands is under way."""
-        return not self._inflight
-
     def _to_leader(self, command: Command, spec: CommandSpec) -> bool:
         """As the client has said it: there it has a session of its own. False if it has to wait."""
         own = self._leader_lane(command)
@@ -129,12 +124,6 @@ class EngineClient(Connection):
         """Nothing is remembered, awaited or subscribed for it."""
         special = self._remembered or self._watching or self.is_blocked or self.subscriptions
         return not special
-
-    @property
-    def is_blocked(self) -> bool:
-        """By its command, or held back by a pause."""
-        held = self._stall is Stall.UNAVAILABLE and self._host.is_paused
-        return held or (self._blocks is not None and self._may_wait_long)
 
     @property
     def watched(self) -> int:

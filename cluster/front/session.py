@@ -22,7 +22,7 @@ then (`BEFORE_AUTH`). What a user may do the engine decides: every user has lane
 
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, Protocol, assert_never
+from typing import Protocol, assert_never
 
 from azimuth.cluster.errors import (
     CrossSlot,
@@ -53,16 +53,6 @@ _EXEC = b"*1\r\n$4\r\nEXEC\r\n"
 _UNWATCH = b"*1\r\n$7\r\nUNWATCH\r\n"
 
 
-class Usage(NamedTuple):
-    """What a client has done."""
-
-    commands: int
-    last_command: str  # one of the last
-    bytes_in: int
-    bytes_out: int
-    seconds_idle: int
-
-
 class AnsweringHost(SessionHost, Protocol):
     def answer(self, session: "Session", spec: CommandSpec, args: list[bytes]) -> bytes:
         """Reply of the front itself (answers.py). Raises ReplyError."""
@@ -82,7 +72,6 @@ class Session(EngineClient):
     ) -> None:
         """`command_bytes_max`: of a command, and of all commands of a transaction together."""
         super().__init__(session_id, host, transport, address, command_bytes_max)
-        self.last_command = ""
         self._transaction: Transaction | None = None
         self.login_ends_us = 0  # of a login by token; 0: never
         self._executing: tuple[Command, Transaction] | None = None  # an EXEC that can be said again
@@ -101,24 +90,6 @@ class Session(EngineClient):
     def _stop_listening(self) -> None:
         for relay in list(self.relays):
             relay.close()  # the engine tells whose invalidations came here
-
-    def usage(self) -> Usage:
-        own = Usage(
-            self.commands - self.rejected - self.is_blocked,
-            self.last_command,
-            self.bytes_in,
-            self.bytes_out,
-            self.seconds_idle,
-        )
-        express = self._host.express
-        if express is None or not self.express_id or self.closed:
-            return own
-        count, last, bytes_in, bytes_out, heard_us = express.core.taken(self.express_id)
-        commands, last_command = own.commands + count, last.decode() or self.last_command
-        if not express.has_thread:
-            return own._replace(commands=commands, last_command=last_command)
-        idle = (self._host.now_us() - heard_us) // 1_000_000
-        return Usage(commands, last_command, bytes_in, bytes_out, idle)
 
     @property
     def queued(self) -> int:

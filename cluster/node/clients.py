@@ -91,14 +91,7 @@ class Clients:
             self._first_number = [node.id for node in context.topology.nodes].index(context.node_id) << 32
         self._dismisses = False
         self._pause = Pause()
-        self.info = Facts(
-            context,
-            self.sessions,
-            self._pause,
-            self.commands_seen,
-            self.databases,
-            cluster_enabled=self.cluster_enabled,
-        )
+        self.info = Facts(context, self.sessions, self._pause, self.commands_seen, plain=connect is not None)
         self.totals, self.errors, self.answered = self.info.totals, self.info.errors, self.info.answered
         self.facts, self.reset_statistics = self.info.now, self.info.reset
         self._waiting: list[Client] = []

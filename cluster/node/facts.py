@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from azimuth.cluster.az.topology import redis_shard_id
 from azimuth.cluster.front.cluster_replies import ClusterView
+from azimuth.cluster.front.commands import PLAIN_DATABASES
 from azimuth.cluster.front.info import Answered, Counters, Rates
 from azimuth.cluster.front.pausing import Pause
 from azimuth.cluster.front.resp import ParserLimits
@@ -39,9 +40,8 @@ class Facts:
         sessions: Mapping[int, Session],
         pause: Pause,
         commands_seen: Callable[[], int],
-        databases: int,
         *,
-        cluster_enabled: bool,
+        plain: bool,
     ) -> None:
         self.totals = Totals()
         self.errors = Counter[str]()  # that the front has replied with, by their first word
@@ -50,8 +50,7 @@ class Facts:
         self._sessions = sessions
         self._pause = pause
         self._commands_seen = commands_seen
-        self._databases = databases
-        self._cluster_enabled = cluster_enabled
+        self._cluster_enabled = not plain
         self._context = context
         self._since_us = context.host.now_us()
         self._rates = Rates(self._since_us)
@@ -85,7 +84,7 @@ class Facts:
             "bind": spec.host,
             "client-query-buffer-limit": str(ParserLimits().query_bytes_max),
             "cluster-enabled": "yes" if self._cluster_enabled else "no",
-            "databases": str(self._databases),
+            "databases": str(1 if self._cluster_enabled else PLAIN_DATABASES),
             "maxclients": str(settings.sessions_max),
             "maxmemory-clients": "0",
             "port": str(spec.port),

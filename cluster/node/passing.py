@@ -1,8 +1,8 @@
 """A plain cluster: clients of a node that does not lead are passed on to the one that does.
 
 A client stays where it is when the leader changes. What it has under way at the old one is still answered by
-that one, which passes on what it has not executed; terms only grow, so nothing goes round in circles. One with
-nothing under way, or that has waited too long, goes on to the new one.
+that one, which passes on what it has not executed; terms only grow, so nothing goes round in circles. A
+client with nothing under way, or that has waited too long, goes on to the new one.
 """
 
 from collections.abc import Mapping
