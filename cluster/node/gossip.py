@@ -51,7 +51,9 @@ class Gossiping:
         if gossip.grace_us:
             context.raft.grant_grace(sender, gossip.grace_us, context.host.now_us())
         for shard, term, leader in gossip.leaderships:
-            shard_map.learn(shard, term, leader)
+            is_news = shard_map.learn(shard, term, leader)
+            if is_news and self._loading and shard == context.shard.id and leader != context.node_id:
+                self.tell(leader)  # it may hand over to us, and not have been there when we said it
         shard_map.health.hear_loading(sender, gossip.loading)
         if context.primary_of(shard_of(sender)) == sender:
             shard_map.health.hear_silent(shard_of(sender), gossip.silent)

@@ -176,7 +176,7 @@ def be_silent_until(world: World, member: Member, ready_us: int) -> None:
     member.engine.ask_offset = lambda: member.host.after(max(0, ready_us - world.now), ask)  # type: ignore[method-assign]
 
 
-def moves_of_leadership(world: World, loading_us: dict[str, int]) -> int:
+def moves_of_leadership(world: World, loading_us: dict[str, int], apart_us: int = 0) -> int:
     """After a cold start with so much data that engines load for so long, until one of them serves."""
     client = world.client(world.primary())
     client.call("SET", "k", "v")
@@ -187,6 +187,7 @@ def moves_of_leadership(world: World, loading_us: dict[str, int]) -> int:
     for node_id, loads_us in loading_us.items():
         world.start(node_id)
         be_silent_until(world, world.members[NodeId(node_id)], begin + loads_us)
+        world.run(apart_us)
     leaders = set()
 
     def serves() -> bool:
@@ -200,9 +201,10 @@ def moves_of_leadership(world: World, loading_us: dict[str, int]) -> int:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_leaders_whose_engines_all_load_do_not_hand_over_in_circles(seed: int) -> None:
+@pytest.mark.parametrize("apart_us", [0, 30_000], ids=["at once", "the first gossip is lost"])
+def test_leaders_whose_engines_all_load_do_not_hand_over_in_circles(seed: int, apart_us: int) -> None:
     loading_us = {"0001-001": 9_000_000, "0001-002": 8_000_000, "0001-003": 10_000_000}
-    assert moves_of_leadership(World(seed=seed), loading_us) <= 1  # to who is ready first
+    assert moves_of_leadership(World(seed=seed), loading_us, apart_us) <= 1  # to the first that is ready
 
 
 def test_a_feed_that_breaks_inside_an_entry_goes_on_inside_it() -> None:
