@@ -1,7 +1,8 @@
 """What an operator's commands cost, on real nodes. It needs a quiet machine.
 
     python benchmarks/operations.py gaps [ROUNDS [SHARDS]]   write gaps of planned steps
-    python benchmarks/operations.py restore [KEYS]           a restore beside pipelined SETs of its keys
+    python benchmarks/operations.py restore [KEYS [KIND]]    restores beside pipelined writes of their keys:
+                                                             strings, expiring or hashes
 
 The gap of a step is the longest time between two acknowledgements, from the command's start to its end, for a
 client that writes one key without a pause.
@@ -21,6 +22,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.up import DEFAULT_AZS, DEFAULT_REPLICAS, free_base_port
 from azimuth.cluster.live.bench.failover import GapProbe
 from azimuth.cluster.live.bench.generator import encode, key_name
 from azimuth.cluster.live.bench.ours import OurCluster, our_cluster
@@ -28,7 +30,11 @@ from azimuth.cluster.shard.shard_map import ShardMap
 from azimuth.cluster.shard.slots import key_slot
 
 CONNECTIONS, PIPELINE, VALUE_BYTES = 17, 16, 100  # to each of three shards: the load of P4
-OK = b"+OK\r\n"
+KINDS = {  # a write's words before and behind its key, and its reply; b"" is a value
+    "strings": (b"SET", [b""], b"+OK\r\n"),
+    "expiring": (b"SET", [b"", b"EX", b"86400"], b"+OK\r\n"),
+    "hashes": (b"HSET", [b"a", b"", b"b", b""], b":2\r\n"),
+}
 
 
 def azimuth(directory: Path, *words: str) -> Any:
@@ -70,15 +76,17 @@ def gaps(rounds: int = 2, shards: int = 1) -> None:
     print(f"{len(every)} steps: median {median(every):.0f} ms, longest {max(every):.0f} ms")
 
 
-def fill_s(ours: OurCluster, keys: int) -> float:
-    """How long it takes to SET so many. The commands are made beforehand."""
+def fill_s(ours: OurCluster, keys: int, kind: str) -> float:
+    """How long it takes to write so many. The commands are made beforehand."""
+    name, words, reply = KINDS[kind]
     owners, left = ShardMap(ours.launcher.topology), defaultdict[str, list[bytes]](list)
     for key in map(key_name, range(keys)):
-        left[owners.owner(key_slot(key))].append(encode(b"SET", key, os.urandom(VALUE_BYTES)))
+        rest = [word or os.urandom(VALUE_BYTES // words.count(b"")) for word in words]
+        left[owners.owner(key_slot(key))].append(encode(name, key, *rest))
     waiting, awaited = selectors.DefaultSelector(), dict[Any, bytes]()
 
     def send(link: Any, commands: list[bytes]) -> None:
-        awaited[link] = OK * min(PIPELINE, len(commands))
+        awaited[link] = reply * min(PIPELINE, len(commands))
         link.sendall(b"".join(commands[-PIPELINE:]))
         del commands[-PIPELINE:]
 
@@ -92,28 +100,38 @@ def fill_s(ours: OurCluster, keys: int) -> float:
             link = ready.fileobj
             heard = link.recv(4096)
             if not heard or not awaited[link].startswith(heard):
-                sys.exit(f"a SET failed, try again on a quieter machine: {heard[:100]!r}")
+                sys.exit(f"a write failed, try again on a quieter machine: {heard[:100]!r}")
             awaited[link] = awaited[link][len(heard) :]
             if not awaited[link]:
                 send(link, ready.data)
     return time.monotonic() - begin
 
 
-def restore(keys: int = 1_000_000) -> None:
+def restore(keys: int = 1_000_000, kind: str = "strings") -> None:
+    def say(what: str, seconds: float) -> None:
+        print(f"{kind}, {what + ':':30} {keys / seconds:9,.0f} keys a second, {seconds:.1f} s", flush=True)
+
     with TemporaryDirectory() as store:
+        words, new = ("snapshot", "restore", "all", "--store", store), Path(store) / "new"
         with our_cluster(3) as ours:
-            print(f"pipelined SETs: {keys / fill_s(ours, keys):,.0f} keys a second")
+            say("pipelined writes", fill_s(ours, keys, kind))
             azimuth(ours.launcher.directory, "snapshot", "create", "all", "--store", store)
+        for shards in (3, 2):
+            port = free_base_port(shards, DEFAULT_REPLICAS, DEFAULT_AZS)
+            done = azimuth(new, *words, "--shards", str(shards), "--port", str(port))
+            azimuth(new, "down", "--wipe")
+            say(f"restore into {shards} new shards", done["seconds"])
         with our_cluster(3) as ours:
-            done = azimuth(ours.launcher.directory, "snapshot", "restore", "all", "--store", store)
-    print(f"restore: {done['keys'] / done['seconds']:,.0f} keys a second, {done['seconds']:.1f} s")
+            say("restore into running shards", azimuth(ours.launcher.directory, *words)["seconds"])
 
 
 if __name__ == "__main__":
     match sys.argv[1:]:
         case ["gaps", *numbers]:
             gaps(*map(int, numbers))
-        case ["restore", *numbers]:
+        case ["restore", number, kind] if kind in KINDS:
+            restore(int(number), kind)
+        case ["restore", *numbers] if len(numbers) < 2:
             restore(*map(int, numbers))
         case _:
             sys.exit(__doc__)

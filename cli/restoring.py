@@ -101,11 +101,11 @@ def restore(
 ) -> None:
     """Make a new cluster from a snapshot, with any number of shards.
 
-    Every key is written through the cluster, and read back at the end. If anything fails, the new cluster is
+    The new shards are compared with the snapshot before they start. If anything fails, the new cluster is
     deleted. Without --shards it has as many shards as the old one.
 
-    If there is an empty cluster in --dir, that one is filled. It may run on several hosts. Users are not in a
-    snapshot.
+    If there is an empty cluster in --dir, every key is written to that one and read back. It may run on
+    several hosts. Users are not in a snapshot.
 
     \b
     Examples:

@@ -72,6 +72,7 @@ RELEASED_COMMANDS = {  # of version 0.1, whose nodes may still run
 TERM_TIMEOUT_S = 10.0
 TOGETHER_MOST = 100  # nodes that are started at once: the log of each takes a descriptor
 ENGINE_DEATHS_MAX = 3  # in a row, half a second apart: it is no accident
+SERVE_S = 60.0
 
 
 class Launcher(ClusterDirectory):
@@ -230,7 +231,7 @@ class Launcher(ClusterDirectory):
     def wait_serving(
         self,
         nodes: Sequence[NodeId] | None = None,
-        timeout_s: float = 60.0,
+        timeout_s: float = SERVE_S,
         on_progress: Progress | None = None,
         *,
         spare_the_rest: bool = False,

@@ -8,14 +8,14 @@ start option.
 import random
 import secrets
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from azimuth.cluster.az.topology import PEER_PORT_OFFSET, Topology, plan_topology
 from azimuth.cluster.control.engine_trial import try_engine
-from azimuth.cluster.control.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.launcher import SERVE_S, Launcher, LaunchError, Progress
 from azimuth.cluster.control.ports import check_ports_free, once_released, port_is_free
 from azimuth.cluster.control.slowness import given, patient
 from azimuth.cluster.errors import ConfigError, EngineError
@@ -47,6 +47,8 @@ EPHEMERAL_PORT_LEAST = 32_768  # from here on Linux gives ports to outgoing conn
 BASE_PORTS = range(BASE_PORT_LEAST, EPHEMERAL_PORT_LEAST - PEER_PORT_OFFSET)
 NEW_KEY_FILE = "file"
 ELECTION_TIMEOUT_MS_LEAST = 30  # Raft's clock ticks every 10 ms
+SEEDED_SERVE_S = 3600.0  # engines load all data first
+Seed = Callable[[], None]  # puts data into the directories of new nodes, before they start
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,31 +82,37 @@ class UpResult:
 
 
 def up(
-    launcher: Launcher, options: UpOptions, on_progress: Progress | None = None, *, restoring: bool = False
+    launcher: Launcher, options: UpOptions, on_progress: Progress | None = None, *, seed: Seed | None = None
 ) -> UpResult:
     """Make and start the cluster, or start what of it does not run. Raises AzimuthError; then nothing is
-    half-done. `restoring`: a new one is marked as one that lacks data.
+    half-done. With `seed` a new one is marked as one that lacks data.
     """
     begin = time.monotonic()
     launcher.check_usable()
     if launcher.exists():
         return _up_again(launcher, options, on_progress, begin)
     config = once_released(lambda: plan(options), on_progress)
-    made = make(launcher, config, on_progress, restoring=restoring)
+    made = make(launcher, config, on_progress, seed=seed)
     return replace(made, seconds=time.monotonic() - begin)
 
 
 def make(
-    launcher: Launcher, config: ClusterConfig, on_progress: Progress | None = None, *, restoring: bool = False
+    launcher: Launcher,
+    config: ClusterConfig,
+    on_progress: Progress | None = None,
+    *,
+    seed: Seed | None = None,
 ) -> UpResult:
     """A new cluster, as it is described; otherwise as `up`."""
     begin = time.monotonic()
     warnings = check_survives_a_zone(config, launcher.config_path)
     check_provider(config.encryption)
-    made_directory = launcher.create(config, restoring=restoring)
+    made_directory = launcher.create(config, restoring=seed is not None)
     # Whoever cannot get the lock undoes nothing: another `up` has found the description and is at work on it.
     with launcher.locked(on_progress), removed_on_error(launcher, made_directory=made_directory):
-        started, _ = _start_all(launcher, on_progress)
+        if seed is not None:
+            seed()
+        started, _ = _start_all(launcher, on_progress, timeout_s=SERVE_S if seed is None else SEEDED_SERVE_S)
     return UpResult(True, started, time.monotonic() - begin, warnings, {})
 
 
@@ -160,13 +168,13 @@ def _wait_again(launcher: Launcher, on_progress: Progress | None) -> None:
 
 
 def _start_all(
-    launcher: Launcher, on_progress: Progress | None, spare_the_rest: bool = False
+    launcher: Launcher, on_progress: Progress | None, spare_the_rest: bool = False, timeout_s: float = SERVE_S
 ) -> tuple[list[NodeId], dict[NodeId, str]]:
     """Returns those that were started, and those that have ended since."""
     started = launcher.start(launcher.node_ids(), on_progress)
     if on_progress is not None:
         on_progress(f"started {counted(len(started), 'node')}")
-    failed = launcher.wait_serving(on_progress=on_progress, spare_the_rest=spare_the_rest)
+    failed = launcher.wait_serving(None, timeout_s, on_progress, spare_the_rest=spare_the_rest)
     if launcher.state().isolated:
         launcher.apply_isolation()
     return [node for node in started if node not in failed], failed

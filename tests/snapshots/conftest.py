@@ -50,6 +50,7 @@ def fake_launcher(
         config=SimpleNamespace(
             topology=topology,
             tls=None,
+            engine_path=None,
             snapshots=SnapshotSettings(),
             limits=SimpleNamespace(command_bytes_max=command_bytes_max),
             plain=plain,

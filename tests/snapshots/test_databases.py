@@ -47,12 +47,10 @@ def fill(target: Valkey, source: Valkey, tmp_path: Path, monkeypatch: pytest.Mon
         "azimuth.cluster.control.snapshots.target.ShardLink", lambda *_, **__: SelectingLink(target)
     )
     launcher = fake_launcher(tmp_path, tmp_path / "elsewhere", COMMAND_BYTES_MAX, plain=True)
-    rdb = DataFile(source.directory / "dump.rdb")
-    with loaded(find_engine(None), rdb, "it") as scratch, restore.Target(launcher) as place:
-        restore.check_databases(scratch, "it", plain=True)
+    with restore.Target(launcher) as place:
         done = restore.Restored()
-        restore._import_into(scratch, place, "it", done, no_report)
-        assert done.keys == sum(scratch.keys_of_databases().values())
+        restore.fill(place, [restore.file_source(source.directory / "dump.rdb")], done, no_report)
+    assert done.keys == sum(said["keys"] for said in source.client.info("keyspace").values())
 
 
 def test_every_key_comes_to_its_database(

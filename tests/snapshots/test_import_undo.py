@@ -11,11 +11,8 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.control.snapshots import restore
-from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.scratch import loaded
 from azimuth.cluster.control.snapshots.shard_link import ShardSilent
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.valkey_binary import find_engine
 from tests.snapshots.conftest import Valkey, fake_launcher
 from tests.snapshots.test_large import Link
 
@@ -56,21 +53,24 @@ def test_what_others_have_written_stays_and_nothing_else(
             return replies
 
     def after_a_batch(*said: object) -> None:
+        if target.scratch is None:  # it still loads
+            return
         target.wait()
         if why == "is gone":
-            os.kill(scratch.client.info()["process_id"], signal.SIGKILL)
+            os.kill(target.scratch.client.info()["process_id"], signal.SIGKILL)
         elif why == "disk is too full":
             monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=100 << 20))
 
     monkeypatch.setattr(
         "azimuth.cluster.control.snapshots.target.ShardLink", lambda *_, **__: Faulty(cluster)
     )
-    monkeypatch.setattr(restore, "BATCH_KEYS", 50)
+    monkeypatch.setattr("azimuth.cluster.control.snapshots.scratch.BATCH_KEYS", 50)
     monkeypatch.setattr(restore.Target, "check_empty", lambda self: cluster.set(other, "acked"))
     with (
         pytest.raises(AzimuthError, match=why),
-        loaded(find_engine(None), DataFile(source.directory / "dump.rdb"), "it") as scratch,
         restore.Target(fake_launcher(tmp_path, tmp_path)) as target,
     ):
-        restore._import_into(scratch, target, "it", restore.Restored(), after_a_batch)
+        restore.fill(
+            target, [restore.file_source(source.directory / "dump.rdb")], restore.Restored(), after_a_batch
+        )
     assert (cluster.keys("*"), cluster.get(other)) == ([other], b"acked")

@@ -8,10 +8,7 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.control.snapshots import large, restore
-from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.scratch import loaded
 from azimuth.cluster.control.snapshots.sets import no_report
-from azimuth.cluster.runtime.valkey_binary import find_engine
 from tests.snapshots.conftest import Valkey, fake_launcher, fill_with_everything
 
 COMMAND_BYTES_MAX = 2000  # every type has a key that is larger
@@ -65,9 +62,10 @@ def fill(server: Valkey, source: Valkey, tmp_path: Path, monkeypatch: Any) -> No
     )
     launcher = fake_launcher(tmp_path, tmp_path / "elsewhere", COMMAND_BYTES_MAX)
     rdb = source.directory / "dump.rdb"
-    with loaded(find_engine(None), DataFile(rdb), "it") as scratch, restore.Target(launcher) as target:
-        restore._import_into(scratch, target, "it", restore.Restored(), no_report)
-        assert {b"bytes", b"list", b"set", b"hash", b"ranks", b"stream", b"passing"} <= scratch.large.keys()
+    with restore.Target(launcher) as target:
+        restore.fill(target, [restore.file_source(rdb)], restore.Restored(), no_report)
+        in_parts = {key for built in target.given.built.values() for key in built.values()}
+        assert {b"bytes", b"list", b"set", b"hash", b"ranks", b"stream", b"passing"} <= in_parts
 
 
 def test_what_is_too_large_for_one_command_is_restored_in_parts(

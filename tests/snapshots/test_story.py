@@ -5,6 +5,7 @@ Few and long, since a cluster takes seconds to start.
 
 import contextlib
 import json
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.up import DEFAULT_AZS, down, free_base_port
+from azimuth.cluster.control.up import DEFAULT_AZS, UpOptions, down, free_base_port, up
 from azimuth.cluster.errors import AzimuthError
 from tests.e2e.conftest import RunningCluster, make_cluster, wait_until
 from tests.snapshots.conftest import Valkey, fill_with_everything
@@ -168,6 +169,40 @@ def test_a_foreign_file_goes_in_and_comes_out_into_other_clusters(
         for launcher in launchers:
             if launcher.exists():
                 down(launcher, wipe=True)
+
+
+def test_a_seeded_cluster_keeps_its_data_through_a_lost_disk_and_a_restart(
+    tmp_path: Path, foreign: Valkey
+) -> None:
+    """No log has them. A write behind them must reach the replicas, too."""
+    launcher, port = Launcher(tmp_path / "new"), free_base_port(1, 1, DEFAULT_AZS)
+    azimuth("import", foreign.directory / "dump.rdb", "--dir", launcher.directory, "--shards", "1",
+            "--replicas", "1", "--port", str(port))  # fmt: skip
+    try:
+        with cluster_client(launcher) as client:
+            assert client.incr("number") == foreign.client.incr("number")
+        launcher.kill(launcher.node_ids())
+        lost = launcher.node_ids()[0]
+        shutil.rmtree(launcher.node_directory(lost))
+        up(launcher, UpOptions())
+        for words in (["status", "--wait"], ["failover", "0001", "--to", lost]):
+            assert CliRunner().invoke(cli, [*words, "--dir", str(launcher.directory)]).exit_code == 0
+            check_holds(launcher, foreign.client)
+    finally:
+        down(launcher, wipe=True)
+
+
+def test_an_engine_that_cannot_be_seeded_is_written_to(
+    tmp_path: Path, foreign: Valkey, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("azimuth.cluster.control.snapshots.seeding.ENGINES", "another")
+    launcher = Launcher(tmp_path / "new")
+    azimuth("import", foreign.directory / "dump.rdb", "--dir", launcher.directory, "--shards", "1",
+            "--replicas", "0", "--port", port_of(1))  # fmt: skip
+    try:
+        check_holds(launcher, foreign.client)
+    finally:
+        down(launcher, wipe=True)
 
 
 def test_a_cluster_with_users_is_seeded_by_one_who_may(

@@ -1,5 +1,7 @@
 """From data files into a cluster: every key to the owner of its slot, then everything read back.
 
+A new cluster is seeded instead, where its engine allows that (seeding.py).
+
 A file is loaded into a short-lived engine. Its keys are taken with SCAN, DUMP and PEXPIRETIME, and written to
 the slot's primary with RESTORE … ABSTTL, an ordinary write that is committed like any other. So the number of
 shards may be another one. What is too large for one command goes in parts (large.py). Libraries of functions
@@ -15,9 +17,10 @@ For that reason short strings that never expire go many to a command, with MSETN
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,10 +32,10 @@ from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.snapshots.data_files import DataFile, open_key
 from azimuth.cluster.control.snapshots.large import parts
 from azimuth.cluster.control.snapshots.repository import SnapshotRepository
-from azimuth.cluster.control.snapshots.scratch import Scratch, loaded
+from azimuth.cluster.control.snapshots.scratch import BATCH_BYTES, BATCH_KEYS, Scratch, loaded
+from azimuth.cluster.control.snapshots.seeding import Seeding, Source, can_seed
 from azimuth.cluster.control.snapshots.sets import (
     Report,
-    SnapshotSet,
     check_digest,
     check_here,
     check_present,
@@ -41,8 +44,6 @@ from azimuth.cluster.control.snapshots.sets import (
 )
 from azimuth.cluster.control.snapshots.shard_link import Login
 from azimuth.cluster.control.snapshots.target import (
-    BATCH_BYTES,
-    BATCH_KEYS,
     RESTORE_BYTES,
     STATUS_TIMEOUT_S,
     STRING_BYTES,
@@ -51,16 +52,12 @@ from azimuth.cluster.control.snapshots.target import (
     Target,
     printable,
 )
-from azimuth.cluster.control.up import UpOptions, removed_on_error, up
+from azimuth.cluster.control.up import Seed, UpOptions, removed_on_error, up
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
-from azimuth.cluster.raft.sealing import FileKeys
-from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.processes import uninterrupted
 from azimuth.cluster.runtime.valkey_binary import find_engine
 from azimuth.cluster.shard.slots import key_slots
-
-DUMP_SIZE = "return #(redis.call('DUMP', KEYS[1]) or '')"
 
 
 @dataclass(slots=True)
@@ -94,12 +91,12 @@ def batches_of_keys(scratch: Scratch) -> Iterator[list[bytes]]:
         cursor, found = scratch.client.scan(cursor or 0, count=BATCH_KEYS)
         for slot, key in zip(key_slots(found), found, strict=True):
             slots[slot].append(key)
-    keys: list[bytes] = []
+    keys, count = list[bytes](), scratch.batch_keys()
     for slot in sorted(slots):
         keys += dict.fromkeys(slots.pop(slot))  # SCAN may give one twice
-        whole = len(keys) - len(keys) % BATCH_KEYS if slots else len(keys)
-        for begin in range(0, whole, BATCH_KEYS):
-            yield keys[begin : begin + BATCH_KEYS]
+        whole = len(keys) - len(keys) % count if slots else len(keys)
+        for begin in range(0, whole, count):
+            yield keys[begin : begin + count]
         del keys[:whole]
 
 
@@ -108,48 +105,29 @@ def batches(scratch: Scratch, command_bytes_max: int) -> Iterator[Batch]:
     another one afterwards."""
     expires = scratch.any_expires()
     for keys in batches_of_keys(scratch):
-        for some in _portions(scratch, keys, command_bytes_max - RESTORE_BYTES):
-            times = scratch.expiries(some) if expires else [-1] * len(some)
-            strings: dict[bytes, bytes] = {}
-            others: dict[bytes, int] = {}
-            for key, expire_ms, value in zip(some, times, scratch.strings(some), strict=True):
-                if value is not None and expire_ms < 0 and len(key) + len(value) <= STRING_BYTES:
-                    strings[key] = value
-                else:
-                    others[key] = max(expire_ms, 0)
-            dumps = zip(others.items(), scratch.dumps(list(others)), strict=True)
-            items = [Item(key, expire_ms, payload) for (key, expire_ms), payload in dumps if payload]
-            yield Batch(strings, items, len(others) - len(items))
-
-
-def _portions(scratch: Scratch, keys: list[bytes], most: int) -> Iterator[list[bytes]]:
-    """What goes in a batch. No dump takes twice the memory of its key."""
-    sizes = scratch.sizes(keys)
-    if sum(sizes) <= BATCH_BYTES and 2 * max(sizes) <= most - max(map(len, keys)):
-        yield keys  # nearly always
-        return
-    some: list[bytes] = []
-    total = 0
-    for key, size in zip(keys, sizes, strict=True):
-        if size and 2 * size > most - len(key) and _is_large(scratch, key, most):
-            continue
-        some.append(key)
-        total += size
-        if total > BATCH_BYTES:
-            yield some
-            some, total = [], 0
-    if some:
-        yield some
-
-
-def _is_large(scratch: Scratch, key: bytes, most: int) -> bool:
-    if scratch.client.eval(DUMP_SIZE, 1, key) + len(key) <= most:
-        return False
-    expire_ms = scratch.client.execute_command("PEXPIRETIME", key)
-    if expire_ms != -1 and not scratch.client.persist(key):  # it must not go while its parts are read
-        return False
-    scratch.large[key] = max(expire_ms, 0)
-    return True
+        times = scratch.expiries(keys) if expires else [-1] * len(keys)
+        strings: dict[bytes, bytes] = {}
+        others: dict[bytes, int] = {}
+        for key, expire_ms, value in zip(keys, times, scratch.strings(keys), strict=True):
+            if value is not None and expire_ms < 0 and len(key) + len(value) <= STRING_BYTES:
+                strings[key] = value
+            else:
+                others[key] = max(expire_ms, 0)
+        items, expired, size = list[Item](), 0, 0
+        for (key, expire_ms), payload in zip(others.items(), scratch.dumps(list(others)), strict=True):
+            if payload is None:
+                expired += 1
+            elif len(key) + len(payload) + RESTORE_BYTES <= command_bytes_max:
+                items.append(Item(key, expire_ms, payload))
+                size += len(payload)
+            elif not expire_ms or scratch.client.persist(key):  # it must not go while its parts are read
+                scratch.large[key] = expire_ms
+            else:
+                expired += 1
+            if size > BATCH_BYTES:
+                yield Batch({}, items, 0)
+                items, size = [], 0
+        yield Batch(strings, items, expired)
 
 
 # -- one data file -----------------------------------------------------------------------------------------
@@ -179,17 +157,6 @@ def copy_data(scratch: Scratch, target: Target, label: str, done: Restored, repo
     done.copy_s += copied - begin
     verify_large(scratch, target, label, report)
     done.verify_s += time.monotonic() - copied
-
-
-def copy_other_databases(
-    scratch: Scratch, target: Target, label: str, done: Restored, report: Report
-) -> None:
-    """The same for those besides 0."""
-    for database in scratch.other_databases():
-        target.select(database)
-        where = f"{label}, database {database}"
-        copy_data(scratch, target, where, done, report)
-        target.settle()
 
 
 def check_databases(scratch: Scratch, label: str, *, plain: bool) -> None:
@@ -230,7 +197,7 @@ def check_vacant(launcher: Launcher) -> None:
 
 
 def check_up(launcher: Launcher) -> None:
-    """Unreachable if a shard has nobody who answers, so that nobody waits for it."""
+    """Unreachable if a shard has no node that answers: we would wait for it in vain."""
     with launcher.admin() as admin:
         answers = admin.statuses(launcher.node_ids(), STATUS_TIMEOUT_S)
     for shard in launcher.topology.shards:
@@ -239,12 +206,14 @@ def check_up(launcher: Launcher) -> None:
 
 
 @contextmanager
-def new_cluster(launcher: Launcher, options: UpOptions, report: Report) -> Iterator[None]:
+def new_cluster(
+    launcher: Launcher, options: UpOptions, report: Report, seed: Seed = lambda: None
+) -> Iterator[None]:
     """A cluster of its own, which disappears again unless the block ends well. Until then it is marked as one
     that lacks data, in case that we are killed."""
     check_vacant(launcher)
     made_directory = not launcher.directory.exists()
-    up(launcher, options, lambda text: report(f"starting: {text}", 0, 0), restoring=True)
+    up(launcher, options, lambda text: report(f"starting: {text}", 0, 0), seed=seed)
     with removed_on_error(launcher, made_directory=made_directory):
         yield
         (launcher.directory / RESTORING_NAME).unlink()
@@ -270,76 +239,103 @@ def restore_set(
     keys = open_key(name, found.key, trusted or "")
     check_present(store, found)
     check_here(store, found, report, keys)
-    size = sum(piece.snapshot.size for piece in found.pieces)
+    sources = [
+        Source(
+            f"snapshot {name}: shard {piece.snapshot.shard}",
+            piece.snapshot.size,
+            partial(fetched, store, name, piece, keys=keys),
+            piece.snapshot,
+        )
+        for piece in found.pieces
+    ]
+    return _restore(sources, launcher, options, report, login, begin)
+
+
+def _restore(
+    sources: Sequence[Source],
+    launcher: Launcher,
+    options: UpOptions | None,
+    report: Report,
+    login: Login | None,
+    begin: float,
+) -> Restored:
     done = Restored()
     if options is None:
         with Target(launcher, login) as target:
             target.learn_owners(launcher)
-            target.room.check(size)
-            target.check_empty()
-            functions: dict[str, bytes] = {}
-            try:
-                _restore_pieces(
-                    store, found, keys, launcher.config, target, functions, done, report, undoes=True
-                )
-                target.check_counts()
-            except BaseException as error:
-                if not target.taken_back:
-                    with uninterrupted():
-                        _undo(target, functions, error)
-                raise
+            fill(target, sources, done, report)
     else:
-        with new_cluster(launcher, options, report), Target(launcher, undoes=False) as target:
-            target.room.check(size)
-            _restore_pieces(store, found, keys, launcher.config, target, {}, done, report, undoes=False)
-            target.check_counts()
-    return _finished(done, launcher, begin)
+        _restore_anew(sources, launcher, options, done, report)
+    nodes = [node for node in launcher.topology.nodes if not node.journal_only]
+    done.endpoints = [f"{node.host}:{node.port}" for node in nodes]
+    done.seconds = time.monotonic() - begin
+    return done
 
 
-def _restore_pieces(
-    store: SnapshotRepository,
-    found: SnapshotSet,
-    keys: FileKeys | None,
-    config: ClusterConfig,
-    target: Target,
-    functions: dict[str, bytes],
-    done: Restored,
-    report: Report,
-    *,
-    undoes: bool,
+def _restore_anew(
+    sources: Sequence[Source], launcher: Launcher, options: UpOptions, done: Restored, report: Report
 ) -> None:
-    """`functions` has what was found, also after an error. `undoes`: an error takes back what was written."""
-    binary = find_engine(config.engine_path)
-    for piece in found.pieces:
-        shard = piece.snapshot.shard
-        label = f"snapshot {found.name}: shard {shard}"
-        with (
-            fetched(store, found.name, piece, report, keys) as file,
-            loaded(binary, file, label, report) as scratch,
-        ):
-            check_digest(label, piece.snapshot, scratch.digest())
-            check_databases(scratch, label, plain=target.config.plain)
-            merge_functions(functions, scratch.functions(), label)
-            try:
-                copy_data(scratch, target, label, done, report)
-                target.settle()
-                copy_other_databases(scratch, target, label, done, report)
-            except BaseException as error:
-                if undoes:  # as long as there is an engine that knows what of it is ours
-                    with uninterrupted():
-                        _undo(target, {}, error)
-                raise
-            finally:
+    functions: dict[str, bytes] = {}
+    seeding: Seeding | None = None
+
+    def seed() -> None:
+        nonlocal seeding
+        if not can_seed(launcher):
+            return
+        begin = time.monotonic()
+        try:
+            seeding = Seeding(launcher, partial(_inspect, functions=functions, plain=launcher.config.plain))
+            seeding.run(sources, report)
+        except OSError as error:
+            raise RestoreFailed(f"{error.filename or launcher.directory}: {error.strerror}") from None
+        done.copy_s = time.monotonic() - begin
+
+    with new_cluster(launcher, options, report, seed), Target(launcher, undoes=False) as target:
+        if seeding is None:
+            fill(target, sources, done, report)
+            return
+        for (database, shard), (keys, expiring) in seeding.counts.items():
+            target.expect(database, shard, keys, expiring)
+        done.keys = sum(keys for keys, _ in seeding.counts.values()) - seeding.expired
+        done.bytes, done.expired = seeding.size, seeding.expired
+        _finish(target, functions, done)
+
+
+def fill(target: Target, sources: Sequence[Source], done: Restored, report: Report) -> None:
+    """An empty cluster that runs."""
+    target.room.check(sum(source.size for source in sources))
+    target.check_empty()
+    binary, functions = find_engine(target.config.engine_path), dict[str, bytes]()
+    with _undone_on_error(target, functions):
+        for label, _, open_file, manifest in sources:
+            with open_file(report) as file, loaded(binary, file, label, report) as scratch:
+                if manifest is not None:
+                    check_digest(label, manifest, scratch.digest())
+                _inspect(scratch, label, functions, plain=target.config.plain)
+                with _undone_on_error(target, {}):  # as long as there is an engine that knows what is ours
+                    copy_data(scratch, target, label, done, report)
+                    for database in scratch.other_databases():
+                        target.select(database)
+                        copy_data(scratch, target, f"{label}, database {database}", done, report)
                 target.scratch = None
+        _finish(target, functions, done)
+
+
+def _finish(target: Target, functions: dict[str, bytes], done: Restored) -> None:
+    begin = time.monotonic()
     if functions:
         target.load_functions(functions)
         target.check_functions(functions)
     done.functions = len(functions)
+    target.check_counts()
+    done.verify_s += time.monotonic() - begin
 
 
-def merge_functions(known: dict[str, bytes], more: dict[str, bytes], label: str) -> None:
-    for library, code in sorted(more.items()):
-        if known.setdefault(library, code) != code:
+def _inspect(scratch: Scratch, label: str, functions: dict[str, bytes], *, plain: bool) -> None:
+    """Whether the cluster can take the file. `functions` gets its libraries."""
+    check_databases(scratch, label, plain=plain)
+    for library, code in sorted(scratch.functions().items()):
+        if functions.setdefault(library, code) != code:
             raise SnapshotInvalid(
                 f"{label}: the library of functions {library!r} differs from another shard's"
             )
@@ -363,48 +359,24 @@ def import_file(
         check_up(launcher)
     else:
         check_vacant(launcher)
-    engine_path = launcher.config.engine_path if options is None else options.engine
-    done = Restored()
-    with loaded(find_engine(engine_path), DataFile(rdb), rdb.name, report) as scratch:
-        plain = launcher.config.plain if options is None else bool(options.plain)
-        check_databases(scratch, str(rdb), plain=plain)
-        new = nullcontext() if options is None else new_cluster(launcher, options, report)
-        with new, Target(launcher, login, undoes=options is None) as target:
-            target.learn_owners(launcher)
-            target.room.check(rdb.stat().st_size)
-            _import_into(scratch, target, rdb.name, done, report)
-    return _finished(done, launcher, begin)
+    return _restore([file_source(rdb)], launcher, options, report, login, begin)
 
 
-def _import_into(scratch: Scratch, target: Target, label: str, done: Restored, report: Report) -> None:
-    target.check_empty()
-    functions = scratch.functions()
-    try:
-        if functions:
-            target.load_functions(functions)
-        copy_data(scratch, target, label, done, report)
-        copy_other_databases(scratch, target, label, done, report)
-        if functions:
-            target.check_functions(functions)
-        target.check_counts()
-    except BaseException as error:
-        with uninterrupted():
-            _undo(target, functions, error)
-        raise
-    done.functions = len(functions)
+def file_source(rdb: Path) -> Source:
+    return Source(rdb.name, rdb.stat().st_size, lambda report: nullcontext(DataFile(rdb)))
 
 
-def _undo(target: Target, functions: dict[str, bytes], why: BaseException) -> None:
+@contextmanager
+def _undone_on_error(target: Target, functions: dict[str, bytes]) -> Iterator[None]:
     """RestoreFailed if that does not succeed either."""
     try:
-        target.take_back()
-        target.drop_functions(sorted(functions))
-    except (AzimuthError, redis.exceptions.RedisError) as error:
-        raise RestoreFailed(f"{why}; and what was written could not be removed again: {error}") from None
-
-
-def _finished(done: Restored, launcher: Launcher, begin: float) -> Restored:
-    nodes = [node for node in launcher.topology.nodes if not node.journal_only]
-    done.endpoints = [f"{node.host}:{node.port}" for node in nodes]
-    done.seconds = time.monotonic() - begin
-    return done
+        yield
+    except BaseException as why:
+        try:
+            if target.undoes:
+                with uninterrupted():
+                    target.take_back()
+                    target.drop_functions(sorted(functions))
+        except (AzimuthError, redis.exceptions.RedisError) as error:
+            raise RestoreFailed(f"{why}; and what was written could not be removed again: {error}") from None
+        raise

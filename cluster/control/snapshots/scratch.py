@@ -1,7 +1,7 @@
 """A short-lived engine that has loaded one data file, to look into it. It writes nothing.
 
-It runs as a replica of nobody: a primary would drop what has expired while it loads, and its digest would not
-be that of the manifest. One database more than the file may use is free for comparing payloads.
+It runs as a replica without a primary: a primary drops what has expired while it loads, and its digest would
+not be that of the manifest. One database more than the file may use is free for comparing payloads.
 """
 
 import os
@@ -17,19 +17,23 @@ from pathlib import Path
 from typing import Any, Final
 
 import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.repository import write_all
 from azimuth.cluster.control.snapshots.sets import Report, no_report
-from azimuth.cluster.control.snapshots.shard_link import Words, ask_raw
+from azimuth.cluster.control.snapshots.shard_link import ask_packed, has_errors
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.front.lua import as_written
 from azimuth.cluster.runtime.valkey_binary import GUARD, SOCKET_PATH_BYTES_MAX, guarded, last_words
 
 POLL_S = 0.01
+BATCH_KEYS: Final = 4096  # a shard takes them in one go: each go waits for a commit
+BATCH_BYTES: Final = 1 << 20
 FREE_DATABASE = DATABASES
-NOBODY: Final = ("127.0.0.1", "1")  # listens there
+NO_PRIMARY: Final = ("127.0.0.1", "1")  # nothing listens there
 _BULK_BYTES_MAX: Final = 4 << 30
 _REASONS: Final = (
     re.compile(r"Can't handle RDB format version .*"),
@@ -39,7 +43,8 @@ _REASONS: Final = (
     re.compile(r"The RDB file contains .*"),
     re.compile(r"Can't load database .*|FATAL: .*"),
 )
-_make_client: Any = redis.Redis  # only half annotated
+# By default redis-py gives up after 5 s, which a digest of much data takes, and then sends the command again.
+_make_client: Any = partial(redis.Redis, socket_timeout=None, retry=Retry(NoBackoff(), 0))
 
 
 class Scratch:
@@ -54,49 +59,60 @@ class Scratch:
         # Keys that no single command can carry, and when they expire (ms since 1970, or 0). Here they stay.
         self.large: dict[bytes, int] = {}
 
-    def sizes(self, keys: Sequence[bytes]) -> list[int]:
-        """The memory that each takes."""
-        return self._each(keys, "redis.call('MEMORY', 'USAGE', key, 'SAMPLES', '0') or 0")
+    def batch_keys(self) -> int:
+        """So many keys of average size make a batch."""
+        size = int(self.client.info("memory")["used_memory"])
+        return max(1, min(BATCH_KEYS, sum(self.keys_of_databases().values()) * BATCH_BYTES // size))
 
     def expiries(self, keys: Sequence[bytes]) -> list[int]:
         """In ms since 1970; below 0: never."""
-        return self._each(keys, "redis.call('PEXPIRETIME', key)")
+        return _each(self._raw_client(), b"PEXPIRETIME", keys)
 
     def dumps(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        return self._each(keys, "redis.call('DUMP', key)")
+        return _each(self._raw_client(), b"DUMP", keys)
 
     def strings(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """None for those of other types."""
-        return self._ask(("MGET", *keys))
+        return list(self.client.execute_command("MGET", *keys))
 
-    def _each(self, keys: Sequence[bytes], expression: str) -> list[Any]:
-        script = f"local all = {{}} for n, key in ipairs(KEYS) do all[n] = {expression} end return all"
-        return self._ask(("EVAL", script, len(keys), *keys))
-
-    def _ask(self, words: Words) -> list[Any]:
-        """By one thread."""
+    def _raw_client(self) -> Any:
+        """For one thread."""
         if self._raw is None:
             door, database = self._door, self._database
             self._raw = _make_client(unix_socket_path=door, db=database, single_connection_client=True)
-        (reply,) = ask_raw(self._raw, [words])
-        if isinstance(reply, Exception):
-            raise reply
-        return list(reply)
+        return self._raw
 
     def digest(self) -> str:
         """40 hex digits over all that is in the file, as those of a manifest: what has expired since counts,
         hash fields too (`ValkeyEngine.ask_last_digest` says how)."""
+        with self._importer() as importer:
+            return str(importer.execute_command("DEBUG", "DIGEST").decode())
+
+    def everything(self) -> Iterator[tuple[int, list[bytes], list[int], list[bytes]]]:
+        """All that the digest covers, in batches: a database, keys, their `expiries` and their `dumps`."""
+        count = self.batch_keys()
+        with self._importer() as importer:
+            for database, (_, expiring) in self.key_counts().items():
+                importer.select(database)
+                cursor = None
+                while cursor != 0:
+                    cursor, keys = importer.scan(cursor or 0, count=count)
+                    expiries = _each(importer, b"PEXPIRETIME", keys) if expiring else [-1] * len(keys)
+                    yield database, keys, expiries, _each(importer, b"DUMP", keys)
+
+    @contextmanager
+    def _importer(self) -> Iterator[Any]:
+        """A client that sees what has expired, if the engine has such clients."""
         with _make_client(unix_socket_path=self._door, single_connection_client=True) as importer:
-            try:
-                importer.config_set("import-mode", "yes")
-            except redis.exceptions.ResponseError:
-                return _digest(importer)
+            if not importer.config_get("import-mode"):
+                yield importer
+                return
+            importer.config_set("import-mode", "yes")
             importer.execute_command("REPLICAOF", "NO", "ONE")
             importer.execute_command("CLIENT", "IMPORT-SOURCE", "ON")
-            digest = _digest(importer)
-            importer.execute_command("REPLICAOF", *NOBODY)
+            yield importer
+            importer.execute_command("REPLICAOF", *NO_PRIMARY)
             importer.config_set("import-mode", "no")
-            return digest
 
     def select(self, database: int) -> None:
         """The one that `client`, `large` and `key_count` are about; at first it is 0."""
@@ -114,8 +130,21 @@ class Scratch:
 
     def keys_of_databases(self) -> dict[int, int]:
         """How many each holds, of those that hold something."""
+        return {database: keys for database, (keys, _) in self.key_counts().items()}
+
+    def key_counts(self) -> dict[int, tuple[int, int]]:
+        """By database: all its keys, and those of them that expire."""
         about = self.client.info("keyspace")
-        return {int(name.removeprefix("db")): int(said["keys"]) for name, said in about.items()}
+        return {int(name.removeprefix("db")): (said["keys"], said["expires"]) for name, said in about.items()}
+
+    def expired_count(self) -> int:
+        """In all databases. A replica keeps such keys, and hides them."""
+        shown = "redis.call('SELECT', ARGV[1]) return #redis.call('KEYS', '*')"
+        counts = self.key_counts().items()
+        return sum(keys - self.client.eval(shown, 0, database) for database, (keys, some) in counts if some)
+
+    def has_expiring_fields(self) -> bool:
+        return any(said.get("keys_with_volatile_items") for said in self.client.info("keyspace").values())
 
     def other_databases(self) -> list[int]:
         """Those besides 0 that hold something."""
@@ -140,8 +169,13 @@ class Scratch:
         return bool(ours == theirs)
 
 
-def _digest(client: Any) -> str:
-    return str(client.execute_command("DEBUG", "DIGEST").decode())
+def _each(client: Any, command: bytes, keys: Sequence[bytes]) -> list[Any]:
+    """In a pipeline, which takes the engine half as long as a script's loop."""
+    pattern = b"*2\r\n$%d\r\n%b\r\n$%%d\r\n%%b\r\n" % (len(command), command)
+    replies = ask_packed(client, [pattern % (len(key), key) for key in keys])
+    if has_errors(replies):
+        raise next(reply for reply in replies if isinstance(reply, Exception))
+    return replies
 
 
 @contextmanager
@@ -244,7 +278,7 @@ def _command_line(binary: Path, directory: Path, door: Path) -> Sequence[str]:
         ("always-show-logo", "no"),
         ("save", ""),
         ("appendonly", "no"),
-        ("replicaof", *NOBODY),
+        ("replicaof", *NO_PRIMARY),
         ("replica-read-only", "no"),
         ("enable-debug-command", "yes"),
         ("maxmemory", "0"),

@@ -156,19 +156,21 @@ def _ask(client: Any, commands: Sequence[Words]) -> list[Any]:
 def ask_raw(client: Any, commands: Sequence[Words]) -> list[Any]:
     """Past all that a client does for each command besides sending it. It has a single connection."""
     packed = [hiredis.pack_command(words) for words in commands]  # type: ignore[arg-type]  # its stub knows one-tuples only
-    connection, count = client.connection, len(commands)
-    connection.send_packed_command([b"".join(packed)])
+    return ask_packed(client, packed)
+
+
+def ask_packed(client: Any, commands: Sequence[bytes]) -> list[Any]:
+    connection, incomplete = client.connection, object()
+    connection.send_packed_command([b"".join(commands)])
     # A call for each reply would take longer than all the rest. Nothing waits in the connection's own reader.
-    reader, link = hiredis.Reader(replyError=connection._parser.parse_error), connection._sock
+    reader = hiredis.Reader(replyError=connection._parser.parse_error, notEnoughData=incomplete)
     answers: list[Any] = []
-    while len(answers) < count:
-        while len(answers) < count and (answer := reader.gets()) is not False:
-            answers.append(answer)
-        if len(answers) < count:
-            data = link.recv(RECEIVE_BYTES)
-            if not data:
-                raise redis.exceptions.ConnectionError("closed by the node")
-            reader.feed(data)
+    while len(answers) < len(commands):
+        data = connection._sock.recv(RECEIVE_BYTES)
+        if not data:
+            raise redis.exceptions.ConnectionError("closed by the node")
+        reader.feed(data)
+        answers += iter(reader.gets, incomplete)
     return answers
 
 

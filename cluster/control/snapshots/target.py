@@ -17,7 +17,7 @@ from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.slot_change import known_owners
 from azimuth.cluster.control.snapshots.large import parts
 from azimuth.cluster.control.snapshots.room import Room
-from azimuth.cluster.control.snapshots.scratch import Scratch
+from azimuth.cluster.control.snapshots.scratch import BATCH_KEYS, Scratch
 from azimuth.cluster.control.snapshots.shard_link import Login, ShardLink, ShardSilent, Words
 from azimuth.cluster.control.up import counted
 from azimuth.cluster.errors import AzimuthError, ConfigError
@@ -25,8 +25,6 @@ from azimuth.cluster.shard.shard_map import ShardMap
 from azimuth.cluster.shard.slots import key_slot, key_slots
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 
-BATCH_KEYS: Final = 4096  # a shard takes them in one go: each go waits for a commit
-BATCH_BYTES: Final = 1 << 20
 # One command of so many strings, each so long with its key, still takes a node's fast path (cluster/native).
 STRINGS_TOGETHER: Final = 31
 STRING_BYTES: Final = 2000
@@ -64,7 +62,7 @@ def printable(key: bytes) -> str:
 # -- writing -----------------------------------------------------------------------------------------------
 
 
-def _shards_of_slots(owners: ShardMap) -> list[ShardId]:
+def shards_of_slots(owners: ShardMap) -> list[ShardId]:
     """By slot: it is asked for each key."""
     return [owners.owner(Slot(slot)) for slot in range(SLOT_COUNT)]
 
@@ -89,8 +87,8 @@ class Target:
         """`undoes`: after an error it is taken back, for which there must be room."""
         config = self.config = launcher.config
         self.room = Room(launcher)
-        self._shard_of = _shards_of_slots(ShardMap(config.topology))
-        self._undoes = undoes
+        self._shard_of = shards_of_slots(ShardMap(config.topology))
+        self.undoes = undoes
         self._stopped = threading.Event()
         shards = config.topology.shards
         authority = config.tls_in(launcher.directory) / "ca.crt" if config.tls else None
@@ -103,7 +101,6 @@ class Target:
         self._pending: dict[ShardId, deque[Future[Any]]] = {shard.id: deque() for shard in shards}
         self.database = 0  # that is written to
         self._given = {self.database: Given()}
-        self.taken_back = False  # or tried to
         self._same_value = threading.Lock()
         self.scratch: Scratch | None = None  # what is being written comes from there
 
@@ -135,7 +132,7 @@ class Target:
 
     def learn_owners(self, launcher: Launcher) -> None:
         """Of a cluster that was there before: slots may have moved."""
-        self._shard_of = _shards_of_slots(known_owners(launcher))
+        self._shard_of = shards_of_slots(known_owners(launcher))
 
     def check_empty(self) -> None:
         """ConfigError if there is a key or a library of functions."""
@@ -178,7 +175,7 @@ class Target:
         """As `write`, of keys that never expire. It is fast if those of a slot stand together."""
         size = sum(map(len, strings)) + sum(map(len, strings.values()))
         self.room.check(size)
-        if self._undoes:
+        if self.undoes:
             self.room.note_written(strings)
         parts: defaultdict[ShardId, list[Strings]] = defaultdict(list)
         keys, values, end = list(strings), list(strings.values()), 0
@@ -236,7 +233,7 @@ class Target:
         perhaps of an earlier call. And ConfigError: see room.py."""
         size = sum(len(item.key) + len(item.payload) for item in items)
         self.room.check(size)
-        if self._undoes:
+        if self.undoes:
             self.room.note_written([item.key for item in items])
         for shard, part in self._by_shard(items).items():
             passing = sum(item.expire_ms > 0 for item in part)
@@ -292,7 +289,7 @@ class Target:
         Raises as `write`."""
         shard, name, size = self.owner(key), name_beside(key), 0
         self.given.written[shard].append(name)
-        if self._undoes:
+        if self.undoes:
             self.room.note_written([name, key])
         for part in parts(client, key, name):
             written = sum(len(word) for words in part.writes for word in words if isinstance(word, bytes))
@@ -320,15 +317,9 @@ class Target:
         with self._same_value:
             return self.scratch.same_value(item.key, there)
 
-    def settle(self) -> None:
-        """Everything of this file was read back: nothing of it is in doubt."""
-        for shard, items in self.given.unsettled.items():
-            self.given.written[shard] += [item.key for item in items]
-            items.clear()
-
     def take_back(self) -> None:
         """Remove what we have written, and nothing that anybody else has. May raise ShardSilent."""
-        self.taken_back = True
+        self.undoes = False  # it is tried once
         for pending in self._pending.values():
             for batch in pending:
                 batch.cancel()  # or a shard that is silent is waited for once for each
@@ -356,6 +347,11 @@ class Target:
         for pending in self._pending.values():
             while pending:
                 pending.popleft().result()
+
+    def expect(self, database: int, shard: ShardId, keys: int, expiring: int) -> None:
+        """It has begun with so many."""
+        given = self._given.setdefault(database, Given())
+        given.permanent[shard], given.passing[shard] = keys - expiring, expiring
 
     def check_counts(self) -> None:
         """RestoreFailed unless each shard holds as many keys as it was given, but for those that expire."""
