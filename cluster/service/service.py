@@ -36,7 +36,7 @@ class Service(Registry):
         super().close()
 
     def take_leave(self) -> None:
-        """Nobody is told anything any more."""
+        """Stops all updates to open pages."""
         while self.farewells:
             self.farewells.pop()()
 
@@ -47,8 +47,8 @@ class Service(Registry):
         details: Mapping[str, Any] | None = None,
         **begin_with: Any,
     ) -> Cluster:
-        """Returns while it is being made. `details` are remembered; `begin_with`: see `work.create`. Whom
-        others can reach has TLS, whatever was said. Raises ConfigError, NameTaken."""
+        """Returns while it is being made. `details` are remembered; `begin_with`: see `work.create`. A
+        cluster that other machines can reach always has TLS. Raises ConfigError, NameTaken."""
         name = check_name(name)
         with self.records.changing():
             if self.records.cluster(name) is not None:

@@ -48,7 +48,7 @@ spec:
               command: [azimuth, node, ready, --config, /etc/azimuth/cluster.toml]
             periodSeconds: 15
             timeoutSeconds: 10
-          # Whoever loads its data, or waits for others, is not to be ended.
+          # A node that loads its data, or waits for peers, must not be killed.
           livenessProbe:
             tcpSocket:
               port: peers

@@ -8,7 +8,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Nobody watches the cluster
+          summary: The cluster is not monitored
           description: "`azimuth metrics --port` does not run, or finds no cluster. No other alarm can fire."
 
       - alert: AzimuthNoPrimary
@@ -21,7 +21,7 @@ groups:
           description: "`azimuth status` says what it lacks."
 
       - alert: AzimuthNoMajorityAfterZoneLoss
-        # Who votes and answers, without those of the zone that has most of them, against half of all who vote.
+        # The voters that answer, less those of the zone that has most of them, against half of all voters.
         expr: |
           sum by (instance, shard) (azimuth_node_up * azimuth_voter)
             - max by (instance, shard) (sum by (instance, shard, az) (azimuth_node_up * azimuth_voter))

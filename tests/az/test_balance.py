@@ -51,7 +51,7 @@ def test_it_ends_where_shards_are_not_in_every_zone() -> None:
         settle(chance, chance.randint(1, 20), replicas=1, lost=frozenset())
 
 
-def test_who_does_not_answer_is_left_alone() -> None:
+def test_a_member_that_does_not_answer_is_left_alone() -> None:
     topology = plan_topology(name="t", cluster_id="t", shards=2, replicas=2, azs=AZS, host="h", base_port=1)
     first, second = topology.shards
     in_one = {first.id: first.nodes[0].id, second.id: second.nodes[2].id}  # both in az-a

@@ -50,7 +50,7 @@ def test_an_act_is_noted_with_what_was_given_and_how_it_ended(directory: Path) -
     assert allowed["act"] != denied["act"]
 
 
-def test_a_password_that_somebody_puts_where_it_does_not_belong_is_not_noted(directory: Path) -> None:
+def test_a_password_that_a_user_puts_where_it_does_not_belong_is_not_noted(directory: Path) -> None:
     access = "on >hunter2hunter2 ~* +@all"
     azimuth("user", "create", "bob", "--no-password", "--access", access, "--dir", str(directory))
     (line,) = acts(directory)

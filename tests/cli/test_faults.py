@@ -46,7 +46,9 @@ def test_a_pid_that_was_given_out_again_is_not_touched(
     assert launcher.pause(launcher.node_ids()) == []
 
 
-def test_a_node_that_nobody_recorded_is_found_again(make_launcher: MakeLauncher, options: UpOptions) -> None:
+def test_a_node_that_no_launcher_recorded_is_found_again(
+    make_launcher: MakeLauncher, options: UpOptions
+) -> None:
     launcher = make_launcher()
     up(launcher, options)
     running = launcher.running()

@@ -353,7 +353,7 @@ def test_status_has_the_documented_form(make_launcher: MakeLauncher, options: Up
     assert primary["address"] == f"127.0.0.1:{options.port}"
 
 
-def test_status_finds_nodes_that_somebody_else_started(
+def test_status_finds_nodes_that_a_supervisor_started(
     make_launcher: MakeLauncher, options: UpOptions, tmp_path: Path
 ) -> None:
     """A supervisor, with `azimuth node run`. And what answers for another cluster is nobody of ours."""
@@ -427,7 +427,7 @@ def test_two_ups_at_once_make_one_cluster(make_launcher: MakeLauncher, options: 
     assert len([outcome for outcome in outcomes if isinstance(outcome, list) and outcome]) == 1
 
 
-def test_an_up_that_does_not_get_the_lock_leaves_the_cluster_to_whoever_holds_it(
+def test_an_up_that_does_not_get_the_lock_leaves_the_cluster_to_the_one_that_holds_it(
     make_launcher: MakeLauncher, options: UpOptions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     launcher, other = make_launcher(), make_launcher()
@@ -474,7 +474,7 @@ def test_a_damaged_state_file_counts_as_none_and_the_nodes_are_found_again(
     assert [ref for ref in running.values() if is_alive(ref)] == []
 
 
-def test_a_full_disk_keeps_nobody_from_ending_a_cluster(
+def test_a_full_disk_keeps_no_operator_from_ending_a_cluster(
     make_launcher: MakeLauncher, options: UpOptions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     launcher = make_launcher()
@@ -509,7 +509,7 @@ def test_tail_reads_the_last_lines(tmp_path: Path) -> None:
     assert len(tail(path, 100_000)) == 50_000
 
 
-def test_clusters_side_by_side_have_no_port_in_common_whoever_is_down(
+def test_clusters_side_by_side_have_no_port_in_common_whichever_is_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("azimuth.cluster.control.up.port_is_free", lambda host, port: True)
@@ -583,7 +583,7 @@ def test_up_renews_certificates_that_have_ended(outdated: Launcher, monkeypatch:
     assert min(ends.values()) > datetime.now(UTC)
 
 
-def test_certificates_that_have_ended_are_why_nobody_answers(outdated: Launcher) -> None:
+def test_certificates_that_have_ended_are_why_no_node_answers(outdated: Launcher) -> None:
     """Where the authority's key is not. Nothing waits for nodes that cannot answer."""
     (outdated.directory / "tls" / "ca.key").unlink()
     ended = "certificates ended on 20..-..-..: run `azimuth certs`"
@@ -596,7 +596,7 @@ def test_certificates_that_have_ended_are_why_nobody_answers(outdated: Launcher)
     assert re.search(ended, shown.stderr)
 
 
-def test_who_had_to_wait_does_not_undo_what_was_changed_meanwhile(
+def test_a_client_that_had_to_wait_does_not_undo_what_was_changed_meanwhile(
     make_launcher: MakeLauncher, options: UpOptions
 ) -> None:
     """Each command has read the description before it may go on."""

@@ -20,7 +20,7 @@ def node(version: str, engine: str) -> StatusReply:
         ("0.2.0", "Valkey 9.1.1", True),
     ],
 )
-def test_who_is_restarted(version: str, engine: str, old: bool) -> None:
+def test_which_node_is_restarted(version: str, engine: str, old: bool) -> None:
     assert is_old(node(version, engine), Upgraded("0.2.0", "Valkey 9.1.2")) is old
 
 

@@ -176,7 +176,7 @@ def test_an_isolated_primary_acknowledges_nothing(cluster: RunningCluster) -> No
     cluster.assert_replicas_agree()
 
 
-def test_an_engine_killed_alone_answers_nobody_and_comes_back(cluster: RunningCluster) -> None:
+def test_an_engine_killed_alone_answers_no_client_and_comes_back(cluster: RunningCluster) -> None:
     client = cluster.raw_client()
     assert client.call("k", "SET", "k", "v") == b"OK"
     for _ in range(2):
@@ -197,7 +197,7 @@ def test_a_node_killed_alone_takes_its_engine_along(cluster: RunningCluster) -> 
     assert cluster.primary(but=primary) != primary
 
 
-def test_planned_failover_leaves_nobody_in_doubt(cluster: RunningCluster) -> None:
+def test_planned_failover_leaves_no_client_in_doubt(cluster: RunningCluster) -> None:
     started = writers(cluster, 3)
     more_acked(started)
     primary = cluster.primary()

@@ -112,7 +112,7 @@ def test_a_newcomer_that_can_never_start_is_given_up(cluster: AzimuthCluster) ->
     assert done.returncode == 0, done.stderr
 
 
-def test_who_has_taken_the_place_is_not_given_up(cluster: AzimuthCluster) -> None:
+def test_a_member_that_has_taken_the_place_is_not_given_up(cluster: AzimuthCluster) -> None:
     launcher = Launcher(cluster.directory)
     described = launcher.config_path.read_text()
     assert replace(cluster, "0001-003").returncode == 0

@@ -136,7 +136,7 @@ def test_the_only_engine_of_a_shard_is_replaced_when_it_is_lost(cluster: Azimuth
         worker.check(client)
 
 
-def test_nobody_relies_on_nodes_that_may_not_vote(
+def test_no_node_relies_on_nodes_that_may_not_vote(
     cluster: AzimuthCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two of five have lost their disks, and wait for each other."""

@@ -59,7 +59,7 @@ def test_an_interrupted_addition_is_finished_by_the_same_command(cluster: Azimut
     assert said(azimuth(cluster, "shard", "add"))["shard"] == "0004"
 
 
-def test_a_shard_is_only_removed_if_everybody_knows_that_it_owns_nothing(cluster: AzimuthCluster) -> None:
+def test_a_shard_is_only_removed_if_every_node_knows_that_it_owns_nothing(cluster: AzimuthCluster) -> None:
     """Who has slots stands in the logs of those who gave and got them. Others may not have heard."""
     launcher = Launcher(cluster.directory)
     assert said(azimuth(cluster, "shard", "add"))["shard"] == "0003"

@@ -44,7 +44,7 @@ def test_a_client_chooses_which_replies_it_gets(connect: list[Connection]) -> No
     assert str(one.call("CLIENT", "REPLY", "PERHAPS")) == "ERR syntax error"
 
 
-def test_who_blocks_hears_that_what_it_has_read_has_changed(connect: list[Connection]) -> None:
+def test_a_client_that_blocks_hears_that_what_it_has_read_has_changed(connect: list[Connection]) -> None:
     tracking, other, _ = connect
     other.call("SET", "{here}seen", 1)
     tracking.call("HELLO", 3)
@@ -127,7 +127,7 @@ def test_keys_are_found_by_slot(connect: list[Connection]) -> None:
     assert one.call("PING") == b"PONG"
 
 
-def test_a_message_published_at_a_replica_reaches_everybody(cluster: RunningCluster) -> None:
+def test_a_message_published_at_a_replica_reaches_every_client(cluster: RunningCluster) -> None:
     nodes = cluster.launcher.node_ids()
     primary = cluster.primary()
     replica = next(node for node in nodes if node != primary)
@@ -154,7 +154,7 @@ def test_a_transaction_may_subscribe(connect: list[Connection], protocol: int) -
     assert one.read() == [b"message", b"{here}news", b"m"]
 
 
-def test_who_monitors_sees_commands_and_what_scripts_do(connect: list[Connection]) -> None:
+def test_a_client_that_monitors_sees_commands_and_what_scripts_do(connect: list[Connection]) -> None:
     monitor, other, _ = connect
     assert monitor.call("MONITOR") == b"OK"
     other.call("SET", "{here}k", 1)

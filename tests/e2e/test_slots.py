@@ -149,7 +149,7 @@ def test_slots_of_nodes_that_a_supervisor_started_move(make_cluster: MakeCluster
     assert azimuth(cluster, "slots", "move", "0-9", "--to", "0002")["moved"] == 10
 
 
-def test_nobody_waits_for_a_shard_that_cannot_take_slots(
+def test_no_client_waits_for_a_shard_that_cannot_take_slots(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slot_change, "FIND_S", 1e6)  # who waited for it would never come back

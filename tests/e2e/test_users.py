@@ -181,7 +181,7 @@ def test_acl_getuser_tells_what_the_cluster_knows(make_cluster: MakeCluster) -> 
             client.acl_getuser("app")
 
 
-def test_who_may_no_longer_hear_a_channel_is_sent_away(make_cluster: MakeCluster) -> None:
+def test_a_client_that_may_no_longer_hear_a_channel_is_sent_away(make_cluster: MakeCluster) -> None:
     """As Valkey does it: a subscriber that went on waiting would never learn why nothing comes."""
     cluster = make_cluster()
     rights = "+@all ~* &news* &other*"

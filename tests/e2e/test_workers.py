@@ -83,7 +83,7 @@ def test_every_kind_is_acknowledged_on_every_shard(logs: list[Path], via: int) -
     assert not any(op.final for op in acked)
 
 
-def test_the_raw_client_knows_who_answered(standing_cluster: RunningCluster, logs: list[Path]) -> None:
+def test_the_raw_client_knows_which_node_answered(standing_cluster: RunningCluster, logs: list[Path]) -> None:
     """Of everything that was acknowledged, but for what any node takes; the stock client does not say."""
     history, shards = read_log(logs[1:2])
     by = answered_by(logs[1:2])

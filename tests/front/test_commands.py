@@ -305,7 +305,7 @@ def test_each_command_is_classified_once_and_every_one_of_valkey_9_is(table: Com
     assert unknown == []
 
 
-def test_a_command_that_nobody_classified_is_refused() -> None:
+def test_a_command_that_no_table_classified_is_refused() -> None:
     entry = [b"frobnicate", 2, [b"write"], 1, 1, 1, [], [], [], []]
     spec = CommandTable.from_engine([entry]).lookup([b"FROBNICATE", b"k"])
     assert spec.disposition is Disposition.REFUSED

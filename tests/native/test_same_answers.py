@@ -125,7 +125,9 @@ def test_both_paths_say_the_same(seed: int, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_who_waits_for_a_lost_engine_hears_the_same(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_that_waits_for_a_lost_engine_hears_the_same(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rng = random.Random(seed)
     worlds = both_worlds(seed, monkeypatch)
     pairs = [Pair(worlds, number) for number in range(4)]

@@ -196,7 +196,7 @@ def test_a_command_that_python_has_not_got_yet_is_unread(middle: Middle) -> None
         assert not middle.core.has_unread(number)
 
 
-def test_who_waits_when_the_engine_goes_is_told_what_is_certain(middle: Middle) -> None:
+def test_a_client_that_waits_when_the_engine_goes_is_told_what_is_certain(middle: Middle) -> None:
     _, client = middle.connect()
     with closing(client):
         client.sendall(SET + SET)
@@ -252,7 +252,7 @@ def answer_lent(middle: Middle) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_replies_keep_their_order_whoever_answers(seed: int, middle: Middle) -> None:
+def test_replies_keep_their_order_whichever_part_answers(seed: int, middle: Middle) -> None:
     """Many clients, whose bytes come cut anywhere; commits come late, and the lease goes now and then."""
     rng = random.Random(seed)
     clients = [middle.connect()[1] for _ in range(20)]

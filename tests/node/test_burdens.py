@@ -75,7 +75,7 @@ def test_users_change_while_another_shard_hands_over() -> None:
     world.run_until(lambda: world.primary("0002").node.users.access.version == 1)
 
 
-def test_who_cannot_write_its_log_lets_another_lead() -> None:
+def test_a_member_that_cannot_write_its_log_lets_another_lead() -> None:
     world = World(seed=6)
     primary = world.primary()
     world.converge()
@@ -91,7 +91,7 @@ def test_who_cannot_write_its_log_lets_another_lead() -> None:
     assert log_bytes < 2 * (UNWRITTEN_BYTES_MAX + primary.node.settings.raft.cache_bytes_max)
 
 
-def test_a_drain_that_ends_late_leaves_nobody_in_doubt() -> None:
+def test_a_drain_that_ends_late_leaves_no_client_in_doubt() -> None:
     """The successor has been told, and is elected after the drain's limit."""
     world = World(seed=9)
     primary = world.primary()
@@ -118,7 +118,7 @@ def test_a_drain_that_ends_late_leaves_nobody_in_doubt() -> None:
     assert target.node.replica.serving is Serving.PRIMARY
 
 
-def test_a_failover_without_a_target_goes_to_one_who_answers() -> None:
+def test_a_failover_without_a_target_goes_to_a_member_that_answers() -> None:
     world = World(seed=2)
     primary = led_by(world, "0001-001")
     world.crash(NodeId("0001-002"))

@@ -450,7 +450,7 @@ def run_seed(seed: int) -> Chaos:
 
 
 @pytest.mark.parametrize("seed", seeds(5, 20))
-def test_nothing_acknowledged_is_lost_and_nobody_waits_for_ever(seed: int) -> None:
+def test_nothing_acknowledged_is_lost_and_no_client_waits_for_ever(seed: int) -> None:
     chaos = run_seed(seed)
     assert sum(op.acked for op in chaos.ops) > 30
 
@@ -459,7 +459,7 @@ def test_nothing_acknowledged_is_lost_and_nobody_waits_for_ever(seed: int) -> No
 def test_neither_does_a_plain_cluster_lose_any(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its clients are at all nodes, which pass on what they say."""
     monkeypatch.setattr(World, "plain", True)
-    test_nothing_acknowledged_is_lost_and_nobody_waits_for_ever(seed)
+    test_nothing_acknowledged_is_lost_and_no_client_waits_for_ever(seed)
 
 
 @pytest.mark.parametrize("seed", seeds(2, 20))

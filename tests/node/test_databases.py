@@ -139,7 +139,7 @@ def test_clients_stay_in_their_databases_when_the_leader_is_lost(
     assert blocked.replies[-1] == [b"list", b"seven"]
 
 
-def test_it_is_known_who_is_where(world: World, primary: Member, others: list[Member]) -> None:
+def test_it_is_known_which_node_is_where(world: World, primary: Member, others: list[Member]) -> None:
     one, two = selected(world, primary, 1), selected(world, others[0], 2)
     two.call("GET", "k")
     for client in (one, two):

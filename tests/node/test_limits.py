@@ -69,7 +69,7 @@ def test_a_number_of_ten_thousand_digits_is_refused_and_ends_nothing() -> None:
     assert client.call("PING") == b"PONG"
 
 
-def test_who_sends_half_a_command_and_no_more_has_to_go() -> None:
+def test_a_client_that_sends_half_a_command_and_no_more_has_to_go() -> None:
     world = World(seed=3)
     primary = world.primary()
     slow, idle, quiet = (world.client(primary) for _ in range(3))

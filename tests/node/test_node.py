@@ -184,7 +184,7 @@ def test_a_whole_cluster_that_restarts_has_no_replica_that_serves_an_empty_engin
     assert None not in values
 
 
-def test_planned_failover_loses_nothing_and_leaves_nobody_in_doubt() -> None:
+def test_planned_failover_loses_nothing_and_leaves_no_client_in_doubt() -> None:
     world = World(seed=5)
     primary = world.primary()
     client = world.client(primary)
@@ -251,7 +251,7 @@ def test_a_new_primary_of_the_first_shard_has_the_others_take_over_its_functions
     assert told == [(world.primary("0002").id, b"v1")]
 
 
-def test_who_has_older_news_of_members_asks_whoever_speaks_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_with_older_news_of_members_asks_the_sender(monkeypatch: pytest.MonkeyPatch) -> None:
     """It may know nobody by itself who is still there: seed 61069."""
     world = World(seed=4)
     world.primary()
@@ -270,7 +270,7 @@ def test_who_has_older_news_of_members_asks_whoever_speaks_to_it(monkeypatch: py
     world.run_until(lambda: hears.roster.versions() == ((ShardId("0001"), 9),), 100_000)
 
 
-def test_who_begins_anew_without_its_log_still_knows_the_newest_members() -> None:
+def test_a_member_that_begins_anew_without_its_log_still_knows_the_newest_members() -> None:
     """The snapshot that it is sent may name some who are gone."""
     world = World(seed=4)
     world.primary()
@@ -284,7 +284,7 @@ def test_who_begins_anew_without_its_log_still_knows_the_newest_members() -> Non
     assert node.raft.recollection.others() == [two.id, four.id]
 
 
-def test_nobody_is_sent_to_a_member_that_serves_no_clients() -> None:
+def test_no_client_is_sent_to_a_member_that_serves_no_clients() -> None:
     world = World(seed=3, shards=2, replicas=0)
     client = world.client(world.primary("0001"))
     second = world.primary("0002")
@@ -572,7 +572,7 @@ def test_a_slot_of_a_shard_that_is_not_known_yet_waits_until_it_is() -> None:
     assert text(client.replies[0]) == f"MOVED {slot} 127.0.0.1:7100"
 
 
-def test_who_has_left_its_shard_is_told_at_once() -> None:
+def test_a_member_that_has_left_its_shard_is_told_at_once() -> None:
     """Soon nobody will talk to it any more, so it must not be left to gossip."""
     world = World()
     primary = world.primary()

@@ -161,7 +161,7 @@ def test_every_command_gets_one_reply_in_its_turn(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(1, 4))
-def test_flipped_and_lost_bytes_harm_nobody_else(seed: int) -> None:
+def test_flipped_and_lost_bytes_harm_no_other_client(seed: int) -> None:
     world, member, witness = start(seed)
     rng = random.Random(seed)
     for number in range(120):

@@ -83,7 +83,7 @@ def test_messages_reach_subscribers_at_every_node(
     assert client.replies[-1] == [b"message", b"ch", b"m"]
 
 
-def test_who_waits_for_nothing_outlives_the_leader(
+def test_a_client_that_waits_for_nothing_outlives_the_leader(
     world: PlainWorld, client: Client, primary: Member, others: list[Member]
 ) -> None:
     """Whoever waits is disconnected: programs that know no cluster know no other sign of doubt."""
@@ -132,7 +132,7 @@ def test_without_a_leader_a_client_hears_that_it_may_come_again(
     assert isinstance(reply, hiredis.ReplyError) and str(reply).startswith("LOADING ")
 
 
-def test_a_planned_failover_leaves_nobody_in_doubt(
+def test_a_planned_failover_leaves_no_client_in_doubt(
     world: PlainWorld, client: Client, primary: Member, others: list[Member]
 ) -> None:
     clients = [client, world.client(others[1]), world.client(primary)]
@@ -196,7 +196,7 @@ def test_libraries_hear_that_it_is_no_cluster(client: Client) -> None:
         assert str(client.call(*words)) == "ERR This instance has cluster support disabled"
 
 
-def test_who_knows_the_error_for_doubt_hears_it_and_stays(
+def test_a_client_that_knows_the_error_for_doubt_hears_it_and_stays(
     world: PlainWorld, client: Client, primary: Member
 ) -> None:
     assert client.call("CLIENT", "CAPA", "indoubt") == b"OK"

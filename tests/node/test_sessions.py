@@ -89,7 +89,7 @@ def test_functions_may_be_changed_through_any_node(world: World, primary: Member
     )  # the model engine has no functions, and says so
 
 
-def test_who_is_expelled_hears_nothing_of_what_was_in_flight_afterwards(
+def test_a_client_that_is_expelled_hears_nothing_of_what_was_in_flight_afterwards(
     world: World, primary: Member, client: Client
 ) -> None:
     """Its connection may live on for a while, until it has taken what was written."""
@@ -156,7 +156,9 @@ def test_a_transaction_of_too_many_commands_is_refused_whole(
     assert client.call("GET", "n") == b"3"
 
 
-def test_who_has_closed_its_side_takes_no_jobs(world: World, primary: Member, client: Client) -> None:
+def test_a_client_that_has_closed_its_side_takes_no_jobs(
+    world: World, primary: Member, client: Client
+) -> None:
     client.session.receive(pack(("SET", "a", 1), ("BLPOP", "q", 0)))
     assert client.session.end_of_input(), "the reply to SET may still be wanted"
     world.run(5 * SECOND)
@@ -167,7 +169,7 @@ def test_who_has_closed_its_side_takes_no_jobs(world: World, primary: Member, cl
     assert other.call("LRANGE", "q", 0, -1) == [b"job"]
 
 
-def test_who_speaks_to_a_node_that_is_about_to_end_gets_its_reply_and_the_end(
+def test_a_client_that_speaks_to_a_node_that_is_about_to_end_gets_its_reply_and_the_end(
     world: World, primary: Member, replica: Member
 ) -> None:
     """Both at once, so that nothing more is said to a node that will not answer."""
@@ -187,14 +189,14 @@ def test_who_speaks_to_a_node_that_is_about_to_end_gets_its_reply_and_the_end(
     assert queues.closed
 
 
-def test_who_leaves_during_a_pause_is_gone(world: World, primary: Member, client: Client) -> None:
+def test_a_client_that_leaves_during_a_pause_is_gone(world: World, primary: Member, client: Client) -> None:
     assert client.call("CLIENT", "PAUSE", 3_600_000) == b"OK"
     waiting = world.client(primary)
     waiting.send("GET", "a")
     assert not waiting.session.end_of_input()
 
 
-def test_a_longer_pause_is_one_for_those_who_wait_already(
+def test_a_longer_pause_is_one_for_clients_that_wait_already(
     world: World, primary: Member, client: Client
 ) -> None:
     other = world.client(primary)
@@ -257,7 +259,9 @@ def test_inside_a_transaction_a_client_is_known_by_the_id_that_we_gave_it(
     assert client.replies == [None]
 
 
-def test_who_had_no_subscription_left_may_subscribe_to_another_engine(world: World, replica: Member) -> None:
+def test_a_client_that_had_no_subscription_left_may_subscribe_to_another_engine(
+    world: World, replica: Member
+) -> None:
     listener = world.client(replica)
     assert listener.call("SUBSCRIBE", "ch") == [b"subscribe", b"ch", 1]
     assert listener.call("UNSUBSCRIBE", "ch") == [b"unsubscribe", b"ch", 0]
@@ -267,7 +271,7 @@ def test_who_had_no_subscription_left_may_subscribe_to_another_engine(world: Wor
     assert listener.call("SUBSCRIBE", "ch") == [b"subscribe", b"ch", 1]
 
 
-def test_when_names_begin_to_matter_everybody_has_to_say_theirs(
+def test_when_names_begin_to_matter_every_client_has_to_say_theirs(
     world: World, primary: Member, client: Client
 ) -> None:
     """Their connections to the engine have the rights of before."""
@@ -278,7 +282,7 @@ def test_when_names_begin_to_matter_everybody_has_to_say_theirs(
     assert client.closed
 
 
-def test_who_does_not_take_its_last_replies_is_cut_off(world: World, client: Client) -> None:
+def test_a_client_that_does_not_take_its_last_replies_is_cut_off(world: World, client: Client) -> None:
     aborted = []
     client.abort = lambda: aborted.append(True)  # type: ignore[method-assign]
     client.session.disconnect()
@@ -361,7 +365,7 @@ def test_a_subscription_that_is_lost_is_one_error(world: World, primary: Member,
     assert client.replies[-1] == b"mine"
 
 
-def test_who_logs_in_as_another_hears_what_the_other_may_hear(
+def test_a_client_that_logs_in_as_another_hears_what_the_other_may_hear(
     world: World, primary: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     names: dict[ModelLane, bytes] = {}
@@ -469,7 +473,7 @@ def test_info_tells_the_shards_replicas(world: World, primary: Member, replica: 
     assert replica.node.clients.replication().primary == (primary.node.spec.host, primary.node.spec.port)
 
 
-def test_where_others_can_reach_it_nobody_comes_in_without_being_a_user(
+def test_where_others_can_reach_it_no_client_comes_in_without_being_a_user(
     world: World, primary: Member
 ) -> None:
     """A node that listens beyond this machine. Until somebody makes a user it serves no one."""
@@ -618,7 +622,7 @@ def test_a_login_by_token_ends_after_twelve_hours_and_is_none_of_a_transactions(
     world.run_until(lambda: client.closed)
 
 
-def test_idle_clients_are_disconnected_but_not_those_who_listen(
+def test_idle_clients_are_disconnected_but_not_clients_that_listen(
     world: World, client: Client, primary: Member
 ) -> None:
     listener, blocked, busy = (world.client(primary) for _ in range(3))
@@ -707,7 +711,9 @@ def test_a_ping_tells_whether_commands_are_executed(primary: Member, client: Cli
     assert client.call("PING", "x") == b"x"
 
 
-def test_who_monitors_hears_of_a_transaction_when_it_is_executed(world: World, primary: Member) -> None:
+def test_a_client_that_monitors_hears_of_a_transaction_when_it_is_executed(
+    world: World, primary: Member
+) -> None:
     client, listener = world.client(primary), world.client(primary)
     listener.call("MONITOR")
     for words in (("MULTI",), ("SET", "a", 1), ("DISCARD",), ("MULTI",), ("SET", "b", 1), ("EXEC",)):
@@ -750,7 +756,9 @@ def test_a_transaction_of_scripts_that_only_read_is_not_held_back_by_a_pause_of_
     assert len(client.call("EXEC")) == 1
 
 
-def test_who_is_held_back_by_a_pause_counts_as_blocked(world: World, primary: Member, client: Client) -> None:
+def test_a_client_that_is_held_back_by_a_pause_counts_as_blocked(
+    world: World, primary: Member, client: Client
+) -> None:
     held = world.client(primary)
     client.call("CLIENT", "PAUSE", 60_000, "WRITE")
     before = held.session.usage().commands

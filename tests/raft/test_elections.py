@@ -127,7 +127,7 @@ def test_a_candidate_that_got_no_answer_waits_longer_the_next_time() -> None:
     assert peer.role() == "leader"
 
 
-def test_who_has_not_voted_is_asked_again() -> None:
+def test_a_member_that_has_not_voted_is_asked_again() -> None:
     """A request or its answer may be lost, and the next campaign would be an election timeout away."""
     peer = Peer(rng=FixedRng(150))
     peer.pass_time(150)

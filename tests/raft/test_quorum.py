@@ -67,6 +67,6 @@ def test_quorums_of_a_joint_membership_meet_those_of_both_halves(
         assert all(one & other for one in joint for other in quorums(Membership(half)))
 
 
-def test_nobody_voting_is_refused() -> None:
+def test_a_membership_without_voters_is_refused() -> None:
     with pytest.raises(ValueError, match="at least one voter"):
         Quorum(Membership(frozenset(), learners=frozenset(IDS)))

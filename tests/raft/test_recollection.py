@@ -89,7 +89,7 @@ def test_while_it_recovers_it_neither_votes_nor_campaigns() -> None:
     assert not cluster.node(C).recovering
 
 
-def test_a_leader_that_was_replaced_finds_no_majority_in_one_who_has_forgotten() -> None:
+def test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgotten() -> None:
     """2 and 3 have committed in a newer term; then 2 is down, 3 has lost its disk, and 1 believes itself
     leader still."""
     cluster = make_cluster()
@@ -221,7 +221,7 @@ def make_replaced() -> Cluster:
     return cluster
 
 
-def test_whoever_was_replaced_meanwhile_need_not_be_asked() -> None:
+def test_a_member_that_was_replaced_meanwhile_need_not_be_asked() -> None:
     cluster = make_replaced()
     cluster.crash(C)
     cluster.wipe(B)
@@ -230,7 +230,7 @@ def test_whoever_was_replaced_meanwhile_need_not_be_asked() -> None:
     assert not cluster.node(B).recovering
 
 
-def test_a_leader_that_was_replaced_finds_no_majority_in_one_who_has_forgotten_whom_to_ask() -> None:
+def test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgotten_whom_to_ask() -> None:
     """1 and 4 have committed in a newer term than 2 leads in. Then 4 is down and 1 has lost its disk. 2 and
     3, whom 1 would ask, know nothing of that term, but 2 knows of 4."""
     cluster = make_replaced()
@@ -258,7 +258,7 @@ def test_a_leader_that_was_replaced_finds_no_majority_in_one_who_has_forgotten_w
     assert kept == [b"new"] * 3
 
 
-def test_who_must_be_asked_follows_the_newest_membership() -> None:
+def test_which_node_must_be_asked_follows_the_newest_membership() -> None:
     recollection = Recollection(C, 7, Membership(frozenset({A, B, C})))
     assert recollection.others() == [A, B]
     old = RecallAnswer(

@@ -37,7 +37,7 @@ async def test_silent_connections_take_no_more_than_their_share() -> None:
         door.close()
 
 
-async def test_who_is_not_admitted_is_not_listened_to() -> None:
+async def test_a_client_that_is_not_admitted_is_not_listened_to() -> None:
     listening = socket.create_server(("127.0.0.1", 0))
     made: list[asyncio.Protocol] = []
 

@@ -50,7 +50,9 @@ def test_a_large_file_is_given_back_in_pieces(tmp_path: Path, gone: list[int]) -
     directory.close()
 
 
-def test_who_has_it_open_or_under_another_name_keeps_it_whole(tmp_path: Path, gone: list[int]) -> None:
+def test_a_process_that_has_it_open_or_under_another_name_keeps_it_whole(
+    tmp_path: Path, gone: list[int]
+) -> None:
     directory = RealDirectory(tmp_path / "d")
     with large_file(tmp_path / "d" / "a").open("rb") as reader:
         directory.unlink("a")

@@ -67,7 +67,7 @@ def test_a_token_for_anything_else_is_refused(changed: dict[str, str]) -> None:
     assert not verified(token(**changed))
 
 
-def test_a_key_logs_in_only_its_users_and_nonsense_nobody() -> None:
+def test_a_key_logs_in_only_its_users_and_nonsense_no_user() -> None:
     assert not verified(token(key="AKONLY", secret="other", user="admin"), user="admin")
     good = token()
     for nonsense in (
@@ -83,7 +83,7 @@ def test_a_key_logs_in_only_its_users_and_nonsense_nobody() -> None:
         assert not verified(nonsense)
 
 
-def test_a_file_of_keys_that_is_half_copied_lets_nobody_in_and_ends_no_node(tmp_path: Path) -> None:
+def test_a_file_of_keys_that_is_half_copied_lets_no_client_in_and_ends_no_node(tmp_path: Path) -> None:
     file = iam_keys.KeyFile(tmp_path)
     (tmp_path / iam_keys.NAME).write_text('{"AKID": {"sec')
     assert file.keys() == {}

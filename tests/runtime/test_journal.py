@@ -502,7 +502,7 @@ def test_what_is_written_again_at_the_same_place_has_another_nonce() -> None:
         sealer.open(72, first)
 
 
-def test_who_is_lent_the_log_writes_no_zeros_over_it() -> None:
+def test_a_borrower_that_is_lent_the_log_writes_no_zeros_over_it() -> None:
     """A batch that is larger than what was zeroed ahead may end in the segment's last page."""
     disk = MemoryDisk()
     journal = Journal.open(disk, IDENTITY, 3 << 20, keys=KEYS)

@@ -56,5 +56,5 @@ def test_a_replica_waits_only_for_clients_that_are_at_work() -> None:
     assert Ending(leads=False, successors=0, commands=3).leave(is_asked=False).commands_left == 3
 
 
-def test_where_nobody_could_take_over_a_primary_goes_at_once() -> None:
+def test_where_no_node_could_take_over_a_primary_goes_at_once() -> None:
     assert Ending(leads=True, successors=0, commands=3).leave(is_asked=True).commands_left == 3

@@ -77,7 +77,7 @@ def test_no_more_is_sent_than_the_other_side_gives_credit_for() -> None:
     assert called.receive(caller.take()) == [b"one more"]
 
 
-def test_whoever_ends_says_why_and_the_other_side_hears_it() -> None:
+def test_a_peer_that_ends_says_why_and_the_other_side_hears_it() -> None:
     caller, called = pair()
     called.end(module.FAILED_PRECONDITION, "näh: 100 % wrong\n")
     caller.receive(called.take())
@@ -113,7 +113,7 @@ def test_a_message_is_refused_from_its_length_on() -> None:
         struct.pack(">HBBBL", 0xFF, 0xFF, 1, 0, 1),
     ],
 )
-def test_whoever_breaks_the_rules_is_told_and_heard_no_more(data: bytes) -> None:
+def test_a_peer_that_breaks_the_rules_is_told_and_heard_no_more(data: bytes) -> None:
     _, called = pair()
     assert called.receive(data + frame(0, 0, 1, bytes(5))) == []
     assert called.ended is not None and called.ended.code == module.INTERNAL

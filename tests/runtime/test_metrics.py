@@ -185,7 +185,7 @@ def test_a_machine_counts_once() -> None:
     assert values["CPUUtilization", ""] == 75
 
 
-def test_who_lags_is_a_replica_and_the_slowest_counts() -> None:
+def test_a_member_that_lags_is_a_replica_and_the_slowest_counts() -> None:
     now = {FIRST: look(), SECOND: look(role="replica", lag_s=3.0), THIRD: look(role="rebuilding", lag_s=9.0)}
     values = measured({}, now)
     assert ("ReplicationLag", FIRST) not in values

@@ -14,7 +14,7 @@ def test_networks_are_taken_as_people_write_them() -> None:
             checked_network(wrong)
 
 
-def test_only_who_is_named_may_connect_and_this_machine() -> None:
+def test_only_a_client_that_is_named_may_connect_and_this_machine() -> None:
     some = Admitted(("10.1.0.0/16", "2001:db8::/32"))
     assert all(host in some for host in ("10.1.255.1", "::ffff:10.1.0.1", "2001:db8::1", "127.0.0.1", "::1"))
     assert not any(

@@ -297,7 +297,7 @@ def test_the_wrong_cluster_version_or_node_is_refused_with_one_line(
     run(test)
 
 
-def test_who_was_away_and_who_came_meanwhile_find_each_other() -> None:
+def test_a_returning_member_and_a_new_one_find_each_other() -> None:
     """The smaller id dials, and it does not know the other one."""
     comes = NodeId("0001-004")
 
@@ -440,7 +440,7 @@ def test_a_queue_is_bounded_by_count_and_by_bytes_but_takes_one_large_message() 
     run(test)
 
 
-def test_sending_to_nobody_is_counted_and_harmless() -> None:
+def test_sending_to_an_unknown_peer_is_counted_and_harmless() -> None:
     async def test() -> None:
         a = Peer(A, two_ports())
         a.transport.send(B, word(1))
@@ -451,7 +451,7 @@ def test_sending_to_nobody_is_counted_and_harmless() -> None:
     run(test)
 
 
-def test_who_connects_and_says_nothing_takes_no_more_than_a_few_descriptors(
+def test_a_peer_that_connects_and_says_nothing_takes_no_more_than_a_few_descriptors(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "CONNECTIONS_BESIDE", 3)

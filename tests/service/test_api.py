@@ -130,7 +130,7 @@ def test_a_request_that_cannot_be_met_leaves_nothing(client: Any, changes: dict[
     assert client.describe_clusters()["Clusters"] == []
 
 
-def test_a_list_comes_in_pages_and_misses_nobody_when_one_goes(client: Any) -> None:
+def test_a_list_comes_in_pages_and_misses_no_item_when_one_goes(client: Any) -> None:
     names = [f"group-{number:02}" for number in range(25)]
     for name in reversed(names):
         client.create_parameter_group(ParameterGroupName=name, Family="memorydb_valkey7")

@@ -82,7 +82,7 @@ def test_long_work_says_who_wanted_it_also_after_a_restart(
     assert (line["what"], line["by"], line["address"]) == ("balance", "console", "127.0.0.1")
 
 
-def test_who_was_not_let_in_is_noted(idle_service: Service) -> None:
+def test_a_client_that_was_not_let_in_is_noted(idle_service: Service) -> None:
     name, key = iam_keys.make("eu-west-1", ())
     iam_keys.save(idle_service.root, {name: key})
     login = base64.b64encode(f"alice\n:{PASSWORD}".encode()).decode()

@@ -70,7 +70,7 @@ def kill_and_heal(page: Page, az: str) -> None:
 
 
 @pytest.mark.story
-def test_whoever_kills_a_zone_sees_that_nothing_is_lost(root: Path) -> None:
+def test_a_user_who_kills_a_zone_sees_that_nothing_is_lost(root: Path) -> None:
     with served(root) as url, chromium() as browser, opened(browser, url) as page:
         make_cluster(page, "shop", shards=1)
         primary = page.locator(".place:has(.node[data-role=primary])").get_attribute("data-az")

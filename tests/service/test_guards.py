@@ -55,7 +55,7 @@ def test_a_call_that_is_not_signed_is_refused(idle_service: Service, authorizati
         assert ask(url, "POST", "/", authorization=authorization, **CALL) == 403
 
 
-def test_beyond_loopback_everybody_logs_in(idle_service: Service) -> None:
+def test_beyond_loopback_every_client_logs_in(idle_service: Service) -> None:
     entry: dict[str, Any] = {"password_sha256": hashlib.sha256(b"let me in").hexdigest()}
     with serving(idle_service, **entry) as url:
         right, wrong = (base64.b64encode(f"any:{each}".encode()).decode() for each in ("let me in", "no"))

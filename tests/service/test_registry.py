@@ -56,7 +56,7 @@ def test_work_that_fails_says_why_and_the_next_is_done(root: Path, monkeypatch: 
     service.close()
 
 
-def test_of_two_who_want_one_name_one_gets_it(idle_service: Service) -> None:
+def test_of_two_commands_that_want_one_name_one_gets_it(idle_service: Service) -> None:
     got: list[str] = []
 
     def create() -> None:

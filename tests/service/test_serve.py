@@ -44,7 +44,7 @@ def test_clusters_listen_where_clients_of_other_machines_find_them() -> None:
         host_of_clusters("0.0.0.0", ())
 
 
-def test_whoever_has_read_the_address_may_end_it(tmp_path: Path) -> None:
+def test_a_process_that_has_read_the_address_may_end_it(tmp_path: Path) -> None:
     command = [sys.executable, "-P", "-m", "azimuth", "serve", "--port", "0", "--root", str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None and server.stderr is not None

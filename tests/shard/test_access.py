@@ -25,7 +25,7 @@ ONE_BOB = changed(("user create", BOB))
 TWO = changed(("user create", ANN), ("user create", BOB), ("acl create", {"name": "team", "users": ["ann"]}))
 
 
-def test_nobody_needs_a_name_until_there_is_a_user() -> None:
+def test_no_client_needs_a_name_until_there_is_a_user() -> None:
     assert Access().is_open
     access = changed(("user create", ANN))
     assert not access.is_open
@@ -39,7 +39,7 @@ def test_the_same_again_is_no_error_and_no_new_version() -> None:
     assert TWO.version == 3
 
 
-def test_an_acl_admits_those_on_it_and_open_access_everybody() -> None:
+def test_an_acl_admits_those_on_it_and_open_access_every_client() -> None:
     team = changed(("acl apply", {"name": "team"}), access=TWO)
     assert list(team.admitted()) == ["ann"]
     assert changed(("acl apply", {"name": OPEN_ACCESS}), access=team).is_open
@@ -78,7 +78,7 @@ def test_what_is_wrong_is_refused_in_one_line(action: str, fields: dict[str, Any
     assert "hunter2" not in str(refused.value)
 
 
-def test_the_last_who_is_admitted_cannot_be_deleted() -> None:
+def test_the_last_admitted_user_cannot_be_deleted() -> None:
     """Otherwise the cluster would suddenly be open, or closed for good."""
     one = changed(("user delete", {"name": "bob"}), access=TWO)
     team = changed(("acl apply", {"name": "team"}), access=TWO)
@@ -114,7 +114,7 @@ def test_an_access_string_may_begin_as_memorydbs_do(said: str, kept: str) -> Non
     assert changed(("user create", {**ANN, "rules": said}), access=ONE_BOB).users["ann"].access == kept
 
 
-def test_who_is_off_is_there_and_cannot_log_in() -> None:
+def test_a_user_that_is_off_is_there_and_cannot_log_in() -> None:
     access = changed(("user update", {"name": "ann", "rules": "off ~* +@all"}), access=TWO)
     assert (list(access.listed()), list(access.admitted())) == (["ann", "bob"], ["bob"])
     with pytest.raises(ConfigError, match="no user could log in"):

@@ -43,7 +43,7 @@ def stage() -> Stage:
     return Stage(strays, removed)
 
 
-def test_who_wrote_elsewhere_is_told_so_and_nobody_else(stage: Stage) -> None:
+def test_only_the_client_that_wrote_elsewhere_is_told_so(stage: Stage) -> None:
     before, one = stage.execute([b"SET", b"ours", b"1"])
     guilty, two = stage.execute([b"SET", b"ours", b"1"], [b"SET", b"theirs", b"1"], [b"INCR", b"theirs"])
     after, three = stage.execute([b"SET", b"ours", b"2"])
@@ -74,7 +74,7 @@ def test_a_script_waits_for_its_own_entry(stage: Stage) -> None:
     assert guilty.refusal and stage.removed == [b"theirs"]
 
 
-def test_who_has_been_answered_is_forgotten(stage: Stage) -> None:
+def test_a_client_that_has_been_answered_is_forgotten(stage: Stage) -> None:
     guilty, data = stage.execute([b"SET", b"theirs", b"1"])
     stage.strays.forget()
     stage.commit(data)

@@ -270,7 +270,7 @@ def test_a_new_sequencer_finishes_what_was_half_done_and_is_silent_then() -> Non
     assert [node.executed for node in world.nodes.values()] == executed
 
 
-def test_who_has_the_same_functions_already_writes_nothing() -> None:
+def test_a_shard_that_has_the_same_functions_already_writes_nothing() -> None:
     """A failover of the first shard is no reason for an entry in every other shard's log."""
     world = World()
     first, *others = world.nodes.values()
@@ -345,7 +345,7 @@ def test_a_shard_that_comes_while_a_change_is_refused_gets_the_functions() -> No
     assert world.libraries() == [b"v1"] * 3
 
 
-def test_who_is_not_the_sequencer_any_more_is_not_followed() -> None:
+def test_a_shard_that_is_not_the_sequencer_any_more_is_not_followed() -> None:
     """The shard's primary is new, and does not know which change its predecessor has followed."""
     world = World()
     second = world.nodes[SHARDS[1]]
@@ -356,7 +356,7 @@ def test_who_is_not_the_sequencer_any_more_is_not_followed() -> None:
     assert second.library == b"v2"
 
 
-def test_a_cluster_of_one_shard_has_nobody_to_tell() -> None:
+def test_a_cluster_of_one_shard_has_no_peer_to_tell() -> None:
     world = World()
     only = world.nodes[SHARDS[0]]
     only.functions = ClusterFunctions(only, SHARDS[:1], SHARDS[0], 0)

@@ -525,7 +525,7 @@ def test_two_followers_at_once() -> None:
     bench.until_received()
 
 
-def test_what_nobody_needs_any_more_is_dropped_with_its_file() -> None:
+def test_what_is_no_longer_needed_is_dropped_with_its_file() -> None:
     bench = Bench()
     bench.offer()
     bench.until_position(20_000)
@@ -558,7 +558,7 @@ def test_whatever_it_is_asked_for_a_sender_gives_little_or_nothing(fetch: Snapsh
     assert bench.leader.troubles == 0
 
 
-def test_an_offer_of_somebody_else_or_none_at_all_is_refused() -> None:
+def test_a_foreign_or_invalid_offer_is_refused() -> None:
     offer = SnapshotOffer(Term(1), SNAPSHOT.encode())
     assert decoded_offer(offer, CLUSTER, SHARD, NullLog()) == SNAPSHOT
     assert decoded_offer(offer, "c2", SHARD, NullLog()) is None

@@ -119,7 +119,7 @@ def test_the_newest_record_wins_and_our_own_log_before_it() -> None:
     assert not roster.was_removed
 
 
-def test_who_is_in_no_record_any_more_was_removed_and_is_hidden() -> None:
+def test_a_member_that_is_in_no_record_any_more_was_removed_and_is_hidden() -> None:
     roster = Roster(topology(), THREE, NullLog())
     roster.hear(record("0001", 9, *NODES[:2], FOUR))
     assert roster.was_removed
@@ -152,7 +152,7 @@ def test_records_that_contradict_each_other_wait_for_a_newer_one() -> None:
     assert ids(roster, "0001") == [ONE, "0001-004"]
 
 
-def test_a_member_that_began_with_a_description_of_who_is_to_come_takes_it_in() -> None:
+def test_a_member_that_began_with_a_description_of_a_member_that_is_to_come_takes_it_in() -> None:
     """The command was interrupted before the leader had heard of the newcomer, and all were started again."""
     described = topology().with_nodes(ShardId("0001"), [*NODES, replace(FOUR, joining=True)])
     members = Roster(described, ONE, NullLog()).members(NOW)
@@ -160,7 +160,7 @@ def test_a_member_that_began_with_a_description_of_who_is_to_come_takes_it_in() 
     assert step(members=members).waits_for == "0001-004 to begin"
 
 
-def test_who_has_taken_one_place_does_not_take_another() -> None:
+def test_a_member_that_has_taken_one_place_does_not_take_another() -> None:
     """The same command goes on with a change that was interrupted. Another must not use its newcomer."""
     nodes = [*NODES[:2], FOUR]
     voters = frozenset(node.id for node in nodes)

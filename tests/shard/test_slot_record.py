@@ -37,7 +37,7 @@ def moved(moves: Moves) -> tuple[Ownership, dict[int, Since]]:
 
 
 @given(MOVES, MOVES)
-def test_two_who_know_different_moves_agree_on_the_newest(ours: Moves, theirs: Moves) -> None:
+def test_two_nodes_that_know_different_moves_agree_on_the_newest(ours: Moves, theirs: Moves) -> None:
     (a, a_twin), (b, b_twin) = moved(ours), moved(theirs)
     both = a.merged(b)
     for slot in range(45):

@@ -242,7 +242,7 @@ def test_data_that_are_missing_or_of_another_size_are_put_aside() -> None:
     assert disk.list() == [NEW.name + ".json.bad", NEW.name + ".rdb.bad"]  # the last one only
 
 
-def test_the_parts_of_a_transfer_that_nobody_needs_any_more_are_removed() -> None:
+def test_the_parts_of_an_obsolete_transfer_are_removed() -> None:
     disk = with_two()
     for index in (15, 20, 30):
         disk.put(f"snapshot-{index:012d}.part", b"x")
@@ -330,7 +330,7 @@ def test_all_rotten_and_the_whole_log_is_there() -> None:
 
 
 @pytest.mark.parametrize("changed", [{"cluster_id": "c2"}, {"shard": "0002"}])
-def test_a_snapshot_of_somebody_else_is_never_used(changed: dict[str, Any]) -> None:
+def test_a_foreign_snapshot_is_never_used(changed: dict[str, Any]) -> None:
     world, disk = new_disk()
     make(disk, OLD)
     make(disk, snapshot_of(20, **changed))

@@ -248,7 +248,7 @@ def test_a_cut_off_leader_serves_its_local_copy_for_half_a_minute() -> None:
 # -- power ---------------------------------------------------------------------------------------------
 
 
-def test_an_acknowledged_write_is_in_nobodys_disk() -> None:
+def test_an_acknowledged_write_is_on_no_disk() -> None:
     """`FileJournal.add` writes through a mapping; `ResizableFile.flush` (msync) is called from `_destroy`
     only."""
     bench = Bench()

@@ -327,7 +327,7 @@ def test_what_is_no_snapshot_is_neither_listed_nor_deleted(
     assert {each.key for each in place.list("")} > keys
 
 
-def test_a_name_that_is_taken_is_refused_before_anybody_works(
+def test_a_name_that_is_taken_is_refused_before_any_node_works(
     launcher: Launcher, nodes: FakeNodes, place: SnapshotRepository
 ) -> None:
     made = create_set(place, "one", launcher, nodes, no_report, NOW)

@@ -112,7 +112,7 @@ def test_what_was_altered_or_has_another_key_is_refused_in_one_line(
     assert "\n" not in str(told.value)
 
 
-def test_who_has_the_data_in_memory_leaves_no_core_dump(tmp_path: Path) -> None:
+def test_a_process_that_has_the_data_in_memory_leaves_no_core_dump(tmp_path: Path) -> None:
     """Engines that a restore starts inherit that."""
     limits = resource.getrlimit(resource.RLIMIT_CORE)
     _, key = make_key(f"file:{_key_file(tmp_path)}")

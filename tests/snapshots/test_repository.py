@@ -211,7 +211,7 @@ def test_a_conflict_in_a_bucket_means_again(bucket: str, monkeypatch: pytest.Mon
     assert place.read("a/manifest.json") == b"one"
 
 
-def test_an_upload_that_nobody_finishes_is_seen_and_ended(bucket: str) -> None:
+def test_an_upload_that_no_command_finishes_is_seen_and_ended(bucket: str) -> None:
     import boto3
 
     client, place = boto3.client("s3"), open_repository(f"s3://{bucket}/some")

@@ -116,7 +116,7 @@ def asked_too_early(stage: Stage) -> None:
 
 def replaced_leader() -> list[str]:
     """A leader that was replaced and does not know it finds no majority in who has forgotten."""
-    story = test_recollection.test_a_leader_that_was_replaced_finds_no_majority_in_one_who_has_forgotten
+    story = test_recollection.test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgotten
     return attempt(story)
 
 

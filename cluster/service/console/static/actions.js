@@ -19,7 +19,7 @@ export class Actions {
     const lives = !["down", "paused"].includes(zone.state);
     return [
       lives && { label: "Kill", hint: "SIGKILL to all its processes", run: strike("kill"), danger: true },
-      lives && { label: "Pause", hint: "SIGSTOP: connections stay open, nobody answers", run: strike("pause") },
+      lives && { label: "Pause", hint: "SIGSTOP: connections stay open, but get no answer", run: strike("pause") },
       lives && zone.state !== "isolated" && { label: "Isolate", hint: "cut its links to the other zones", run: strike("isolate") },
       lives && { label: "Drain", hint: "for maintenance, without an error for clients", run: () => this.work("drain", { az: zone.id }) },
       zone.state === "isolated" && { label: "Heal", hint: "mend its links", run: strike("heal") },
@@ -35,7 +35,7 @@ export class Actions {
     await busy(button, () => post(at(this.name, "fault"), { what, az: zone.id }));
   }
 
-  /** Which shards could not elect anybody without this zone? Then a click alone is not enough. */
+  /** Which shards could not elect a leader without this zone? Then a click alone is not enough. */
   async confirmLoss(what, zone) {
     const stopped = this.cluster.shards.filter((shard) => {
       const serving = shard.nodes.filter((node) => node.az !== zone.id && ["primary", "replica", "journal"].includes(node.role));

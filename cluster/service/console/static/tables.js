@@ -109,8 +109,8 @@ export class Tables {
       this.button("Change", () => ({ title: `Change ${user.name}`, yes: "Change", fields: fields(user), send: (values) => post(at(this.name, "users/update"), { name: user.name, ...values }) })),
       this.button("Delete", () => ({ title: `Delete ${user.name}?`, text: "Open connections of this user are closed.", yes: "Delete", danger: true, send: () => post(at(this.name, "users/delete"), { name: user.name }) }), { class: "quiet" }))]);
     return [
-      h("div", { class: "table-head" }, h("p", { class: "note" }, isOpen ? "Nobody has to log in." : `In force: ${acl}.`), add),
-      rows.length ? table(["User", "Rights", "Passwords", "Can log in", ""], rows) : empty("No users: whoever reaches a port may do everything."),
+      h("div", { class: "table-head" }, h("p", { class: "note" }, isOpen ? "No login is required." : `In force: ${acl}.`), add),
+      rows.length ? table(["User", "Rights", "Passwords", "Can log in", ""], rows) : empty("No users: every client has all rights."),
     ];
   }
 
