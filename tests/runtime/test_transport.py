@@ -5,7 +5,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
@@ -14,6 +14,7 @@ import uvloop
 from grpc import aio
 
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.live.bench.peers import free_ports
 from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind, TimeoutNow
 from azimuth.cluster.runtime import transport as module
 from azimuth.cluster.runtime.codec import Hello, decode_frame, encode_frame, encode_hello, encode_message
@@ -61,25 +62,9 @@ class Peer:
         self.got += [(peer, message) for message in messages]
 
 
-def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    async def with_deadline() -> None:
-        async with asyncio.timeout(60):
-            await test()
-
-    asyncio.run(with_deadline())
-
-
 async def until(condition: Callable[[], bool]) -> None:
     while not condition():  # noqa: ASYNC110 - the conditions are other objects' plain state
         await asyncio.sleep(0.002)
-
-
-def free_ports(count: int) -> list[int]:
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [one.getsockname()[1] for one in sockets]
-    for one in sockets:
-        one.close()
-    return ports
 
 
 def two_ports() -> dict[NodeId, int]:
@@ -109,19 +94,16 @@ def big(size: int) -> AppendEntries:
     return AppendEntries(Term(1), Index(0), Term(0), (entry,), Index(0), 1)
 
 
-def test_messages_arrive_in_order_both_ways_and_share_frames() -> None:
-    async def test() -> None:
-        async with pair() as (a, b):
-            for n in range(500):
-                a.transport.send(B, word(n))
-                b.transport.send(A, word(1000 + n))
-            await until(lambda: len(a.got) == len(b.got) == 500)
-            assert b.got == [(A, word(n)) for n in range(500)]
-            assert a.got == [(B, word(1000 + n)) for n in range(500)]
-            assert a.transport.counters["frames_sent"] < 10
-            assert b.transport.counters["messages_received"] == 500
-
-    run(test)
+async def test_messages_arrive_in_order_both_ways_and_share_frames() -> None:
+    async with pair() as (a, b):
+        for n in range(500):
+            a.transport.send(B, word(n))
+            b.transport.send(A, word(1000 + n))
+        await until(lambda: len(a.got) == len(b.got) == 500)
+        assert b.got == [(A, word(n)) for n in range(500)]
+        assert a.got == [(B, word(1000 + n)) for n in range(500)]
+        assert a.transport.counters["frames_sent"] < 10
+        assert b.transport.counters["messages_received"] == 500
 
 
 def test_a_request_for_grace_leaves_in_the_same_turn_and_the_end_of_a_link_is_told() -> None:
@@ -139,69 +121,57 @@ def test_a_request_for_grace_leaves_in_the_same_turn_and_the_end_of_a_link_is_to
     uvloop.run(asyncio.wait_for(test(), 60))  # as in a node: it has to write at once, too
 
 
-def test_a_large_entry_is_neither_copied_nor_dropped_behind_a_small_message() -> None:
-    async def test() -> None:
-        async with pair() as (a, b):
-            large = big(2 * module.QUEUE_BYTES_MAX)
-            a.transport.send(B, word(1))
-            a.transport.send(B, large)
-            _, pieces = a.transport._links[B].queued[-1]
-            assert pieces[-1] is large.entries[0].payload
-            await until(lambda: b.got == [(A, word(1)), (A, large)])
-
-    run(test)
+async def test_a_large_entry_is_neither_copied_nor_dropped_behind_a_small_message() -> None:
+    async with pair() as (a, b):
+        large = big(2 * module.QUEUE_BYTES_MAX)
+        a.transport.send(B, word(1))
+        a.transport.send(B, large)
+        _, pieces = a.transport._links[B].queued[-1]
+        assert pieces[-1] is large.entries[0].payload
+        await until(lambda: b.got == [(A, word(1)), (A, large)])
 
 
-def test_messages_of_the_largest_entries_arrive() -> None:
-    async def test() -> None:
-        async with pair() as (a, b):
-            a.transport.send(B, big(64 << 20))
-            a.transport.send(B, word(1))
-            await until(lambda: len(b.got) >= 1)
-            assert b.got[0][1] == big(64 << 20)
-            a.transport.send(B, word(2))
-            await until(lambda: b.got[-1][1] == word(2))
-
-    run(test)
+async def test_messages_of_the_largest_entries_arrive() -> None:
+    async with pair() as (a, b):
+        a.transport.send(B, big(64 << 20))
+        a.transport.send(B, word(1))
+        await until(lambda: len(b.got) >= 1)
+        assert b.got[0][1] == big(64 << 20)
+        a.transport.send(B, word(2))
+        await until(lambda: b.got[-1][1] == word(2))
 
 
-def test_a_message_too_large_for_a_frame_is_dropped_and_nothing_else() -> None:
-    async def test() -> None:
-        async with pair() as (a, b):
-            a.transport.send(B, big(module.MESSAGE_BYTES_MAX + 1))
-            a.transport.send(B, word(1))
-            await until(lambda: b.got == [(A, word(1))])
-            assert a.transport.counters["messages_dropped"] == 1
-            assert a.log.count("peer_message_too_large") == 1
-
-    run(test)
+async def test_a_message_too_large_for_a_frame_is_dropped_and_nothing_else() -> None:
+    async with pair() as (a, b):
+        a.transport.send(B, big(module.MESSAGE_BYTES_MAX + 1))
+        a.transport.send(B, word(1))
+        await until(lambda: b.got == [(A, word(1))])
+        assert a.transport.counters["messages_dropped"] == 1
+        assert a.log.count("peer_message_too_large") == 1
 
 
 @pytest.mark.parametrize("restarted", [A, B])
-def test_the_stream_comes_back_after_either_side_was_closed_and_reopened(restarted: NodeId) -> None:
-    async def test() -> None:
-        ports = two_ports()
-        peers = {node: Peer(node, ports) for node in (A, B)}
-        try:
+async def test_the_stream_comes_back_after_either_side_was_closed_and_reopened(restarted: NodeId) -> None:
+    ports = two_ports()
+    peers = {node: Peer(node, ports) for node in (A, B)}
+    try:
+        for peer in peers.values():
+            await peer.transport.start()
+        other = B if restarted == A else A
+        for _ in range(3):
+            await until(lambda: peers[A].transport.connected(B) and peers[B].transport.connected(A))
             for peer in peers.values():
-                await peer.transport.start()
-            other = B if restarted == A else A
-            for _ in range(3):
-                await until(lambda: peers[A].transport.connected(B) and peers[B].transport.connected(A))
-                for peer in peers.values():
-                    peer.got.clear()
-                peers[A].transport.send(B, word(1))
-                peers[B].transport.send(A, word(2))
-                await until(lambda: peers[B].got == [(A, word(1))] and peers[A].got == [(B, word(2))])
-                await peers[restarted].transport.close()
-                await until(lambda: not peers[other].transport.connected(restarted))
-                peers[restarted] = Peer(restarted, ports)
-                await peers[restarted].transport.start()
-        finally:
-            for peer in peers.values():
-                await peer.transport.close()
-
-    run(test)
+                peer.got.clear()
+            peers[A].transport.send(B, word(1))
+            peers[B].transport.send(A, word(2))
+            await until(lambda: peers[B].got == [(A, word(1))] and peers[A].got == [(B, word(2))])
+            await peers[restarted].transport.close()
+            await until(lambda: not peers[other].transport.connected(restarted))
+            peers[restarted] = Peer(restarted, ports)
+            await peers[restarted].transport.start()
+    finally:
+        for peer in peers.values():
+            await peer.transport.close()
 
 
 async def raw_stream(port: int, hello: Hello) -> tuple[aio.Channel, Any]:
@@ -213,53 +183,47 @@ async def raw_stream(port: int, hello: Hello) -> tuple[aio.Channel, Any]:
     return channel, stream
 
 
-def test_frames_of_another_session_or_out_of_sequence_are_ignored_and_end_the_stream() -> None:
-    async def test() -> None:
-        ports = two_ports()
-        b = Peer(B, ports)
-        await b.transport.start()
+async def test_frames_of_another_session_or_out_of_sequence_are_ignored_and_end_the_stream() -> None:
+    ports = two_ports()
+    b = Peer(B, ports)
+    await b.transport.start()
+    try:
+        for session, sequence, ignored in ((5, 1, 1), (7, 2, 2), (7, 0, 3)):
+            channel, stream = await raw_stream(ports[B], Hello(1, "c", A, B, 7))
+            answer = decode_frame(await stream.read())
+            assert answer.hello == Hello(1, "c", B, A, 7)
+            await stream.write(encode_frame(session, sequence, [encode_message(word(66))]))
+            await until(lambda: b.transport.counters["frames_ignored"] == ignored)  # noqa: B023
+            await until(lambda: not b.transport.connected(A))
+            await channel.close(None)
+        assert b.got == []
+    finally:
+        await b.transport.close()
+
+
+async def test_a_newer_stream_replaces_the_older_one_and_the_older_one_is_not_heard() -> None:
+    ports = two_ports()
+    b = Peer(B, ports)
+    await b.transport.start()
+    try:
+        old_channel, old = await raw_stream(ports[B], Hello(1, "c", A, B, 7))
+        await old.read()
+        await until(lambda: b.transport.connected(A))  # its hello was answered a moment earlier
+        new_channel, new = await raw_stream(ports[B], Hello(1, "c", A, B, 8))
+        await new.read()
+        await until(lambda: b.transport._links[A].session == 8)
         try:
-            for session, sequence, ignored in ((5, 1, 1), (7, 2, 2), (7, 0, 3)):
-                channel, stream = await raw_stream(ports[B], Hello(1, "c", A, B, 7))
-                answer = decode_frame(await stream.read())
-                assert answer.hello == Hello(1, "c", B, A, 7)
-                await stream.write(encode_frame(session, sequence, [encode_message(word(66))]))
-                await until(lambda: b.transport.counters["frames_ignored"] == ignored)  # noqa: B023
-                await until(lambda: not b.transport.connected(A))
-                await channel.close(None)
-            assert b.got == []
-        finally:
-            await b.transport.close()
-
-    run(test)
-
-
-def test_a_newer_stream_replaces_the_older_one_and_the_older_one_is_not_heard() -> None:
-    async def test() -> None:
-        ports = two_ports()
-        b = Peer(B, ports)
-        await b.transport.start()
-        try:
-            old_channel, old = await raw_stream(ports[B], Hello(1, "c", A, B, 7))
-            await old.read()
-            await until(lambda: b.transport.connected(A))  # its hello was answered a moment earlier
-            new_channel, new = await raw_stream(ports[B], Hello(1, "c", A, B, 8))
-            await new.read()
-            await until(lambda: b.transport._links[A].session == 8)
-            try:
-                await old.write(encode_frame(7, 1, [encode_message(word(7))]))
-            except (aio.AioRpcError, asyncio.InvalidStateError):
-                pass
-            await new.write(encode_frame(8, 1, [encode_message(word(8))]))
-            await until(lambda: len(b.got) > 0)
-            assert b.got == [(A, word(8))]
-            assert b.transport.connected(A)
-            await old_channel.close(None)
-            await new_channel.close(None)
-        finally:
-            await b.transport.close()
-
-    run(test)
+            await old.write(encode_frame(7, 1, [encode_message(word(7))]))
+        except (aio.AioRpcError, asyncio.InvalidStateError):
+            pass
+        await new.write(encode_frame(8, 1, [encode_message(word(8))]))
+        await until(lambda: len(b.got) > 0)
+        assert b.got == [(A, word(8))]
+        assert b.transport.connected(A)
+        await old_channel.close(None)
+        await new_channel.close(None)
+    finally:
+        await b.transport.close()
 
 
 @pytest.mark.parametrize(
@@ -271,109 +235,92 @@ def test_a_newer_stream_replaces_the_older_one_and_the_older_one_is_not_heard() 
         (Hello(1, "c", NodeId("0001-003"), B, 7), "not a node of this cluster any more"),
     ],
 )
-def test_the_wrong_cluster_version_or_node_is_refused_with_one_line(
+async def test_the_wrong_cluster_version_or_node_is_refused_with_one_line(
     hello: Hello, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("azimuth.cluster.runtime.transport.FAREWELL_S", 0)
-
-    async def test() -> None:
-        ports = dict(zip((A, B, NodeId("0001-003")), free_ports(3), strict=True))
-        b = Peer(B, {B: ports[B], A: 1, NodeId("0001-003"): 2})
-        await b.transport.start()
-        try:
-            b.transport.set_peers({A: "127.0.0.1:1"})
-            await asyncio.sleep(0.1)
-            for _ in range(3):
-                channel, stream = await raw_stream(ports[B], hello)
-                with pytest.raises(aio.AioRpcError, match=reason):
-                    await stream.read()
-                await channel.close(None)
-            assert not b.transport.connected(hello.from_node)
-            lines = [fields["reason"] for event, fields in b.log.events if event == "peer_refused"]
-            assert len(lines) == 1 and reason in str(lines[0])
-        finally:
-            await b.transport.close()
-
-    run(test)
+    ports = dict(zip((A, B, NodeId("0001-003")), free_ports(3), strict=True))
+    b = Peer(B, {B: ports[B], A: 1, NodeId("0001-003"): 2})
+    await b.transport.start()
+    try:
+        b.transport.set_peers({A: "127.0.0.1:1"})
+        await asyncio.sleep(0.1)
+        for _ in range(3):
+            channel, stream = await raw_stream(ports[B], hello)
+            with pytest.raises(aio.AioRpcError, match=reason):
+                await stream.read()
+            await channel.close(None)
+        assert not b.transport.connected(hello.from_node)
+        lines = [fields["reason"] for event, fields in b.log.events if event == "peer_refused"]
+        assert len(lines) == 1 and reason in str(lines[0])
+    finally:
+        await b.transport.close()
 
 
-def test_a_returning_member_and_a_new_one_find_each_other() -> None:
+async def test_a_returning_member_and_a_new_one_find_each_other() -> None:
     """The smaller id dials, and it does not know the other one."""
     comes = NodeId("0001-004")
-
-    async def test() -> None:
-        ports = dict(zip((A, B, comes), free_ports(3), strict=True))
-        was_away, newcomer = Peer(B, {A: ports[A], B: ports[B]}), Peer(comes, ports)
-        await was_away.transport.start()
-        await newcomer.transport.start()
-        try:
-            await until(lambda: newcomer.transport.connected(B) and was_away.transport.connected(comes))
-            was_away.transport.send(comes, word(1))
-            await until(lambda: newcomer.got == [(B, word(1))])
-        finally:
-            await was_away.transport.close()
-            await newcomer.transport.close()
-
-    run(test)
+    ports = dict(zip((A, B, comes), free_ports(3), strict=True))
+    was_away, newcomer = Peer(B, {A: ports[A], B: ports[B]}), Peer(comes, ports)
+    await was_away.transport.start()
+    await newcomer.transport.start()
+    try:
+        await until(lambda: newcomer.transport.connected(B) and was_away.transport.connected(comes))
+        was_away.transport.send(comes, word(1))
+        await until(lambda: newcomer.got == [(B, word(1))])
+    finally:
+        await was_away.transport.close()
+        await newcomer.transport.close()
 
 
-def test_two_clusters_never_connect_and_both_say_why() -> None:
-    async def test() -> None:
-        ports = two_ports()
-        a, b = Peer(A, ports, "one"), Peer(B, ports, "two")
-        await a.transport.start()
-        await b.transport.start()
-        try:
-            await until(lambda: a.log.count("peer_refused_us") == 1 and b.log.count("peer_refused") == 1)
-            assert not a.transport.connected(B) and not b.transport.connected(A)
-        finally:
-            await a.transport.close()
-            await b.transport.close()
-
-    run(test)
+async def test_two_clusters_never_connect_and_both_say_why() -> None:
+    ports = two_ports()
+    a, b = Peer(A, ports, "one"), Peer(B, ports, "two")
+    await a.transport.start()
+    await b.transport.start()
+    try:
+        await until(lambda: a.log.count("peer_refused_us") == 1 and b.log.count("peer_refused") == 1)
+        assert not a.transport.connected(B) and not b.transport.connected(A)
+    finally:
+        await a.transport.close()
+        await b.transport.close()
 
 
-def test_garbage_after_the_hello_ends_the_stream_and_leaves_the_node_well() -> None:
-    async def test() -> None:
-        ports = two_ports()
-        b = Peer(B, ports)
-        await b.transport.start()
-        try:
-            for count, junk in enumerate((b"\xff\xff\xff", encode_frame(7, 1, [b"\xa2\x06\x00"])), start=1):
-                channel, stream = await raw_stream(ports[B], Hello(1, "c", A, B, 7))
-                await stream.read()
-                await stream.write(junk)
-                # Not only "not connected": that it is also before the answered hello has become a link.
-                await until(lambda: b.transport.counters["frames_ignored"] == count)  # noqa: B023
-                await until(lambda: not b.transport.connected(A))
-                await channel.close(None)
-            assert b.log.count("peer_broke_protocol") >= 1
-        finally:
-            await b.transport.close()
-
-    run(test)
+async def test_garbage_after_the_hello_ends_the_stream_and_leaves_the_node_well() -> None:
+    ports = two_ports()
+    b = Peer(B, ports)
+    await b.transport.start()
+    try:
+        for count, junk in enumerate((b"\xff\xff\xff", encode_frame(7, 1, [b"\xa2\x06\x00"])), start=1):
+            channel, stream = await raw_stream(ports[B], Hello(1, "c", A, B, 7))
+            await stream.read()
+            await stream.write(junk)
+            # Not only "not connected": that it is also before the answered hello has become a link.
+            await until(lambda: b.transport.counters["frames_ignored"] == count)  # noqa: B023
+            await until(lambda: not b.transport.connected(A))
+            await channel.close(None)
+        assert b.log.count("peer_broke_protocol") >= 1
+    finally:
+        await b.transport.close()
 
 
 @pytest.mark.parametrize("blocking", [A, B])
-def test_blocked_peers_get_nothing_and_are_heard_of_nothing_until_healed(blocking: NodeId) -> None:
-    async def test() -> None:
-        async with pair() as (a, b):
-            peer = a if blocking == A else b
-            peer.transport.set_blocked({B if blocking == A else A})
-            a.transport.send(B, word(1))
-            b.transport.send(A, word(2))
-            sender, _ = (b, a) if blocking == A else (a, b)
-            await until(lambda: sender.transport.counters["frames_sent"] == 1)
-            await until(lambda: peer.transport.counters["frames_ignored"] == 1)
-            assert peer.transport.counters["messages_dropped"] == 1
-            assert not peer.transport.connected(B if blocking == A else A)
-            assert a.got == b.got == []
-            peer.transport.set_blocked(set())
-            a.transport.send(B, word(3))
-            b.transport.send(A, word(4))
-            await until(lambda: b.got == [(A, word(3))] and a.got == [(B, word(4))])
-
-    run(test)
+async def test_blocked_peers_get_nothing_and_are_heard_of_nothing_until_healed(blocking: NodeId) -> None:
+    async with pair() as (a, b):
+        peer = a if blocking == A else b
+        peer.transport.set_blocked({B if blocking == A else A})
+        a.transport.send(B, word(1))
+        b.transport.send(A, word(2))
+        sender, _ = (b, a) if blocking == A else (a, b)
+        await until(lambda: sender.transport.counters["frames_sent"] == 1)
+        await until(lambda: peer.transport.counters["frames_ignored"] == 1)
+        assert peer.transport.counters["messages_dropped"] == 1
+        assert not peer.transport.connected(B if blocking == A else A)
+        assert a.got == b.got == []
+        peer.transport.set_blocked(set())
+        a.transport.send(B, word(3))
+        b.transport.send(A, word(4))
+        await until(lambda: b.got == [(A, word(3))] and a.got == [(B, word(4))])
 
 
 class TakesAll:
@@ -388,164 +335,133 @@ class TakesAll:
         self.frames.append(b"".join(pieces))
 
 
-def test_a_link_that_was_woken_for_a_queue_that_was_then_cut_off_waits_for_the_next_message() -> None:
+async def test_a_link_that_was_woken_for_a_queue_that_was_then_cut_off_waits_for_the_next_message() -> None:
     """`set_blocked` may clear the queue between the wake-up and the link's turn."""
-
-    async def test() -> None:
-        wire = TakesAll()
-        link = Link(B, 1, wire, lambda size: None)
-        assert link.push(b"cut off")
-        link.clear()
-        await asyncio.sleep(0)
-        await asyncio.sleep(0)
-        assert wire.frames == []
-        assert link.push(encode_message(word(1)))
-        await until(lambda: bool(wire.frames))
-        assert decode_frame(wire.frames[0]).messages == [word(1)]
-
-    run(test)
+    wire = TakesAll()
+    link = Link(B, 1, wire, lambda size: None)
+    assert link.push(b"cut off")
+    link.clear()
+    await asyncio.sleep(0)
+    await asyncio.sleep(0)
+    assert wire.frames == []
+    assert link.push(encode_message(word(1)))
+    await until(lambda: bool(wire.frames))
+    assert decode_frame(wire.frames[0]).messages == [word(1)]
 
 
-def test_a_peer_that_does_not_read_fills_the_queue_to_its_bounds_and_no_further() -> None:
-    async def test() -> None:
-        ports = two_ports()
-        b = Peer(B, ports)
-        await b.transport.start()
-        try:
-            channel, stream = await raw_stream(ports[B], Hello(1, "c", A, B, 7))
-            await stream.read()
-            await until(lambda: b.transport.connected(A))
-            dropped = b.transport.counters
-            while dropped["messages_dropped"] < 50:  # nobody calls stream.read()
-                b.transport.send(A, big(1 << 20))
-                await asyncio.sleep(0)
-            link = b.transport._links[A]
-            assert link.queued_bytes <= module.QUEUE_BYTES_MAX
-            await channel.close(None)
-        finally:
-            await b.transport.close()
-
-    run(test)
+async def test_a_peer_that_does_not_read_fills_the_queue_to_its_bounds_and_no_further() -> None:
+    ports = two_ports()
+    b = Peer(B, ports)
+    await b.transport.start()
+    try:
+        channel, stream = await raw_stream(ports[B], Hello(1, "c", A, B, 7))
+        await stream.read()
+        await until(lambda: b.transport.connected(A))
+        dropped = b.transport.counters
+        while dropped["messages_dropped"] < 50:  # nobody calls stream.read()
+            b.transport.send(A, big(1 << 20))
+            await asyncio.sleep(0)
+        link = b.transport._links[A]
+        assert link.queued_bytes <= module.QUEUE_BYTES_MAX
+        await channel.close(None)
+    finally:
+        await b.transport.close()
 
 
-def test_a_queue_is_bounded_by_count_and_by_bytes_but_takes_one_large_message() -> None:
-    async def test() -> None:
-        link = Link(A, 1, TakesAll(), lambda size: None)
-        assert link.push(bytes(module.QUEUE_BYTES_MAX * 2))
-        assert not link.push(b"x")
-        link = Link(A, 1, TakesAll(), lambda size: None)
-        accepted = sum(link.push(b"x") for _ in range(module.QUEUE_COUNT_MAX + 10))
-        assert accepted == module.QUEUE_COUNT_MAX
-
-    run(test)
+async def test_a_queue_is_bounded_by_count_and_by_bytes_but_takes_one_large_message() -> None:
+    link = Link(A, 1, TakesAll(), lambda size: None)
+    assert link.push(bytes(module.QUEUE_BYTES_MAX * 2))
+    assert not link.push(b"x")
+    link = Link(A, 1, TakesAll(), lambda size: None)
+    accepted = sum(link.push(b"x") for _ in range(module.QUEUE_COUNT_MAX + 10))
+    assert accepted == module.QUEUE_COUNT_MAX
 
 
-def test_sending_to_an_unknown_peer_is_counted_and_harmless() -> None:
-    async def test() -> None:
-        a = Peer(A, two_ports())
-        a.transport.send(B, word(1))
-        a.transport.send(NodeId("no-such"), word(1))
-        assert a.transport.counters["messages_dropped"] == 2
-        await a.transport.close()
-
-    run(test)
+async def test_sending_to_an_unknown_peer_is_counted_and_harmless() -> None:
+    a = Peer(A, two_ports())
+    a.transport.send(B, word(1))
+    a.transport.send(NodeId("no-such"), word(1))
+    assert a.transport.counters["messages_dropped"] == 2
+    await a.transport.close()
 
 
-def test_a_peer_that_connects_and_says_nothing_takes_no_more_than_a_few_descriptors(
+async def test_a_peer_that_connects_and_says_nothing_takes_no_more_than_a_few_descriptors(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "CONNECTIONS_BESIDE", 3)
     monkeypatch.setattr(module, "REQUEST_TIMEOUT_S", 600)  # so only the limit can end them
     ports = dict(zip((A, B), free_ports(2), strict=True))
+    a, b = Peer(A, ports), Peer(B, ports)
+    await b.transport.start()
+    await a.transport.start()
+    await until(lambda: a.log.count("peer_connected") > 0)
+    silent = [await asyncio.open_connection("127.0.0.1", ports[B]) for _ in range(20)]
+    ended = 0
 
-    async def story() -> None:
-        a, b = Peer(A, ports), Peer(B, ports)
-        await b.transport.start()
-        await a.transport.start()
-        await until(lambda: a.log.count("peer_connected") > 0)
-        silent = [await asyncio.open_connection("127.0.0.1", ports[B]) for _ in range(20)]
-        ended = 0
+    async def listen(reader: asyncio.StreamReader) -> None:
+        nonlocal ended
+        with suppress(ConnectionError):
+            while await reader.read(4096):
+                pass
+        ended += 1
 
-        async def listen(reader: asyncio.StreamReader) -> None:
-            nonlocal ended
-            with suppress(ConnectionError):
-                while await reader.read(4096):
-                    pass
-            ended += 1
+    listening = [asyncio.create_task(listen(reader)) for reader, _ in silent]
+    await until(lambda: ended >= 20 - 3 - module.CONNECTIONS_A_PEER)
+    a.transport.send(B, TimeoutNow(Term(1)))
+    await until(lambda: len(b.got) == 1)
+    for _, writer in silent:
+        writer.close()
+    await asyncio.gather(*listening)
+    await a.transport.close()
+    await b.transport.close()
 
-        listening = [asyncio.create_task(listen(reader)) for reader, _ in silent]
-        await until(lambda: ended >= 20 - 3 - module.CONNECTIONS_A_PEER)
-        a.transport.send(B, TimeoutNow(Term(1)))
-        await until(lambda: len(b.got) == 1)
-        for _, writer in silent:
-            writer.close()
-        await asyncio.gather(*listening)
+
+async def test_a_port_in_use_is_one_clear_line() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        a = Peer(A, {A: port})
+        with pytest.raises(ConfigError, match=f"127.0.0.1:{port}"):
+            await a.transport.start()
         await a.transport.close()
-        await b.transport.close()
-
-    run(story)
-
-
-def test_a_port_in_use_is_one_clear_line() -> None:
-    async def test() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as other:
-            port = other.getsockname()[1]
-            a = Peer(A, {A: port})
-            with pytest.raises(ConfigError, match=f"127.0.0.1:{port}"):
-                await a.transport.start()
-            await a.transport.close()
-        ports = {A: free_ports(1)[0]}
-        first, second = Peer(A, ports), Peer(A, ports)
-        await first.transport.start()
-        with pytest.raises(ConfigError, match="cannot listen"):
-            await second.transport.start()
-        await second.transport.close()
-        await first.transport.close()
-
-    run(test)
+    ports = {A: free_ports(1)[0]}
+    first, second = Peer(A, ports), Peer(A, ports)
+    await first.transport.start()
+    with pytest.raises(ConfigError, match="cannot listen"):
+        await second.transport.start()
+    await second.transport.close()
+    await first.transport.close()
 
 
-def test_a_bug_in_the_handler_reaches_the_loop_and_not_the_peer() -> None:
-    async def test() -> None:
-        seen: list[object] = []
-        asyncio.get_running_loop().set_exception_handler(
-            lambda _, context: seen.append(context.get("exception"))
-        )
-        async with pair() as (a, b):
-            bug = AssertionError("ours")
+async def test_a_bug_in_the_handler_reaches_the_loop_and_not_the_peer() -> None:
+    seen: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context.get("exception")))
+    async with pair() as (a, b):
+        bug = AssertionError("ours")
 
-            def raise_it(peer: NodeId, messages: Sequence[PeerMessage]) -> None:
-                raise bug
+        def raise_it(peer: NodeId, messages: Sequence[PeerMessage]) -> None:
+            raise bug
 
-            b.transport._on_messages = raise_it
-            a.transport.send(B, word(1))
-            await until(lambda: seen == [bug])
-            assert a.transport.connected(B)
-
-    run(test)
+        b.transport._on_messages = raise_it
+        a.transport.send(B, word(1))
+        await until(lambda: seen == [bug])
+        assert a.transport.connected(B)
 
 
-def test_close_leaves_no_task() -> None:
-    async def test() -> None:
-        before = asyncio.all_tasks()
-        async with pair() as (a, _):
-            a.transport.send(B, word(1))
-        await until(lambda: asyncio.all_tasks() == before)
-
-    run(test)
+async def test_close_leaves_no_task() -> None:
+    before = asyncio.all_tasks()
+    async with pair() as (a, _):
+        a.transport.send(B, word(1))
+    await until(lambda: asyncio.all_tasks() == before)
 
 
-def test_close_while_dialing_a_dead_peer_leaves_no_task() -> None:
-    async def test() -> None:
-        before = asyncio.all_tasks()
-        a = Peer(A, two_ports())
-        await a.transport.start()
-        await asyncio.sleep(0)
-        await a.transport.close()
-        await a.transport.close()
-        await until(lambda: asyncio.all_tasks() == before)
-
-    run(test)
+async def test_close_while_dialing_a_dead_peer_leaves_no_task() -> None:
+    before = asyncio.all_tasks()
+    a = Peer(A, two_ports())
+    await a.transport.start()
+    await asyncio.sleep(0)
+    await a.transport.close()
+    await a.transport.close()
+    await until(lambda: asyncio.all_tasks() == before)
 
 
 CHILD = """
@@ -565,7 +481,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("child_id", [A, B])
-def test_killed_and_stopped_processes_are_survived_and_found_again(child_id: NodeId) -> None:
+async def test_killed_and_stopped_processes_are_survived_and_found_again(child_id: NodeId) -> None:
     ports = two_ports()
     me = A if child_id == B else B
     arguments = [sys.executable, "-c", CHILD, child_id, str(ports[child_id]), me, str(ports[me])]
@@ -573,31 +489,28 @@ def test_killed_and_stopped_processes_are_survived_and_found_again(child_id: Nod
     def spawn() -> subprocess.Popen[bytes]:
         return subprocess.Popen(arguments)
 
-    async def test() -> None:
-        peer = Peer(me, ports)
-        await peer.transport.start()
-        child: subprocess.Popen[bytes] | None = None
-        try:
-            for _ in range(2):
-                child = spawn()
-                await until(lambda: peer.transport.connected(child_id))
-                child.kill()
-                child.wait()
-                await until(lambda: not peer.transport.connected(child_id))
+    peer = Peer(me, ports)
+    await peer.transport.start()
+    child: subprocess.Popen[bytes] | None = None
+    try:
+        for _ in range(2):
             child = spawn()
             await until(lambda: peer.transport.connected(child_id))
-            child.send_signal(signal.SIGSTOP)
-            link = peer.transport._links[child_id]
-            while peer.transport.counters["messages_dropped"] < 100:
-                peer.transport.send(child_id, big(100_000))
-                assert link.queued_bytes <= module.QUEUE_BYTES_MAX
-                await asyncio.sleep(0)
-            child.send_signal(signal.SIGCONT)
-            await until(lambda: link.queued_bytes == 0 and peer.transport.connected(child_id))
-        finally:
-            if child is not None:
-                child.kill()
-                child.wait()
-            await peer.transport.close()
-
-    run(test)
+            child.kill()
+            child.wait()
+            await until(lambda: not peer.transport.connected(child_id))
+        child = spawn()
+        await until(lambda: peer.transport.connected(child_id))
+        child.send_signal(signal.SIGSTOP)
+        link = peer.transport._links[child_id]
+        while peer.transport.counters["messages_dropped"] < 100:
+            peer.transport.send(child_id, big(100_000))
+            assert link.queued_bytes <= module.QUEUE_BYTES_MAX
+            await asyncio.sleep(0)
+        child.send_signal(signal.SIGCONT)
+        await until(lambda: link.queued_bytes == 0 and peer.transport.connected(child_id))
+    finally:
+        if child is not None:
+            child.kill()
+            child.wait()
+        await peer.transport.close()
