@@ -262,7 +262,11 @@ class MessageStream:
                 self._say()
             at = following
         self._kept = data[at:]
-        if self._taken >= WINDOW_BYTES // 2 and self.ended is None:
+        self.return_credit(WINDOW_BYTES // 2)
+
+    def return_credit(self, bytes_min: int) -> None:
+        """For all that was taken, if that is at least so much."""
+        if self._taken >= bytes_min and self.ended is None:
             self._give_credit(0, self._taken)
             self._give_credit(self._call, self._taken)
             self._taken = 0

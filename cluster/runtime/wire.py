@@ -51,6 +51,7 @@ class Wire(asyncio.Protocol):
         self._watch: asyncio.TimerHandle | None = None
         self.recall: Callable[[], None] | None = None  # while a borrower reads and writes: what ends that
         self._lent: int | None = None
+        self._resumes = False  # it has come back, and what was not read then is still to be read
         self.on_part: Callable[[], None] = lambda: None  # something large is on its way
 
     # ── what users do ───────────────────────────────────────────────────────────────────────────────────────
@@ -116,8 +117,10 @@ class Wire(asyncio.Protocol):
         """A socket on which a borrower continues until `resume`, and its TLS. None while anything is under
         way, or if the core can't do TLS."""
         tls = self.transport.tls.for_core if isinstance(self.transport, TlsLayer) else None
-        if not self.has_room or (tls is not None and not native.HAS_TLS):
+        if self._resumes or not self.has_room or (tls is not None and not native.HAS_TLS):
             return None
+        self._stream.return_credit(BUFFER_BYTES)  # the borrower counts from nothing
+        self._write()
         standing = None if self.transport.get_write_buffer_size() else self._stream.lend()
         if standing is None:
             return None
@@ -135,11 +138,13 @@ class Wire(asyncio.Protocol):
         self._stream.resume(standing)
         if not self.transport.is_closing():
             self.transport.write(unsent)
+            self._resumes = True
             asyncio.get_running_loop().call_soon(self._read_on, unread)
 
     def _read_on(self, unread: bytes) -> None:
         if unread:
             self.data_received(unread)
+        self._resumes = False
         if not self.ended.is_set():
             self._quiet = 0
             self._watch_silence()
