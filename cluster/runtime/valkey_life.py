@@ -66,7 +66,7 @@ class Life:
         self._loading: str | None = None  # the snapshot last answered with, until it is known to be loaded
         self._loads_failed = 0  # in a row
         self._long_orders = 0  # that are not answered yet and may take long
-        self._silent_from_s: float | None = None  # processor time it had used when it fell silent
+        self._worked_s = 0.0  # since its last answer
         self._used_s = 0.0  # processor time it had used when last looked at
         self._version = ""
         self._stream_database = 0  # of a detached engine: where the stream stood that it was fed
@@ -227,7 +227,7 @@ class Life:
                 self.doom(f"hung: no answer for {self.engine.hung_after_s:g} s")
             return
         self._silent_ticks = 0
-        self._silent_from_s = None
+        self._worked_s = 0.0
         self._answered_before = self._admin.answered
         self._admin.call(self._on_pong, "PING")
 
@@ -243,15 +243,16 @@ class Life:
         """It says nothing because it waits for us, or because it works on what we asked: a digest, a dump and
         a load take as long as the data set is large. It works as long as it uses the processor.
 
-        So does one that is fed, where a large transaction may take long and would for a new engine, too. But
-        a client's read can keep it busy as well: it gets no more processor time than a script gets."""
+        A long command gets as much time as a script. For an engine that is fed that is processor time: it may
+        have a low priority, and a new one would have to apply the same."""
         if self._feed is not None and self._feed.starves:
             return True
         before, self._used_s = self._used_s, self.process.used_s()
-        if self._silent_from_s is None:
-            self._silent_from_s = self._used_s
-        applies = self._feed is not None and self._used_s - self._silent_from_s < self.engine.busy_timeout_s
-        return self._used_s != before and (applies or bool(self._long_orders) or self._loading is not None)
+        if self._long_orders or self._loading is not None:
+            return self._used_s != before
+        interval_s = self.engine.ping_interval_s
+        self._worked_s += interval_s if self._feed is None else min(self._used_s - before, interval_s)
+        return self._used_s != before and self._worked_s < self.engine.busy_timeout_s
 
     def _on_admin_lost(self) -> None:
         if self.state is not State.OVER:

@@ -1,8 +1,8 @@
-"""An engine that works on what it was fed is silent, and not hung."""
+"""An engine that works on something long is silent, and not hung."""
 
 from pathlib import Path
 
-from tests.engine.driving import engines, feed_empty, pack, run, until_offset
+from tests.engine.driving import engines, feed_empty, new_primary, pack, run, until_offset
 
 
 def test_an_engine_that_applies_something_long_lives(tmp_path: Path) -> None:
@@ -27,3 +27,9 @@ def test_it_gets_no_more_processor_time_than_a_script(tmp_path: Path) -> None:
             assert str(reason).startswith("hung")
 
     run(story())
+
+
+async def test_a_primary_that_executes_something_long_lives(tmp_path: Path) -> None:
+    async with engines("valkey", tmp_path) as make:
+        _, _, client = await new_primary(make, hung_after_s=0.3, ping_interval_s=0.02)
+        assert await client.call("EVAL", "for i = 1, 2e8 do end return 1", 0) == 1
