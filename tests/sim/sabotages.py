@@ -1,5 +1,7 @@
-"""Every line of ours that `make mutants` changes so that it breaks a rule: a table, as long as the rules are
-many."""
+"""Every line of ours that `make mutants` changes so that it breaks a rule.
+
+The file is long because it is one table, with a row for each rule.
+"""
 
 from dataclasses import dataclass
 
