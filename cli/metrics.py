@@ -25,9 +25,7 @@ PERIOD_S = 60.0  # MemoryDB's own
     help="Serve them on 127.0.0.1 until Ctrl-C.",
 )
 @click.option("--cloudwatch", is_flag=True, help="Send MemoryDB's metrics to CloudWatch until Ctrl-C.")
-@click.option(
-    "--endpoint-url", metavar="URL", help="A compatible server in place of Amazon CloudWatch."
-)
+@click.option("--endpoint-url", metavar="URL", help="A compatible server in place of Amazon CloudWatch.")
 @click.option("--namespace", help="The namespace in CloudWatch.  [default: MemoryDB]")
 @click.option(
     "--period",

@@ -10,6 +10,7 @@ What a command does is the business of `Session`.
 
 from abc import abstractmethod
 from collections import deque
+from collections.abc import Callable
 from enum import Enum, IntEnum
 from typing import NamedTuple
 
@@ -119,6 +120,8 @@ class Connection(Client):
         self._late_pushes: deque[tuple[int, bytes]] = deque()
         self._leaving = False  # after the reply that is being made
         self._dismissed = False  # its next reply is the last one here
+        # By a shell that can: keep what is written, so that it leaves together with the connection's end.
+        self.cork: Callable[[bool], None] = lambda corked: None
         self._silent = False  # CLIENT REPLY: no replies now
         self._skips_next = False  # … nor to the next command
         self._skipping = False  # … nor to this one
@@ -410,6 +413,8 @@ class Connection(Client):
         """Take commands while nothing holds them back."""
         turns = self._host.turns
         turns.expect(self._parser.buffered)
+        if self._dismissed and not self.closed:
+            self.cork(True)
         while self._stall is None and not self.closed and not self._choked:
             command = self._held
             if command is None and self._again:
@@ -457,6 +462,8 @@ class Connection(Client):
                 self._dispatch(command)
             except ReplyError as error:
                 self._refuse(error, command)
+        if self._dismissed and not self.closed and self._stall not in (Stall.CLOSING, Stall.DRAIN):
+            self.cork(False)
         self._back_pressure()
 
     def _dispatch_silently(self, command: Command) -> None:

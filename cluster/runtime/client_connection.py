@@ -8,6 +8,7 @@ from azimuth.cluster.errors import (
 )
 from azimuth.cluster.front.session import Session
 from azimuth.cluster.node.clients import Clients
+from azimuth.cluster.runtime.door import cork
 
 WRITE_HIGH_WATER = 1 << 20
 
@@ -32,7 +33,12 @@ class ClientConnection(asyncio.Protocol):
             transport.write(error.resp())
             transport.close()
             return
+        self._session.cork = self._cork
         self.write = transport.write  # type: ignore[method-assign]  # the hot path: one call less per reply
+
+    def _cork(self, corked: bool) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            cork(self._transport.get_extra_info("socket").fileno(), corked)
 
     def data_received(self, data: bytes) -> None:
         if self._session is not None:

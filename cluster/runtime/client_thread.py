@@ -9,12 +9,14 @@ Where it cannot be (no epoll, or TLS of an OpenSSL that the core does not find) 
 import asyncio
 import socket
 from collections.abc import Callable
+from functools import partial
 
 from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.express import Core, Express, ExpressHost, lost_replies
 from azimuth.cluster.front.session import Session
 from azimuth.cluster.front.session_host import Transport
+from azimuth.cluster.runtime.door import cork
 from azimuth.cluster.runtime.tls_layer import Tls
 
 
@@ -78,9 +80,9 @@ class ThreadExpress(Express):
         except (OSError, MemoryError):  # it has gone again, or there is no room
             connection.close()
             return
-        connection.detach()
+        descriptor = connection.detach()
         client = self._clients[number] = ThreadClient(self, number, close_session)
-        client.begin(open_session, first)
+        client.begin(open_session, first, descriptor)
 
     def forget(self, number: int) -> None:
         del self._clients[number]
@@ -102,11 +104,12 @@ class ThreadClient:
         self._waits = False  # the thread, for our word whether to read on
         self._gone = False
 
-    def begin(self, open_session: Callable[[Transport], Session], first: bytes) -> None:
-        """`first`: bytes that have come already."""
+    def begin(self, open_session: Callable[[Transport], Session], first: bytes, descriptor: int) -> None:
+        """`first`: bytes that have come already. The core closes `descriptor` only after the session."""
         try:
             self.session = open_session(self)
             self.session.express_id = self._number
+            self.session.cork = partial(cork, descriptor)
         except ReplyError as error:
             self.write(error.resp())
             self.close()

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.tls_layer import Tls, TlsLayer
@@ -20,6 +21,7 @@ from azimuth.cluster.types import Log
 
 BACKLOG = 1024
 TLS_HANDSHAKE_S = 10.0
+LAST_HANDSHAKES_S = 1.0
 # As Valkey's tcp-keepalive of 300: silent for so long, then asked three times.
 KEEPALIVE = {"TCP_KEEPIDLE": 300, "TCP_KEEPINTVL": 100, "TCP_KEEPCNT": 3}
 NO_DESCRIPTOR_PAUSE_S = 0.1
@@ -33,6 +35,13 @@ def prepare(connection: socket.socket) -> None:
     for name, value in KEEPALIVE.items():
         if hasattr(socket, name):  # macOS has another one, Windows none
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def cork(descriptor: int, corked: bool) -> None:
+    """What is written to a corked connection leaves when it is closed, or after 200 ms. Only Linux can."""
+    if hasattr(socket, "TCP_CORK"):
+        with suppress(OSError), socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as connection:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, corked)
 
 
 class Door:
@@ -64,48 +73,72 @@ class Door:
         self._log = log
         self._arriving: Counter[str] = Counter()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._accepting = asyncio.get_running_loop().create_task(self._accept_all(), name="accept")
+        self._loop = asyncio.get_running_loop()
+        self._watch()
 
     def close(self) -> None:
         """Stops accepting. Open connections stay. Idempotent."""
-        self._accepting.cancel()
+        self._unwatch()
+        self._listening.close()
         for task in self._tasks:
             task.cancel()
-        self._listening.close()
 
-    async def _accept_all(self) -> None:
-        loop = asyncio.get_running_loop()
-        accepted = 0
-        while True:
-            if accepted % ACCEPTED_A_ROUND == 0:
-                await asyncio.sleep(0)  # accepting waits only if no connection is pending
+    async def close_gently(self) -> None:
+        """Clients that the kernel has let in come in first: they may have sent a command, and would be in
+        doubt if their connections were reset."""
+        self._unwatch()
+        waiting = self._accepted(BACKLOG)
+        self._listening.close()
+        for connection, address in waiting:
+            self._take(connection, *address[:2])
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=LAST_HANDSHAKES_S)
+        self.close()
+
+    def _watch(self) -> None:
+        if self._listening.fileno() >= 0:
+            self._loop.add_reader(self._listening.fileno(), self._on_readable)
+
+    def _unwatch(self) -> None:
+        if self._listening.fileno() >= 0:
+            self._loop.remove_reader(self._listening.fileno())
+
+    def _on_readable(self) -> None:
+        for connection, address in self._accepted(ACCEPTED_A_ROUND):
+            self._take(connection, *address[:2])
+
+    def _accepted(self, most: int) -> list[tuple[socket.socket, Any]]:
+        accepted = []
+        for _ in range(most):
             try:
-                connection, address = await loop.sock_accept(self._listening)
-            except OSError as error:  # the client has left, or there is no descriptor
+                accepted.append(self._listening.accept())
+            except OSError as error:  # none waits, the client has left, or there is no descriptor
                 if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
                     self._log.warning("client_not_accepted", error=error.strerror)
-                    await asyncio.sleep(NO_DESCRIPTOR_PAUSE_S)
-                continue
-            accepted += 1
-            host = address[0]
-            if not self._admits(host):
-                connection.close()
-                continue
-            if self._context and self._crowded(host, self._arriving.total(), self._arriving.get(host, 0)):
-                connection.close()
-                continue
-            try:
-                prepare(connection)
-            except OSError:  # it has gone again
-                connection.close()
-                continue
-            if self._adopt is not None and self._context is None:
-                self._adopt(connection, f"{host}:{address[1]}", None)
-                continue
-            self._arriving[host] += 1
-            task = loop.create_task(self._let_in(connection, host, address[1]))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+                    self._unwatch()
+                    self._loop.call_later(NO_DESCRIPTOR_PAUSE_S, self._watch)
+                break
+        return accepted
+
+    def _take(self, connection: socket.socket, host: str, port: int) -> None:
+        if not self._admits(host) or (
+            self._context and self._crowded(host, self._arriving.total(), self._arriving.get(host, 0))
+        ):
+            connection.close()
+            return
+        try:
+            connection.setblocking(False)
+            prepare(connection)
+        except OSError:  # it has gone again
+            connection.close()
+            return
+        if self._adopt is not None and self._context is None:
+            self._adopt(connection, f"{host}:{port}", None)
+            return
+        self._arriving[host] += 1
+        task = self._loop.create_task(self._let_in(connection, host, port))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def _let_in(self, connection: socket.socket, host: str, port: int) -> None:
         tls = None

@@ -1,19 +1,24 @@
 """An orderly end, as a supervisor asks for it with SIGTERM: no client is left in doubt.
 
-A primary hands over first. Then the node goes on sending clients to the new one. Each that speaks gets its
-reply, and its connection ends with that: it is waiting for us then, so nothing of it can be under way. When
-all have gone, or have been silent for a moment, the node stops accepting, and the last connections end.
-Only then does anything else: what a client says to a socket of a process that does not listen is in doubt.
+A command is in doubt if it crosses the end of its connection. So connections end when nothing is under way:
 
-So a restart costs clients no error, whatever causes it: systemd, an orchestrator, `azimuth upgrade`. Where
-no member could take over, as when the whole cluster ends, it goes at once, and so it does at a second signal.
+1. A primary hands over. The node goes on sending clients to the new one.
+2. A client that speaks gets its reply and the end of its connection in one packet. It was waiting for us, and
+   sees the end before it can say more.
+3. When clients have been silent for a moment, the door closes. Those that are in get another moment, for a
+   client that has just connected is about to speak.
+4. The connections that are still silent end, and only then the rest of the node.
+
+So a restart costs clients no error, be it by systemd, an orchestrator or `azimuth upgrade`. A primary without
+a successor, as when the whole cluster ends, goes at once, and so does any node at a second signal.
 """
 
 import asyncio
-from collections.abc import Callable
 from typing import Final
 
 from azimuth.cluster.node import Node
+from azimuth.cluster.node.clients import Clients
+from azimuth.cluster.runtime.door import Door
 
 HAND_OVER_S: Final = 5.0
 QUIET_S: Final = 0.3
@@ -22,21 +27,21 @@ GOODBYE_S: Final = 1.0  # until the last connections have ended
 POLL_S: Final = 0.01
 
 
-async def leave(node: Node, shut: Callable[[], None], *, is_asked: bool) -> None:
-    """`shut` stops accepting clients. `is_asked`: clients have sent commands just now."""
+async def leave(node: Node, door: Door | None, *, is_asked: bool) -> None:
+    """`is_asked`: clients have sent commands just now."""
     clients = node.clients
     if node.is_primary:
         is_asked = True
         if not await _hand_over(node):
             return
     clients.dismiss_all()
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + FAREWELL_S
-    while is_asked and clients.sessions and loop.time() < deadline:
-        seen = clients.commands_seen()
-        await asyncio.sleep(QUIET_S)
-        is_asked = clients.commands_seen() != seen
-    shut()
+    if is_asked:
+        await _until_quiet(clients)
+    opened = clients.totals.sessions_opened
+    if door is not None:
+        await door.close_gently()
+    if is_asked or clients.totals.sessions_opened != opened:
+        await _until_quiet(clients)
     for _ in range(round(GOODBYE_S / POLL_S)):
         for session in list(clients.sessions.values()):
             session.disconnect_if_silent()
@@ -44,6 +49,15 @@ async def leave(node: Node, shut: Callable[[], None], *, is_asked: bool) -> None
             break
         await asyncio.sleep(POLL_S)
     clients.disconnect_all()
+
+
+async def _until_quiet(clients: Clients) -> None:
+    for _ in range(round(FAREWELL_S / QUIET_S)):
+        seen = clients.commands_seen()
+        if clients.sessions:
+            await asyncio.sleep(QUIET_S)
+        if clients.commands_seen() == seen:
+            return
 
 
 async def _hand_over(node: Node) -> bool:

@@ -469,7 +469,7 @@ class NodeProcess:
         self._leaving = self.loop.create_task(
             leave(
                 self.node,
-                self._shut,
+                self._door,
                 is_asked=self.node.clients.commands_seen() != self._commands_before,
             )
         )
@@ -480,13 +480,10 @@ class NodeProcess:
             self.exit_code = exit_code
             self.stopped.set()
 
-    def _shut(self) -> None:
-        if self._door is not None:
-            self._door.close()
-
     async def close(self) -> None:
         self._end_engines()
-        self._shut()
+        if self._door is not None:
+            self._door.close()
         tasks = [task for task in (self._daily_run, self._care, self._keys_watched) if task is not None]
         for task in tasks:
             task.cancel()

@@ -4,6 +4,8 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 
@@ -13,11 +15,12 @@ from azimuth.cluster.control import zones
 from azimuth.cluster.control.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.upgrade import upgrade
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
+from azimuth.cluster.live.raw_client import Connection
 from azimuth.cluster.types import NodeId
 from tests.e2e.running import RunningCluster
 from tests.e2e.working import Worker, azimuth, said
 from tests.programs import AZIMUTH
-from tests.waiting import wait_until
+from tests.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -180,3 +183,15 @@ def test_a_supervisor_ends_a_primary_without_an_error(cluster: AzimuthCluster) -
             launcher.start([primary])
             launcher.wait_serving()
     worker.check(cluster.client())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it needs TCP_CORK")
+def test_a_client_that_speaks_right_after_each_reply_is_never_in_doubt(cluster: AzimuthCluster) -> None:
+    launcher = Launcher(cluster.directory)
+    primary = launcher.node(said(azimuth(cluster, "status", "--wait"))["shards"][0]["primary"])
+    connections = [Connection((primary.host, primary.port), DEADLINE_S) for _ in range(100)]
+    os.kill(launcher.running()[primary.id].pid, signal.SIGTERM)
+    for connection in connections:
+        while connection.usable():
+            connection.exchange(b"INCR k\r\n", 1, time.monotonic() + DEADLINE_S)  # raises if it is in doubt
+        connection.close()

@@ -54,3 +54,22 @@ async def test_a_client_that_is_not_admitted_is_not_listened_to() -> None:
         assert made == []
     finally:
         door.close()
+
+
+def test_clients_that_the_kernel_has_let_in_are_heard_when_the_door_closes() -> None:
+    async def test() -> None:
+        listening, heard = socket.create_server(("127.0.0.1", 0)), []
+        address = listening.getsockname()
+
+        def adopt(connection: socket.socket, *_: object) -> None:
+            with connection:
+                connection.settimeout(30)
+                heard.append(connection.recv(4))
+
+        door = Door(listening, asyncio.Protocol, lambda *_: "", None, NullLog(), adopt)
+        with socket.create_connection(address) as early, socket.socket() as late:
+            early.sendall(b"PING")
+            await door.close_gently()
+            assert heard == [b"PING"] and late.connect_ex(address) != 0
+
+    asyncio.run(test())

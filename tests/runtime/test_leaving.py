@@ -8,7 +8,7 @@ from azimuth.cluster.runtime.leaving import leave
 
 
 class Ending:
-    """As much of a node as is asked."""
+    """As much of a node and its door as is asked."""
 
     def __init__(self, *, leads: bool, successors: int, commands: int = 0) -> None:
         self.is_primary = leads
@@ -19,6 +19,7 @@ class Ending:
         self.did: list[str] = []
         self.clients = SimpleNamespace(
             sessions={1: SimpleNamespace(disconnect_if_silent=self.disconnect_if_silent)},
+            totals=SimpleNamespace(sessions_opened=1),
             commands_seen=self.commands_seen,
             dismiss_all=lambda: self.did.append("dismiss"),
             disconnect_all=lambda: self.did.append("disconnect"),
@@ -39,9 +40,12 @@ class Ending:
             raise ValueError("nobody")
         self.is_primary = False
 
+    async def close_gently(self) -> None:
+        self.did.append("shut")
+
     def leave(self, *, is_asked: bool) -> "Ending":
         node: Any = self
-        asyncio.run(leave(node, lambda: self.did.append("shut"), is_asked=is_asked))
+        asyncio.run(leave(node, node, is_asked=is_asked))
         return self
 
 
