@@ -340,6 +340,7 @@ class ClientLane:
             self._sent_us = self._now_us()
         self._sent, self._said = self._sent[-BATCH_COMMANDS_MAX:] + self._said, []
         if out:
+            self._turns.expect(sum(map(len, out)))
             self._lane.write(out[0] if len(out) == 1 else b"".join(out))
             self._out = []
         if self._pending and isinstance(self._pending[0], _Local):

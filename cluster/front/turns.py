@@ -18,6 +18,7 @@ from typing import Final, Protocol
 
 TURN_WORK: Final = 5_000
 LARGE_BYTES: Final = 2 << 20  # less than that needs no `expect`
+BYTES_A_WORK: Final = 128  # that take as long to get through a shard
 COMMAND_WORK: Final = 16  # of the smallest command, its reply included
 
 
@@ -52,6 +53,8 @@ class Turns:
         self._call()
 
     def _call(self) -> None:
+        # The loop reads all clients that speak, and closes all that leave, before it goes round.
+        self.expect((len(self._waiting) * COMMAND_WORK - self.left) * BYTES_A_WORK)
         if not self._called:
             self._called = True
             self._call_soon(self._next)

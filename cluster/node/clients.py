@@ -27,7 +27,7 @@ from azimuth.cluster.front.session import Session
 from azimuth.cluster.front.session_host import HostAnswer, Likeness, Route, Transport
 from azimuth.cluster.front.settling import Carries, Settling
 from azimuth.cluster.front.slow_log import SlowClients
-from azimuth.cluster.front.turns import Turns
+from azimuth.cluster.front.turns import COMMAND_WORK, Turns
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.node.facts import Facts
@@ -131,6 +131,7 @@ class Clients:
         return ""
 
     def close_session(self, session: Session) -> None:
+        self.turns.spend(COMMAND_WORK)
         self.totals.add_closed(session)
         session.connection_lost()
         self.monitors.remove(session)

@@ -40,7 +40,7 @@ def begin_command(client: Client) -> None:
 def begin_exec(client: Client) -> None:
     client.call("MULTI")
     for _ in range(7):
-        client.call("SET", "k", PART)
+        client.call("EXISTS", PART)
     client.send("EXEC")
 
 
@@ -49,6 +49,18 @@ def test_a_primary_that_is_busy_with_something_large_stays(begin: Callable[[Clie
     world, primary, _ = shard()
     client = world.client(primary)
     begin(client)
+    world.run(0)
+    assert holds_no_election(world, primary)
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+def test_a_primary_that_is_busy_with_a_crowd_stays(leaves: bool) -> None:
+    world, primary, _ = shard()
+    for client in [world.client(primary) for _ in range(4_000)]:
+        if leaves:
+            primary.node.clients.close_session(client.session)
+        else:
+            client.send("CLIENT", "ID")
     world.run(0)
     assert holds_no_election(world, primary)
 
