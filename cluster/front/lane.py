@@ -1,4 +1,4 @@
-"""A connection to the engine as the front uses it: commands in, raw replies out, each to whom it belongs.
+"""A connection to the engine as the front uses it: commands in, raw replies out, each to its client.
 
 One lane per protocol version is shared by all plain sessions of a node; a session with a WATCH or a
 blocking command owns one. A lane never parses what passes: it counts replies and hands their bytes on. A
@@ -29,7 +29,7 @@ from azimuth.cluster.types import Offset
 
 
 class Receiver(Protocol):
-    """Who gets replies: a session."""
+    """What gets replies: a session."""
 
     def deliver(self, data: bytes, count: int) -> None:
         """`count` replies, in order, ready to be sent."""
@@ -135,7 +135,7 @@ class _Marker:
 
 
 _ROLE: Final = _Marker()  # the reply to our ROLE
-_SKIP: Final = _Marker()  # a reply that nobody waits for: to our HELLO 3, and QUEUED
+_SKIP: Final = _Marker()  # a reply that no client waits for: to our HELLO 3, and QUEUED
 _AUTH: Final = _Marker()  # the reply to our AUTH, before which nothing else may be sent
 _SELECT: Final = _Marker()  # the same of SELECT
 _ID: Final = _Marker()  # the reply to our CLIENT ID
@@ -159,7 +159,7 @@ SLOW_BYTES = 64 << 10
 STEP_BYTES = 32 << 10  # of a huge reply, that are read at a time
 STEP_WORK = 1_000
 BATCH_BYTES_MAX = 1 << 20
-BATCH_COMMANDS_MAX = 64  # so that who is sent more than it takes is noticed before the engine has sent it all
+BATCH_COMMANDS_MAX = 64  # so that a client that reads too slowly is noticed before the engine has sent it all
 _BULK: Final = ord("$")
 _ONE_LINE: Final = frozenset(b"+-:_#,(")
 _PUSH: Final = ord(">")
@@ -183,11 +183,11 @@ def role_offset(reply: bytes) -> Offset | None:
 
 class ClientLane:
     """See the module. `on_boundary` hears every offset that ROLE told; `on_role_refused` that it told none:
-    then `ask_role` must be called again, but not at once; `on_lost` that the connection is gone. `user`: who
-    is logged in on it, with the engine's rules for them; None is the node itself, which may do everything.
+    then `ask_role` must be called again, but not at once; `on_lost` that the connection is gone. `user`:
+    logged in on it, with the engine's rules for that user; None is the node itself, which may do everything.
     `database`: in which its commands are executed; one of them may select another one for all that follow.
     `learns_id`: the engine is asked for `client_id`, under which CLIENT UNBLOCK knows the connection.
-    `turns`: shared with whoever else works for clients. `on_slow`: these have taken `slow_us` or more."""
+    `turns`: shared with all other work for clients. `on_slow`: these have taken `slow_us` or more."""
 
     def __init__(
         self,
@@ -302,7 +302,7 @@ class ClientLane:
         self._submit(receiver, raw)
 
     def submit_unheard(self, raw: bytes) -> None:
-        """One command whose reply nobody waits for."""
+        """One command whose reply no client waits for."""
         self._pending.append(_SKIP)
         self._gathered += 1
         self._out.append(raw)
@@ -356,7 +356,7 @@ class ClientLane:
             self._roles_out += 1
 
     def refuse_gathered(self, refusal: bytes) -> None:
-        """A script of somebody else keeps the engine busy, and this lane's last batch waits for its end.
+        """A script of another client keeps the engine busy, and this lane's last batch waits for its end.
         What the engine has not been sent yet need not."""
         if self._gate is None or not (self._roles_pending or self._unselected) or self.closed:
             return
@@ -525,7 +525,7 @@ class ClientLane:
         return position
 
     def _on_unasked(self) -> None:
-        """Nobody asked for that: whose is the next reply then?"""
+        """No client asked for that: whose is the next reply then?"""
         self.close()
         self._on_lost()
 
@@ -662,7 +662,7 @@ class PushingLane(ClientLane):
         self._receiver = receiver
 
     def _set_apart(self, receiver: Receiver) -> None:
-        """What the engine has said and nobody has asked an offset for leaves before this command, which may
+        """What the engine has said and has no offset yet leaves before this command, which may
         block."""
         if self._runs and not (self._roles_pending or self._roles_out):
             self._add_role()
@@ -697,7 +697,7 @@ class PushingLane(ClientLane):
 
 
 def client_of(receiver: object) -> object:
-    """Whom a reply reaches in the end, whatever stands in between for it."""
+    """The client that a reply reaches in the end, whatever stands in between for it."""
     while (behind := getattr(receiver, "receiver", None)) is not None:
         receiver = behind
     return receiver

@@ -6,7 +6,7 @@ bytes and elements: one command can be as much as a thousand others. When `TURN_
 left waits until the loop has gone round once, and so until all that came from peers, from the disk and from
 the clock has been looked at.
 
-Nobody counts the rounds of the loop. While little is to do, one command in some hundred waits for an empty
+Rounds of the loop are not counted. While little is to do, one command in some hundred waits for an empty
 one, which costs nothing.
 
 Work that cannot be divided may go beyond what is left. If it is large, `expect` announces it before.

@@ -1,4 +1,4 @@
-"""What nodes tell each other twice a second: who leads which shard, which nodes clients had better avoid, and
+"""What nodes tell each other twice a second: each shard's leader, which nodes clients had better avoid, and
 how new their records of users, slots and members are."""
 
 from azimuth.cluster.node.context import NodeContext
@@ -20,7 +20,7 @@ class Gossiping:
         self._silent: tuple[NodeId, ...] = ()
 
     def tell(self, peer: NodeId, grace_us: int = 0) -> None:
-        """Also if we know nothing: whoever gets it says what is newer."""
+        """Also if we know nothing: the peer says what is newer."""
         context, shard_map = self._context, self._context.shard_map
         gossip = Gossip(
             shard_map.snapshot(),

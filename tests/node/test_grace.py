@@ -35,6 +35,7 @@ def holds_no_election(world: World, *busy: Member) -> bool:
 
 def begin_command(client: Client) -> None:
     client.session.receive(encode_command([b"SET", b"k", LARGE])[:-1])
+    client.world.run(0)
 
 
 def begin_exec(client: Client) -> None:
@@ -47,9 +48,7 @@ def begin_exec(client: Client) -> None:
 @pytest.mark.parametrize("begin", [begin_command, begin_exec])
 def test_a_primary_that_is_busy_with_something_large_stays(begin: Callable[[Client], None]) -> None:
     world, primary, _ = shard()
-    client = world.client(primary)
-    begin(client)
-    world.run(0)
+    begin(world.client(primary))
     assert holds_no_election(world, primary)
 
 
