@@ -53,7 +53,7 @@ def run(*words: str | Path, at: Path) -> str:
 
 @pytest.fixture(scope="module")
 def bin_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The commands of an environment in which the wheel is installed."""
+    """The commands of an environment in which a wheel is installed that was built from the sdist."""
     place = tmp_path_factory.mktemp("package")
     sources = shutil.copytree(
         ROOT,
@@ -61,8 +61,11 @@ def bin_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
         symlinks=True,
         ignore=shutil.ignore_patterns(".*", "build", "*.egg-info", "__pycache__", "tests"),
     )
-    build = f"from setuptools import build_meta; build_meta.build_wheel({str(place)!r})"
-    run(sys.executable, "-c", build, at=sources)
+    build = f"from setuptools import build_meta; build_meta.build_{{}}({str(place)!r})"
+    run(sys.executable, "-c", build.format("sdist"), at=sources)
+    run("tar", "-xf", *place.glob("*.tar.gz"), at=place)
+    [unpacked] = [path for path in place.glob("azimuth_db-*") if path.is_dir()]
+    run(sys.executable, "-c", build.format("wheel"), at=unpacked)
     [wheel] = place.glob("*.whl")
     run(sys.executable, "-m", "venv", "--without-pip", place / "env", at=place)
     python = place / "env" / "bin" / "python"
