@@ -231,6 +231,8 @@ static void cut(Log *log, int64_t now_us) {
         while (whole < log->boundaries_count && log->boundaries[whole] <= tapped)
             if (log->boundaries[whole++] - log->proposed <= ENTRY_BYTES_MAX)
                 fits = whole;
+        /* Early, so that Python gets a large effect in pieces, and not all of it in one long turn. */
+        log->is_stuck = fits == 0 && buffer_size(&log->effects) > 2 * ENTRY_BYTES_MAX;
         uint64_t gathered = whole > 0 ? log->boundaries[whole - 1] - log->proposed : 0;
         bool is_large = gathered >= GATHER_BYTES, waits = gathered == 0 || (log->inflight_count > 0 && !is_large);
         if (!waits && !is_large && holds(log, gathered, now_us))

@@ -123,6 +123,13 @@ def test_a_disk_that_does_not_answer_ends_the_loan(written: bool, stops: str | N
     assert core.fetch_log(False, 300_000)[0] == stops
 
 
+def test_a_large_effect_ends_the_loan_before_all_of_it_has_come() -> None:
+    core = leader()
+    core.hear_for_log(-1, b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$30000000\r\n" + bytes(3 << 20), 3_000)
+    assert EFFECT in core.turn_log(False, 5_000)[1]
+    assert core.fetch_log(False, 5_000)[0] == "a large entry"
+
+
 def test_a_leader_says_a_last_heartbeat_when_the_loan_ends() -> None:
     peers = leader().fetch_log(True, 5_000)[-1]
     assert [decode_frame(peer[9][14:]).messages[0].prev_index for peer in peers] == [10, 10]
