@@ -61,7 +61,8 @@ EXCEPTIONS: Final = {
     CLOSES: rb"-ERR Protocol error: invalid multibulk length",
 }
 BLOCKING: Final = re.compile(rb"BLPOP|BZPOP", re.I)
-BLOCKED_S: Final = 0.1  # more than they block for: who closes meanwhile hears nothing more, from either
+# An idle engine notices a timeout up to 0.1 s late. A client that closes before then hears nothing more.
+BLOCKED_S: Final = 0.25
 # What HELLO says of one instance: the client's number, and Valkey's module for Lua, to which we owe nothing.
 _HELLO: Final = re.compile(
     rb"(\$2\r\nid\r\n:)\d+(.*?\$7\r\nmodules\r\n)\*[01]\r\n(?:[%*]\d\r\n\$4\r\nname\r\n.*?\*0\r\n)?", re.S
@@ -91,8 +92,7 @@ def answers(connection: socket.socket, pieces: Sequence[bytes]) -> bytes:
     try:
         for piece in pieces:
             connection.sendall(piece)
-        if BLOCKING.search(b"".join(pieces)):
-            time.sleep(BLOCKED_S)
+        time.sleep(BLOCKED_S * len(BLOCKING.findall(b"".join(pieces))))
         connection.shutdown(socket.SHUT_WR)
     except OSError:
         pass  # it has closed already, and said why
