@@ -84,13 +84,13 @@ class Launcher(ClusterDirectory):
         node_command: Sequence[str] = NODE_COMMAND,
         argv_of: Callable[[NodeId], Sequence[str]] | None = None,
     ) -> None:
-        """`argv_of` replaces the whole command line of a node, for whoever puts something between nodes and
+        """`argv_of` replaces the whole command line of a node, to put something between nodes and
         the world; it must say the same for the same node as long as the cluster lives."""
         super().__init__(directory)
         self.node_command = tuple(node_command)
         self._argv_of = argv_of
 
-    # -- who runs ------------------------------------------------------------------------------------------
+    # -- processes -----------------------------------------------------------------------------------------
 
     def running(self) -> dict[NodeId, ProcessRef]:
         """The nodes whose process lives (paused ones too)."""
@@ -150,7 +150,7 @@ class Launcher(ClusterDirectory):
             return started
 
     def _check_ports(self, nodes: Sequence[NodeId]) -> None:
-        """ConfigError if somebody else has one."""
+        """ConfigError if another process has one."""
         try:
             check_ports_free(self.config, nodes)
         except ConfigError:
@@ -303,7 +303,7 @@ class Launcher(ClusterDirectory):
 
     def stop(self, nodes: Sequence[NodeId]) -> list[NodeId]:
         """SIGTERM, wait, SIGKILL what is left, engines included. Returns the nodes that ran. Where
-        the whole cluster ends nobody takes leave of clients (runtime/leaving.py)."""
+        the whole cluster ends no node takes leave of clients (runtime/leaving.py)."""
         with self.locked():
             state = self.state()
             self._adopt(state)
@@ -339,7 +339,7 @@ class Launcher(ClusterDirectory):
             state.isolated = []  # cut links live in the nodes: all new nodes, no cut
         try:
             self._write_state(state)
-        except LaunchError:  # a full disk; who is dead is seen to be dead, whatever the file says
+        except LaunchError:  # a full disk; a dead node is seen to be dead, whatever the file says
             if not state.nodes:
                 (self.directory / STATE_NAME).unlink(missing_ok=True)
         if survivors:
@@ -413,7 +413,7 @@ class Launcher(ClusterDirectory):
     def apply_isolation(self, timeout_s: float = 5.0) -> None:
         """Tell every running node which AZs it may not hear. Needed again after a node's start."""
         isolated = self.state().isolated
-        awake = {*self.running(), *self.supervised()} - self.paused()  # who is paused is told when it goes on
+        awake = {*self.running(), *self.supervised()} - self.paused()  # a paused node is told when it resumes
         with self.admin() as admin:
             for node in sorted(awake):
                 own = self.node(node).az

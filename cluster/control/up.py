@@ -108,7 +108,7 @@ def make(
     warnings = check_survives_a_zone(config, launcher.config_path)
     check_provider(config.encryption)
     made_directory = launcher.create(config, restoring=seed is not None)
-    # Whoever cannot get the lock undoes nothing: another `up` has found the description and is at work on it.
+    # Without the lock nothing is undone: another `up` has found the description and is at work on it.
     with launcher.locked(on_progress), removed_on_error(launcher, made_directory=made_directory):
         if seed is not None:
             seed()
@@ -346,7 +346,7 @@ def free_base_port(
 
 def ports_apart(clusters: int) -> list[range]:
     """A `within` for each of so many clusters side by side: whatever one of them listens on is no port of
-    another, not even of one whose zones are down, when nobody can see that a port is taken."""
+    another, not even of one whose zones are down, when nothing shows that a port is taken."""
     width = BUS_PORT_OFFSET // clusters
     first = BASE_PORT_LEAST
     return [range(first + number * width, first + (number + 1) * width) for number in range(clusters)]

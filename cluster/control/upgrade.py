@@ -26,7 +26,14 @@ from azimuth.cluster.control.overview import ask
 from azimuth.cluster.control.progress import within
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.starting import await_serving
-from azimuth.cluster.control.zones import POLL_S, await_caught_up, leave, spread_primaries, stands_without
+from azimuth.cluster.control.zones import (
+    POLL_S,
+    await_caught_up,
+    await_clients,
+    leave,
+    spread_primaries,
+    stands_without,
+)
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey_binary import check_engine, find_engine
@@ -102,12 +109,19 @@ def restart_each(
     restart: str | None = None,
 ) -> None:
     """One after the other, primaries last, while clients work. `answers`: what they said a moment ago."""
+    away_s: dict[NodeId, float] = {}
     for number, node in enumerate(sorted(due, key=lambda node: (answers[node].serving == "primary", node))):
         say = within(on_progress, node, number, len(due))
         say("restarting")
-        stands_without(launcher, admin, launcher.node(node).shard, [node], say)
+        shard = launcher.node(node).shard
+        if answers[node].serving == "primary":
+            await_clients(admin, {it: away_s[it] for it in away_s if answers[it].shard == shard}, say)
+        stands_without(launcher, admin, shard, [node], say)
         leave(launcher, admin, [node], done.moved, say)
+        begin = time.monotonic()
         _start_anew(launcher, admin, [node], done, say, restart)
+        away_s[node] = time.monotonic() - begin
+    await_clients(admin, away_s, on_progress)
     if done.restarted and launcher.config.primaries_return_after_s:
         done.moved += spread_primaries(launcher, admin, on_progress)
 

@@ -8,7 +8,7 @@ To come back: the nodes start and catch up, and primaries move until zones have 
 """
 
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from azimuth.cluster.az.balance import better_place
@@ -25,6 +25,9 @@ from azimuth.cluster.types import NodeId, ShardId
 
 STAND_S = 60.0  # until the others have what was committed
 CATCH_UP_S = 600.0  # in which nothing more was applied
+# Clients try a lost node after ever longer pauses: valkey-glide's grow to 3.8 s. If they are sent there in
+# such a pause, their commands fail. So a node that was away gets no primary at once.
+RECONNECT_S = 4.0
 POLL_S = 0.05
 
 
@@ -111,7 +114,7 @@ def stands_without(
         time.sleep(POLL_S)
 
 
-def undrain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
+def undrain(launcher: Launcher, az: str, on_progress: Progress, reconnect_s: float = RECONNECT_S) -> Change:
     """Returns when the zone's nodes have caught up, and primaries are spread. Raises ConfigError,
     LaunchError."""
     zone, change = launcher.nodes_of_az(az), Change()
@@ -122,9 +125,19 @@ def undrain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
         await_serving(launcher, on_progress=within(on_progress, "starting", 0, 3))
         with launcher.admin() as admin:
             await_caught_up(launcher, admin, zone, within(on_progress, "catching up", 1, 3))
+            await_clients(admin, dict.fromkeys(zone, reconnect_s), on_progress)
             if launcher.config.primaries_return_after_s:  # else they stay where they are put
                 change.moved = spread_primaries(launcher, admin, within(on_progress, "balancing", 2, 3))
     return change
+
+
+def await_clients(admin: AdminClient, away_s: Mapping[NodeId, float], on_progress: Progress) -> None:
+    """Until clients have tried these nodes again. No pause of theirs is longer than the node was away."""
+    answers = admin.statuses(list(away_s)).items()
+    left_s = max((min(away_s[node], RECONNECT_S) - it.uptime_ms / 1000 for node, it in answers), default=0)
+    if left_s > 0:
+        on_progress("waiting for clients to connect again")
+        time.sleep(left_s)
 
 
 def await_caught_up(

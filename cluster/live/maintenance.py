@@ -56,7 +56,8 @@ class Draining(Work):
         def work() -> None:
             draining.join()
             self._on_return()
-            self._insist(zones.undrain, until=threading.Event())
+            # A scenario's clients connect again without a pause.
+            self._insist(partial(zones.undrain, reconnect_s=0), until=threading.Event())
 
         self._begin(work)
 

@@ -57,6 +57,8 @@ def test_a_zone_is_emptied_and_comes_back_without_an_error(cluster: AzimuthClust
         assert refused.returncode == 1 and "needs 0001-001 first" in refused.stderr
         assert said(azimuth(cluster, "az", "drain", "az-a"))["stopped"] == [], "it is empty already"
         assert said(azimuth(cluster, "az", "undrain", "az-a"))["started"] == ["0001-001"]
+        back = said(azimuth(cluster, "status"))["shards"][0]["nodes"][0]
+        assert back["uptime_ms"] >= 1000 * zones.RECONNECT_S, "clients may still pause before they connect"
         assert said(azimuth(cluster, "az", "drain", "az-b"))["stopped"] == ["0001-002"]
         worker.go_on()
     worker.check(cluster.client())

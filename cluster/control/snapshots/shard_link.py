@@ -50,7 +50,7 @@ class ShardLink:
         login: Login | None = None,
         authority: Path | None = None,
     ) -> None:
-        """`stopped` ends what is waiting for a primary. `authority`: who signed the nodes' certificates, in a
+        """`stopped` ends what is waiting for a primary. `authority`: of the nodes' certificates, in a
         cluster with TLS."""
         self.shard = shard
         self._addresses = [(node.host, node.port) for node in shard.nodes if not node.journal_only]

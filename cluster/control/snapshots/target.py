@@ -221,7 +221,7 @@ class Target:
             )
         found = self._links[shard].run([("EXISTS", key) for key in wrong])
         key = wrong[found.index(1) if 1 in found else 0]
-        raise RestoreFailed(f"key {printable(key)} is there already: somebody else writes, too")
+        raise RestoreFailed(f"key {printable(key)} is there already: another client writes, too")
 
     def _equal_strings(self, shard: ShardId, some: Strings) -> list[bytes]:
         """The keys that have the value that we want to write."""
@@ -271,8 +271,8 @@ class Target:
             elif not str(reply).startswith("BUSYKEY"):
                 trouble = trouble or f"key {printable(item.key)} was refused: {reply}"
             elif not self._holds(shard, item):
-                trouble = trouble or f"key {printable(item.key)} is there already: somebody else writes, too"
-            elif place in doubtful:  # else somebody else has written the same
+                trouble = trouble or f"key {printable(item.key)} is there already: another client writes, too"
+            elif place in doubtful:  # else another client has written the same
                 self.given.written[shard].append(item.key)
         if trouble:
             raise RestoreFailed(trouble)
@@ -285,7 +285,7 @@ class Target:
             )
 
     def write_large(self, client: Any, key: bytes) -> int:
-        """In parts, from the engine that has it. Nobody sees the key before it is whole. Returns its bytes.
+        """In parts, from the engine that has it. The key appears only when it is whole. Returns its bytes.
         Raises as `write`."""
         shard, name, size = self.owner(key), name_beside(key), 0
         self.given.written[shard].append(name)
@@ -300,7 +300,7 @@ class Target:
         (moved,) = self._ask(shard, [("RENAMENX", name, key)], repeatable=True)
         if moved == 0:
             del self.given.built[shard][name]
-            raise RestoreFailed(f"key {printable(key)} is there already: somebody else writes, too")
+            raise RestoreFailed(f"key {printable(key)} is there already: another client writes, too")
         return size
 
     def expire(self, key: bytes, at_ms: int) -> None:
@@ -318,7 +318,7 @@ class Target:
             return self.scratch.same_value(item.key, there)
 
     def take_back(self) -> None:
-        """Remove what we have written, and nothing that anybody else has. May raise ShardSilent."""
+        """Remove what we have written, and nothing that another client has. May raise ShardSilent."""
         self.undoes = False  # it is tried once
         for pending in self._pending.values():
             for batch in pending:
@@ -366,7 +366,7 @@ class Target:
             most = least + self.given.passing[shard]
             if not least <= count <= most:
                 raise RestoreFailed(
-                    f"shard {shard} holds {count} keys instead of {most}: did somebody else write?"
+                    f"shard {shard} holds {count} keys instead of {most}: did another client write?"
                 )
 
     # -- all shards alike
@@ -398,7 +398,7 @@ class Target:
 
 
 def name_beside(key: bytes) -> bytes:
-    """One that nobody has, in the key's slot."""
+    """An unused name, in the key's slot."""
     slot, stem = key_slot(key), f"azimuth-restore-{secrets.token_hex(8)}-".encode()
     return next(name for name in (b"%s%d" % (stem, n) for n in itertools.count()) if key_slot(name) == slot)
 
