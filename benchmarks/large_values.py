@@ -44,7 +44,7 @@ def cases() -> Iterator[tuple[str, list[bytes], list[bytes]]]:
         yield f"script that writes {size} MB", [], [script(size, megabyte)]
     yield "script of 500,000 SETs", [], keys
     yield "script that only computes", [], [command("EVAL", "for i = 1, 2e8 do end", 0)]
-    yield "GET of 60 MB", [command("SETRANGE", "{k}", 60 * MB, "x")], [command("GET", "{k}")]
+    yield "3 pipelined GETs of 60 MB", [command("SETRANGE", "{k}", 60 * MB, "x")], [command("GET", "{k}")] * 3
     yield "LRANGE of 300,000 elements", elements, [command("LRANGE", "{k}", 0, -1)]
     yield "KEYS, FLUSHALL of 500,000 keys", keys, [command("KEYS", "*"), command("FLUSHALL", "SYNC")]
     union = [command("SUNIONSTORE", "{k}2", "{k}"), command("SPOP", "{k}", 400_000), command("DEL", "{k}2")]
