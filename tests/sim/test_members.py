@@ -38,8 +38,6 @@ class Maintained(Simulation):
     """The random world of a seed, in which replicas come and go, a zone is drained or all nodes are upgraded.
     Every fault ends by itself here, so that the operator comes to an end."""
 
-    hostile_for_good = False
-
     def __init__(self, seed: int) -> None:
         drawn = swarm.draw_config(seed)
         faults = tuple(fault for fault in drawn.faults if fault.kind not in ("replace", "upgrade"))
@@ -49,6 +47,7 @@ class Maintained(Simulation):
     def _safety_phase(self) -> None:
         self.world.after(self.config.duration_us // 8, self._operate)
         super()._safety_phase()
+        self.hostile_for_good = False
 
     def _operate(self) -> None:
         third_us, work = self.config.duration_us // 3, self.config.seed % 3
