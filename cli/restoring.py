@@ -64,7 +64,7 @@ dry_run_option = click.option("--dry-run", is_flag=True, help="Only say what wou
 
 def login_options(command: Command) -> Command:
     """For a cluster that is there already."""
-    user = click.option("--user", help="If the cluster has users: one who may do everything.")
+    user = click.option("--user", help="If the cluster has users: a user with all rights.")
     password = click.option(
         "--password-file", type=GivenFile("r"), help="This user's password; - reads the standard input."
     )

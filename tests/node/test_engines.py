@@ -100,7 +100,7 @@ def test_effects_too_large_for_an_entry_cost_an_engine_and_not_the_shard() -> No
     world.converge()
 
 
-def write_and_crash_before_anybody_hears_of_the_commit(world: World) -> Member:
+def write_and_crash_before_any_node_hears_of_the_commit(world: World) -> Member:
     """A write that every log holds, and of which nobody who is left knows that it is committed."""
     primary = world.primary()
     client = world.client(primary)
@@ -134,7 +134,7 @@ def test_a_new_primary_has_applied_what_its_first_commit_brought(seed: int) -> N
             node.on_tick()
 
         member.node.on_peer_messages = messages_and_tick  # type: ignore[method-assign]
-    crashed = write_and_crash_before_anybody_hears_of_the_commit(world)
+    crashed = write_and_crash_before_any_node_hears_of_the_commit(world)
     assert world.client(world.primary()).call("GET", "k") == b"new"
     world.start(crashed.id)
     world.converge()
@@ -164,7 +164,7 @@ def test_a_new_primary_waits_for_an_engine_that_applies_slowly() -> None:
             world.at(world.now + 30_000, lambda: feed(data))
 
         member.engine.feed = feed_slowly  # type: ignore[method-assign]
-    crashed = write_and_crash_before_anybody_hears_of_the_commit(world)
+    crashed = write_and_crash_before_any_node_hears_of_the_commit(world)
     assert world.client(world.primary()).call("GET", "k") == b"new"
     world.start(crashed.id)
     world.converge()

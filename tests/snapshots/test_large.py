@@ -88,7 +88,7 @@ def test_what_is_too_large_for_one_command_is_restored_in_parts(
     assert ours.xinfo_stream("stream")["max-deleted-entry-id"] == b"299-1"
 
 
-def test_a_large_key_of_somebody_else_stays_and_nothing_else(
+def test_a_large_key_of_another_client_stays_and_nothing_else(
     source: Valkey, valkey: Callable[..., Valkey], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = valkey("target")

@@ -205,7 +205,7 @@ def test_an_engine_that_cannot_be_seeded_is_written_to(
         down(launcher, wipe=True)
 
 
-def test_a_cluster_with_users_is_seeded_by_one_who_may(
+def test_a_cluster_with_users_is_seeded_by_a_user_that_may(
     tmp_path: Path, foreign: Valkey, make_cluster: Callable[..., RunningCluster]
 ) -> None:
     rdb, directory = foreign.directory / "dump.rdb", make_cluster(replicas=0).launcher.directory
