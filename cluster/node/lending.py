@@ -36,7 +36,7 @@ _PASSED = struct.Struct("<II")
 
 
 class LentLink(NamedTuple):
-    """What somebody needs to go on with a stream of messages between nodes."""
+    """What a borrower needs to go on with a stream of messages between nodes."""
 
     socket: int  # its owner closes it
     tls: object  # None: it is not encrypted
@@ -76,7 +76,7 @@ class LentLog(Protocol):
     def lend(self, recall: Callable[[], None]) -> Place | None: ...
     def adopt(self, records: bytes, batches: int, write_us: int) -> Sequence[Entry]: ...
     def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
-        """`let_go` waits until nobody else writes, and says up to where there are zeros. `unfinished`: bytes
+        """`let_go` waits until no borrower writes, and says up to where there are zeros. `unfinished`: bytes
         behind what was adopted."""
         ...
 
@@ -259,7 +259,7 @@ class Lending:
         self._node.touch()
 
     def _absorb(self, lent: _Loan, *, is_over: bool) -> _Told:
-        """Bring Raft, and who reads the log, up to date."""
+        """Bring Raft, and the log's readers, up to date."""
         told = _Told(*self._core.fetch_log(is_over, self._now_us()))
         self._links.count(told.bytes_said, told.bytes_heard)
         peers = {

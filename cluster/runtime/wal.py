@@ -12,12 +12,12 @@ pages and would report success. What such a process leaves behind is settled by 
 journal).
 
 When nothing waits, the thread zeroes blocks ahead of the log and prepares the next segment, so that the hot
-path is a single system call. Whoever appends bounds what is in flight; the queue here has no limit of its
+path is a single system call. The caller bounds what is in flight; the queue here has no limit of its
 own.
 
 Compaction: `mark_snapshot` waits its turn among the appends. `compact` raises `first_index` at once, so
-nobody reads any more what the thread then removes, one segment at a time and other work in between. What is
-left to remove when the process ends, a later `compact` removes.
+no reader needs any more what the thread then removes, one segment at a time and other work in between. What
+is left to remove when the process ends, a later `compact` removes.
 """
 
 import threading
@@ -102,7 +102,7 @@ class Wal:
         self._given = 0  # items for the writer's thread, counted by the loop's …
         self._taken = self._rests_after = 0  # … and by itself: so many it had finished when it began to wait
         self._seen_idle = Index(0)  # the last entry, when it was last asked to seal
-        self.recall: Callable[[], None] | None = None  # while somebody else writes: what ends that
+        self.recall: Callable[[], None] | None = None  # while a borrower writes: what ends that
         self.counters = {
             "appends": 0,
             "batches": 0,  # groups made durable, one sync each
@@ -253,10 +253,10 @@ class Wal:
         if close is not None:
             close()
 
-    # Somebody else writes (cluster/node/lending.py)
+    # A borrower writes (cluster/node/lending.py)
 
     def lend(self, recall: Callable[[], None]) -> Place | None:
-        """None while there is work. Whoever gets it has to tell by `adopt` what is durable, and to `resume`
+        """None while there is work. The borrower has to tell by `adopt` what is durable, and to `resume`
         at the end and whenever `recall` is called."""
         if self._closed or self._failed or self.recall or self._rests_after != self._given:
             return None
@@ -362,7 +362,7 @@ class Wal:
             failure.__cause__ = error
         try:
             self._call_soon(self._deliver_failure, failure)
-        except RuntimeError:  # the loop is closed: nobody is left to be told
+        except RuntimeError:  # the loop is closed: no callback can run
             self._log.error("wal_failed", error=str(failure))
 
     # Back on the loop's thread
