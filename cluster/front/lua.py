@@ -20,11 +20,21 @@ COMMENT_OR_STRING: Final = (
 _TOKEN: Final = re.compile(COMMENT_OR_STRING + rb"|\.\.+|[.:]\s*\w+|(?P<name>\w+(?:\s*\.\s*\w+)*)", re.DOTALL)
 _CALLS_INFO: Final = re.compile(rb"""call\s*(?:\(\s*)?(?:["']|\[\[)(?i:info)\b""")
 _REGISTER: Final = (b"redis.register_function", b"server.register_function")
+_SERVER: Final = re.compile(
+    rb"(?P<own>\blocal\s+server\b(?!\s*=\s*server\b))|(?<![^.]\.)\bserver\s*(?:\.(?!\.)|\[)|=\s*server\b"
+)
 _BEGIN, _END = b"--[[azimuth]] ", b" --[[/azimuth]] "
-_WRAPPED: Final = re.compile(rb"azimuth_(?:info|register)\(([\w.\s]+)\)")
+# An error names the line of the innermost function, so wrappers call by way of one in the caller's line.
+HERE: Final = b", function(f, ...) return f(...) end"
+_WRAPPED: Final = re.compile(rb"azimuth_(?:info|register)\(([\w.\s]+)(?:%b)?\)" % re.escape(HERE))
+# Of key_guard.py, whose edits come first.
+GUARD_NAMES: Final = re.compile(rb"azimuth_(?:keys|calls)")
+_GUARDED: Final = re.compile(
+    rb"azimuth_calls\(([\w.]+)\)|azimuth_keys\((.*?)%b(?:, 1)?\)" % re.escape(HERE), re.DOTALL
+)
 
 _INFO: Final = b"""
-local function azimuth_info(call)
+local function azimuth_info(call, here)
   local function told(text)
     local place = %b
     place = type(place) == 'table' and place.verbatim_string and place.verbatim_string.string or place
@@ -40,7 +50,7 @@ local function azimuth_info(call)
     if verbatim then verbatim.string = told(verbatim.string) end
     return reply, ...
   end
-  return function(...) return pass(call(...)) end
+  return function(...) return pass(here(call, ...)) end
 end
 """
 # While a library loads there is no `type` and no `ipairs`. For a user without the right to INFO the function
@@ -77,45 +87,56 @@ def script_for_engine(text: bytes, place: Callable[[], Mapping[str, object]]) ->
     return _wrapped(text, _INFO % f"[==[{place_text(place())}]==]".encode(), registers=False)
 
 
-def library_for_engine(text: bytes, *, cluster_enabled: bool) -> bytes:
+def library_for_engine(
+    text: bytes, *, cluster_enabled: bool, guard: Callable[[bytes], bytes] = bytes
+) -> bytes:
+    text = guard(as_written(text))
     registers = cluster_enabled and b"no-cluster" in text
     if not (registers or _CALLS_INFO.search(text)):
         return text
     wrappers = _INFO % b"redis.pcall('info', 'server')" + (_REGISTERS if registers else b"")
-    return _wrapped(as_written(text), wrappers, registers=registers)
+    return _wrapped(text, wrappers, registers=registers)
 
 
 def as_written(text: bytes) -> bytes:
-    head, code = _split(text)
-    return head + _WRAPPED.sub(rb"\1", code.partition(_END)[2]) if code.startswith(_BEGIN) else text
+    head, code = split(text)
+    while code.startswith(_BEGIN) and _END in code:
+        wrappers, _, code = code.partition(_END)
+        code = _GUARDED.sub(rb"\1\2", code) if GUARD_NAMES.search(wrappers) else _WRAPPED.sub(rb"\1", code)
+    return head + code
 
 
-def _split(text: bytes) -> tuple[bytes, bytes]:
+def prelude(wrappers: bytes) -> bytes:
+    return _BEGIN + b" ".join(wrappers.split()) + _END
+
+
+def split(text: bytes) -> tuple[bytes, bytes]:
     """The line with `#!`, if there is one, and the code."""
     at = text.find(b"\n") + 1 if text.startswith(b"#!") else 0
     return text[:at], text[at:]
 
 
 def _wrapped(text: bytes, wrappers: bytes, *, registers: bool) -> bytes:
-    head, code = _split(text)
+    head, code = split(text)
 
     def wrap(token: re.Match[bytes]) -> bytes:
         if token["name"] and token[0].endswith(b"call") and _CALLS_INFO.match(code, token.end() - 4):
-            return b"azimuth_info(%b)" % token[0]
+            return b"azimuth_info(%b%b)" % (token[0], HERE)
         return b"azimuth_register(%b)" % token[0] if registers and token[0] in _REGISTER else token[0]
 
     wrapped = _TOKEN.sub(wrap, code)
     if wrapped == code or _WRAPPED.search(code):  # with our own names in it, it could not be undone
         return text
-    return head + _BEGIN + b" ".join(wrappers.split()) + _END + wrapped
+    return head + prelude(wrappers) + wrapped
 
 
 def for_redis(library: bytes) -> bytes | None:
     """With `redis.…` where it says `server.…`, a name that only Valkey 8 and later have for the same. None if
     that could change its meaning, or would not be enough."""
-    head, code = _split(library)
+    head, code = split(library)
     names = {b"".join(token[0].split()) for token in _TOKEN.finditer(code) if token["name"]}
-    if re.search(rb"\blocal\s+server\b", code) or not any(name.startswith(b"server.") for name in names):
+    first = _SERVER.search(re.sub(COMMENT_OR_STRING, b" ", code, flags=re.DOTALL))
+    if first is None or first["own"]:
         return library
     if names & {b"server", b"redis"} or any(b".VALKEY_" in name or b".SERVER_" in name for name in names):
         return None

@@ -1,22 +1,29 @@
 """Scripts in a cluster, although the engine that runs them is a single server.
 
 * The flags in a script's first line count for EVALSHA as for EVAL, so those that matter here are remembered.
-* A script that calls INFO is edited (lua.py). The engine knows it by another digest, which no client sees.
+* A script that calls INFO is edited (lua.py), and so is one that may reach for keys of other shards
+  (key_guard.py). The engine knows it by another digest, which no client sees.
 """
 
 import hashlib
 import re
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
+from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front import lua
-from azimuth.cluster.front.commands import CommandSpec
-from azimuth.cluster.front.resp import Command, encode_bulk, encode_command
+from azimuth.cluster.front.commands import CommandSpec, CommandTable
+from azimuth.cluster.front.key_guard import TEXT_BYTES_MAX, guarded, slots_text
+from azimuth.cluster.front.resp import Command, encode_bulk, encode_command, strict_integer
 from azimuth.cluster.front.rewriting import Rewrite, change_elements, change_pairs, change_text
 
 KNOWN_MAX: Final = 4096  # of an edited one that is forgotten, clients hear NOSCRIPT and load it again
+_KEPT_MAX: Final = 256  # edited texts, for clients that say EVAL each time
+_NO_SCRIPT: Final = b"0" * 40
+_SLOTS_MARK: Final = b"azimuth.slots "
+_ALL_SLOTS: Final = "0-16383"
 _TEXT_AT: Final = {"eval": 1, "eval_ro": 1, "script|load": 2}
 _DIGESTS_AT: Final = {
     "evalsha": slice(1, 2),
@@ -31,13 +38,28 @@ _FLAGS: Final = re.compile(rb"#![^\n]*\bflags=(\S*)")
 class _Known(NamedTuple):
     flags: list[bytes]
     digest: bytes  # the engine's
+    needs_guard: bool
+    is_guarded: bool
 
 
 class Scripts:
-    def __init__(self, place: Callable[[], Mapping[str, object]]) -> None:
-        """`place`: fields of INFO that never change."""
+    def __init__(
+        self,
+        place: Callable[[], Mapping[str, object]],
+        table: Callable[[], CommandTable | None] = lambda: None,
+        slots: Callable[[], Sequence[SlotRange] | None] = lambda: None,
+        *,
+        plain: bool = False,
+    ) -> None:
+        """`place`: fields of INFO that never change. `slots`: those of our shard; None: there is no other."""
         self._place = place
-        self._known: dict[bytes, _Known] = {}  # by the clients' digest; only those with flags or edits
+        self._table = table
+        self._slots = slots
+        self._plain = plain
+        self._edit_again = lru_cache(_KEPT_MAX)(self._edit)
+        # By the clients' digest; only those with flags or edits. As in the engine, EVAL evicts no loaded one.
+        self._loaded: dict[bytes, _Known] = {}
+        self._evaluated: dict[bytes, _Known] = {}
 
     def may_write(self, command: Command, spec: CommandSpec) -> bool:
         """Of any command. Raises Err for a script that says that it is not for clusters."""
@@ -46,7 +68,7 @@ class Scripts:
         if spec.name in _TEXT_AT:
             flags = _flags_of(command.args[1])
         else:
-            known = self._known.get(command.args[1].lower())
+            known = self._find(command.args[1].lower())
             flags = known.flags if known else []
         if b"no-cluster" in flags and not spec.together:
             raise Err(lua.NO_CLUSTER)
@@ -54,34 +76,66 @@ class Scripts:
 
     def for_engine(self, command: Command, spec: CommandSpec) -> tuple[bytes, Rewrite | None]:
         """One of ABOUT_SCRIPTS as the engine hears it, and what becomes of its reply."""
-        args = list(command.args)
+        args, slots = list(command.args), self._slots()
         if at := _TEXT_AT.get(spec.full_name):
-            args[at] = self._learn(args[at])
-            if args == command.args:
-                return command.raw, None
-            theirs, ours = _digest(command.args[at]), _digest(args[at])
+            edit = self._edit_again if len(args[at]) <= TEXT_BYTES_MAX else self._edit
+            theirs, args[at], known = edit(args[at], slots is not None)
+            if known:
+                self._remember(theirs, known, is_loaded=spec.name == "script")
         else:
             digests = _DIGESTS_AT[spec.full_name]
-            args[digests] = map(self._engines, args[digests])
-            if args == command.args:
-                return command.raw, None
-            theirs, ours = command.args[digests][0].lower(), args[digests][0]
+            theirs = args[digests][0].lower()
+            known = self._find(theirs)
+            args[digests] = [self._engines(digest, slots is not None) for digest in args[digests]]
+        if args == command.args:
+            return command.raw, None
         if spec.full_name == "script|show":
             return encode_command(args), _as_written
-        return encode_command(args), partial(_with_digest, theirs, ours)
+        # With too few keys the engine would take ours for one.
+        if known and known.is_guarded and spec.name != "script" and strict_integer(args[2]) != len(args) - 2:
+            args.append(
+                b"%b%b %b"
+                % (_SLOTS_MARK, theirs, (_ALL_SLOTS if slots is None else slots_text(slots)).encode())
+            )
+        return encode_command(args), partial(_with_digest, theirs, known.digest) if known else None
 
-    def _engines(self, digest: bytes) -> bytes:
-        known = self._known.get(digest.lower())
+    def library_for_engine(self, text: bytes) -> bytes:
+        guard = bytes if self._slots() is None else partial(self._guarded, library=True)
+        return lua.library_for_engine(text, cluster_enabled=not self._plain, guard=guard)
+
+    def _guarded(self, text: bytes, *, library: bool = False) -> bytes:
+        table = self._table()
+        return text if table is None or self._plain else guarded(text, table, library=library)
+
+    def _find(self, digest: bytes) -> _Known | None:
+        return self._loaded.get(digest) or self._evaluated.get(digest)
+
+    def _engines(self, digest: bytes, guards: bool) -> bytes:
+        known = self._find(digest.lower())
+        if known and guards and known.needs_guard and not known.is_guarded:
+            return _NO_SCRIPT  # it came while there was one shard: the client has to send it again
         return known.digest if known else digest
 
-    def _learn(self, text: bytes) -> bytes:
-        """Returns what the engine runs."""
-        flags, runs = _flags_of(text), lua.script_for_engine(text, self._place)
-        if flags or runs is not text:
-            self._known[_digest(text)] = _Known(flags, _digest(runs))
-            if len(self._known) > KNOWN_MAX:
-                del self._known[next(iter(self._known))]
-        return runs
+    def _edit(self, text: bytes, guards: bool) -> tuple[bytes, bytes, _Known | None]:
+        """Its digest, what the engine runs, and what must be remembered."""
+        flags, with_guard = _flags_of(text), self._guarded(text)
+        runs = lua.script_for_engine(with_guard if guards else text, self._place)
+        needs_guard = with_guard != text
+        known = _Known(flags, _digest(runs), needs_guard, needs_guard and guards)
+        return _digest(text), runs, known if flags or needs_guard or runs != text else None
+
+    def _remember(self, digest: bytes, known: _Known, *, is_loaded: bool) -> None:
+        among = self._loaded if is_loaded or digest in self._loaded else self._evaluated
+        among[digest] = known
+        if len(among) > KNOWN_MAX:
+            del among[next(iter(among))]
+
+
+def without_slots(args: list[bytes]) -> list[bytes]:
+    """A command in the engine's slow log. For a guarded script stands the digest that its client knows."""
+    if len(args) < 4 or not (args[0].lower().startswith(b"eval") and args[-1].startswith(_SLOTS_MARK)):
+        return args
+    return [args[0], args[-1].removeprefix(_SLOTS_MARK).partition(b" ")[0], *args[2:-1]]
 
 
 def libraries_as_written(reply: bytes) -> bytes:

@@ -23,6 +23,7 @@ from azimuth.cluster.front.resp import (
     encode_integer,
     strict_integer,
 )
+from azimuth.cluster.front.scripts import without_slots
 
 LOGS: Final = frozenset(
     f"{log}|{what}" for log in ("commandlog", "slowlog") for what in ("get", "len", "reset")
@@ -102,7 +103,7 @@ class SlowClients:
                 client, left_us = of_script, left_us - took
             else:
                 left_us = -1
-            shown = encode_array([encode_bulk(arg) for arg in args])
+            shown = encode_array([encode_bulk(arg) for arg in without_slots(args)])
             numbers = [encode_integer(each) for each in (number, at, took)]
             rows.append(encode_array([*numbers, shown, *map(encode_bulk, client)]))
         return encode_array(rows)

@@ -16,7 +16,6 @@ from azimuth.cluster.front.commands import PLAIN_DATABASES, CommandSpec, Command
 from azimuth.cluster.front.express import Express
 from azimuth.cluster.front.lane import ClientLane
 from azimuth.cluster.front.leader_front import Connect, farewell_of
-from azimuth.cluster.front.lua import library_for_engine
 from azimuth.cluster.front.monitors import Monitors
 from azimuth.cluster.front.parameters import TIMEOUT
 from azimuth.cluster.front.pausing import Pause, Standstill
@@ -97,7 +96,7 @@ class Clients:
         self._waiting: list[Client] = []
         self._waits_under: object = None  # their `_conditions`; None: not all under the same
         self._unsubscribed: dict[int, Client] = {}  # the engine has forgotten their subscriptions
-        scripts = Scripts(self.info.place)
+        scripts = Scripts(self.info.place, lambda: self.table, self.info.slots, plain=connect is not None)
         self.standstill = Standstill(users.engine)
         self._likeness = Likeness(scripts, self.answered, self.standstill, self._logs_all, self._memory_check)
 
@@ -289,7 +288,7 @@ class Clients:
 
     def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         if words[1].lower() == b"load":
-            words = [*words[:-1], library_for_engine(words[-1], cluster_enabled=self.cluster_enabled)]
+            words = [*words[:-1], self._likeness.scripts.library_for_engine(words[-1])]
         self._context.functions.ask(words, on_done)
 
     # -- where a command goes --------------------------------------------------------------------------

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from azimuth.cluster.az.topology import redis_shard_id
+from azimuth.cluster.az.topology import SlotRange, redis_shard_id
 from azimuth.cluster.front.cluster_replies import ClusterView
 from azimuth.cluster.front.commands import PLAIN_DATABASES
 from azimuth.cluster.front.info import Answered, Counters, Rates
@@ -73,6 +73,13 @@ class Facts:
             "tcp_port": spec.port,
             "availability_zone": spec.az,
         }
+
+    def slots(self) -> list[SlotRange] | None:
+        """Those of our shard; None: there is no other shard."""
+        context = self._context
+        if len(context.topology.shards) == 1:
+            return None
+        return context.shard_map.slots_of(context.shard.id)
 
     def settings(self) -> dict[str, str]:
         """What programs look up with CONFIG GET, to learn where they are and whether writes are kept."""

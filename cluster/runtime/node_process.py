@@ -33,6 +33,7 @@ from azimuth.cluster.errors import (
     WalCorrupt,
 )
 from azimuth.cluster.front.express import Express, ExpressHost
+from azimuth.cluster.front.key_guard import slots_text
 from azimuth.cluster.front.lua import place_text
 from azimuth.cluster.node import Keeping, Node, NodeSettings
 from azimuth.cluster.node.lending import Lending
@@ -292,8 +293,8 @@ class NodeProcess:
         self.transport.on_part = lambda peer: self.node.raft.be_patient(peer)
         self.transport.on_unlinked = lambda peer: self.node.raft.end_grace(peer)
         self.wal.reader.before_read = self.node.grace.expect
-        if self.engine is not None:
-            self.engine.place = place_text(self.node.clients.info.place())
+        self._tell_place()
+        self.node.clients.shard_map.on_slots_moved = self._tell_place
         self.node.clients.take_parameters(parameters)
         self.node.clients.parameters.on_change = self._tell_engine
         keys = KeyFile(self._config_path.parent)
@@ -442,6 +443,12 @@ class NodeProcess:
         self._admitted = Admitted(config.network_allow)
         self.node.clients.disconnect_hosts(lambda host: host not in self._admitted)
         self.node.clients.take_parameters(complete(config.engine_parameters))
+
+    def _tell_place(self) -> None:
+        if self.engine is not None:
+            clients = self.node.clients
+            slots = slots_text(clients.shard_map.slots_of(self.spec.shard))
+            self.engine.set_place(place_text({**clients.info.place(), "slots": slots}))
 
     def _tell_engine(self, parameters: Mapping[str, str], engine_knows: bool) -> None:
         if self.engine is not None and engine_knows:

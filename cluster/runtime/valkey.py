@@ -30,6 +30,7 @@ from typing import Any
 
 from azimuth.cluster.engine.protocol import Lane, checked_name
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.front.lua import PLACE_SETTING
 from azimuth.cluster.runtime.valkey_life import Life
 from azimuth.cluster.runtime.valkey_links import LaneLink, Tap
 from azimuth.cluster.runtime.valkey_state import EngineState
@@ -58,7 +59,12 @@ class ValkeyEngine(EngineState):
         before, self.parameters = self.parameters, dict(parameters)
         for name, value in parameters.items():
             if self._life is not None and value != before.get(name):
-                self._life.set_parameter(name, value)
+                self._life.tell_setting(name)
+
+    def set_place(self, place: str) -> None:
+        self.place = place
+        if self._life is not None:
+            self._life.tell_setting(PLACE_SETTING)
 
     def feed_full(self, offset: Offset, snapshot: str | None) -> None:
         path = None if snapshot is None else self.snapshot_path(snapshot)

@@ -154,7 +154,8 @@ class Life:
                 await self._ask("CONFIG", "SET", "repl-diskless-load", "swapdb")
         with suppress(EngineError):  # Redis lacks it
             await self._ask("CONFIG", "SET", PLACE_SETTING, self.engine.place)
-        for name, value in self.engine.parameters.items():
+        for name in self.engine.parameters:
+            value = self.engine.parameters[name]  # it may have changed while the others were told
             try:
                 await self._ask("CONFIG", "SET", name, value)
             except EngineError as error:  # an older engine need not have all of them
@@ -191,9 +192,16 @@ class Life:
         self._admin.call(on_reply, *words)
         return future
 
-    def set_parameter(self, name: str, value: str) -> None:
-        if self.state is not State.BOOTING and self._admin is not None:  # else it will hear of all of them
-            self._admin.call(lambda reply: None, "CONFIG", "SET", name, value)
+    def tell_setting(self, name: str) -> None:
+        """It has changed. An engine that is not connected yet will hear of all of them."""
+
+        def on_reply(reply: object) -> None:
+            if isinstance(reply, hiredis.ReplyError) and says_busy(reply):
+                self._later(self.engine.ping_interval_s, lambda: self.tell_setting(name))
+
+        if self.state is not State.OVER and self._admin is not None:
+            value = self.engine.place if name == PLACE_SETTING else self.engine.parameters[name]
+            self._admin.call(on_reply, "CONFIG", "SET", name, value)
 
     def _order(self, *words: bytes | str | int) -> None:
         """An order that cannot be refused by a sound engine."""

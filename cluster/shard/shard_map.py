@@ -16,7 +16,7 @@ gossip from others. Rules:
 Left out: config epochs of slots. To clients a shard's config epoch is its term.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from azimuth.cluster.az.topology import NodeSpec, SlotRange, Topology
@@ -40,6 +40,7 @@ class ShardMap:
     def __init__(self, topology: Topology) -> None:
         self.topology = topology
         self.health = KnownHealth()
+        self.on_slots_moved: Callable[[], None] = lambda: None
         self._known: dict[ShardId, _Known] = {}
         self.ownership = Ownership()  # all that we have heard of; it may be newer than any log here
         self._ranges: tuple[tuple[object, ...], dict[ShardId, list[SlotRange]]] | None = None  # made of what
@@ -115,6 +116,8 @@ class ShardMap:
     def learn_slots(self, ownership: Ownership) -> bool:
         """A peer's committed record of moved slots. True if that was news."""
         before, self.ownership = self.ownership, self.ownership.merged(ownership)
+        if self.ownership is not before:
+            self.on_slots_moved()
         return self.ownership is not before
 
     def config_epoch(self, shard: ShardId) -> int:

@@ -1,15 +1,19 @@
 """Scripts on real nodes and engines, where other shards have other keys."""
 
+from collections.abc import Callable
+
 import pytest
 from redis.exceptions import ResponseError
 
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import slot_of
 from tests.front.test_scripts import LIBRARY as ASKS_INFO
+from tests.programs import run_azimuth
 
 pytestmark = pytest.mark.e2e
 
-SET_ALL = "for _, key in ipairs(ARGV) do redis.call('SET', key, 'x') end return 'done'"
+# `_G` hides the call from front/key_guard.py.
+SET_ALL = "for _, key in ipairs(ARGV) do _G.redis.call('SET', key, 'x') end return 'done'"
 LIBRARY = f"#!lua name=lib\nredis.register_function('set_all', function(KEYS, ARGV) {SET_ALL} end)"
 
 
@@ -43,6 +47,46 @@ def test_a_key_of_another_shard_is_not_acknowledged_and_not_kept(cluster: Runnin
         assert client.get(ours) == "y"
     with cluster.client() as everywhere:
         assert everywhere.get(theirs) == "before"
+
+
+GET = "return redis.call('GET', ARGV[1])"
+GETS = f"#!lua name=gets\nredis.register_function('get', function(KEYS, ARGV) {GET} end)"
+NON_LOCAL = "^Attempted to access a non local key"
+
+
+def test_to_read_a_key_of_another_shard_is_an_error(cluster: RunningCluster) -> None:
+    assert slot_of("b") < 8192 <= slot_of("a")
+    with cluster.node_client(cluster.primary("0001")) as client:
+        client.set("b", "ours")
+        client.function_load(GETS)
+        assert repr(GETS) in repr(client.function_list(withcode=True))
+        for command in (("EVAL_RO", GET), ("EVALSHA", client.script_load(GET)), ("FCALL", "get")):
+            assert client.execute_command(*command, 0, "b") == "ours"
+            with pytest.raises(ResponseError, match=NON_LOCAL):
+                client.execute_command(*command, 1, "b", "a")
+        found, refused = client.pipeline().eval(GET, 0, "b").eval(GET, 0, "a").execute(raise_on_error=False)
+        assert found == "ours" and "non local key" in str(refused)
+        slow = client.script_load(f"local at = os.clock() while os.clock() < at + 0.02 do end {GET}")
+        client.evalsha(slow, 0, "b")
+        assert f"EVALSHA {slow} 0 b'" in repr(client.slowlog_get())
+
+
+@pytest.mark.nightly
+def test_scripts_and_functions_follow_a_slot_that_moves(make_cluster: Callable[..., RunningCluster]) -> None:
+    cluster = make_cluster(shards=2)
+    with (
+        cluster.node_client(cluster.primary("0001")) as old,
+        cluster.node_client(cluster.primary("0002")) as new,
+    ):
+        old.set("b", "moves")
+        old.function_load(GETS)
+        digest, _ = old.script_load(GET), new.script_load(GET)
+        moved = run_azimuth(cluster.launcher.directory, "slots", "move", str(slot_of("b")), "--to", "0002")
+        assert moved.returncode == 0, moved.stderr
+        for command in (("EVALSHA", digest), ("FCALL", "get")):
+            assert new.execute_command(*command, 0, "b") == "moves"
+            with pytest.raises(ResponseError, match=NON_LOCAL):
+                old.execute_command(*command, 0, "b")
 
 
 def test_a_script_knows_that_it_runs_in_a_cluster(cluster: RunningCluster) -> None:

@@ -158,6 +158,22 @@ async def test_an_engine_that_a_script_keeps_busy_for_a_while_says_later_where_i
     assert recorder.log == []
 
 
+async def test_a_parameter_that_changes_during_a_long_script_is_not_lost(make_valkey: Maker) -> None:
+    engine, _, client = await new_primary(make_valkey, ping_interval_s=0.02)
+    await client.call("CONFIG", "SET", "busy-reply-threshold", 10)
+    client.lane.write(pack("EVAL", "while true do end", 0))
+    other = Client(engine)
+    while "BUSY" not in str(await other.call("PING")):
+        pass
+    valkey(engine).set_parameters({"slowlog-max-len": "77"})
+    for _ in range(3):  # by then it has been refused
+        await other.call("PING")
+    assert await other.call("SCRIPT", "KILL") == b"OK"
+    async with asyncio.timeout(20):
+        while await other.call("CONFIG", "GET", "slowlog-max-len") != [b"slowlog-max-len", b"77"]:
+            pass
+
+
 @pytest.mark.parametrize("guard", ["signal", "pipe"])
 def test_an_engine_dies_with_its_killed_node(short_path: Path, guard: str) -> None:
     if guard == "signal" and sys.platform != "linux":

@@ -61,6 +61,7 @@ def test_other_replies_and_errors_are_the_engines(call: Call) -> None:
     assert call("EVAL", echoes, "0", text) == encode_bulk(text.encode())
     assert b"user_script:2: no" in call("EVAL", "redis.call('info')\nerror('no')", "0")
     assert b"user_script:2." in call("EVAL", "redis.call('info')\nredis.call('get')", "0")
+    assert b"user_script:2." in call("EVAL", "\nredis.call('info', {})", "0")
     assert call("EVAL", "return [[redis.call('info')]]", "0") == encode_bulk(b"redis.call('info')")
 
 

@@ -22,7 +22,7 @@ from tests.node.world import World
 
 SECOND = 1_000_000
 FIRST, SECOND_SHARD, THIRD = ShardId("0001"), ShardId("0002"), ShardId("0003")
-STRAY = b"redis.call('SET', ARGV[1], 'by script') return redis.call('INCR', KEYS[1])"
+STRAY = b"_G.redis.call('SET', ARGV[1], 'by script') return redis.call('INCR', KEYS[1])"
 Call = Callable[[list[bytes]], object]
 
 
@@ -54,7 +54,7 @@ def is_in_doubt(reply: object) -> bool:
 
 @pytest.fixture
 def writes_unnamed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The model engine learns STRAY, which writes a key that it does not name."""
+    """The model engine learns STRAY, which writes a key that it does not name, hidden from key_guard.py."""
 
     def twin(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> object:
         call([b"SET", args[0], b"by script"])

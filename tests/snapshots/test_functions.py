@@ -11,7 +11,9 @@ from tests.snapshots.conftest import Valkey
 
 LIBRARIES = {
     "old": "redis.register_function('old', function() return redis.call('GET', 'server.name') end)",
-    "new": "server.register_function('new', function() return 1 end)",
+    "new": "server.register_function('new', function() return 1 end) -- on the local server",
+    "alias": "local server = server\nserver.register_function('alias', function() return 1 end)",
+    "index": "server['register_function']('index', function() return 1 end)",
     "long": "redis.register_function('long', function() return server.call('INFO') end)"
     + "\n-- words" * 3000,
     "both": "local server = redis\nserver.register_function('both', function() return 1 end)",
@@ -30,7 +32,7 @@ def test_functions_that_only_valkey_knows_are_rewritten(valkey: Callable[..., Va
     for code in written.values():
         server.client.function_load(library_for_engine(code, cluster_enabled=True))
     server.client.save()
-    assert make_portable(dump) == {"long": True, "new": True, "hidden": False}
+    assert make_portable(dump) == {"long": True, "new": True, "hidden": False, "alias": False, "index": False}
     for name in ("long", "new"):
         written[name] = written[name].replace(b"server.", b"redis.")
     assert written["long"] in dump.read_bytes() and dump.read_bytes()[-8:] != bytes(8), "with a checksum"

@@ -1,0 +1,181 @@
+"""Scripts that use keys which they have not declared, beside a stock Valkey with half of the slots."""
+
+import hashlib
+import random
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+
+from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.front import lua
+from azimuth.cluster.front.commands import CommandTable
+from azimuth.cluster.front.key_guard import guarded
+from azimuth.cluster.front.resp import CommandParser, encode_bulk, encode_command
+from azimuth.cluster.front.scripts import Scripts
+from azimuth.cluster.shard.slots import SlotRange, parse_slot_range
+from tests.front.engine import StockEngine, stock_engine, valkey_binary
+from tests.waiting import wait_until
+
+OURS, ALSO_OURS, THEIRS = "b", "c", "a"
+NON_LOCAL = b"-ERR Attempted to access a non local key in a cluster node"
+GET = "return redis.call('get', ARGV[1])"
+
+
+class Server:
+    def __init__(self, engine: StockEngine, slots: str | None) -> None:
+        self.engine, self.slots = engine, slots
+        with engine.connect() as connection:
+            self.table = CommandTable.from_engine(connection.call(b"COMMAND"))
+        self.scripts = Scripts(dict, lambda: self.table, self._ranges)
+
+    def _ranges(self) -> list[SlotRange] | None:
+        return [parse_slot_range(one) for one in self.slots.split(",")] if self.slots else None
+
+    def __call__(self, *words: str, user: bytes = b"default") -> bytes:
+        parser = CommandParser()
+        parser.feed(encode_command([word.encode() for word in words]))
+        command = parser.next()
+        assert command is not None
+        raw, rewrite = command.raw, None
+        if words[0].startswith(("EVAL", "SCRIPT")):
+            raw, rewrite = self.scripts.for_engine(command, self.table.lookup(command.args))
+        elif words[0] == "FUNCTION":
+            text = self.scripts.library_for_engine(command.args[-1])
+            assert lua.as_written(text) == command.args[-1]
+            raw = encode_command([*command.args[:-1], text])
+        with self.engine.connect() as connection:
+            connection.call(b"AUTH", user, b"any")
+            connection.send(raw)
+            connection.end()
+            return (rewrite or bytes)(connection.receive_all())
+
+    def load(self, body: str, flags: str = "'allow-cross-slot-keys'") -> None:
+        fields = f"function_name = 'f', flags = {{{flags}}}, callback = function(KEYS, ARGV) {body}\nend"
+        text = f"#!lua name=lib\nredis.register_function{{{fields}}}"
+        assert self("FUNCTION", "LOAD", "REPLACE", text) == encode_bulk(b"lib")
+
+
+@pytest.fixture(scope="module")
+def ours() -> Iterator[Server]:
+    place = lua.place_text({"slots": "0-99,100-8191"})
+    with stock_engine(valkey_binary(), f"--{lua.PLACE_SETTING}", place) as engine:
+        yield Server(engine, "0-99,100-8191")
+
+
+@pytest.fixture(scope="module")
+def stock() -> Iterator[Server]:
+    """Its cluster has another node, which owns the other half."""
+    base = free_base_port(2, 2, DEFAULT_AZS)
+    with ExitStack() as stack:
+        servers = []
+        for port, slots in ((base, ("0", "8191")), (base + 2, ("8192", "16383"))):
+            options = f"--bind 127.0.0.1 --port {port} --cluster-enabled yes --cluster-port {port + 1}"
+            servers.append(Server(stack.enter_context(stock_engine(valkey_binary(), *options.split())), None))
+            servers[-1]("CLUSTER", "ADDSLOTSRANGE", *slots)
+        servers[1]("CLUSTER", "MEET", "127.0.0.1", str(base), str(base + 1))
+        wait_until(lambda: b"cluster_state:ok" in servers[0]("CLUSTER", "INFO"), "they know each other")
+        yield servers[0]
+
+
+COMMANDS = [
+    "'GET', k", "'lpop', k", "'set', k, 'a'", "'hget', '{' .. k .. '}:1', 'a'", "'mget', k, k",
+    "'mset', k, 'a', k, 'a'", "'zunion', 1, k, 'withscores'", "'zunionstore', k, 1, k, 'weights', 1",
+    "'blpop', k, 1", "'xread', 'count', 1, 'streams', k, 0", "'object', 'encoding', k", "'bitop', 'or', k, k",
+    "'sort', k, 'by', 'nosort', 'get', '#'", "'sort', 'b', 'by', '{' .. k .. '}*'", "'sort', k, 'get', 'w*'",
+    "'georadius', k, 1, 1, 1, 'km'", "'echo', k", "'nothing', k", "'get', {}", "'get', 1", "'get', 2",
+]  # fmt: skip
+SCRIPTS = [
+    *(f"local k = ARGV[1]\nreturn redis.call({words})" for words in COMMANDS),
+    *(f"local k = ARGV[1]\n\nreturn server.pcall(unpack{{{words}}})" for words in COMMANDS),
+    "local rcall = redis.call\nrcall('set', ARGV[1], 'x')\nrcall('incr',\nARGV[1])",
+    "local rcall = redis.call;\nrcall('info')\nredis.setresp(3) return {rcall('get', ARGV[1]), #ARGV}",
+    "do local c = redis.call c('ping') end local c = redis.call\nreturn c('get', ARGV[1])",
+    "local r = redis\nreturn 'x'..r . call('exists', ARGV[1]) -- redis.call('get', k)",
+    "return {pcall(redis.call, 'get', ARGV[1])}",
+    "local t = {run = redis.pcall, n = 1}\nreturn t.run('get', ARGV[1])",
+    "local call = redis.pcall\nlocal function f(call) return call('get', ARGV[1]) end return f(call)",
+    "return redis['call']([[get]], ARGV[1])",
+    "KEYS[1] = ARGV[1] return redis.call('get', KEYS[1])",
+    "table.insert(KEYS, 1, ARGV[1]) return redis.call('get', KEYS[1])",
+    "local function f(KEYS) return redis.call('get', KEYS[1]) end return f(ARGV)",
+    "return redis.call('get', KEYS[9] or ARGV[1])",
+    "local server = {} function server.call(_, k) return k end server[1] = 2 return server.call('get', 'a')",
+    "(function() end)() redis.call('get', ARGV[1])\nerror('no')",
+]
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_replies_are_those_of_cluster_mode(ours: Server, stock: Server, script: str) -> None:
+    digest = hashlib.sha1(script.encode()).hexdigest()
+    for server in (ours, stock):
+        server("FLUSHALL")
+        server.load(script)
+    for command in (("EVAL", script), ("EVALSHA", digest), ("FCALL", "f")):
+        for keys in (("0",), ("1", OURS)):
+            for key in (OURS, ALSO_OURS, THEIRS):
+                assert ours(*command, *keys, key) == stock(*command, *keys, key), (command[0], keys, key)
+    assert ours("EVAL", script, "1") == stock("EVAL", script, "1")
+    assert ours("SCRIPT", "SHOW", digest) == encode_bulk(script.encode())
+
+
+def test_slots_are_computed_as_valkey_does(ours: Server, stock: Server) -> None:
+    rng = random.Random(1)
+    keys = ["".join(rng.choices("{}ab\0é%", k=rng.randrange(12))) for _ in range(2000)]
+    script = "for at, key in ipairs(ARGV) do ARGV[at] = redis.pcall('exists', key) == 0 end return ARGV"
+    for server in (ours, stock):
+        server("FLUSHALL")
+    assert ours("EVAL", script, "0", *keys) == stock("EVAL", script, "0", *keys)
+
+
+@pytest.mark.parametrize("words", ["'mget', KEYS[1], 'a'", "'rename', KEYS[1], 'a'", "'zdiff', 2, 'b', 'a'"])
+def test_every_key_of_a_command_counts(ours: Server, words: str) -> None:
+    assert ours("EVAL", f"return redis.call({words})", "1", OURS).startswith(NON_LOCAL)
+
+
+def test_what_has_only_declared_keys_is_not_edited(ours: Server) -> None:
+    body = b"""local rcall = redis.call
+    for i = 1, #KEYS do rcall('SET', KEYS[i], ARGV[1]) end redis.call('time') redis.call('publish', 'c', 'm')
+    redis.call('lmove', KEYS[1], KEYS[2], 'left', 'left') return redis.pcall("del", KEYS[1], KEYS[2])"""
+    assert guarded(body, ours.table) == body
+    library = b"""#!lua name=lib\nlocal function f(KEYS, ARGV) %b end redis.register_function('f', f)
+    redis.register_function('g', function(keys) return redis.call('get', keys[1]) end)"""
+    assert guarded(library % body, ours.table, library=True) == library % body
+
+
+def test_a_user_needs_no_further_right_and_gains_none(ours: Server, stock: Server) -> None:
+    for server in (ours, stock):
+        server("FLUSHALL")
+        server("ACL", "SETUSER", "app", "on", "nopass", "~?", "+get", "+@scripting")
+        server.load(GET, flags="")
+    for command in (("EVAL", GET), ("FCALL", "f")):
+        for key in (OURS, THEIRS, "{b}secret"):
+            assert ours(*command, "1", OURS, key, user=b"app") == stock(*command, "1", OURS, key, user=b"app")
+    assert b"info\r\n" not in ours("ACL", "LOG").replace(b"client-info", b"")
+
+
+def test_a_script_follows_the_number_of_shards(ours: Server) -> None:
+    server, digest = Server(ours.engine, None), hashlib.sha1(GET.encode()).hexdigest()
+    assert server("EVAL", GET, "0", THEIRS) == server("EVALSHA", digest, "0", THEIRS) == b"$-1\r\n"
+    server.slots = "0-8191"
+    assert server("EVALSHA", digest, "0", THEIRS).startswith(b"-NOSCRIPT")
+    assert server("SCRIPT", "LOAD", GET) == encode_bulk(digest.encode())
+    assert server("EVALSHA", digest, "0", THEIRS).startswith(NON_LOCAL)
+    server.slots = None
+    assert server("EVALSHA", digest, "0", THEIRS) == b"$-1\r\n"
+
+
+def test_eval_evicts_no_loaded_script(ours: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("azimuth.cluster.front.scripts.KNOWN_MAX", 2)
+    server = Server(ours.engine, "0-8191")
+    digest = server("SCRIPT", "LOAD", GET).split()[1].decode()
+    for number in range(3):
+        server("EVAL", f"{GET} -- {number}", "0", OURS)
+    assert server("EVALSHA", digest, "0", THEIRS).startswith(NON_LOCAL)
+
+
+def test_on_another_server_a_library_has_all_keys() -> None:
+    with stock_engine(valkey_binary()) as engine:
+        server = Server(engine, "0-8191")
+        server.load(GET, flags="")
+        assert server("FCALL", "f", "1", OURS, THEIRS) == b"$-1\r\n"
