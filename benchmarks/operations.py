@@ -22,7 +22,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.up import DEFAULT_AZS, DEFAULT_REPLICAS, free_base_port
+from azimuth.cluster.control.up import DEFAULT_AZS, DEFAULT_REPLICAS, down, free_base_port
 from azimuth.cluster.live.bench.failover import GapProbe
 from azimuth.cluster.live.bench.generator import encode, key_name
 from azimuth.cluster.live.bench.ours import OurCluster, our_cluster
@@ -119,7 +119,7 @@ def restore(keys: int = 1_000_000, kind: str = "strings") -> None:
         for shards in (3, 2):
             port = free_base_port(shards, DEFAULT_REPLICAS, DEFAULT_AZS)
             done = azimuth(new, *words, "--shards", str(shards), "--port", str(port))
-            azimuth(new, "down", "--wipe")
+            down(Launcher(new), wipe=True)
             say(f"restore into {shards} new shards", done["seconds"])
         with our_cluster(3) as ours:
             say("restore into running shards", azimuth(ours.launcher.directory, *words)["seconds"])
