@@ -158,13 +158,13 @@ class Clients:
         if self.express is not None:
             self.express.sweep()
 
-    def disconnect_strangers(self, *, everybody: bool) -> None:
+    def disconnect_strangers(self, *, all_clients: bool) -> None:
         """Clients that could not come in now; and when names begin or cease to matter, all others: their
         connections to the engine have the rights of before."""
         users = self._context.users
         for session_id in sorted(self.sessions):
             session = self.sessions[session_id]
-            if everybody or not users.may_stay(session.user):
+            if all_clients or not users.may_stay(session.user):
                 session.disconnect()
         self.lanes.keep_only(users.engine_names())
 

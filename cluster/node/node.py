@@ -551,7 +551,7 @@ class Node(NodeContext):
         was_open = self.users.is_open
         if self.users.learn(data):
             self.clients.tell_express()
-            self.clients.disconnect_strangers(everybody=was_open != self.users.is_open)
+            self.clients.disconnect_strangers(all_clients=was_open != self.users.is_open)
             self._tell_engine_users()
 
     def _tell_engine_users(self) -> None:
