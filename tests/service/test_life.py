@@ -16,7 +16,6 @@ from botocore.exceptions import ClientError
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.snapshots.places import open_repository
 from azimuth.cluster.control.snapshots.sets import list_sets
-from tests.cli.test_log_delivery import amazon  # noqa: F401  # a fixture
 from tests.service.conftest import CREDENTIALS, client_of
 from tests.service.running import OPEN, db_of, served, until_available, until_gone
 from tests.waiting import wait_until
@@ -63,7 +62,7 @@ def aws(url: str, *words: str) -> Any:
 @pytest.mark.e2e
 def test_a_whole_life_by_boto3_and_the_command_line(
     root: Path,
-    amazon: str,  # noqa: F811  # the fixture
+    amazon: str,  # the fixture
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", amazon)
