@@ -421,6 +421,7 @@ class ClientLane:
         if not self._unread:
             self._turns.wait(self)
         self._unread.append(data)
+        self._turns.expect(len(self._unread) * len(data))  # roughly: the loop reads faster than we do
 
     def take_turn(self) -> None:
         if self.closed or self._splitter is None:

@@ -412,6 +412,8 @@ def test_a_huge_reply_is_announced_before_it_is_whole() -> None:
     lane.submit(Receiver(), b"A")
     lane.flush()
     lane.on_data(b"$4000000\r\n" + bytes(3_900_000))
+    assert max(sizes) > 3_800_000
+    sizes.clear()
     _go_round(soon)
     assert max(sizes) > 3_800_000
 
