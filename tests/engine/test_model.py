@@ -102,8 +102,8 @@ class Bench:
         return replies, send
 
 
-async def test_the_command_table_is_valkeys_word_for_word(valkey: Maker) -> None:
-    _, recorder = await valkey()
+async def test_the_command_table_is_valkeys_word_for_word(make_valkey: Maker) -> None:
+    _, recorder = await make_valkey()
     assert isinstance(recorder.command_table, list)
     real = {entry[0]: entry for entry in recorder.command_table}
     for entry in COMMAND_TABLE:
