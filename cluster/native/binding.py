@@ -436,6 +436,10 @@ class Front:
             lib.log_say(self._log, self._log.peers + peer, _slice(message))
         lib.thread_wake(self._thread)
 
+    def held_bytes(self) -> int:
+        """Of replies and effects, which may be copied in one piece. Without the lock, as `waiting_bytes`."""
+        return _size(self._front.heard) + _size(self._log.effects)
+
     @_locked
     def note_boundary(self, boundary: int) -> None:
         """Commands end there, and Python wants to hear when that is committed."""

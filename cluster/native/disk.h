@@ -11,16 +11,16 @@ typedef struct {
     pthread_mutex_t lock;
     pthread_cond_t changed;
     bool runs, stops;
-    bool has_batch, is_written; /* `is_written` until somebody has asked */
+    bool has_batch, is_written; /* `is_written` until disk_is_written has told it */
     bool writes;
-    int error;       /* an errno: nobody can say what is on the disk */
+    int error;       /* an errno: what is on the disk is unknown */
     int file, tells; /* `tells`: an eventfd */
     Buffer batch;
     Seal *seal; /* of an encrypted log, and the seed of the segment's checksums */
     uint32_t seed;
     uint64_t position, zeroed, segment_end;
     uint64_t usual_bytes;       /* of recent batches */
-    uint64_t batches, write_us; /* since somebody asked */
+    uint64_t batches, write_us; /* since the last disk_count */
 } Disk;
 
 bool disk_start(Disk *disk, int tells); /* false: errno says why */

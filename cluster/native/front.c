@@ -163,7 +163,7 @@ static const CommandSpec *common_command(const Front *front, const Slice *args, 
     return slot >= 0 && front->slots[slot / 8] >> (slot % 8) & 1 ? spec : NULL;
 }
 
-/* All clients share a connection. The engine is told when the next command is somebody else's, so that it applies
+/* All clients share a connection. The engine is told when the next command is another client's, so that it applies
    that user's rules and answers in that client's version of RESP. */
 static void greet(Front *front, const Client *client) {
     size_t size = buffer_size(&client->greeting);
@@ -331,7 +331,7 @@ void front_heard(Front *front, int64_t now_us) {
         position = last->position + last->size;
     }
     while (position < end) {
-        if (replies->answered == replies->sent) { /* nobody asked for that: whose is the next one then? */
+        if (replies->answered == replies->sent) { /* a reply without a command: the order is lost */
             front->broken = true;
             return;
         }

@@ -47,7 +47,7 @@ typedef struct {
     uint32_t interest; /* what epoll was told */
     uint64_t bytes_in, bytes_out;
     int64_t heard_us; /* when something last came */
-    bool noted;        /* in the list of those of whom Python has to hear */
+    bool noted;        /* in the queue of clients with news for Python */
     bool closing;      /* as soon as all is sent */
     bool lost;         /* the connection is gone, and Python has to hear of it */
 } Client;
@@ -81,13 +81,13 @@ typedef struct {
     uint8_t slots[16384 / 8];  /* that we take commands for */
     size_t command_bytes_max; /* a larger one is Python's */
     bool serves, held;        /* `held`: no commands are taken for now */
-    bool broken; /* the engine said what nobody asked for, or memory ran out: the connection has to go */
+    bool broken; /* the engine replied without a command, or memory ran out: the connection has to go */
     /* To the engine */
     Buffer gathered; /* the next batch */
     int commands_gathered; /* since the last ROLE in it */
     size_t bytes_gathered;
     int roles_gathered, roles_awaited;
-    Buffer greeting; /* the last one: whom the engine will take us for behind all that was gathered */
+    Buffer greeting; /* the last one: the client that the engine will take us for behind all that was gathered */
     /* What it was sent last, from the reply `batch` on, and since when it works on that. It takes long over a command now
        and then: `slow` has these, each behind its client and its size, for SLOWLOG */
     Buffer said, slow;
@@ -101,18 +101,18 @@ typedef struct {
     /* The gate */
     Uncommitted uncommitted;
     uint64_t boundary;        /* the newest offset that ROLE told */
-    bool role_refused;        /* somebody has to ask again, a little later */
+    bool role_refused;        /* Python has to ask again, a little later */
     int64_t lease_until_us;
     uint64_t proven; /* so many replies came before a round that a quorum has confirmed */
     uint64_t commands, waited, waited_us; /* ever */
-    Client **clients; /* by the lower half of their ids; the upper half tells who had the place before */
+    Client **clients; /* by the lower half of their ids; the upper half differs for each client of a place */
     uint32_t clients_capacity, clients_count, clients_opened;
     Buffer with_news; /* a queue of ids: the client that has waited longest is served first */
 } Front;
 
 void front_free(Front *front);
 
-/* The connection to the engine is gone, or nobody may use it any more. All that is in flight is answered: with
+/* The connection to the engine is gone, or must not be used any more. All that is in flight is answered: with
    `in_doubt` what may have written, else with `try_again`. */
 void front_lose(Front *front, Slice in_doubt, Slice try_again);
 void front_lose_replies(Front *front, const Client *only, Slice in_doubt, Slice try_again); /* NULL: of all */
@@ -125,7 +125,7 @@ void client_has_news(Front *front, Client *client);
 Client *client_next(const Front *front, Buffer *ids); /* takes the first one that has not gone; or NULL */
 Client *front_next_news(Front *front); /* away from the list; NULL: there is no more */
 void front_take_commands(Front *front, Client *client); /* from its `input` */
-/* Who keeps us waiting for the rest of a command is Python's: it knows for how long one may. */
+/* A client that keeps us waiting for the rest of a command is Python's: it knows for how long one may. */
 void front_sweep(Front *front);
 
 /* A batch for the engine is moved to `out`; nothing while it has not answered the one before. */

@@ -1,5 +1,5 @@
 /* The steady path of a shard's log, without I/O: entries are cut, recorded, sent, acknowledged and counted here while
-   a term is stable, on its leader and on those who follow it.
+   a term is stable, on its leader and on its followers.
 
    Python lends it one term (cluster/raft/loan.py) and takes it back whole: at once when it needs the log itself, and
    when `stops` says that something came which is not in here. Nothing was done about that yet. Why the rules are what
@@ -21,7 +21,7 @@ enum {
     HOLD_US = 1000,        /* an entry waits so long for clients to come back … */
     ENGINE_HOLD_US = 2000, /* … and so much longer for the engine to execute what they sent */
     SLOW_DISK_US = 200000, /* for one batch: Python commits without this disk, or ends the node if it has failed */
-    STRAY_US = 10000,      /* then somebody has to ask for the engine's offset */
+    STRAY_US = 10000,      /* then the front asks for the engine's offset */
     NEWS_US = 10000,       /* until followers hear of a commit that nothing follows */
     FEED_US = 20000,       /* how often Python hears of commits, for the replica's engine */
     SILENT_HEARTBEATS = 3, /* that did not come: Python sees to the leader */

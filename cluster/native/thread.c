@@ -11,6 +11,7 @@ enum {
     READ_BYTES_MAX = 16 << 10, /* of one client in a turn */
     LOG_READ_BYTES_MAX = 64 << 10,
     ENGINE_READ_BYTES_MAX = 256 << 10,
+    LARGE_BYTES = 2 << 20, /* of replies and effects here: then Python asks for a grace (node/grace.py) */
     UNTAKEN_BYTES_MAX = 128 << 10, /* of commands that wait: then nothing more of that client is read */
     CHOKED_BYTES = 1 << 20,        /* of replies that it does not take: then no more commands of it are taken */
     GIVEN_UP_BYTES = 256 << 20,
@@ -234,7 +235,7 @@ static void wait_for_work(struct pollfd *watched, bool engine_works, int64_t log
     poll(watched, engine_works ? CLIENTS : WATCHED, engine_works ? 1 : timeout);
 }
 
-/* Whom to wait for. */
+/* The sockets to wait for. */
 static void watch(DataThread *thread, struct pollfd *watched) {
     const Log *log = &thread->log;
     bool is_well = thread->engine >= 0 && !thread->front.broken, has_log = log->runs && !log->stops;
@@ -281,7 +282,7 @@ static void end_turn(DataThread *thread) {
         serve_client(thread, client);
     tell_engine(thread);
     if ((front->boundary > thread->boundary_told && !has_log) || front->role_refused || front->broken ||
-        buffer_size(&front->slow) > 0)
+        buffer_size(&front->slow) > 0 || buffer_size(&front->heard) + buffer_size(&thread->log.effects) >= LARGE_BYTES)
         wake_python(thread);
 }
 

@@ -17,7 +17,7 @@
 typedef struct {
     Front front;
     pthread_mutex_t lock;
-    atomic_int callers; /* of Python, who wait for the lock: the thread lets them go first */
+    atomic_int callers; /* of Python, waiting for the lock: the thread lets them go first */
     bool runs, stops;
     pthread_t thread;
     int epoll; /* of clients' sockets */
@@ -30,7 +30,7 @@ typedef struct {
     Disk disk;
     int tap;         /* the engine's effects, if we lead; else -1 */
     uint64_t wanted; /* Python wants to hear when this offset is committed */
-    Buffer noted; /* clients of whom Python has to hear: their ids; some may have gone */
+    Buffer noted; /* clients with news for Python: their ids; some may have gone */
 } DataThread;
 
 void thread_init(DataThread *thread); /* it is all zeros */

@@ -37,6 +37,7 @@ class ThreadExpress(Express):
         self._connect_engine = connect
         self._clients: dict[int, ThreadClient] = {}
         self.on_woken: Callable[[], None] = lambda: None
+        self.expect: Callable[[int], None] = lambda size: None  # as in node/grace.py
         loop.add_reader(core.start(), self._turn)
 
     def _connect(self, engine: Engine) -> bool:
@@ -58,6 +59,7 @@ class ThreadExpress(Express):
 
     def _pass_bytes(self) -> None:
         news = self.core.take_news()  # first: what happens from now on wakes us again
+        self.expect(self.core.held_bytes())
         self.on_woken()
         for number, unread, choked, ended, lost in news:
             client = self._clients.get(number)
@@ -177,9 +179,7 @@ class ThreadClient:
     def _finish(self, *, at_once: bool) -> None:
         if not self._gone:
             self._waits = False
-            self._core.lose_client(
-                self._number, *lost_replies()
-            )  # whoever is expelled may wait for something
+            self._core.lose_client(self._number, *lost_replies())  # it may wait for a reply
             self._core.finish(self._number, at_once)
 
     def pause_reading(self) -> None:

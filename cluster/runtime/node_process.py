@@ -289,6 +289,7 @@ class NodeProcess:
             engine = self.engine
             lending = Lending(self.node, express.core, self.wal, self.transport, lambda: engine.tap)
             self.node.lender, express.on_woken = lending, lending.on_called
+            express.expect = self.node.grace.expect
             self.transport.on_linked = lending.on_linked
         self.transport.on_part = lambda peer: self.node.raft.be_patient(peer)
         self.transport.on_unlinked = lambda peer: self.node.raft.end_grace(peer)

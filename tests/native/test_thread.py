@@ -186,6 +186,21 @@ def test_a_client_is_lent_in_its_turn_and_comes_back(middle: Middle) -> None:
         assert exactly(client, 15) == b":0\r\n+PONG\r\n:0\r\n"
 
 
+def test_python_hears_of_a_large_reply_before_all_of_it_has_come(middle: Middle) -> None:
+    """So that it can ask its peers for a grace."""
+    middle.core.lose(b"", b"")
+    ours, engine = socket.socketpair()
+    middle.core.serve(ours.detach())
+    _, client = middle.connect()
+    with closing(client), closing(engine):
+        client.sendall(GET)
+        assert exactly(engine, len(GET)) == GET
+        assert not select.select([middle.news], [], [], 0)[0]
+        engine.sendall(b"$60000000\r\n" + bytes(3 << 20))
+        assert select.select([middle.news], [], [], DEADLINE_S)[0]
+        wait_until(lambda: middle.core.held_bytes() > 3 << 20, "the core holds what has come")
+
+
 def test_a_command_that_python_has_not_got_yet_is_unread(middle: Middle) -> None:
     number, client = middle.connect()
     with closing(client):
