@@ -57,7 +57,7 @@ STALL_STEP_S = 0.005  # a stall may be ended before its time
 # Functions of `os` that the log may call: those that we stand in for, and those that change nothing.
 WRITES = ("open", "close", "write", "writev", "pwrite", "pwritev", "fsync", "fdatasync", "posix_fallocate",
           "ftruncate", "rename", "replace", "unlink", "remove", "mkdir", "rmdir")  # fmt: skip
-READS = ("fstat", "stat", "lseek", "pread", "listdir")
+READS = ("fstat", "stat", "lseek", "pread", "listdir", "getpid")
 _NEVER_ON_PATHS = ("link", "symlink", "truncate", "mknod", "mkfifo", "renames", "removedirs")
 _NEVER_ON_DESCRIPTORS = ("dup", "dup2", "sendfile", "copy_file_range", "splice", "fdopen")
 
