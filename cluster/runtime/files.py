@@ -248,10 +248,13 @@ def save_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
     temporary = path.with_name(f".{path.name}.{os.getpid()}.new")
     temporary.unlink(missing_ok=True)  # left by a dead process that had our pid
     try:
-        with open(os.open(temporary, _FLAGS | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
+        file = os.open(temporary, _FLAGS | os.O_CREAT | os.O_EXCL, mode)
+        try:  # no file object: live/shim.py must see each call
+            while data:
+                data = data[os.write(file, data) :]
+            os.fsync(file)
+        finally:
+            os.close(file)
         os.replace(temporary, path)
     except OSError:
         with suppress(OSError):
