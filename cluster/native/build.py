@@ -25,7 +25,7 @@ def declarations(header: Path) -> str:
     """As cffi reads them: without directives, bodies of functions, and fields of the system's types."""
     text = re.sub(r"(?m)^#.*", "", header.read_text(encoding="utf-8"))
     text = re.sub(r"(?m)^static inline (.*?) \{.*", r"\1;", text)
-    return re.sub(r"(?m)^ +(pthread|atomic)_.*", "...;", text)
+    return re.sub(r"(?m)^ +pthread_.*", "...;", text)
 
 
 def builder(sources: Path = Path("cluster/native")) -> FFI:

@@ -2,7 +2,6 @@
 #include "thread.h"
 
 #include <poll.h>
-#include <sched.h>
 
 #include "system.h"
 
@@ -22,6 +21,7 @@ void thread_init(DataThread *thread) {
     pthread_mutexattr_init(&recursive);
     pthread_mutexattr_settype(&recursive, PTHREAD_MUTEX_RECURSIVE);
     pthread_mutex_init(&thread->lock, &recursive);
+    pthread_mutex_init(&thread->turnstile, NULL);
     pthread_mutexattr_destroy(&recursive);
     thread->engine = thread->epoll = thread->wakes_us = thread->wakes_python = thread->tap = -1;
     thread->wanted = UINT64_MAX;
@@ -29,9 +29,9 @@ void thread_init(DataThread *thread) {
 }
 
 void thread_lock(DataThread *thread) {
-    atomic_fetch_add(&thread->callers, 1);
+    pthread_mutex_lock(&thread->turnstile);
     pthread_mutex_lock(&thread->lock);
-    atomic_fetch_sub(&thread->callers, 1);
+    pthread_mutex_unlock(&thread->turnstile);
 }
 
 void thread_unlock(DataThread *thread) { pthread_mutex_unlock(&thread->lock); }
@@ -297,8 +297,8 @@ static void *run(void *argument) {
     thread_unlock(thread);
     while (!stops) {
         wait_for_work(watched, engine_works, due_us);
-        while (atomic_load(&thread->callers) > 0)
-            sched_yield();
+        pthread_mutex_lock(&thread->turnstile);
+        pthread_mutex_unlock(&thread->turnstile);
         pthread_mutex_lock(&thread->lock);
         take_events(thread, watched);
         end_turn(thread);
@@ -347,6 +347,7 @@ void thread_stop(DataThread *thread) {
             close(descriptors[i]);
     buffer_free(&thread->noted);
     front_free(&thread->front);
+    pthread_mutex_destroy(&thread->turnstile);
     pthread_mutex_destroy(&thread->lock);
 }
 

@@ -8,7 +8,6 @@
 #pragma once
 
 #include <pthread.h>
-#include <stdatomic.h>
 
 #include "disk.h"
 #include "front.h"
@@ -17,7 +16,7 @@
 typedef struct {
     Front front;
     pthread_mutex_t lock;
-    atomic_int callers; /* of Python, waiting for the lock: the thread lets them go first */
+    pthread_mutex_t turnstile; /* Python holds it while it waits for `lock`: so the thread lets it go first */
     bool runs, stops;
     pthread_t thread;
     int epoll; /* of clients' sockets */

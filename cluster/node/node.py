@@ -204,7 +204,7 @@ class Node(NodeContext):
             or self.clients.awaits_tick
             or moves.export is not None
             or moves.record.incoming is not None
-            or (snapshots is not None and snapshots.job is not None)
+            or (snapshots is not None and snapshots.job is not None and self.raft.recall is None)
         )
         if is_busy:
             return 0
