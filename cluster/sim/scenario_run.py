@@ -170,14 +170,15 @@ def _isolate(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> 
         sim.cut_off.difference_update(inside)
         mend()
 
-    sim.world.after(minority_after_us(sim), watch)
+    sim.world.after(minority_after_us(sim, machines), watch)
 
     return end
 
 
-def minority_after_us(sim: Simulation) -> int:
-    """From when on a cut-off minority must be silent: what it had proven before, it may still say."""
-    return sim.config.raft.lease_ms * 1000 + 2 * sim.config.delay_max_us
+def minority_after_us(sim: Simulation, machines: Sequence[Machine]) -> int:
+    """From when on a cut-off minority must be silent: once its leases have ended, each by its own clock."""
+    leases_us = (machine.clock.true_delay(sim.config.raft.lease_ms * 1000) for machine in machines)
+    return max(leases_us, default=0) + 2 * sim.config.delay_max_us
 
 
 def _pause(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Undo:
