@@ -94,7 +94,8 @@ def redis_py(host: str, port: int) -> Iterator[Ask]:
 def valkey_glide(host: str, port: int) -> Iterator[Ask]:
     glide: Any = importlib.import_module("glide")
     loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, daemon=True).start()
+    thread = threading.Thread(target=loop.run_forever, daemon=True)
+    thread.start()
 
     def wait(work: Any) -> Any:
         return asyncio.run_coroutine_threadsafe(work, loop).result(30)
@@ -110,9 +111,13 @@ def valkey_glide(host: str, port: int) -> Iterator[Ask]:
             batch.custom_command(list(words))
         return wait(client.exec(batch, raise_on_error=True))
 
-    yield ask
-    wait(client.close())
-    loop.call_soon_threadsafe(loop.stop)
+    try:
+        yield ask
+        wait(client.close())
+    finally:
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()  # until then glide reads the replies of all its clients on this loop
 
 
 @contextmanager

@@ -108,6 +108,8 @@ class Monitoring:
         try:
             found = get(self._prometheus, "/api/v1/query", query=query)["data"]["result"]
         except urllib.error.HTTPError as error:
+            if error.code == 503:  # it listens before it is ready
+                return False
             raise AssertionError(f"{query}: {error.read().decode()}") from None
         except OSError:  # it is starting
             return False
