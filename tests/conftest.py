@@ -45,7 +45,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """SIGTERM ends a run, or a worker of xdist, as Ctrl-C does: fixtures are torn down, and with them go the
     processes that tests have started.
 
-    What whoever started the run ignores (`nohup`, a script's `&`) it goes on ignoring, but processes that
+    What the parent process ignores (`nohup`, a script's `&`) it goes on ignoring, but processes that
     tests start do not: they are to end by it."""
     if threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, _interrupt)

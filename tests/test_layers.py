@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parent.parent
 PURE = ("cluster.raft", "cluster.az", "cluster.engine", "cluster.shard", "cluster.front", "cluster.node")
 NEUTRAL = ("cluster.types", "cluster.errors", "cluster.strict_toml", "cluster.ticks")
 
-# Who may import which of our packages, besides itself and the neutral modules. A longer name counts first.
+# What each of our packages may import, besides itself and the neutral modules. A longer name counts first.
 # The front needs two interfaces without behaviour: the topology's types and the Protocol of an
 # engine.
 LAYERS: dict[str, tuple[str, ...]] = {

@@ -1,4 +1,5 @@
-"""Primaries over zones: whatever the cluster is like, and whoever is missing, moving comes to an end."""
+"""Primaries over zones: whatever the cluster is like, and whichever node is missing, moving comes to an
+end."""
 
 import random
 from collections import Counter

@@ -1,4 +1,5 @@
-"""One history out of what many nodes have seen: in order, whoever is asked first, and nothing twice."""
+"""One history out of what many nodes have seen: in order, whichever node is asked first, and nothing
+twice."""
 
 import json
 import random

@@ -36,7 +36,7 @@ def test_a_pid_that_was_given_out_again_is_not_touched(
     launcher = make_launcher()
     up(launcher, options)
     launcher.kill(launcher.node_ids())
-    # As after a reboot: the record names a pid that now belongs to somebody else, here to this test.
+    # As after a reboot: the record names a pid that now belongs to another process, here to this test.
     state = launcher.state()
     state.nodes = {NodeId("0001-001"): ProcessRef(os.getpid(), "an earlier boot")}
     state.write(launcher.directory / "state.json")

@@ -242,7 +242,7 @@ def end_a_connection_from(port: int) -> None:
         other.close()
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="others do not tell who holds a port")
+@pytest.mark.skipif(sys.platform != "linux", reason="others do not tell which process holds a port")
 def test_a_port_that_ended_connections_hold_is_waited_for(
     options: UpOptions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -356,7 +356,7 @@ def test_status_has_the_documented_form(make_launcher: MakeLauncher, options: Up
 def test_status_finds_nodes_that_a_supervisor_started(
     make_launcher: MakeLauncher, options: UpOptions, tmp_path: Path
 ) -> None:
-    """A supervisor, with `azimuth node run`. And what answers for another cluster is nobody of ours."""
+    """A supervisor, with `azimuth node run`. And what answers for another cluster is no node of ours."""
     launcher = make_launcher()
     launcher.create(plan(options))
     foreign = tmp_path / "other.toml"
@@ -608,7 +608,7 @@ def test_a_client_that_had_to_wait_does_not_undo_what_was_changed_meanwhile(
         launcher.change_nodes(old.shard, [*others, comes])
     with waiting.locked():
         assert waiting.node_ids() == ["0001-002", "0001-003", "0001-004"]
-        assert waiting.start([old.id]) == [], "who is gone is not started again"
+        assert waiting.start([old.id]) == [], "a node that is gone is not started again"
 
 
 def test_options_of_a_cluster_that_has_changed_are_compared_with_what_it_is(

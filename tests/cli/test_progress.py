@@ -12,5 +12,5 @@ def test_a_step_of_several_tells_how_far_the_whole_is() -> None:
     assert isinstance(told, Part) and (told.done, told.total) == (2.5, 9)
 
 
-def test_nobody_has_done_more_than_all() -> None:
+def test_no_step_has_done_more_than_all() -> None:
     assert Part("copying", 12, 10).done == 10

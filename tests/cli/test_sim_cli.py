@@ -60,7 +60,7 @@ def small_config(seed: int) -> SimConfig:
 
 @pytest.fixture
 def sabotaged(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that hears an append raises, once anybody's clock on the wall was set."""
+    """A node that hears an append raises, once any node's clock on the wall was set."""
     make_node = AzimuthSubject.make_node
 
     def make(subject: AzimuthSubject, process: SimProcess) -> AzimuthNode:

@@ -1,4 +1,4 @@
-"""Who is restarted by an upgrade, and that there is no way back."""
+"""Which nodes are restarted by an upgrade, and that there is no way back."""
 
 import pytest
 

@@ -80,8 +80,8 @@ def live_through_two_failovers(cluster: AzimuthCluster, command: Sequence[str], 
 
 
 def live_through_new_addresses(cluster: AzimuthCluster, command: Sequence[str], directory: Path) -> Seen:
-    """The primary's node is replaced by one at another address, and so is its successor, until nobody of that
-    shard is where the client has ever seen anybody."""
+    """The primary's node is replaced by one at another address, and so is its successor, until no node of
+    that shard is where the client has ever seen one."""
     cluster.flush()
     cluster.wait_healthy()
     keys = [key_in(cluster, shard) for shard in cluster.shards]
@@ -160,7 +160,7 @@ GOOD: tuple[list[object], ...] = (
         (["a", "b"], "c was acknowledged"),
         (["b", "a", "c"], "a was acknowledged"),
         (["a", "b", "c", "b"], "b stands in k more than once"),
-        (["a", "b", "c", "d"], "nobody pushed it"),
+        (["a", "b", "c", "d"], "no client pushed it"),
         ([], "a was acknowledged"),
     ],
 )

@@ -2,7 +2,7 @@
 go, primaries move, zones are emptied and come back, every node is upgraded.
 
 The clients work side by side, each with one client object, several keys a shard, and so several commands at a
-time on one connection. First no fault happens: then nobody may get an error. Then a zone is killed in the
+time on one connection. First no fault happens: then no client may get an error. Then a zone is killed in the
 middle of each kind of step, and the operator gives the same command again until it is done: then writes may
 be in doubt. Whatever was acknowledged must stand where its reply said, in both.
 """

@@ -132,12 +132,12 @@ def complaints(seen: Seen, found: dict[str, list[str]]) -> list[str]:
         twice = sorted(value for value, times in Counter(values).items() if times > 1)
         words += [f"{value} stands in {key} more than once" for value in twice]
         unknown = set(values) - set(pushed) - set(seen.failed[key])
-        words += [f"{value} stands in {key} and nobody pushed it" for value in sorted(unknown)]
+        words += [f"{value} stands in {key} and no client pushed it" for value in sorted(unknown)]
     return words
 
 
 def tell(name: str, seen: Seen) -> None:
-    """For whoever runs with -s: how long this client was without an acknowledged write."""
+    """For a developer who runs with -s: how long this client was without an acknowledged write."""
     gaps = {key: sorted(gaps)[-2:] for key, gaps in seen.gaps_ms.items()}
     counts = seen.counts()
     errors = sorted({error[:100] for errors in seen.failed.values() for error in errors.values()})

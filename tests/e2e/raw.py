@@ -76,7 +76,7 @@ def code(reply: object) -> str:
 
 
 class Client:
-    """Asks any node, goes where MOVED says, remembers who leads a shard."""
+    """Asks any node, goes where MOVED says, remembers which node leads a shard."""
 
     def __init__(self, addresses: Sequence[tuple[str, int]], timeout_s: float = SILENT_S) -> None:
         self._addresses = list(addresses)

@@ -24,7 +24,7 @@ REDIS_ERRORS = (redis.RedisError, redis.exceptions.RedisClusterException)
 
 
 class RunningCluster:
-    """Processes of a launcher. Whoever starts them calls `close`."""
+    """Processes of a launcher. The test that starts them calls `close`."""
 
     def __init__(self, launcher: Launcher, admin: AdminClient | None = None) -> None:
         self.launcher = launcher

@@ -1,7 +1,7 @@
 """Every alarm of deploy/monitoring fires when a real cluster is broken, and none before. Prometheus scrapes
 `azimuth metrics`, and Alertmanager is told. The dashboard asks only for what there is.
 
-The alarms' patience (`for`) is taken out, so that nobody waits for it."""
+The alarms' patience (`for`) is taken out, so that the test does not wait for it."""
 
 import json
 import os

@@ -103,9 +103,9 @@ def test_zones_come_and_go_and_down_leaves_nothing(make_cluster: MakeCluster) ->
     launcher.start(gone)
     launcher.wait_serving(gone)
     check_replicas_agree(cluster)
-    assert not set(primaries(cluster).values()) & set(gone), "who was replaced follows"
+    assert not set(primaries(cluster).values()) & set(gone), "a node that was replaced follows"
 
-    # Two primaries of three: no majority is left that could elect anybody.
+    # Two primaries of three: no majority is left that could elect a primary.
     crowded = next(
         az
         for az in DEFAULT_AZS
@@ -141,7 +141,7 @@ def test_one_shard_is_handed_over_and_survives_its_engine(make_cluster: MakeClus
     cluster.wait_caught_up()
 
     # The engine of the only primary dies: its wrapper does not bring it back before a replica has taken over,
-    # which nobody can elect.
+    # which no node can elect.
     answer = cluster.admin.statuses([NodeId("0001-003")], ANSWER_S)[NodeId("0001-003")]
     engine = identify(answer.engine_pid)
     assert engine is not None

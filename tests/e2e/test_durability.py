@@ -45,7 +45,7 @@ class Writer(threading.Thread):
             time.sleep(0.005)  # leaves the processor to the nodes
 
     def _do(self, key: str, *args: str) -> bool | None:
-        """True: done; False: certainly not; None: who knows."""
+        """True: done; False: certainly not; None: in doubt."""
         try:
             reply = self.client.call(key, *args)
         except NotSentError:

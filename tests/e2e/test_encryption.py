@@ -30,7 +30,7 @@ MARK = "geheim"
 
 
 def quiet(text: str) -> None:
-    """Progress for nobody."""
+    """Progress that is not shown."""
 
 
 class Search(threading.Thread):

@@ -1,7 +1,7 @@
 """What keeps state in a connection, an engine or all shards goes on while a zone dies: with TLS, as a user.
 
 Scenario `errands_az_loss` judges what workers, scripts, messages and transactions see in such a moment. Here
-it counts that nobody hangs, and that each of the others works again afterwards without anybody's help.
+it counts that no client hangs, and that each of the others works again afterwards without help.
 """
 
 import subprocess
@@ -69,7 +69,7 @@ def functions_change(client: Any, key: str) -> None:
 
 def tracking(client: Any, key: str) -> None:
     """In RESP3, on a connection of its own to the node that has the key."""
-    client.set(key, "w")  # else it would not learn who that is now
+    client.set(key, "w")  # else it would not learn which node that is now
     node = client.get_node_from_key(key)
     with redis.Redis(
         host=node.host, port=node.port, username="app", password=PASSWORD, protocol=3, ssl=True,
@@ -169,4 +169,4 @@ def test_every_feature_goes_on_when_a_zone_dies(make_cluster: MakeCluster) -> No
             worker.join(2 * NO_REPLY_S)
     assert not [worker.name for worker in workers if worker.is_alive()]
     assert not [(worker.name, worker.wrong) for worker in workers if worker.wrong]
-    assert max(worker.longest_s for worker in workers) < NO_REPLY_S, "nobody hung"
+    assert max(worker.longest_s for worker in workers) < NO_REPLY_S, "no client hung"

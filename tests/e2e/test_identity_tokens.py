@@ -1,4 +1,4 @@
-"""Identity tokens as the clients themselves make them, at a cluster that lets in nobody else."""
+"""Identity tokens as the clients themselves make them, at a cluster that lets in no other client."""
 
 import asyncio
 import importlib

@@ -1,4 +1,4 @@
-"""Logs and MemoryDB's metrics of a real cluster, as somebody elsewhere gets them: in a file, from syslog, and
+"""Logs and MemoryDB's metrics of a real cluster, as another system gets them: in a file, from syslog, and
 from moto's CloudWatch."""
 
 import json

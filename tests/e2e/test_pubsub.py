@@ -88,7 +88,7 @@ def test_subscriptions_outlive_a_change_of_roles(cluster: RunningCluster) -> Non
     wait_until(lambda: cluster.primary() != old, "another one is primary")
 
     def arrives(subscriber: Any, publish: str, channel: str) -> bool:
-        """Published until it is heard: whoever is being subscribed again misses some."""
+        """Published until it is heard: a client that is being subscribed again misses some."""
         with client(cluster, cluster.primary(), 2) as publisher:
             publisher.execute_command(publish, channel, "x")
         message = subscriber.get_message(timeout=0.1)

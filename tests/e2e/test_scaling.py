@@ -41,7 +41,7 @@ def test_from_two_shards_to_three_and_back_to_two_others(cluster: AzimuthCluster
         worker.go_on()
     launcher = Launcher(cluster.directory)
     assert [shard.id for shard in launcher.topology.shards] == ["0001", "0003"]
-    # Everybody starts from the new description, and everything is there.
+    # Every node starts from the new description, and everything is there.
     launcher.stop(launcher.node_ids())
     launcher.start(launcher.node_ids())
     launcher.wait_serving()
@@ -60,7 +60,7 @@ def test_an_interrupted_addition_is_finished_by_the_same_command(cluster: Azimut
 
 
 def test_a_shard_is_only_removed_if_every_node_knows_that_it_owns_nothing(cluster: AzimuthCluster) -> None:
-    """Who has slots stands in the logs of those who gave and got them. Others may not have heard."""
+    """A slot's owner stands in the logs of the shards that gave and got it. Others may not have heard."""
     launcher = Launcher(cluster.directory)
     assert said(azimuth(cluster, "shard", "add"))["shard"] == "0003"
     client = cluster.client()
@@ -69,15 +69,15 @@ def test_a_shard_is_only_removed_if_every_node_knows_that_it_owns_nothing(cluste
     giver = "0001" if slot < 8192 else "0002"
     assert said(azimuth(cluster, "slots", "move", str(slot), "--to", "0003"))["moved"] == 1
     launcher = Launcher(cluster.directory)
-    everybody = launcher.node_ids()
-    launcher.stop(everybody)
-    left = [node for node in everybody if not node.startswith((giver, "0003"))]
+    nodes = launcher.node_ids()
+    launcher.stop(nodes)
+    left = [node for node in nodes if not node.startswith((giver, "0003"))]
     launcher.start(left)
     launcher.wait_serving(left)
     refused = azimuth(cluster, "shard", "remove", "0003")
     assert refused.returncode == 1, "it was removed, with all that it had"
     assert f"shard {giver} has no primary" in refused.stderr
-    launcher.start(everybody)
+    launcher.start(nodes)
     launcher.wait_serving()
     assert cluster.client().get("{k}") == "v"
 
@@ -97,8 +97,8 @@ def test_a_dead_shard_whose_members_have_changed_is_forgotten_by_all(cluster: Az
 
 
 def test_the_id_of_a_shard_that_is_gone_is_not_used_again(cluster: AzimuthCluster) -> None:
-    """Logs still name it as the owner of slots. While those are down who know better, a new shard of that
-    name would take them for its own."""
+    """Logs still name it as the owner of slots. While the nodes are down that know better, a new shard of
+    that name would take them for its own."""
     client = cluster.client()
     key = next(key for key in map(str, range(100)) if client.keyslot(key) < 8192)
     client.set(key, "v")

@@ -18,7 +18,7 @@ LIBRARY = f"#!lua name=lib\nredis.register_function('set_all', function(KEYS, AR
 
 
 def test_a_key_of_another_shard_is_not_acknowledged_and_not_kept(cluster: RunningCluster) -> None:
-    """Nobody would ever find it again: who asks for it is sent to the owner."""
+    """No client would ever find it again: a client that asks for it is sent to the owner."""
     keys = sorted((f"key:{number}" for number in range(20)), key=slot_of)
     ours, theirs = keys[0], keys[-1]
     assert slot_of(ours) < 8192 <= slot_of(theirs)

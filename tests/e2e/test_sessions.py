@@ -86,7 +86,7 @@ def test_a_parameter_that_a_client_sets_holds_on_all_nodes(
     running.send("FCALL", "endless", 0)
     wait_until(lambda: code(third.call("PING")) == "BUSY", "the script counts as busy")
     assert code(other.call("SET", "{here}busy", 1)) == "BUSY"
-    assert cluster.admin.engine_reports([cluster.primary("0002")]), "who asks for metrics now does no harm"
+    assert cluster.admin.engine_reports([cluster.primary("0002")]), "asking for metrics now does no harm"
     assert "b'endless'" in str(third.call("FUNCTION", "STATS")), "which one it is"
     assert third.call("FUNCTION", "KILL") == b"OK"
     assert "killed" in str(running.read())
@@ -164,7 +164,7 @@ def test_a_client_that_monitors_sees_commands_and_what_scripts_do(connect: list[
     script = "return redis.call('get', KEYS[1])"
 
     def seen() -> bool:
-        """The engine is asked to tell of scripts when somebody begins to monitor."""
+        """The engine is asked to tell of scripts when a client begins to monitor."""
         other.call("EVAL", script, 1, "{here}k")
         other.call("ECHO", "end")
         lines = [monitor.read()]

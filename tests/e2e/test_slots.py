@@ -90,7 +90,7 @@ def test_shards_are_emptied_and_filled_again_while_a_client_counts(make_cluster:
         azimuth(cluster, "slots", "rebalance")
         assert counts(cluster) == {"0001": 8192, "0002": 8192}
 
-    cluster.launcher.kill(cluster.launcher.node_ids())  # who owns what stands in the logs
+    cluster.launcher.kill(cluster.launcher.node_ids())  # the owners of slots stand in the logs
     up(cluster.launcher, UpOptions())
     assert counts(cluster) == {"0001": 8192, "0002": 8192}
     with cluster.client() as client:
@@ -152,7 +152,7 @@ def test_slots_of_nodes_that_a_supervisor_started_move(make_cluster: MakeCluster
 def test_no_client_waits_for_a_shard_that_cannot_take_slots(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(slot_change, "FIND_S", 1e6)  # who waited for it would never come back
+    monkeypatch.setattr(slot_change, "FIND_S", 1e6)  # a wait for it would never end
     cluster = make_cluster(shards=2, replicas=1)
     cluster.launcher.kill([NodeId("0002-001"), NodeId("0002-002")])
     argv = ["slots", "move", "0-9", "--to", "0002", "--dir", str(cluster.launcher.directory)]

@@ -285,7 +285,8 @@ def assert_is_not_elected(cluster: SmallLogs, candidate: NodeId) -> None:
 
 
 def assert_recovers_without_voting(cluster: SmallLogs, lost: NodeId, before: str) -> None:
-    """`lost` has forgotten its log; nobody runs. With one other it makes a majority that elects nobody."""
+    """`lost` has forgotten its log; no node runs. With one other it makes a majority that elects no
+    leader."""
     others = [node for node in NODES if node != lost]
     cluster.launcher.start([lost, others[0]])
     wait_until(lambda: bool(cluster.counters(lost)), "it runs")

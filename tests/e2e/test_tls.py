@@ -1,4 +1,4 @@
-"""TLS on real nodes: clients, peers and the command line; and nobody with another's certificate."""
+"""TLS on real nodes: clients, peers and the command line; and no peer with another's certificate."""
 
 import json
 import shutil
@@ -79,7 +79,7 @@ def test_a_cluster_with_tls_serves_renews_and_refuses(make_cluster: MakeCluster)
     )
     assert told["tls_ca_cert_expires_in_seconds"] >= told["tls_server_cert_expires_in_seconds"] > 0
 
-    # A replica comes back with the certificate of another node: nobody talks to it.
+    # A replica comes back with the certificate of another node: no node talks to it.
     thief, victim = (node for node in launcher.node_ids() if node != primary)
     launcher.kill([thief])
     for suffix in (".crt", ".key"):
@@ -92,7 +92,7 @@ def test_a_cluster_with_tls_serves_renews_and_refuses(make_cluster: MakeCluster)
     with RedisCluster(host="127.0.0.1", port=ports[primary], ssl=True, ssl_ca_certs=str(authority)) as again:
         for number in range(100):
             assert again.set(f"key:{number}", "value")
-    assert thief < victim, "who has the lower name dials"
+    assert thief < victim, "the peer with the lower name dials"
 
     def is_refused() -> bool:
         said = [str(event["reason"]) for event in events(cluster, victim, "peer_refused")]

@@ -77,7 +77,8 @@ def test_redis_cli_takes_it_for_a_cluster(cluster: RunningCluster) -> None:
         assert done.returncode in (0, 1), done.stdout + done.stderr
         return done.stdout
 
-    # Who leads the other shards travels by gossip: a moment after the start not everybody has heard of it.
+    # Which node leads the other shards travels by gossip: a moment after the start not every node has heard
+    # of it.
     wait_until(lambda: "All nodes agree about slots configuration" in run("check"), "all nodes agree")
     assert "All 16384 slots covered" in run("check")
     assert "0 keys in 2 masters" in run("info")
@@ -85,7 +86,7 @@ def test_redis_cli_takes_it_for_a_cluster(cluster: RunningCluster) -> None:
 
 
 def test_latency_tells_what_was_slow(cluster: RunningCluster) -> None:
-    """The engine notes nothing by itself, and nobody else can tell it to: CONFIG is refused."""
+    """The engine notes nothing by itself, and no client can tell it to: CONFIG is refused."""
     with cluster.node_client(cluster.primary()) as client:
 
         def is_told() -> bool:

@@ -71,7 +71,7 @@ def test_users_come_in_everywhere_with_their_rights_alone(make_cluster: MakeClus
     rights = "~app:* +@read +@write +@connection +@transaction +cluster"
     created = ("user", "create", "app", "--access", rights, "--password-file", "-")
     done(azimuth(cluster, *created, password=SECRET))
-    with pytest.raises(redis.exceptions.ConnectionError):  # who is nobody is sent away
+    with pytest.raises(redis.exceptions.ConnectionError):  # a client without a user is sent away
         anonymous.ping()
     for node in nodes:
         with pytest.raises(AuthenticationError):
@@ -143,7 +143,7 @@ def test_users_who_talk_at_once_keep_their_own_rights_and_replies(make_cluster: 
                 return
 
     with ThreadPoolExecutor() as pool:
-        talking = [pool.submit(talk, *who) for who in clients if who[0] != "gone"]
+        talking = [pool.submit(talk, *client) for client in clients if client[0] != "gone"]
         done(azimuth(cluster, "user", "delete", "gone"))  # no other client notices
         for each in talking:
             each.result()
@@ -162,7 +162,7 @@ def tag_of(cluster: RunningCluster) -> str:
 
 
 def test_acl_getuser_tells_what_the_cluster_knows(make_cluster: MakeCluster) -> None:
-    """Also at a replica, in both protocols; and only whoever may ask."""
+    """Also at a replica, in both protocols; and only for users that may ask."""
     cluster = make_cluster()
     for name, access in (("chief", "+@all ~a:* %R~b (+get ~c)"), ("app", "~* +get")):
         created = ("user", "create", name, "--access", access, "--password-file", "-")

@@ -403,7 +403,7 @@ async def test_a_blocked_client_is_served_in_turn_and_leaves_a_pop_in_the_stream
         assert (reply := await second.reply()) is None or str(reply) == heard
     assert await other.call("MULTI") == b"OK"
     assert await other.call("BLPOP", "q", 0) == b"QUEUED"
-    assert await other.call("EXEC") == [None], "in a transaction nobody waits"
+    assert await other.call("EXEC") == [None], "in a transaction no client waits"
     pushed = pack("RPUSH", "q", "a", "b", "c")
     assert (await settled(recorder, other)).endswith(pushed + 3 * pack("LPOP", "q"))
 

@@ -1,5 +1,5 @@
-"""The stream names a database only when it changes. So whoever takes it up in the middle has to know in which
-one it stands: else writes land in another. For every engine."""
+"""The stream names a database only when it changes. So a replica that takes it up in the middle has to know
+in which one it stands: else writes land in another. For every engine."""
 
 import asyncio
 
@@ -111,7 +111,7 @@ async def test_an_engine_that_loads_a_snapshot_goes_on_in_its_database(
 
 
 async def test_a_new_primary_says_where_it_is(make: Maker) -> None:
-    """Whoever was one before may stand anywhere."""
+    """An engine that was one before may stand anywhere."""
     engine, recorder = await fed(make)
     await promoted(engine, recorder)
     client = Client(engine)

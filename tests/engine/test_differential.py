@@ -1,7 +1,7 @@
 """The model against the real Valkey, command by command: same replies, same effects, same data in the end.
 
-Not compared, since nobody can: times to the millisecond, ids made from the clock, the order of unordered
-replies, and which members SPOP takes when it does not take all.
+Not compared, since they differ by nature: times to the millisecond, ids made from the clock, the order of
+unordered replies, and which members SPOP takes when it does not take all.
 """
 
 import asyncio
@@ -203,8 +203,10 @@ class Pair:
         failing_at_once()
         for side in self.sides:
             await side.begin(resp3)
-        for who, command in story:
-            replies = [comparable(command, await answered(side.clients[who], command)) for side in self.sides]
+        for client, command in story:
+            replies = [
+                comparable(command, await answered(side.clients[client], command)) for side in self.sides
+            ]
             effects = [without_times(await side.effects()) for side in self.sides]
             assert replies[0] == replies[1], (command, replies)
             assert effects[0] == effects[1], (command, effects)
@@ -232,7 +234,7 @@ class Pair:
 
 
 def failing_at_once() -> None:
-    """The model runs in callbacks. If it raises there, no reply comes, and nobody need wait for one."""
+    """The model runs in callbacks. If it raises there, no reply comes, and the test need not wait for one."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().set_exception_handler(lambda _, context: task.cancel(str(context)))

@@ -57,7 +57,7 @@ def when_lost(recorder: Recorder, act: Callable[[], None]) -> None:
 
 
 async def dirty_replica(make: Maker) -> tuple[Engine, Recorder, int]:
-    """It was primary, has executed what nobody committed, and asks for the stream from behind that."""
+    """It was primary, has executed what was never committed, and asks for the stream from behind that."""
     engine, recorder, client = await new_primary(make)
     await client.call("SET", "never-committed", 1)
     offset = await client.role_offset()
@@ -129,7 +129,7 @@ async def test_an_offset_asked_while_the_feed_is_down_is_told_when_it_is_up(make
 
 
 async def test_an_engine_to_be_wiped_whose_feed_is_down_asks_for_everything(make: Maker) -> None:
-    """Else it would be fed on, with what nobody committed."""
+    """Else it would be fed on, with what was never committed."""
     engine, recorder, _ = await dirty_replica(make)
     when_lost(recorder, lambda: engine.feed_full(Offset(0), None))
     break_feed(engine)

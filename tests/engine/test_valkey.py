@@ -70,7 +70,7 @@ async def until_gone(pid: int) -> None:
 
 @pytest.fixture
 def short_path() -> Iterator[Path]:
-    """A directory whose name leaves room for a socket: nobody tidies up after a SIGKILLed node."""
+    """A directory whose name leaves room for a socket: nothing tidies up after a SIGKILLed node."""
     with tempfile.TemporaryDirectory(prefix="az-test-") as directory:
         yield Path(directory)
 

@@ -1,4 +1,4 @@
-"""A lane gives every reply to whom it belongs, in order, and a batch to the gate with the offset that
+"""A lane gives every reply to its client, in order, and a batch to the gate with the offset that
 covers it.
 """
 
@@ -198,7 +198,7 @@ def test_a_large_batch_has_a_boundary_in_its_middle() -> None:
 
 
 def test_a_long_batch_has_boundaries_on_its_way() -> None:
-    """Or the engine would send all of it before anybody notices that the client takes nothing."""
+    """Or the engine would send all of it before the node notices that the client takes nothing."""
     lane, engine, _ = make(FakeGate())
     for _ in range(200):
         lane.submit(Receiver(), b"+")
@@ -245,7 +245,7 @@ def test_what_a_busy_engine_says_of_itself_does_not_wait_either() -> None:
     assert client.data == b"*-1\r\n"
 
 
-def test_what_gathers_behind_an_endless_script_is_refused_like_everybody_elses() -> None:
+def test_what_gathers_behind_an_endless_script_is_refused_like_other_commands() -> None:
     gate = FakeGate()
     lane, engine, _ = make(gate)
     caller, one, two, three = Receiver(), Receiver(), Receiver(), Receiver()

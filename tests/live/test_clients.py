@@ -236,7 +236,7 @@ def test_the_reply_of_an_abandoned_exec_is_dropped(node: FakeNode) -> None:
 
     def refuse(command: list[bytes]) -> bytes:
         if command[0] == b"EXEC":
-            time.sleep(0.05)  # whoever doesn't read on has given the connection back by then
+            time.sleep(0.05)  # a client that doesn't read on has given the connection back by then
             return EXECABORT
         # Only the last command before EXEC is refused, so that EXEC's reply alone is left.
         last = command[-1] == b"v2"

@@ -389,7 +389,8 @@ def check_all_arrives(b: socket.socket) -> None:
     assert received == DATA
 
 
-# -- who is who --------------------------------------------------------------------------------------------
+# -- nodes and addresses
+# --------------------------------------------------------------------------------------------
 
 
 def test_dialers_are_told_apart_by_their_source_address(make_peers: Callable[..., Peers]) -> None:

@@ -354,7 +354,7 @@ def test_what_a_killed_run_leaves_is_listed_and_can_be_removed(network: NetnsNet
 
 class LauncherOfZones(Launcher):
     def _check_ports(self, nodes: Sequence[NodeId]) -> None:
-        """They are ports of other namespaces, where nobody else is."""
+        """They are ports of other namespaces, where no other process listens."""
 
 
 @pytest.fixture

@@ -185,7 +185,7 @@ def test_a_file_runs_on_real_processes_and_beside_async(short_path: Path) -> Non
 @pytest.mark.e2e
 @pytest.mark.parametrize("name", ["az_drain", "rolling_upgrade", "replicas_under_load"])
 def test_planned_steps_hold_on_real_processes(short_path: Path, name: str) -> None:
-    """In a file that expects it, nobody is in doubt."""
+    """In a file that expects it, no write is in doubt."""
     done = run(short_path, "scenario", "run", name, "--json")
     assert done.returncode == 0, (done.stdout, done.stderr)
     told = json.loads(done.stdout)

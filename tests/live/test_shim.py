@@ -163,7 +163,7 @@ def test_what_the_model_does_not_know_stops_the_node(shim: Shim, tmp_path: Path)
 
 
 def test_the_log_calls_nothing_that_would_slip_past() -> None:
-    """By reading its code: whoever makes it call another function of `os` must teach the shim first."""
+    """By reading its code: a change that makes it call another function of `os` must teach the shim first."""
     tree = ast.parse(Path(azimuth.cluster.runtime.files.__file__).read_text(encoding="utf-8"))
     called = {
         node.func.attr
@@ -233,7 +233,7 @@ def test_a_drift_changes_the_rate_and_not_the_time(tmp_path: Path) -> None:
 
 
 def test_the_clock_never_goes_back_when_its_change_comes_late(shim: Shim) -> None:
-    """Whoever changes it can be held up between looking at it and writing the change down."""
+    """A thread that changes it can be held up between looking at it and writing the change down."""
     with shim.control._clock_change() as (now_ns, ahead_ns, _):
         pass
     shim.control.clock_jump(1000)

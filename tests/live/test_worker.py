@@ -151,7 +151,7 @@ def test_the_log_of_a_killed_worker_has_all_that_was_acknowledged(
 
 
 def test_a_worker_ends_with_its_parent(node: FakeNode, tmp_path: Path) -> None:
-    """Also if somebody else holds the other end of its stdin, as here the test does."""
+    """Also if another process holds the other end of its stdin, as here the test does."""
     node.behaviour = serve_sets
     reading, writing = os.pipe()
     parent = (
@@ -185,7 +185,7 @@ def test_a_worker_ends_with_its_parent(node: FakeNode, tmp_path: Path) -> None:
 
 
 def is_running(pid: int) -> bool:
-    """Of a process that is nobody's child here; a zombie does not run."""
+    """Of a process that is no child of this one; a zombie does not run."""
     try:
         return ") Z " not in Path(f"/proc/{pid}/stat").read_text(encoding="utf-8")
     except (FileNotFoundError, ProcessLookupError):

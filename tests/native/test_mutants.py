@@ -77,7 +77,7 @@ LOG_MUTANTS = {
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_rule_is_noticed(name: str, tmp_path: Path) -> None:
     done = run_built(tmp_path, "tests/native", changed=MUTANTS[name])
-    assert done.returncode == 1, f"nobody noticed: {name}\n{done.stdout[-2_000:]}"
+    assert done.returncode == 1, f"no test noticed: {name}\n{done.stdout[-2_000:]}"
 
 
 @pytest.mark.nightly
@@ -88,7 +88,7 @@ def test_a_broken_rule_of_the_log_is_noticed(name: str, tmp_path: Path) -> None:
     done = run_built(
         tmp_path, "tests/native/test_log_bytes.py", "tests/native/test_seal.py", changed=LOG_MUTANTS[name]
     )
-    assert done.returncode == 1, f"nobody noticed: {name}\n{done.stdout[-2_000:]}"
+    assert done.returncode == 1, f"no test noticed: {name}\n{done.stdout[-2_000:]}"
 
 
 @pytest.mark.e2e

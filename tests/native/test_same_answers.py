@@ -149,7 +149,7 @@ def test_a_client_that_waits_for_a_lost_engine_hears_the_same(
 def test_a_client_that_comes_back_when_lanes_are_lost_is_answered_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What is behind the lost command goes on a new lane, whose replies nobody has answered already."""
+    """What is behind the lost command goes on a new lane, whose replies have not been answered yet."""
     world = both_worlds(1, monkeypatch)[0]
     primary = world.primary()
     client, other = Client(world, primary), Client(world, primary)

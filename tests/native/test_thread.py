@@ -156,7 +156,7 @@ def test_reads_leave_at_once_and_writes_when_they_are_committed(middle: Middle) 
         wait_until(lambda: middle.core.standing()[0] == len(SET), "the engine has it")
         reader.sendall(GET)
         wait_until(lambda: middle.core.standing()[2] >= 4, "the engine has answered")
-        assert not select.select([writer, reader], [], [], 0.05)[0], "nobody knows yet what has changed"
+        assert not select.select([writer, reader], [], [], 0.05)[0], "its effects have not come yet"
         middle.core.effects(SET)
         assert not select.select([writer, reader], [], [], 0.05)[0], "its change is not committed"
         middle.core.advance(len(SET), FOR_EVER_US, 0)
@@ -179,8 +179,8 @@ def test_a_client_is_lent_in_its_turn_and_comes_back(middle: Middle) -> None:
     number, client = middle.connect()
     with closing(client):
         client.sendall(GET + PING + GET)
-        [(who, unread, choked, ended, lost)] = middle.hear()
-        assert (who, unread, choked, ended, lost) == (number, PING + GET, False, False, False)
+        [(lent, unread, choked, ended, lost)] = middle.hear()
+        assert (lent, unread, choked, ended, lost) == (number, PING + GET, False, False, False)
         middle.core.write(number, bytearray(b"+PONG\r\n"))  # as huge replies come
         middle.core.receive(number, GET)
         assert exactly(client, 15) == b":0\r\n+PONG\r\n:0\r\n"
@@ -220,7 +220,7 @@ def test_a_client_that_waits_when_the_engine_goes_is_told_what_is_certain(middle
         middle.core.lose(b"-INDOUBT\r\n", b"-TRYAGAIN\r\n")
         assert exactly(client, 20) == b"-INDOUBT\r\n" * 2
         client.sendall(GET)
-        assert middle.hear()[0][1] == GET, "nobody serves: Python says so"
+        assert middle.hear()[0][1] == GET, "no node serves: Python says so"
 
 
 def test_clients_that_go_and_come_leave_nothing_behind(middle: Middle) -> None:
@@ -230,10 +230,10 @@ def test_clients_that_go_and_come_leave_nothing_behind(middle: Middle) -> None:
         client.sendall((GET, SET, PING, GET + GET[:9], b"nonsense")[turn % 5])
         client.close()
         heard: list[tuple[int, bytes | None, bool, bool, bool]] = []
-        while not any(who == number and (ended or lost) for who, _, _, ended, lost in heard):
+        while not any(lent == number and (ended or lost) for lent, _, _, ended, lost in heard):
             heard += middle.hear()
-            for who, _, _, ended, lost in heard:
-                if who == number and not (ended or lost):
+            for lent, _, _, ended, lost in heard:
+                if lent == number and not (ended or lost):
                     middle.core.read_on(number)
             middle.core.effects(b"")
             middle.core.advance(middle.core.standing()[0], FOR_EVER_US, 0)

@@ -29,7 +29,7 @@ def terms(world: World) -> list[int]:
 
 def test_a_zone_that_comes_back_gets_its_primary_back() -> None:
     world = Returning(seed=1, shards=3)
-    world.run_until(is_even(world))  # whoever was elected first
+    world.run_until(is_even(world))  # whichever node was elected first
     lost = [node.id for node in world.topology.nodes_in(world.topology.azs[0])]
     for node in lost:
         world.crash(node)

@@ -4,7 +4,7 @@ pauses, lost feeds and lanes, lost messages, planned failovers; then peace, and 
 The workload's replies are the witness. What must hold: an acknowledged RPUSH stands where its reply said; an
 acknowledged INCR is counted once and never falls in real time; each read of a register fits one order of its
 writes in real time; a transaction is seen whole; a definite error means never executed; replies come in the
-order of the commands, one each; and after the faults nobody is left waiting.
+order of the commands, one each; and after the faults no client is left waiting.
 """
 
 from collections import Counter, deque
@@ -341,16 +341,16 @@ class Chaos:
     # -- the books -------------------------------------------------------------------------------------
 
     def settle(self) -> None:
-        """Nobody is left waiting, all replicas agree, and the books are right."""
+        """No client is left waiting, all replicas agree, and the books are right."""
         world = self.world
 
-        def nobody_waits() -> bool:
+        def no_client_waits() -> bool:
             for worker in self.workers:
                 if worker.usable:
                     worker.take()
             return not any(worker.expected for worker in self.workers if worker.usable)
 
-        world.run_until(nobody_waits, 10_000_000)
+        world.run_until(no_client_waits, 10_000_000)
         primary = world.primary()
         world.converge(within_us=20_000_000)
         primary = world.primary()

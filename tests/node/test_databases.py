@@ -112,7 +112,7 @@ def test_a_transaction_may_select(world: World, primary: Member, others: list[Me
 def test_clients_stay_in_their_databases_when_the_leader_is_lost(
     world: World, primary: Member, others: list[Member]
 ) -> None:
-    """Also those who have a connection of their own, and the data of an engine that is filled again."""
+    """Also clients that have a connection of their own, and the data of an engine that is filled again."""
     clients = {database: selected(world, others[0], database) for database in (0, 1, 7)}
     blocked = selected(world, others[1], 7)
     for database, client in clients.items():
@@ -179,8 +179,8 @@ def test_an_engine_that_was_primary_for_a_moment_is_not_fed_on_in_another_databa
     world.run_until(lambda: any(member.node.raft.is_leader for member in others))
     leader = next(member for member in others if member.node.raft.is_leader)
     world.heal()
-    world.isolate(leader.id)  # before anybody has heard of it
-    world.run_until(lambda: raft.is_leader and raft.term > leader.node.raft.term)  # who has the last write
+    world.isolate(leader.id)  # before no node has heard of it
+    world.run_until(lambda: raft.is_leader and raft.term > leader.node.raft.term)  # it has the last write
     world.heal()
     world.converge()
     for member in (primary, *others):

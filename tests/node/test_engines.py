@@ -101,7 +101,7 @@ def test_effects_too_large_for_an_entry_cost_an_engine_and_not_the_shard() -> No
 
 
 def write_and_crash_before_any_node_hears_of_the_commit(world: World) -> Member:
-    """A write that every log holds, and of which nobody who is left knows that it is committed."""
+    """A write that every log holds, and of which no member that is left knows that it is committed."""
     primary = world.primary()
     client = world.client(primary)
     client.call("SET", "k", "old")
@@ -196,7 +196,9 @@ def moves_of_leadership(world: World, loading_us: dict[str, int], apart_us: int 
         return any(one.node.replica.serving is Serving.PRIMARY for one in members)
 
     world.run_until(serves, within_us=60_000_000)
-    assert world.now < begin + min(loading_us.values()) + 1_000_000, "who was ready first had to wait"
+    assert world.now < begin + min(loading_us.values()) + 1_000_000, (
+        "the node that was ready first had to wait"
+    )
     return len(leaders) - 1
 
 
@@ -300,7 +302,7 @@ def test_leadership_lost_while_the_engine_is_being_promoted(seed: int) -> None:
 
 
 def world_with_engines(newer: Callable[[bool], bool]) -> tuple[World, Member]:
-    """`newer(leads)`: is a node's engine of a newer series? And who will lead first."""
+    """`newer(leads)`: is a node's engine of a newer series? And which node will lead first."""
     first = World(seed=21).primary().id
     world = World(seed=21)
     for member in world.members.values():

@@ -81,7 +81,7 @@ def test_a_client_that_sends_half_a_command_and_no_more_has_to_go() -> None:
     slow.session.receive(b"\r\n")
     assert slow.replies == [b"y" * 40] and not slow.closed
     assert quiet.closed
-    assert not idle.closed, "who says nothing at all disturbs nobody"
+    assert not idle.closed, "a client that says nothing at all disturbs no other"
 
 
 def test_no_command_may_take_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:

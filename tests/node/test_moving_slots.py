@@ -127,7 +127,7 @@ def test_a_planned_failover_while_what_is_left_is_deleted(monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("moment", [Phase.COPY, Phase.END, Phase.OVER])
 def test_a_script_writes_what_it_does_not_name_around_a_move(writes_unnamed: None, moment: Phase) -> None:
-    """Either it counts, or who ran the script hears that it may not."""
+    """Either it counts, or the client that ran the script hears that it may not."""
     world = with_shards()
     first, second = world.primary("0001"), world.primary("0002")
     moving, named = key_of(world, FIRST), key_of(world, FIRST, "n")

@@ -252,7 +252,7 @@ def test_a_new_primary_of_the_first_shard_has_the_others_take_over_its_functions
 
 
 def test_a_node_with_older_news_of_members_asks_the_sender(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may know nobody by itself who is still there: seed 61069."""
+    """It may know no peer by itself that is still there: seed 61069."""
     world = World(seed=4)
     world.primary()
     speaks, hears = NodeId("0001-001"), world.members[NodeId("0001-002")].node
@@ -271,7 +271,7 @@ def test_a_node_with_older_news_of_members_asks_the_sender(monkeypatch: pytest.M
 
 
 def test_a_member_that_begins_anew_without_its_log_still_knows_the_newest_members() -> None:
-    """The snapshot that it is sent may name some who are gone."""
+    """The snapshot that it is sent may name members that are gone."""
     world = World(seed=4)
     world.primary()
     one, two, three = world.topology.nodes
@@ -533,7 +533,7 @@ def test_commands_that_wait_for_a_primary_are_tried_again_only_when_that_may_hel
     for member in others:
         world.start(member.id)
     world.run_until(lambda: len(client.replies) == 2, within_us=1_100_000)
-    assert text_code(client.replies[1]) != "CLUSTERDOWN", "served, or sent to who serves"
+    assert text_code(client.replies[1]) != "CLUSTERDOWN", "served, or sent to the primary"
 
 
 def test_a_planned_failover_takes_blocked_commands_along() -> None:
@@ -545,7 +545,9 @@ def test_a_planned_failover_takes_blocked_commands_along() -> None:
     assert primary.node.transfer(None)
     successor = world.primary(but=primary.id)
     world.run_until(lambda: len(blocked.replies) == 1)
-    assert text(blocked.replies[0]).startswith("MOVED "), "not executed, and whoever follows blocks there"
+    assert text(blocked.replies[0]).startswith("MOVED "), (
+        "not executed, and a client that follows blocks there"
+    )
     there = world.client(successor)
     there.send("BLPOP", "queue", 0)
     world.run(20_000)
@@ -554,7 +556,7 @@ def test_a_planned_failover_takes_blocked_commands_along() -> None:
 
 
 def test_a_slot_of_a_shard_that_is_not_known_yet_waits_until_it_is() -> None:
-    """News of slots and of shards come apart. Nobody's GET may end a node in between."""
+    """News of slots and of shards come apart. No client's GET may end a node in between."""
     world = World(shards=2)
     member = world.primary()
     client = world.client(member)
@@ -573,7 +575,7 @@ def test_a_slot_of_a_shard_that_is_not_known_yet_waits_until_it_is() -> None:
 
 
 def test_a_member_that_has_left_its_shard_is_told_at_once() -> None:
-    """Soon nobody will talk to it any more, so it must not be left to gossip."""
+    """Soon no node will talk to it any more, so it must not be left to gossip."""
     world = World()
     primary = world.primary()
     gone = next(member for member in world.members.values() if member is not primary)

@@ -110,7 +110,7 @@ def random_script(rng: random.Random) -> Script:
             pieces.append(random_command(rng))
         script.replies += 1
         if script.ends:
-            pieces.append(random_command(rng))  # nobody reads it any more
+            pieces.append(random_command(rng))  # the node reads no further
             break
     script.data = b"".join(pieces)
     return script

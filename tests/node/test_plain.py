@@ -86,7 +86,7 @@ def test_messages_reach_subscribers_at_every_node(
 def test_a_client_that_waits_for_nothing_outlives_the_leader(
     world: PlainWorld, client: Client, primary: Member, others: list[Member]
 ) -> None:
-    """Whoever waits is disconnected: programs that know no cluster know no other sign of doubt."""
+    """A client that waits is disconnected: programs that know no cluster know no other sign of doubt."""
     subscriber, waiting = world.client(others[1]), world.client(others[1])
     client.call("SET", "k", 1)
     subscriber.call("SUBSCRIBE", "ch")
@@ -151,7 +151,7 @@ def test_a_planned_failover_leaves_no_client_in_doubt(
     assert sorted(replies) == list(range(1, 3 * 3 * 70 + 1))
 
 
-def test_only_nodes_can_say_whose_client_somebody_is(
+def test_only_nodes_can_say_for_which_client_a_connection_is(
     world: PlainWorld, client: Client, primary: Member
 ) -> None:
     reply = world.client(primary).call("AZIMUTH.CLIENT", "guess", 7, "1.2.3.4:5", "", "", "")

@@ -57,7 +57,7 @@ def heard(world: World, client: Client, *commands: Words, within_us: int = SECON
 def test_tracking_that_a_busy_engine_has_refused_is_switched_on_again(
     world: World, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody hears of that refusal: the connection is a new one, in place of one that was lost."""
+    """No client hears of that refusal: the connection is a new one, in place of one that was lost."""
     answers: list[Reply] = [OK, Refused("BUSY Valkey is busy running a script."), OK]
     others = connection_commands.HANDLERS[b"client"]
 
@@ -476,7 +476,7 @@ def test_info_tells_the_shards_replicas(world: World, primary: Member, replica: 
 def test_where_others_can_reach_it_no_client_comes_in_without_being_a_user(
     world: World, primary: Member
 ) -> None:
-    """A node that listens beyond this machine. Until somebody makes a user it serves no one."""
+    """A node that listens beyond this machine. Until an operator makes a user it serves no client."""
     node = primary.node
     node.users._needs_users = True
     refused = heard(world, world.client(primary), ("SET", "k", "v"), ("GET", "k"), ("PING",))

@@ -170,7 +170,7 @@ class Cluster:
         self.trace(f"{node_id} wiped")
 
     def crash(self, node_id: NodeId, kept: int = 0) -> None:
-        """Power cut: waiting writes are gone, but for the oldest `kept`, which had made it without anybody
+        """Power cut: waiting writes are gone, but for the oldest `kept`, which had made it without the node
         knowing."""
         member = self.members[node_id]
         for _ in range(min(kept, len(member.disk.waiting))):
@@ -201,12 +201,12 @@ class Cluster:
         if member.node is not None and not member.paused:
             member.node.tick(self.clock(node_id))
             if member.node.must_hand_over and member.node.transferring_to is None:
-                with suppress(ValueError):  # nobody who could take over answers
+                with suppress(ValueError):  # no member that could take over answers
                     member.node.transfer(None, self.clock(node_id))
             self._settle(member)
 
     def advance(self, ms: int) -> None:
-        """Time passes for everybody, at once."""
+        """Time passes for all members, at once."""
         self.now_us += ms * MS
         for node_id in self.members:
             self.tick(node_id)

@@ -1,4 +1,4 @@
-"""One Raft node, and the test as everybody else."""
+"""One Raft node, and the test as all its peers."""
 
 import random
 from collections.abc import Sequence

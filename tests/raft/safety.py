@@ -102,7 +102,8 @@ class Safety:
         """After a durable write; `overwritten`: the first index that was replaced by it."""
         if hard_state is not None and hard_state.vote is not None:
             vote = self._votes.setdefault((node_id, hard_state.term), hard_state.vote)
-            # One that forgot counts its vote as the leader's, whoever had it: that term has its leader.
+            # One that forgot counts its vote as the leader's, whichever member had it: that term has its
+            # leader.
             as_leader = node_id in self.wiped and self._leaders.get(hard_state.term) == hard_state.vote
             assert vote == hard_state.vote or as_leader, "two votes in one term"
         if overwritten is not None:
@@ -125,7 +126,7 @@ class Safety:
         assert self._leaders.setdefault(node.term, node.node_id) == node.node_id, "two leaders in one term"
         for index, (term, _, _) in self.committed.items():
             if self._committed_in[index] >= node.term:
-                continue  # a leader of an old term whose votes came in late; nobody will follow it
+                continue  # a leader of an old term whose votes came in late; no member will follow it
             assert index <= node.last_index, "a leader lacks a committed entry"
             assert node.term_at(index) == term, "a leader has another entry where one was committed"
 
@@ -145,7 +146,7 @@ class Safety:
         has = {
             voter: int(
                 voter in self.wiped or (storage.last_index >= index and storage.term(index) == term)
-            )  # what a lost disk had still counts: who lost it does not vote before it has it again
+            )  # what a lost disk had still counts: its member does not vote before it has it again
             for voter, storage in self.storages.items()
         }
         assert self._quorum.value(has) == 1, f"entry {index} is committed but not durable on a quorum"

@@ -10,7 +10,7 @@ they printed.
     its terms
     start [N …]                                       power on: these, or all
     run MS | time MS                                  time passes, with | without messages being delivered
-    deliver [FROM TO [COUNT]]                         oldest first, and what that brings about; * is anybody
+    deliver [FROM TO [COUNT]]                         oldest first, and what that brings about; * is any node
     drop [FROM TO] | stash [FROM TO] | copy FROM TO | unstash      lose | set aside | set a copy aside | put
     back
     swallow KIND                                      every message of that kind is lost until `mend`
@@ -19,7 +19,7 @@ they printed.
     change N VOTER … [learners N …]    N is to lead the group over to these
     hold N | write N | release N                      its disk stops | finishes one write | works again
     crash N | restart N | pause N | resume N
-    forge FROM TO KIND term=T …                       put a message on the wire that nobody sent
+    forge FROM TO KIND term=T …                       put a message on the wire that no node sent
     status | log N
     quiet COMMAND …                                   any of these without printing
 

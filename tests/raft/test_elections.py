@@ -1,4 +1,4 @@
-"""Who campaigns when, and who is asked again."""
+"""Which member campaigns when, and which is asked again."""
 
 import random
 

@@ -457,7 +457,7 @@ def trio(timeouts_ms: Sequence[int]) -> Cluster:
 
 
 def test_a_leader_whose_disk_stands_and_that_reaches_no_quorum_besides_it_gives_way() -> None:
-    """1 leads, 2 hears it and so votes for nobody, 3 hears 2 only: without 1 there would be a durable
+    """1 leads, 2 hears it and so votes for no other, 3 hears 2 only: without 1 there would be a durable
     quorum."""
     cluster = trio([150, 200, 250])
     one, three = NodeId("1"), NodeId("3")

@@ -16,8 +16,8 @@ HALF = st.frozensets(st.sampled_from(IDS), min_size=1)
 def quorums(membership: Membership) -> list[frozenset[NodeId]]:
     """All of them, the slow way."""
     halves = [half for half in (membership.voters, membership.outgoing) if half]
-    everybody = sorted(membership.voters | membership.outgoing)
-    sets = chain.from_iterable(combinations(everybody, size) for size in range(len(everybody) + 1))
+    members = sorted(membership.voters | membership.outgoing)
+    sets = chain.from_iterable(combinations(members, size) for size in range(len(members) + 1))
     return [
         frozenset(chosen)
         for chosen in sets

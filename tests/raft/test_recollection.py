@@ -56,7 +56,7 @@ def test_a_wiped_member_gets_everything_again_and_votes_again() -> None:
 
 
 def test_a_snapshot_that_was_not_lost_tells_a_term() -> None:
-    """Also while nobody answers."""
+    """Also while no node answers."""
     storage = MemoryStorage()
     storage.mark_snapshot(SnapshotMark(Index(7), Term(3)))
     node = RaftNode(
@@ -208,7 +208,8 @@ def test_what_suffices(
 
 
 def make_replaced() -> Cluster:
-    """1, 2 and 3; then 4 takes the place of 3. Who starts knows only the first three without its log."""
+    """1, 2 and 3; then 4 takes the place of 3. A member that starts knows only the first three without its
+    log."""
     timeouts = {A: 150, B: 200, C: 250, D: 300}
     members = [Member(n, MemoryStorage(), RaftConfig(), FixedRng(ms)) for n, ms in timeouts.items()]
     cluster = Cluster(members, learners=[D])
@@ -230,9 +231,9 @@ def test_a_member_that_was_replaced_meanwhile_need_not_be_asked() -> None:
     assert not cluster.node(B).recovering
 
 
-def test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgotten_whom_to_ask() -> None:
+def test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgotten_its_peers() -> None:
     """1 and 4 have committed in a newer term than 2 leads in. Then 4 is down and 1 has lost its disk. 2 and
-    3, whom 1 would ask, know nothing of that term, but 2 knows of 4."""
+    3, which 1 would ask, know nothing of that term, but 2 knows of 4."""
     cluster = make_replaced()
     cluster.act(A, lambda node: node.transfer(B, cluster.clock(A)))
     cluster.run(50)
@@ -278,7 +279,7 @@ def test_which_node_must_be_asked_follows_the_newest_membership() -> None:
 
 
 def test_a_vote_of_the_earlier_life_is_not_given_twice() -> None:
-    """3 votes for 2 in a term that 1 has not heard of, and forgets it. 1, whom it hears of first, stands in
+    """3 votes for 2 in a term that 1 has not heard of, and forgets it. 1, which it hears of first, stands in
     that same term: 3 must not vote for it as well."""
     cluster = make_cluster()
     cluster.cut |= {(A, B), (B, A), (A, C), (C, A)}

@@ -13,7 +13,7 @@ SECTOR = 64
 
 
 class PowerCut(Exception):
-    """Not an OSError: nobody may handle it."""
+    """Not an OSError: no code may handle it."""
 
 
 class MemoryFile:

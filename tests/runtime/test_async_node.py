@@ -255,7 +255,7 @@ def answer(
 
 
 def takers(answers: Mapping[NodeId, admin_pb2.StatusReply], *gone: NodeId) -> list[NodeId]:
-    """Who of shard 0001 (of one shard and three nodes) would take over from its first node."""
+    """Which node of shard 0001 (of one shard and three nodes) would take over from its first node."""
     topology = planned(1)
     nodes = [spec.id for spec in topology.nodes]
     survey = Survey(answers, frozenset(gone))

@@ -1,4 +1,4 @@
-"""Who comes in is counted before it has said a word."""
+"""A client that comes in is counted before it has said a word."""
 
 import asyncio
 import socket

@@ -104,7 +104,9 @@ def test_the_next_file_is_made_when_others_have_taken_all_descriptors(tmp_path: 
         directory.close()
 
 
-def test_only_who_has_it_locked_is_another_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_holder_of_the_lock_is_another_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     first = RealDirectory(tmp_path)
     with pytest.raises(ConfigError, match="in use by another process"):
         RealDirectory(tmp_path)

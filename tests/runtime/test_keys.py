@@ -1,4 +1,4 @@
-"""Who keeps the master key, and what a node makes of a lost, wrong or changed one."""
+"""Where the master key is kept, and what a node makes of a lost, wrong or changed one."""
 
 import asyncio
 import stat
@@ -206,7 +206,7 @@ def test_a_provider_that_is_lost_is_told_once_and_so_is_its_return(tmp_path: Pat
 
     async def until(event: str) -> None:
         async with asyncio.timeout(30):
-            while event not in log.events:  # noqa: ASYNC110  # a log tells nobody
+            while event not in log.events:  # noqa: ASYNC110  # a log has no event to wait for
                 await asyncio.sleep(0.001)
 
     async def story() -> None:

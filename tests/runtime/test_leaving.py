@@ -1,4 +1,4 @@
-"""A node that is told to end: who leads hands over, and clients that are at work are sent on first."""
+"""A node that is told to end: a primary hands over, and clients that are at work are sent on first."""
 
 import asyncio
 from types import SimpleNamespace
@@ -13,7 +13,7 @@ class Ending:
     def __init__(self, *, leads: bool, successors: int, commands: int = 0) -> None:
         self.is_primary = leads
         self.successors = successors
-        self.commands_left = commands  # that clients still send here, one each time somebody looks
+        self.commands_left = commands  # that clients still send here, one each time the node looks
         self.seen = 0
         self.replica = SimpleNamespace(draining_to=None)
         self.did: list[str] = []
@@ -37,7 +37,7 @@ class Ending:
 
     def transfer(self, to: None) -> None:
         if not self.successors:
-            raise ValueError("nobody")
+            raise ValueError("no successor")
         self.is_primary = False
 
     async def close_gently(self) -> None:

@@ -1,4 +1,4 @@
-"""Logs that are kept, rotated, and read on from where somebody stopped; and the lines of the audit log."""
+"""Logs that are kept, rotated, and read on from where a reader stopped; and the lines of the audit log."""
 
 import asyncio
 import json

@@ -103,7 +103,7 @@ def test_a_message_is_refused_from_its_length_on() -> None:
     "data",
     [
         frame(0, 0, 0, b"data for the connection"),
-        frame(0, 0, 7, b"data for nobody"),
+        frame(0, 0, 7, b"data for no stream"),
         frame(8, 0, 0, bytes(4)),
         frame(8, 0, 1, struct.pack(">L", module.NUMBER_MAX)),
         frame(4, 0, 0, b"odd"),
@@ -130,7 +130,7 @@ def test_no_bytes_raise(data: bytes, begins_well: bool) -> None:
 
 
 @pytest.mark.parametrize("path", ["/azimuth.admin.Admin/Status", "/azimuth.raft.Peer/Other"])
-def test_another_request_is_somebody_elses(path: str) -> None:
+def test_another_request_is_for_another_service(path: str) -> None:
     caller, called = MessageStream(path, MOST, authority="there"), MessageStream(PATH, MOST)
     caller.send(b"question")
     assert called.receive(caller.take()) == []

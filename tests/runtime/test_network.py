@@ -1,4 +1,4 @@
-"""`[network] allow`: who may open a connection."""
+"""`[network] allow`: which clients may open a connection."""
 
 import pytest
 

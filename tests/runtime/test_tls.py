@@ -80,7 +80,7 @@ def test_those_of_an_authority_that_is_gone_are_made_anew(tmp_path: Path) -> Non
 
 
 def test_one_of_an_authority_in_between_is_good(tmp_path: Path) -> None:
-    """A company's own: the file holds the node's certificate and that of who signed it."""
+    """A company's own: the file holds the node's certificate and that of its issuer."""
     certificates.ensure_certificates(tmp_path, planned())
     certificates.ensure_certificates(tmp_path / "root", planned())
     root, root_key = certificates._authority(tmp_path / "root", "0123abcd")

@@ -358,7 +358,7 @@ async def test_a_peer_that_does_not_read_fills_the_queue_to_its_bounds_and_no_fu
         await stream.read()
         await until(lambda: b.transport.connected(A))
         dropped = b.transport.counters
-        while dropped["messages_dropped"] < 50:  # nobody calls stream.read()
+        while dropped["messages_dropped"] < 50:  # the peer never calls stream.read()
             b.transport.send(A, big(1 << 20))
             await asyncio.sleep(0)
         link = b.transport._links[A]

@@ -161,7 +161,7 @@ def test_a_run_is_over_when_its_report_is_there(tmp_path: Path, monkeypatch: pyt
 
 
 def test_an_open_page_does_not_hold_up_the_end(root: Path, lay: Lay) -> None:
-    """Nor does anybody hear of it."""
+    """Nor does any page hear of it."""
     lay(root / "clusters" / "shop")
     command = [sys.executable, "-P", "-m", "azimuth", "serve", "--port", "0", "--root", str(root)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as server:

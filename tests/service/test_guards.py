@@ -1,4 +1,5 @@
-"""Who comes in, and who does not: requests as pages of strangers would send them, to a server of our own."""
+"""Which clients come in, and which do not: requests as pages of strangers would send them, to a server of our
+own."""
 
 import base64
 import hashlib

@@ -1,4 +1,4 @@
-"""The proof counts what is so: nothing lost on a healthy server, and every loss that somebody makes."""
+"""The proof counts what is so: nothing lost on a healthy server, and every loss that the test makes."""
 
 import json
 import subprocess
@@ -19,7 +19,7 @@ from tests.waiting import DEADLINE_S, wait_until
 
 @pytest.fixture(scope="module", params=[pytest.param("one server", marks=pytest.mark.nightly), "a cluster"])
 def server(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Any]:
-    """A stock server, which nobody protects from us."""
+    """A stock server, which nothing protects from us."""
     port, bus, tmp_path = free_port(), free_port(), tmp_path_factory.mktemp("valkey")
     alone = ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(tmp_path)]
     cluster = ["--cluster-enabled", "yes", "--cluster-port", str(bus), "--cluster-announce-ip", "127.0.0.1"]

@@ -1,4 +1,4 @@
-"""The record of users: what may be changed, what is refused, and that nobody is locked out unsaid."""
+"""The record of users: what may be changed, what is refused, and that no user is locked out unsaid."""
 
 from typing import Any
 

@@ -67,7 +67,7 @@ def test_scripts_that_cannot_be_told_apart_are_all_in_doubt(stage: Stage) -> Non
 
 def test_a_script_waits_for_its_own_entry(stage: Stage) -> None:
     guilty, data = stage.execute([b"SET", b"theirs", b"1"])
-    first = pack([b"SET", b"elsewhere", b"1"])  # nobody's script: an entry before this one
+    first = pack([b"SET", b"elsewhere", b"1"])  # no client's script: an entry before this one
     stage.strays.on_committed(encode_effects(Offset(100 - len(first)), 0, first))
     assert guilty.refusal == b"" and stage.removed == []
     stage.commit(data)

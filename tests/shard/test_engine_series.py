@@ -37,6 +37,6 @@ def test_nodes_that_know_one_database_only_stop_at_a_stream_of_several() -> None
     assert selecting(UNKNOWN) == UNKNOWN
 
 
-def test_what_nobody_knows_is_applied() -> None:
+def test_an_unknown_series_is_applied() -> None:
     assert can_apply(series_of("Valkey 8.0.0"), UNKNOWN)
     assert series_text(series_of("Valkey 9.1.2")) == "Valkey 9.1"

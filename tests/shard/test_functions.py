@@ -172,7 +172,7 @@ def test_what_was_done_before_the_last_change_is_no_answer() -> None:
 def test_changes_at_the_same_time_end_the_same_everywhere() -> None:
     world = World()
     heard = [node.call(b"LOAD", b"REPLACE", b"by " + name.encode()) for name, node in world.nodes.items()]
-    world.nodes[SHARDS[2]].term = None  # it is electing somebody
+    world.nodes[SHARDS[2]].term = None  # it is electing a leader
     world.run(3_000_000)
     assert heard == [[], [], []]
     world.nodes[SHARDS[2]].term = Term(2)
@@ -248,7 +248,7 @@ def test_without_the_first_shard_nothing_is_changed() -> None:
 
 
 def half_done() -> World:
-    """The sequencer died when it had executed a change and told nobody."""
+    """The sequencer died when it had executed a change and told no other shard."""
     world = World()
     first = world.nodes[SHARDS[0]]
     world.loses = lambda message: isinstance(message, FunctionsChange)

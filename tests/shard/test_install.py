@@ -413,7 +413,7 @@ def test_killed_at_each_step_it_arrives_in_the_end() -> None:
             found = store.load(bench.disk)
             for snapshot in found:
                 store.verify(bench.disk, snapshot)
-            if found:  # published, and nobody was told: a starting node finds it
+            if found:  # published, and the node was not told: a starting node finds it
                 break
         else:
             bench.offer()

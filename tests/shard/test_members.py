@@ -1,4 +1,5 @@
-"""Who belongs to a shard, the way from one set of nodes to the next, and what a node knows of them all."""
+"""Which members belong to a shard, the way from one set of nodes to the next, and what a node knows of them
+all."""
 
 from dataclasses import replace
 
@@ -135,7 +136,7 @@ def test_shards_come_and_go() -> None:
     assert roster.topology.shard(ShardId("0003")).slots == ()
     roster.hear(record("0002", 50))
     assert [shard.id for shard in roster.topology.shards] == ["0001", "0003"]
-    roster.hear(record("0002", 40, *topology().shards[1].nodes))  # somebody has not heard yet
+    roster.hear(record("0002", 40, *topology().shards[1].nodes))  # a peer has not heard yet
     assert [shard.id for shard in roster.topology.shards] == ["0001", "0003"]
     assert roster.shard_numbers_used == 3
 

@@ -1,4 +1,4 @@
-"""Who owns which slot, against a dumb twin: a dictionary by slot."""
+"""Which shard owns which slot, against a dumb twin: a dictionary by slot."""
 
 import pytest
 from hypothesis import given

@@ -185,7 +185,7 @@ def test_a_part_that_could_not_be_published_is_not_in_the_way_of_the_next_try() 
             store.finish_part(failing, NEW)
         except OSError:
             assert failing.failed
-            assert NEW.name + ".rdb" not in disk.list(), "as large as the next part, and nobody's"
+            assert NEW.name + ".rdb" not in disk.list(), "as large as the next part, and unused"
             receive(disk, NEW)
         assert disk.list() == files_of(OLD, NEW)
         if not failing.failed:

@@ -30,7 +30,7 @@ def test_only_the_changed_key_waits_and_only_until_its_commit() -> None:
     keys.reset(Offset(100))
     effect = set_("a")
     end = Offset(100 + len(effect))
-    assert not keys.is_clean(b"b", end), "the tap has not brought it: nobody knows which key it is"
+    assert not keys.is_clean(b"b", end), "the tap has not brought it: its key is unknown"
     keys.on_effects(effect)
     assert not keys.is_clean(b"a", end)
     assert keys.is_clean(b"b", end)

@@ -144,21 +144,21 @@ MUTANTS: tuple[Mutant, ...] = (
         NODE,
         "        self._listens = not recovering  # False",
         "        self._listens = True  # False",
-        "who has lost its disk follows whoever speaks first",
+        "a member that has lost its disk follows the peer that speaks first",
     ),
     Mutant(
         8,
         NODE,
         "        if recollection.suffices(self.term, self.leader, held):",
         "        if self._listens:",
-        "who has lost its disk votes as soon as it knows the term",
+        "a member that has lost its disk votes as soon as it knows the term",
     ),
     Mutant(
         8,
         RECOLLECTION,
         " or held < said.leads_to:",
         ":",
-        "who has lost its disk votes before it holds again what it may have acknowledged",
+        "a member that has lost its disk votes before it holds again what it may have acknowledged",
     ),
     Mutant(
         8,
@@ -242,7 +242,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ELECTIONS,
         "            and node.vote in (None, from_node)",
         "            and node.vote != node.node_id",
-        "a node votes for everybody who asks",
+        "a node votes for every candidate that asks",
     ),
     Mutant(
         15,
@@ -272,7 +272,7 @@ MUTANTS: tuple[Mutant, ...] = (
         STATE,
         "        self.quorum = Quorum(membership)",
         "        self.quorum = Quorum(self.memberships._found[0][1])",
-        "whoever was removed still counts",
+        "a member that was removed still counts",
     ),
     Mutant(
         18,
@@ -391,7 +391,7 @@ MUTANTS: tuple[Mutant, ...] = (
         LEADERSHIP,
         "        return self._node.quorum.value(heard) < impatient_before_us",
         "        return False",
-        "a leader that hears nobody leads on",
+        "a leader that hears no peer leads on",
     ),
     Mutant(
         25,
@@ -414,7 +414,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "        changed = False",
         "a membership that was cut off with its entry still holds",
         sweep=False,
-        reason="who goes by it asks too many: it cannot lead, and others can",
+        reason="a member that goes by it asks too many: it cannot lead, and others can",
     ),
     Mutant(
         28,
@@ -567,7 +567,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "        salt = bytes(_SALT_BYTES)",
         "what is written again at the same place of a log has the same nonce",
         sweep=False,
-        reason="who could read the log is no part of a run",
+        reason="reading the log is no part of a run",
     ),
     Mutant(
         38,
@@ -603,7 +603,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "    return lost.id",
         "nodes are replaced while their zone as a whole is away",
         sweep=False,
-        reason="an operator of the simulator replaces nodes, and asks nobody",
+        reason="an operator of the simulator replaces nodes, and asks no node",
     ),
     Mutant(
         39,

@@ -62,7 +62,7 @@ class Maintained(Simulation):
             maintenance.upgrade(self, self.machines_in_order)
 
     def _liveness_phase(self) -> None:
-        """Nobody can say which zones are a quorum while members change."""
+        """It is not defined which zones are a quorum while members change."""
 
     def _settled(self) -> bool:
         versions = {machine.engine_version for machine in self.machines_in_order}

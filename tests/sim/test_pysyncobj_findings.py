@@ -65,7 +65,7 @@ def test_sigkill_keeps_log_term_and_vote() -> None:
 
 
 def cut_off_with_a_write_under_way(bench: Bench) -> list[tuple[object, int]]:
-    """A leads and takes a write that nobody else hears of; B leads next and goes on until A's end is no
+    """A leads and takes a write that no other node hears of; B leads next and goes on until A's end is no
     longer in its log; A is back and B knows what it lacks."""
     bench.elect("A", "B")
     bench.replicate("A", "B", "C")
@@ -89,7 +89,7 @@ def cut_off_with_a_write_under_way(bench: Bench) -> list[tuple[object, int]]:
 
 def test_a_follower_commits_its_own_entries_while_a_dump_arrives_and_acknowledges_them() -> None:
     """`__onMessageReceived`, append_entries: what follows "Install snapshot" sets `__raftCommitIndex` to
-    min(leader's, own last index) for every message about a dump. These have no prevLogIdx: nobody has
+    min(leader's, own last index) for every message about a dump. These have no prevLogIdx: nothing has
     checked that the follower's log agrees with the leader's."""
     bench = Bench(compact_after=5)
     answers = cut_off_with_a_write_under_way(bench)
@@ -331,7 +331,7 @@ def test_a_hole_in_the_journal_is_served_as_data() -> None:
 
 
 def test_a_journal_that_outlives_its_dump_leaves_a_member_that_votes_and_never_applies() -> None:
-    """Compaction relies on a dump that nobody synced. Without it the log begins at some index and
+    """Compaction relies on a dump that was never synced. Without it the log begins at some index and
     `__raftLastApplied` at 1: `__getEntries(2, …)` is empty for ever, no line is logged, and the member can
     still be elected: then no command is ever answered."""
     bench = Bench(compact_after=5)

@@ -164,7 +164,7 @@ class Pair:
     def __init__(self, seed: int) -> None:
         self._rng = random.Random(seed)
         self.now = 1_000_000
-        self.wire: list[tuple[int, int, str, object]] = []  # when, tie, to whom, what
+        self.wire: list[tuple[int, int, str, object]] = []  # when, tie, receiver, what
         self.bad = False
         self.cut = False
         self.events: dict[str, list[object]] = {"A": [], "B": []}

@@ -174,7 +174,7 @@ def test_a_run_that_does_not_fail_cannot_be_shrunk(pretend: Pretend) -> None:
 
 
 class Sabotaged(AzimuthSubject):
-    """Its node cannot start while somebody's clock has been set, once anybody was paused."""
+    """Its node cannot start while a node's clock has been set, once any node was paused."""
 
     def make_node(self, process: SimProcess) -> AzimuthNode:
         done = " ".join(text for _, text in process.sim.trace.faults)

@@ -2,9 +2,9 @@
 happens between.
 
 Every choice is a step that hypothesis draws and shrinks: which packet arrives when and how often, which disk
-finishes its oldest write, who crashes with what still unwritten, whose clock jumps. Nothing arrives and
-nothing is written by itself; `calm` lets both happen, for some of the nodes and some of the disks, so that a
-few steps are a whole story (a leader that only one follower hears, a crash of both, another leader …).
+finishes its oldest write, which member crashes with what still unwritten, whose clock jumps. Nothing arrives
+and nothing is written by itself; `calm` lets both happen, for some of the nodes and some of the disks, so
+that a few steps are a whole story (a leader that only one follower hears, a crash of both, another leader …).
 
 Two judges. `Safety` (tests/raft/safety.py) sees inside every node after every step. `Clients` sees what a
 client would: it is told of a write when the leader that took it has it committed in the same term, and it
@@ -85,7 +85,8 @@ class Clients:
         self.reads.append(Read(node, node.read_round(), len(self.acknowledged)))
 
     def hear(self) -> None:
-        """What the nodes would tell them now. Whom a dead or deposed node would have told stays in doubt."""
+        """What the nodes would tell them now. A client that a dead or deposed node would have told stays in
+        doubt."""
         running = self.cluster.running()
         for write in list(self.writes):
             if write.node not in running or write.node.term != write.term or not write.node.is_leader:
@@ -109,7 +110,8 @@ class Clients:
             self._judge(node, len(self.acknowledged))
 
     def _judge(self, node: RaftNode, known: int) -> None:
-        """A read of everything that `node` has applied, by somebody who knows of the first `known` writes."""
+        """A read of everything that `node` has applied, by a client that knows of the first `known`
+        writes."""
         self.reads_judged += 1
         applied = self.cluster.members[node.node_id].applied
         for index, payload in self.acknowledged[:known]:
@@ -173,29 +175,29 @@ class RaftGroup(RuleBasedStateMachine):
                 self.cluster.act(node.node_id, self.clients.write)
 
     def _run(self, names: Collection[NodeId], ms: int) -> None:
-        """Time passes for everybody, only these notice."""
+        """Time passes for all members, only these notice."""
         self.cluster.now_us += ms * MS
         for name in names:
             self.cluster.tick(name)
         self.cluster.check_leases()
         del self.cluster.packets[:-PACKETS_MAX]
 
-    @rule(who=st.none() | SOME, ms=st.integers(1, 300), then_ms=THEN_MS)
-    def advance(self, who: frozenset[int] | None, ms: int, then_ms: int) -> None:
+    @rule(members=st.none() | SOME, ms=st.integers(1, 300), then_ms=THEN_MS)
+    def advance(self, members: frozenset[int] | None, ms: int, then_ms: int) -> None:
         """Only these (None: all) run, and nothing arrives."""
-        self._advance(who, ms)
+        self._advance(members, ms)
         self._calm(then_ms)
 
-    def _advance(self, who: frozenset[int] | None, ms: int) -> None:
+    def _advance(self, members: frozenset[int] | None, ms: int) -> None:
         for _ in range(0, ms, TICK_MS):
-            self._run(self.chaos.ids if who is None else self._names(who), min(ms, TICK_MS))
+            self._run(self.chaos.ids if members is None else self._names(members), min(ms, TICK_MS))
 
-    @rule(who=SOME)
-    def campaign(self, who: frozenset[int]) -> None:
+    @rule(members=SOME)
+    def campaign(self, members: frozenset[int]) -> None:
         """All promises end, then the patience of these, and they win their pre-votes: candidates, of one term
         perhaps, whose requests wait for their disks or are on their way."""
         self._advance(None, PROMISE_MS + TICK_MS)
-        names = self._names(who)
+        names = self._names(members)
         nodes = [node for node in self.cluster.running() if node.node_id in names]
         for _ in range(PROMISE_MS // TICK_MS):
             if all(node.role is Role.PRE_CANDIDATE for node in nodes):
@@ -203,9 +205,9 @@ class RaftGroup(RuleBasedStateMachine):
             self._run(names, TICK_MS)
         self.cluster.deliver_all(is_pre_vote)
 
-    @rule(who=NODE, ms=st.integers(1, 2000))
-    def jump_clock(self, who: int, ms: int) -> None:
-        name = self._name(who)
+    @rule(member=NODE, ms=st.integers(1, 2000))
+    def jump_clock(self, member: int, ms: int) -> None:
+        name = self._name(member)
         if self.cluster.now_us - self.jumped_us.get(name, -JUMP_EVERY_US) >= JUMP_EVERY_US:
             self.jumped_us[name] = self.cluster.now_us
             self.cluster.members[name].clock_offset_us += ms * MS
@@ -262,31 +264,31 @@ class RaftGroup(RuleBasedStateMachine):
 
     # ── machines and disks ──────────────────────────────────────────────────────────────────────────────────
 
-    @rule(who=NODE, count=st.integers(1, 3))
-    def disk(self, who: int, count: int) -> None:
+    @rule(member=NODE, count=st.integers(1, 3))
+    def disk(self, member: int, count: int) -> None:
         """Its oldest writes finish."""
         for _ in range(count):
-            self.cluster.write_one(self._name(who))
+            self.cluster.write_one(self._name(member))
 
-    @rule(who=SOME, kept=st.integers(0, 2), restart=st.booleans(), then_ms=THEN_MS)
-    def crash(self, who: frozenset[int], kept: int, restart: bool, then_ms: int) -> None:
-        """Unwritten writes are lost, except the oldest `kept`, of which nobody was told."""
-        for name in self._names(who):
+    @rule(members=SOME, kept=st.integers(0, 2), restart=st.booleans(), then_ms=THEN_MS)
+    def crash(self, members: frozenset[int], kept: int, restart: bool, then_ms: int) -> None:
+        """Unwritten writes are lost, except the oldest `kept`, of which the node was not told."""
+        for name in self._names(members):
             if self.cluster.members[name].node is not None:
                 self.cluster.crash(name, kept)
         if restart:
             self._restart()
         self._calm(then_ms)
 
-    @rule(who=NODE, then_ms=THEN_MS)
-    def pause(self, who: int, then_ms: int) -> None:
-        self.cluster.members[self._name(who)].paused = True
+    @rule(member=NODE, then_ms=THEN_MS)
+    def pause(self, member: int, then_ms: int) -> None:
+        self.cluster.members[self._name(member)].paused = True
         self._calm(then_ms)
 
     @precondition(lambda self: len(self.cluster.running()) < len(self.chaos.ids))
     @rule(then_ms=THEN_MS)
     def restart(self, then_ms: int) -> None:
-        """Whoever is down or stopped."""
+        """Every member that is down or stopped."""
         self._restart()
         self._calm(then_ms)
 
@@ -299,9 +301,9 @@ class RaftGroup(RuleBasedStateMachine):
     # ── requests ────────────────────────────────────────────────────────────────────────────────────────────
 
     @precondition(lambda self: self.cluster.leaders())
-    @rule(who=NODE, count=st.integers(1, 4), then_ms=THEN_MS)
-    def write(self, who: int, count: int, then_ms: int) -> None:
-        node = self._node(who)
+    @rule(member=NODE, count=st.integers(1, 4), then_ms=THEN_MS)
+    def write(self, member: int, count: int, then_ms: int) -> None:
+        node = self._node(member)
         for _ in range(count):
             if node is not None and node.is_leader:
                 self.cluster.act(node.node_id, self.clients.write)
@@ -310,7 +312,7 @@ class RaftGroup(RuleBasedStateMachine):
     @precondition(lambda self: self.cluster.leaders())
     @rule()
     def read(self) -> None:
-        """Of everybody who believes to lead."""
+        """Of every member that believes to lead."""
         for node in self.cluster.leaders():
             if node in self.cluster.running():
                 self.cluster.act(node.node_id, self.clients.read)

@@ -30,8 +30,8 @@ from tests.sim.regressions.stage import MS, SECOND, SHARD, ScriptClient, Stage
 from tests.sim.stateful import budget
 
 KINDS = ("list", "counter", "register", "transaction")
-WHO = ("primary", "first", "second", "third")
-TARGET = st.sampled_from(WHO)
+TARGETS = ("primary", "first", "second", "third")
+TARGET = st.sampled_from(TARGETS)
 FOR_US = st.integers(0, 4 * MS) | st.integers(10 * MS, 100 * MS) | st.integers(100 * MS, SECOND)
 LASTS_US = st.integers(0, 10 * MS) | st.integers(100 * MS, 500 * MS) | st.integers(500 * MS, 3 * SECOND)
 CLIENT = st.integers(0, 2)
@@ -132,11 +132,11 @@ class Shard(RuleBasedStateMachine):
     # -- which node, and for how long ---------------------------------------------------------------------
 
     def _machine(self, node: str) -> Machine:
-        """`primary`: who serves; else who leads; else the first."""
+        """`primary`: the node that serves; else the one that leads; else the first."""
         machines = self.sim.machines_in_order
         if node == "primary":
             return self.sim.primary_of(SHARD) or self.sim.leader_of(SHARD) or machines[0]
-        return machines[WHO.index(node) - 1]
+        return machines[TARGETS.index(node) - 1]
 
     def _guarded(self, act: Callable[[], object]) -> None:
         """What the simulator finds ends the example, in its own words."""
@@ -167,7 +167,7 @@ class Shard(RuleBasedStateMachine):
 
     @rule(client=CLIENT, kinds=st.lists(st.sampled_from(KINDS), min_size=1, max_size=8), us=FOR_US)
     def write(self, client: int, kinds: list[str], us: int) -> None:
-        """Some writes in one burst; nobody waits for their ends."""
+        """Some writes in one burst; the test does not wait for their ends."""
         acts = {
             "list": self.stage.rpush,
             "counter": self.stage.incr,
@@ -180,7 +180,8 @@ class Shard(RuleBasedStateMachine):
 
     @rule(client=CLIENT, kind=st.sampled_from(KINDS), at=st.none() | TARGET, us=FOR_US)
     def read(self, client: int, kind: str, at: str | None, us: int) -> None:
-        """Sent to `at`, it must answer from committed data or redirect; None: to whom the client likes."""
+        """Sent to `at`, it must answer from committed data or redirect; None: to any node that the client
+        likes."""
         self._read(kind, at, self.clients[client])
         self._go(us)
 

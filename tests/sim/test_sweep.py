@@ -82,7 +82,7 @@ def test_a_scenario_knows_the_subjects_that_there_are() -> None:
 
 def test_a_traced_run_is_the_same_run() -> None:
     lines: list[str] = []
-    traced = Simulation(small_config(1), sink=lambda when, who, what: lines.append(what)).run()
+    traced = Simulation(small_config(1), sink=lambda when, source, what: lines.append(what)).run()
     assert lines
     assert traced.trace_hash == Simulation(small_config(1)).run().trace_hash
 

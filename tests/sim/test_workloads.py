@@ -44,7 +44,7 @@ class PlainStage:
 
 
 class Silent:
-    """`EngineEvents` that nobody listens to."""
+    """`EngineEvents` that are ignored."""
 
     def __getattr__(self, name: str) -> Callable[..., None]:
         return lambda *_: None

@@ -1,4 +1,5 @@
-"""Making a snapshot, with nodes that are fakes: who is asked, what is believed, what is left behind."""
+"""Making a snapshot, with nodes that are fakes: which node is asked, what is believed, what is left
+behind."""
 
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
@@ -31,7 +32,7 @@ ReplyHook = Callable[[NodeId, list[admin_pb2.SnapshotReply]], list[admin_pb2.Sna
 
 
 def make_launcher(directory: Path, **settings: Any) -> Launcher:
-    """Of two shards with three nodes each, which nobody has started."""
+    """Of two shards with three nodes each, which are not started."""
     directory.mkdir()
     topology = plan_topology(
         name="demo", cluster_id=CLUSTER_ID, shards=2, replicas=2, azs=[Az("a"), Az("b"), Az("c")],
@@ -110,7 +111,8 @@ def nothing_left(launcher: Launcher, store: SnapshotRepository) -> bool:
     }
 
 
-# -- who and what ------------------------------------------------------------------------------------------
+# -- which nodes, and which data
+# ------------------------------------------------------------------------------------------
 
 
 def test_all_shards_are_in_it(launcher: Launcher, nodes: FakeNodes, place: SnapshotRepository) -> None:

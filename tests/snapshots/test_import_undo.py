@@ -1,4 +1,4 @@
-"""An import that fails takes back what it wrote, and nothing that anybody else did. The cluster is a stock
+"""An import that fails takes back what it wrote, and nothing that another client did. The cluster is a stock
 server."""
 
 import os

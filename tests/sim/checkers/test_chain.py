@@ -16,12 +16,12 @@ GOOD = {
         0-9 SETGET a = b
         0-9 SETGET b
         10-11 GET = a final""",
-    "one in doubt that somebody replaced": """
+    "one in doubt that a client replaced": """
         0-1 SETGET a
         2-3 SETGET b ?
         4-5 SETGET c = b
         6-7 GET = c final""",
-    "one in doubt that nobody replaced": """
+    "one in doubt that no client replaced": """
         0-1 SETGET a
         2-3 SETGET b ?
         4-5 SETGET c = a
@@ -115,7 +115,7 @@ BAD: dict[str, tuple[str, Found]] = {
         6-7 GET = a final""",
         [(LOST_WRITE, (2, 3))],
     ),
-    "lost with what it followed, which somebody had read": (
+    "lost with what it followed, which a client had read": (
         """
         0-1 SETGET a
         2-3 SETGET b ?
@@ -220,7 +220,7 @@ BAD: dict[str, tuple[str, Found]] = {
         6-7 GET = x final""",
         [(ORDER, (2, 1, 3))],
     ),
-    "forgotten, though somebody had read it": (
+    "forgotten, though a client had read it": (
         """
         0-1 SETGET a
         2-3 SETGET b ?
@@ -278,7 +278,7 @@ BAD: dict[str, tuple[str, Found]] = {
         2-3 GET = a final""",
         [(ABORTED_READ, (0, 1))],
     ),
-    "a value of nobody": (
+    "a value of no client": (
         """
         0-1 SETGET a = z
         2-3 GET = y""",

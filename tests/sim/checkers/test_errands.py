@@ -66,7 +66,7 @@ GOOD: dict[str, tuple[str, str]] = {
         2-3 RPUSH b = 2
         4-5 LRANGE = [a b] final""",
     ),
-    "who listens hears some": (
+    "a client that listens hears some": (
         "message",
         """
         0-20 LISTEN = [a c]
@@ -130,7 +130,7 @@ BAD: dict[str, tuple[str, str, Found]] = {
         2-3 TAKE = a""",
         [(ABORTED_READ, (0, 1))],
     ),
-    "a job of nobody": ("queue", "0-1 TAKE = z", [(ABORTED_READ, (0,))]),
+    "a job of no client": ("queue", "0-1 TAKE = z", [(ABORTED_READ, (0,))]),
     "a job before it was pushed": (
         "queue",
         """
@@ -171,7 +171,7 @@ BAD: dict[str, tuple[str, str, Found]] = {
         2-3 LRANGE = [a:2] final""",
         [(ABORTED_READ, (1,)), (LOST_WRITE, (0, 1))],
     ),
-    "a message of nobody": ("message", "0-9 LISTEN = [z]", [(ABORTED_READ, (0,))]),
+    "a message of no client": ("message", "0-9 LISTEN = [z]", [(ABORTED_READ, (0,))]),
     "a message that failed": (
         "message",
         """

@@ -117,7 +117,7 @@ BAD: dict[str, tuple[str, Found]] = {
         2-3 GET = a""",
         [(ABORTED_READ, (1,))],
     ),
-    "a value of nobody": ("0-1 GET = z", [(ABORTED_READ, (0,))]),
+    "a value of no client": ("0-1 GET = z", [(ABORTED_READ, (0,))]),
     "an impossible reply does not hide what is wrong besides": (
         """
         0-1 SETNX a = 2
@@ -144,9 +144,9 @@ def test_what_a_key_may_not_show(text: str, expected: Found) -> None:
 
 
 def test_a_value_that_cannot_be_is_told_with_its_reason() -> None:
-    (failed, nobody) = check_history(story("small", "0-1 SET a !\n2-3 GET = a\n4-5 GET = z"))
+    (failed, unwritten) = check_history(story("small", "0-1 SET a !\n2-3 GET = a\n4-5 GET = z"))
     assert failed.text == "#1 shows 'a', whose only writes failed"
-    assert nobody.text == "#2 shows 'z', which no client wrote"
+    assert unwritten.text == "#2 shows 'z', which no client wrote"
 
 
 def test_undecided_is_red() -> None:

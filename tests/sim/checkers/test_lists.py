@@ -30,7 +30,7 @@ GOOD = {
         2-3 RPUSH b = 1
         4-5 LRANGE = [b]
         6-7 LRANGE = [b a] final""",
-    "a push in doubt that nobody saw fills a position": """
+    "a push in doubt that no client saw fills a position": """
         0-1 RPUSH a ?
         2-3 RPUSH b = 2""",
     "a read during a push shows either": """
@@ -72,7 +72,7 @@ BAD: dict[str, tuple[str, Found]] = {
         4-5 LRANGE = [b]""",
         [(LOST_WRITE, (0, 2))],
     ),
-    "lost, though somebody had read it": (
+    "lost, though a client had read it": (
         """
         0-1 RPUSH a = 1
         2-3 LRANGE = [a]
@@ -188,7 +188,7 @@ BAD: dict[str, tuple[str, Found]] = {
         4-5 LRANGE = [a] final""",
         [(ABORTED_READ, (0, 1))],
     ),
-    "a value of nobody": ("0-1 LRANGE = [z]", [(ABORTED_READ, (0,))]),
+    "a value of no client": ("0-1 LRANGE = [z]", [(ABORTED_READ, (0,))]),
     "a value before it was pushed": (
         """
         0-1 LRANGE = [a]
@@ -242,7 +242,7 @@ BAD: dict[str, tuple[str, Found]] = {
         5-6 LRANGE = [b c]""",
         [(ORDER, (3, 5))],
     ),
-    "a position that nobody can have taken": (
+    "a position that no client can have taken": (
         "0-1 RPUSH b = 2",
         [(DOUBLE_APPLY, (0,))],
     ),

@@ -88,7 +88,7 @@ def test_verdicts_on_transactions_are_those_of_trying_all_orders() -> None:
 
 
 def has_gap(history: list[Op]) -> bool:
-    """Whether a length tells of pushes that nobody saw; which ones is a question that is left out."""
+    """Whether a length tells of pushes that no client saw; which ones is a question that is left out."""
     seen: Counter[str] = Counter()
     told: Counter[str] = Counter()
     for op in history:

@@ -142,7 +142,7 @@ BAD: dict[str, tuple[str, Found]] = {
         4-5 SMEMBERS = [a]""",
         [(ABORTED_READ, (0, 1))],
     ),
-    "a member of nobody": ("0-1 SMEMBERS = [z]", [(ABORTED_READ, (0,))]),
+    "a member of no client": ("0-1 SMEMBERS = [z]", [(ABORTED_READ, (0,))]),
     "a member before it was added": (
         """
         0-1 SMEMBERS = [a]

@@ -48,7 +48,7 @@ GOOD = {
         0-1 TXN RPUSH x c; RPUSH y d ?
         2-3 TXN LRANGE x = [a]
         4-5 TXN LRANGE x = [a c]""",
-    "one in doubt may stand at a position that nobody else has": """
+    "one in doubt may stand at a position that no other write has": """
         0-1 TXN RPUSH x a; RPUSH y b ?
         2-3 TXN LRANGE x = [a]
         10-11 TXN RPUSH y c = 2""",
@@ -201,7 +201,7 @@ BAD: dict[str, tuple[str, Found]] = {
         0-9 TXN RPUSH x a = 1""",
         [(CYCLE, (0, 1))],
     ),
-    "something came between that nobody knows": (
+    "something came between that no client knows": (
         """
         0-9 TXN LRANGE x; RPUSH x b = []; 2
         0-9 TXN RPUSH x a ?""",

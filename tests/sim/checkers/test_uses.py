@@ -147,7 +147,7 @@ GOOD = {
         "a failed one": '0-1 XADD "a" !\n2-3 XRANGE = [] final',
     },
     "geo": {
-        "nobody": '0-1 GEOSEARCH = []\n2-3 GEOPOS "a"',
+        "no member": '0-1 GEOSEARCH = []\n2-3 GEOPOS "a"',
         "where they were put": """
             0-1 GEOADD ["a", 2.35, 48.86] = 1
             2-3 GEOSEARCH = [["a", 2.350002, 48.860001]]
@@ -179,7 +179,7 @@ GOOD = {
             4-5 TRANSFER "v3:1:0:1" = [6, -6, 2]
             6-7 AUDIT = [[-6, 6], ["v2:0:1:7", "v3:1:0:1"]] final""",
         "a failed one": '0-1 TRANSFER "v1:0:1:5" !\n2-3 AUDIT = [[0, 0], []] final',
-        "one in doubt that nobody saw stands before": """
+        "one in doubt that no client saw stands before": """
             0-1 TRANSFER "v1:0:1:5" ?
             2-3 TRANSFER "v2:0:1:1" = [-6, 6, 2]""",
     },
@@ -284,7 +284,7 @@ BAD: dict[str, dict[str, tuple[str, Found]]] = {
             [(STALE_READ, (1, 2))],
         ),
         "a failed one shows": ('0-10 SET ["a", 9000] !\n20-30 GET = "a"', [(ABORTED_READ, (0, 1))]),
-        "nobody's shows": ('20-30 GET = "a"', [(ABORTED_READ, (0,))]),
+        "no client's shows": ('20-30 GET = "a"', [(ABORTED_READ, (0,))]),
     },
     "leaderboard": {
         "a lost increment": (

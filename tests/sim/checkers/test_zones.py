@@ -85,7 +85,7 @@ BAD: dict[str, tuple[str, Found]] = {
         10-11 GET""",
         [(STALE_READ, (1, 2)), (STALE_READ, (1, 4)), (STALE_READ, (1, 5))],
     ),
-    "stale although the newer write is in doubt: somebody has seen it": (
+    "stale although the newer write is in doubt: a client has seen it": (
         """
         0-1 SET a
         2-3 SET b ?
@@ -93,7 +93,7 @@ BAD: dict[str, tuple[str, Found]] = {
         6-7 GET = a""",
         [(STALE_READ, (1, 2, 3))],
     ),
-    "stale although the newer write goes on: somebody has seen it": (
+    "stale although the newer write goes on: a client has seen it": (
         """
         0-1 SET a
         2-99 SET b
@@ -148,7 +148,7 @@ BAD: dict[str, tuple[str, Found]] = {
         2-3 GET = a""",
         [(ABORTED_READ, (0, 1))],
     ),
-    "a value of nobody": ("0-1 GET = z", [(ABORTED_READ, (0,))]),
+    "a value of no client": ("0-1 GET = z", [(ABORTED_READ, (0,))]),
     "a value before it was written": (
         """
         0-1 GET = a

@@ -58,7 +58,7 @@ def _cut_short() -> Iterator[tuple[str, MemoryDisk]]:
 
 
 def _lives(disk: MemoryDisk) -> Iterator[Recovered]:
-    """Who starts next, and who starts after that one has finished the work."""
+    """The process that starts next, and the one that starts after that one has finished the work."""
     journal = open_journal(disk)
     yield journal.recovered
     journal.mark_snapshot(COVERED, 1)
@@ -91,7 +91,8 @@ def keeps_names() -> list[str]:
 
 def tears_at_a_beginning() -> list[str]:
     """The batch that tears was to begin a segment, and a snapshot covers all before it. So what is before it
-    may go, and then only this segment can tell how the log goes on, and whom the node voted for."""
+    may go, and then only this segment can tell how the log goes on, and which candidate the node voted
+    for."""
     return [
         f"torn as by {seed}{', then a newer snapshot' if newer else ''}: {line}"
         for seed in range(16)

@@ -169,7 +169,7 @@ def scenario_05_ack_before_fsync(stage: Stage) -> None:
 
 
 def _rot(segment_bytes: int) -> list[str]:
-    """A bit flips in a committed record of one node, which is then needed for a majority. Nobody keeps
+    """A bit flips in a committed record of one node, which is then needed for a majority. No node keeps
     snapshots, as in a shard too small for a member to recover: it stays out."""
     stage = Stage("list", segment_bytes=segment_bytes)
 
@@ -263,7 +263,7 @@ def _disk_stall(stage: Stage) -> None:
     # The leader's own disk: the other two write.
     unstall = stage.sim.faults.disk_stall([primary], 30 * SECOND)
     stage.acked(stage.rpush(primary), 900 * MS)
-    # And a replica's: what is written is on one disk, and nobody may hear that it is safe. The leader
+    # And a replica's: what is written is on one disk, and no client may hear that it is safe. The leader
     # gives way, so its client hears that it is in doubt.
     unstall_both = stage.sim.faults.disk_stall([slow], 30 * SECOND)
     op = stage.rpush(primary)

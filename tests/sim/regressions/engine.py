@@ -1,4 +1,5 @@
-"""Engines and writes: what a client may conclude from a reply, what a replica holds, and who may answer."""
+"""Engines and writes: what a client may conclude from a reply, what a replica holds, and which node may
+answer."""
 
 from collections.abc import Callable
 
@@ -226,7 +227,7 @@ def _effects(stage: Stage) -> None:
 
 @played_on(lambda: Stage("effects"))
 def _expiry_without_clients(stage: Stage) -> None:
-    """A key expires and nobody sends anything: the deletion goes through the log all the same."""
+    """A key expires and no client sends anything: the deletion goes through the log all the same."""
     wire = stage.wire(stage.primary())
     wire.send("SET", stage.key("effects"), "soon gone", "PX", "40")
     stage.until(lambda: wire.raw == b"+OK\r\n", "the reply")
@@ -262,7 +263,7 @@ def _diverged_halts() -> list[str]:
 @played_on(lambda: Stage("register"))
 def _older_engines(stage: Stage) -> None:
     """In an upgrade the newest engine writes what older ones do not know. These serve nothing from then on,
-    whoever leads, until they are newer themselves."""
+    whichever node leads, until they are newer themselves."""
     stage.acked(stage.set())
     stage.settle()
     first = stage.primary()

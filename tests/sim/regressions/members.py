@@ -1,5 +1,5 @@
-"""Members that come and go: no two majorities that know nothing of each other, and no word of who has
-left."""
+"""Members that come and go: no two majorities that know nothing of each other, and no word of a member that
+has left."""
 
 import random
 
@@ -105,7 +105,7 @@ def scenario_18_island(stage: Stage) -> None:
 @played_on(lambda: Stage("list", spare_azs=("az-c",)))
 def scenario_27_swizzle(stage: Stage) -> None:
     """Links are clogged one after the other while a node is replaced, and unclogged in another order. Then
-    the leader is cut off in the middle of the next change: that is undone, and everybody goes by the old
+    the leader is cut off in the middle of the next change: that is undone, and every member goes by the old
     members."""
     stage.acked(stage.rpush())
     stage.settle()
@@ -134,7 +134,7 @@ def scenario_27_swizzle(stage: Stage) -> None:
     stage.acked(stage.rpush(stage.primary(but=second)))
     if stage.primary() is third:
         stage.sim.faults.transfer(third)
-    stage.until(lambda: stage.node(leader).serves, "who was cut off in a change can lead again")
+    stage.until(lambda: stage.node(leader).serves, "a member that was cut off in a change can lead again")
     stage.start(second)
 
 
@@ -221,7 +221,7 @@ REGRESSIONS = (
     Regression(
         17,
         "removed-node-returns",
-        "No vote of a removed node counts, and it serves nobody.",
+        "No vote of a removed node counts, and it serves no client.",
         scenario_17_removed_node_returns,
     ),
     Regression(

@@ -25,7 +25,7 @@ def _links(name: str, terms_max: int) -> list[str]:
         term = stage.highest_term()
         for sender, receiver in LINKS[name](primary, other, third):
             stage.cut(sender, receiver)
-        stage.go(2 * SECOND)  # nobody writes: every log is as long as the others
+        stage.go(2 * SECOND)  # no client writes: every log is as long as the others
         _expect_calm(stage, term, terms_max)
         began, acked = stage.sim.world.now, 0
         until = began + 3 * SECOND
@@ -131,7 +131,8 @@ def scenario_26_transfer_interrupted() -> list[str]:
 
 @played_on(lambda: Stage("register", "counter", "list", op_timeout_us=5 * SECOND))
 def _under_load(stage: Stage) -> None:
-    """Three planned failovers while clients write and read; nobody is left in doubt, nothing rolls back."""
+    """Three planned failovers while clients write and read; no client is left in doubt, nothing rolls
+    back."""
     ops = []
     for _ in range(3):
         stage.settle()
@@ -239,7 +240,7 @@ REGRESSIONS = (
     Regression(
         33,
         "planned-failover",
-        "Moving a primary on purpose rolls no key back and leaves nobody in doubt.",
+        "Moving a primary on purpose rolls no key back and leaves no client in doubt.",
         scenario_33_planned_failover,
     ),
     Regression(

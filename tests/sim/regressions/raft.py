@@ -52,7 +52,7 @@ def _vote_then_crash() -> Story:
     story = Story("cluster 1 2 3 timeouts 150 250 300; start; hold 3; cut * 2; cut 2 *; time 150; deliver")
     story.expect(not story.leaders(), "a vote that was not durable has counted")
     story.tell("crash 3; mend; island 1; restart 3; run 400")
-    story.expect("2" in story.leaders(), "the two that are left elect nobody")
+    story.expect("2" in story.leaders(), "the two that are left elect no node")
     story.tell("mend; run 300")
     story.expect(len(story.leaders()) == 1, f"leaders: {story.leaders()}")
     return story

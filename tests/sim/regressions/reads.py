@@ -52,7 +52,7 @@ def _ask_old_primary(stage: Stage, old: Machine) -> list[Op]:
         if newer and written is None:
             written = stage.set(newer[0])
             until = stage.sim.world.now + 200 * MS
-    stage.expect(written is not None, "nobody else was elected")
+    stage.expect(written is not None, "no other node was elected")
     for op in reads:
         stage.done(op)
     return reads
@@ -130,7 +130,7 @@ def _node_waits(stage: Stage, how: str) -> None:
     stage.settle()
     old = stage.primary()
     if how == "election":
-        # With a write in its successor's log of which nobody knows yet that it is committed.
+        # With a write in its successor's log of which no member knows yet that it is committed.
         for other in stage.others(old):
             stage.cut(other, old)
         stage.set(old)
@@ -160,7 +160,7 @@ def _node_waits(stage: Stage, how: str) -> None:
 
 @played_on(lambda: Stage("register", "counter"))
 def _of_changed_keys(stage: Stage) -> None:
-    """A write is under way that may yet be lost. Whoever reads its key waits, and nobody else does."""
+    """A write is under way that may yet be lost. A client that reads its key waits, and no other does."""
     stage.acked(stage.set())
     stage.acked(stage.incr())
     stage.settle()

@@ -20,7 +20,7 @@ def _load_until(stage: Stage, machine: Machine, ready_us: int) -> None:
 
 @played_on(lambda: Stage("list"))
 def cold_start(stage: Stage) -> None:
-    """With much data. Who leads waits for an engine, its own or another's, instead of trying one after the
+    """With much data. A leader waits for an engine, its own or another's, instead of trying one after the
     other."""
     stage.acked(stage.rpush())
     stage.settle()
@@ -35,7 +35,7 @@ def cold_start(stage: Stage) -> None:
     term = stage.highest_term()
     stage.until(lambda: bool(stage.sim.primaries_of(SHARD)), "a primary", 2 * LOADING_US[0])
     late_us = stage.sim.world.now - began - min(LOADING_US)
-    stage.expect(late_us < SECOND, f"whoever was ready first had to wait for {late_us // MS} ms")
+    stage.expect(late_us < SECOND, f"the node that was ready first had to wait for {late_us // MS} ms")
     stage.expect(stage.highest_term() <= term + 1, "leadership went in circles while engines loaded")
 
 
@@ -88,7 +88,7 @@ REGRESSIONS = (
     Regression(
         40,
         "returning",
-        "Who is ready first serves, a full disk does not fill up again, and a zone gets its share once.",
+        "The first node ready serves, a full disk does not fill up again, and a zone gets its share once.",
         scenario_40_returning,
     ),
 )

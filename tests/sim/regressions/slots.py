@@ -57,7 +57,7 @@ class Move:
 
 
 def _under_load() -> list[str]:
-    """There and back three times while clients write; nobody is left in doubt."""
+    """There and back three times while clients write; no client is left in doubt."""
     move = Move("register", "counter", "list", "queue", op_timeout_us=5 * SECOND)
     stage = move.stage
 
@@ -330,7 +330,7 @@ REGRESSIONS = (
     Regression(
         35,
         "slot-move",
-        "A slot has one owner at any time, whoever dies while it moves.",
+        "A slot has one owner at any time, whichever node dies while it moves.",
         scenario_35_slot_move,
     ),
     Regression(

@@ -80,7 +80,7 @@ def rotten_log(stage: Stage) -> None:
     stage.go(2 * SECOND)
     stage.expect(rotten.node is not None, f"{rotten.id} does not start")
     stage.expect(rotten.recovering, f"{rotten.id} has not noticed what its disk lost")
-    stage.expect(not stage.sim.primaries_of(rotten.shard), "a primary by the vote of who has forgotten")
+    stage.expect(not stage.sim.primaries_of(rotten.shard), "a primary by the vote of a wiped member")
     stage.start(gone)
     stage.acked(stage.rpush(stage.primary()))
     stage.until(lambda: not rotten.recovering, "the end of its recovery")
@@ -92,7 +92,7 @@ def rotten_log(stage: Stage) -> None:
 @played_on(lambda: make_stage(chunk_bytes=50))
 def asked_too_early(stage: Stage) -> None:
     """What is committed is on two of three disks. One of them is lost; while it is being filled again, the
-    other dies. The third, which lacks it, asks for the vote of who has forgotten."""
+    other dies. The third, which lacks it, asks for the vote of a member that has forgotten."""
     stage.acked(stage.rpush())
     stage.settle()
     leader = stage.primary()
@@ -115,7 +115,7 @@ def asked_too_early(stage: Stage) -> None:
 
 
 def replaced_leader() -> list[str]:
-    """A leader that was replaced and does not know it finds no majority in who has forgotten."""
+    """A leader that was replaced and does not know it finds no majority in a member that has forgotten."""
     story = test_recollection.test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgotten
     return attempt(story)
 
@@ -357,7 +357,7 @@ def scenario_19_snapshot_races() -> list[str]:
 
 
 def no_room_for_a_snapshot() -> list[str]:
-    """Now and then somebody else's file leaves room for the log's next segment, but not for a snapshot
+    """Now and then another program's file leaves room for the log's next segment, but not for a snapshot
     besides. The log must get it, whenever it comes to need it."""
     segment_bytes = 4 << 10
     stage = make_stage(segment_bytes=segment_bytes)

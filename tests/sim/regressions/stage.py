@@ -29,7 +29,7 @@ from tests.sim.regressions.table import lines_of
 MS = 1_000
 SECOND = 1_000_000
 SHARD = ShardId("0001")
-SHORT = RaftConfig(election_timeout_max_ms=160)  # everybody's patience ends as soon as a promise may
+SHORT = RaftConfig(election_timeout_max_ms=160)  # every node's patience ends as soon as a promise may
 
 
 class WorstCase(random.Random):
@@ -48,7 +48,7 @@ class ScriptClient(SimClient):
     def __init__(self, sim: Simulation, number: int) -> None:
         super().__init__(sim, number, random.Random(f"script {number}"))
         self.over: set[int] = set()
-        self.restless = 0.0  # it asks whom the script says
+        self.restless = 0.0  # it asks the node that the script names
 
     def _finish(self, pending: Pending, result: Result, reply: object = None) -> None:
         super()._finish(pending, result, reply)
@@ -139,10 +139,11 @@ class Stage:
         self.expect(held, f"not within {within_us // MS} ms: {text}")
         return held
 
-    # -- who is who ------------------------------------------------------------------------------------
+    # -- nodes by their roles
+    # ------------------------------------------------------------------------------------
 
     def primary(self, *, but: Machine | None = None, within_us: int = 10 * SECOND) -> Machine:
-        """Who serves now or soon, and is not that one."""
+        """The node that serves now or soon, and is not that one."""
 
         def candidates() -> list[Machine]:
             return [machine for machine in self.sim.primaries_of(SHARD) if machine is not but]
