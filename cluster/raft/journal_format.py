@@ -281,12 +281,13 @@ def open_segment(
 
 
 def used_bytes(data: bytes) -> int:
-    """Length up to the trailing zeros. A block at a time: `rstrip` would copy a whole segment."""
-    end = len(data)
+    """Length up to the trailing zeros. A block at a time: `rstrip` would copy a whole segment, and takes a
+    hundred times as long as a comparison."""
+    end, zeros = len(data), bytes(BLOCK_BYTES)
     while end > 0:
         begin = max(0, end - BLOCK_BYTES)
-        if used := data[begin:end].rstrip(b"\0"):
-            return begin + len(used)
+        if not zeros.startswith(block := data[begin:end]):
+            return begin + len(block.rstrip(b"\0"))
         end = begin
     return 0
 
