@@ -42,6 +42,7 @@ test: $(VENV)/.installed-dev
 
 # What `make test` leaves out, to stay quick.
 nightly: nightly-pure mutants nightly-nodes
+	AZIMUTH_NATIVE=0 $(MAKE) test
 
 # What comes out the same on any machine. CI runs this, too.
 nightly-pure: $(VENV)/.installed-dev

@@ -1,5 +1,6 @@
 """Runs the tests of this folder with a core that was built otherwise."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -45,3 +46,13 @@ def run_built(
     }
     run = [sys.executable, "-P", "-m", "pytest", "-x", "-p", "no:cacheprovider", "-m", "not nightly", *tests]
     return subprocess.run(run, env=chosen, capture_output=True, text=True, timeout=1_000)
+
+
+def json_of(module: str, *arguments: object, native: str) -> dict:
+    """What it prints in a process of its own, with this value of AZIMUTH_NATIVE."""
+    places = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), os.getcwd()]))
+    environment = {**os.environ, "AZIMUTH_NATIVE": native, "PYTHONPATH": places}
+    run = [sys.executable, "-P", "-m", module, *map(str, arguments)]
+    done = subprocess.run(run, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr[-3000:]
+    return json.loads(done.stdout)

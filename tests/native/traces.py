@@ -1,0 +1,68 @@
+"""`python -m tests.native.traces SEED …`: what the simulator shows of them on this build, as one JSON object.
+
+The core in C gathers commands and entries at other moments than Python does. So here no result depends on a
+moment: an operation begins when the last one has ended, and machines fail between two of them.
+"""
+
+import json
+import random
+import sys
+
+from azimuth.cluster.sim.config import SimConfig, WorkloadConfig
+from azimuth.cluster.sim.history import Result
+from azimuth.cluster.sim.process import Ending
+from azimuth.cluster.sim.simulation import Simulation
+from azimuth.cluster.sim.workloads import KINDS
+
+TIMED = {"effects", "session", "stream", "message", "broadcast"}  # their replies tell a time or a node
+ROUNDS, OPERATIONS = 4, 60
+PATIENCE_US, CALM_US = 60_000_000, 500_000
+
+
+class InSteps(Simulation):
+    def __init__(self, seed):
+        workloads = tuple(WorkloadConfig(kind, 1, 1.0, 3) for kind in KINDS if kind not in TIMED)
+        super().__init__(
+            SimConfig(seed, shards=1, workloads=workloads, snapshot_bytes=4_000, encrypted=seed % 2 == 1)
+        )
+        self.steps = random.Random(seed)
+        self.lent = 0  # operations that ended while C had the primary's log
+
+    def lines(self):
+        self._boot()
+        self.accepting = True
+        for _ in range(ROUNDS):
+            for _ in range(OPERATIONS):
+                yield self._operate()
+            yield self._break()
+
+    def _operate(self):
+        driver = self.steps.choice(self.drivers)
+        request = driver._workload.draw()
+        while True:
+            op = driver.issue(request)
+            assert self.go(PATIENCE_US, lambda: not driver.busy)
+            if op.result is not Result.FAIL:
+                break
+        node = self.primary_of(request.shard).node.inner
+        self.lent += node.raft.recall is not None
+        return f"{op.command} {op.key} {op.argument}: {op.result.value} {op.reply}"
+
+    def _break(self):
+        """Ends the primary or all. Returns what each member's log holds once they are back."""
+        ending = self.steps.choice([Ending.KILLED, Ending.POWER])
+        primary = self.primary_of(self.topology.shards[0].id)
+        for machine in self.steps.choice([[primary], self.machines_in_order]):
+            connections = [connection for connection, _ in machine.process.sessions]
+            machine.end(ending)
+            for connection in connections:
+                connection.on_process_ended(reset=True)
+        self.go(CALM_US)
+        assert self.go(PATIENCE_US, self._settled)
+        streams = [machine.node.replica.stream for machine in self.machines_in_order]
+        return f"{ending.value}: {[(stream.offset, stream.crc) for stream in streams]}"
+
+
+runs = [InSteps(int(seed)) for seed in sys.argv[1:]]
+lines = [line for run in runs for line in run.lines()]
+print(json.dumps({"lines": lines, "lent": sum(run.lent for run in runs)}))
