@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import hiredis
 import pytest
 
 from azimuth.cluster.control.snapshots import restore
@@ -16,24 +17,33 @@ from azimuth.cluster.errors import AzimuthError
 from tests.snapshots.conftest import Valkey, fake_launcher
 from tests.snapshots.test_large import Link
 
-Commands = Sequence[tuple[Any, ...]]
-WRITES = ("MSETNX", b"RESTORE")
+Commands = Sequence[Any]
+VALUE_AT = {b"MSETNX": 2, b"SET": 2, b"RESTORE": 3}
 
 
-@pytest.mark.parametrize("expires_ms", [None, 60_000_000], ids=["many to a command", "one by one"])
+def words_of(command: Any) -> list[Any]:
+    reader = hiredis.Reader()
+    reader.feed(command if isinstance(command, bytes) else hiredis.pack_command(command))
+    return list(reader.gets())
+
+
+@pytest.mark.parametrize("write", VALUE_AT)
 @pytest.mark.parametrize(
     "why", ["'{k}77' is there already", "is gone", "disk is too full", "has another value", "is silent"]
 )
 def test_what_others_have_written_stays_and_nothing_else(
     why: str,
-    expires_ms: int | None,
+    write: bytes,
     valkey: Callable[..., Valkey],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     source, cluster = valkey("source"), valkey("target").client
     for number in range(200):
-        source.client.set(f"{{k}}{number}", number, px=expires_ms)
+        if write == b"RESTORE":  # with such long members, each engine dumps a set in another order
+            source.client.sadd(f"{{k}}{number}", *(letter * 100 for letter in "abcdefghijklmnop"))
+        else:
+            source.client.set(f"{{k}}{number}", number, px=60_000_000 if write == b"SET" else None)
     source.client.save()
     other = b"{k}77" if "already" in why else b"other"
 
@@ -41,13 +51,13 @@ def test_what_others_have_written_stays_and_nothing_else(
         def run(
             self, commands: Commands, doubtful: set[int] | None = None, *, raw: bool = False
         ) -> list[Any]:
-            if not commands or commands[0][0] not in WRITES:
-                return super().run(commands, doubtful)
-            name, *words = commands[0]
+            words = words_of(commands[0]) if commands else []
+            if words[:1] != [write]:
+                return super().run(commands, doubtful, raw=raw)
             if why == "has another value":
                 self._times = 2  # the answer is not lost
-                words[1 if name == "MSETNX" else 2] = cluster.dump(other)
-            replies = super().run([(name, *words), *commands[1:]], doubtful)
+                words[VALUE_AT[write]] = cluster.dump(other)
+            replies = super().run([tuple(words), *commands[1:]], doubtful, raw=raw)
             if why == "is silent":
                 raise ShardSilent(why)
             return replies

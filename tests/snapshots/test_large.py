@@ -9,6 +9,7 @@ import pytest
 
 from azimuth.cluster.control.snapshots import large, restore
 from azimuth.cluster.control.snapshots.sets import no_report
+from azimuth.cluster.control.snapshots.shard_link import ask_raw
 from tests.snapshots.conftest import Valkey, fake_launcher, fill_with_everything
 
 COMMAND_BYTES_MAX = 2000  # every type has a key that is larger
@@ -23,11 +24,15 @@ class Link:
     def close(self) -> None: ...
 
     def run(
-        self, commands: Sequence[tuple[Any, ...]], doubtful: set[int] | None = None, *, raw: bool = False
+        self, commands: Sequence[Any], doubtful: set[int] | None = None, *, raw: bool = False
     ) -> list[Any]:
         replies: list[Any] = []
         self._times = 3 - self._times
         for _ in range(self._times):
+            if raw:
+                with self._client.client() as single:
+                    replies = ask_raw(single, commands)
+                continue
             pipeline = self._client.pipeline(transaction=False)
             for words in commands:
                 pipeline.execute_command(*words)

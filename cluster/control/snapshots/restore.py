@@ -2,13 +2,12 @@
 
 A new cluster is seeded instead, where its engine allows that (seeding.py).
 
-A file is loaded into a short-lived engine. Its keys are taken with SCAN, DUMP and PEXPIRETIME, and written to
-the slot's primary with RESTORE … ABSTTL, an ordinary write that is committed like any other. So the number of
-shards may be another one. What is too large for one command goes in parts (large.py). Libraries of functions
-go to every shard. All of that goes in large batches: a command by itself would take longer than its work.
-For that reason short strings that never expire go many to a command, with MSETNX and MGET.
+Each file is loaded into a short-lived engine, several side by side if memory allows. Its keys go to their
+slots' primaries in large batches of ordinary writes (batches.py), which are committed like any others. So the
+number of shards may be another one. What is too large for one command goes in parts (large.py). Libraries of
+functions go to every shard.
 
-1. Before anything is written: the file is that of its manifest (SHA-256), the engine loads it, its digest is
+1. Before any of a file is written: it is that of its manifest (SHA-256), the engine loads it, its digest is
    the manifest's, and the cluster is empty.
 2. Every key is read back when it is committed, and compared; at the end the number of keys in every shard.
 3. Keys that expire meanwhile may be missing. Nothing else may.
@@ -16,24 +15,26 @@ For that reason short strings that never expire go many to a command, with MSETN
 """
 
 import time
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final
 
 import redis
 
 from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.cluster_directory import RESTORING_NAME
 from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.snapshots.batches import Reading, in_turn
 from azimuth.cluster.control.snapshots.data_files import DataFile, open_key
 from azimuth.cluster.control.snapshots.large import parts
 from azimuth.cluster.control.snapshots.repository import SnapshotRepository
-from azimuth.cluster.control.snapshots.scratch import BATCH_BYTES, BATCH_KEYS, Scratch, loaded
-from azimuth.cluster.control.snapshots.seeding import Seeding, Source, can_seed
+from azimuth.cluster.control.snapshots.room import memory_bytes
+from azimuth.cluster.control.snapshots.scratch import Scratch, loaded
+from azimuth.cluster.control.snapshots.seeding import AT_ONCE, Seeding, Source, can_seed
 from azimuth.cluster.control.snapshots.sets import (
     Report,
     check_digest,
@@ -44,10 +45,7 @@ from azimuth.cluster.control.snapshots.sets import (
 )
 from azimuth.cluster.control.snapshots.shard_link import Login
 from azimuth.cluster.control.snapshots.target import (
-    RESTORE_BYTES,
     STATUS_TIMEOUT_S,
-    STRING_BYTES,
-    Item,
     RestoreFailed,
     Target,
     printable,
@@ -57,7 +55,8 @@ from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.processes import uninterrupted
 from azimuth.cluster.runtime.valkey_binary import find_engine
-from azimuth.cluster.shard.slots import key_slots
+
+MEMORY_FACTOR: Final = 32  # an engine may take ten times its file, and nodes on this machine need theirs
 
 
 @dataclass(slots=True)
@@ -74,88 +73,81 @@ class Restored:
     endpoints: list[str] = field(default_factory=list)
 
 
-# -- reading -----------------------------------------------------------------------------------------------
+# -- data files --------------------------------------------------------------------------------------------
 
 
-class Batch(NamedTuple):
-    strings: dict[bytes, bytes]  # short ones that never expire; those of a slot stand together
-    items: list[Item]  # all others
-    expired: int
+def copy_files(
+    sources: Sequence[Source], target: Target, functions: dict[str, bytes], done: Restored, report: Report
+) -> None:
+    """Side by side. `functions` gets their libraries."""
+    binary = find_engine(target.config.engine_path)
+    label = sources[0].label + (f" and {len(sources) - 1} more" if sources[1:] else "")
+    read = partial(
+        Reading, shard_of=target.shard_of, command_bytes_max=target.config.limits.command_bytes_max
+    )
+    # The engines end first, and with them what the threads wait for.
+    with ThreadPoolExecutor(len(sources)) as threads, ExitStack() as engines:
+        scratches, digests, readings = list[Scratch](), dict[Scratch, Future[str]](), list[Reading]()
+        for source in sources:
+            file = engines.enter_context(source.open(report))
+            scratches.append(engines.enter_context(loaded(binary, file, source.label, report)))
+            if source.manifest is not None:
+                digests[scratches[-1]] = threads.submit(scratches[-1].digest)
+        for source, scratch in zip(sources, scratches, strict=True):
+            report(f"checking {label}", len(readings), len(sources))
+            if source.manifest is not None:
+                check_digest(source.label, source.manifest, digests[scratch].result())
+            _inspect(scratch, source.label, functions, plain=target.config.plain)
+            readings.append(read(scratch))
+        target.scratch = scratches[0]
+        with _undone_on_error(target, {}):  # as long as there is an engine that can tell what is ours
+            target.select(0)
+            copy_data(readings, target, label, done, report)
+            for scratch in scratches:
+                for database in scratch.other_databases():
+                    target.select(database)
+                    scratch.select(database)
+                    copy_data([read(scratch)], target, f"{label}, database {database}", done, report)
+        target.scratch = None
 
 
-def batches_of_keys(scratch: Scratch) -> Iterator[list[bytes]]:
-    """Every key once, slot after slot."""
-    slots: defaultdict[int, list[bytes]] = defaultdict(list)
-    cursor = None
-    while cursor != 0:
-        cursor, found = scratch.client.scan(cursor or 0, count=BATCH_KEYS)
-        for slot, key in zip(key_slots(found), found, strict=True):
-            slots[slot].append(key)
-    keys, count = list[bytes](), scratch.batch_keys()
-    for slot in sorted(slots):
-        keys += dict.fromkeys(slots.pop(slot))  # SCAN may give one twice
-        whole = len(keys) - len(keys) % count if slots else len(keys)
-        for begin in range(0, whole, count):
-            yield keys[begin : begin + count]
-        del keys[:whole]
+def side_by_side(sources: Sequence[Source], free_bytes: int) -> Iterator[list[Source]]:
+    """Those that may be loaded together; one at least."""
+    some: list[Source] = []
+    for source in sources:
+        size = source.size + sum(other.size for other in some)
+        if some and (len(some) == AT_ONCE or size * MEMORY_FACTOR > free_bytes):
+            yield some
+            some = []
+        some.append(source)
+    yield some
 
 
-def batches(scratch: Scratch, command_bytes_max: int) -> Iterator[Batch]:
-    """Of about BATCH_BYTES. `scratch` is told of the keys that no single command can carry; its digest is
-    another one afterwards."""
-    expires = scratch.any_expires()
-    for keys in batches_of_keys(scratch):
-        times = scratch.expiries(keys) if expires else [-1] * len(keys)
-        strings: dict[bytes, bytes] = {}
-        others: dict[bytes, int] = {}
-        for key, expire_ms, value in zip(keys, times, scratch.strings(keys), strict=True):
-            if value is not None and expire_ms < 0 and len(key) + len(value) <= STRING_BYTES:
-                strings[key] = value
-            else:
-                others[key] = max(expire_ms, 0)
-        items, expired, size = list[Item](), 0, 0
-        for (key, expire_ms), payload in zip(others.items(), scratch.dumps(list(others)), strict=True):
-            if payload is None:
-                expired += 1
-            elif len(key) + len(payload) + RESTORE_BYTES <= command_bytes_max:
-                items.append(Item(key, expire_ms, payload))
-                size += len(payload)
-            elif not expire_ms or scratch.client.persist(key):  # it must not go while its parts are read
-                scratch.large[key] = expire_ms
-            else:
-                expired += 1
-            if size > BATCH_BYTES:
-                yield Batch({}, items, 0)
-                items, size = [], 0
-        yield Batch(strings, items, expired)
-
-
-# -- one data file -----------------------------------------------------------------------------------------
-
-
-def copy_data(scratch: Scratch, target: Target, label: str, done: Restored, report: Report) -> None:
-    """Everything of one file, written and read back. Raises RestoreFailed, ShardSilent."""
+def copy_data(
+    readings: Sequence[Reading], target: Target, label: str, done: Restored, report: Report
+) -> None:
+    """Everything of one database, written and read back. Raises RestoreFailed, ShardSilent."""
     begin = time.monotonic()
-    total, count = scratch.key_count(), 0
-    target.scratch = scratch
-    for strings, items, expired in batches(scratch, target.config.limits.command_bytes_max):
-        done.bytes += target.write_strings(strings) + target.write(items)
-        done.keys += len(strings) + len(items)
-        done.expired += expired
-        count += len(strings) + len(items) + expired
-        report(f"writing {label}", count, total)
+    total, before = sum(reading.total for reading in readings), done.keys
+    for batch in in_turn([reading.batches for reading in readings]):
+        target.write(batch)
+        done.bytes += batch.size
+        done.keys += len(batch.keys)
+        report(f"writing {label}", done.keys - before, total)
     target.wait()
-    for key, expire_ms in sorted(scratch.large.items()):
-        done.bytes += target.write_large(scratch.client, key)
-        if expire_ms:
-            target.expire(key, expire_ms)
-        (target.given.passing if expire_ms else target.given.permanent)[target.owner(key)] += 1
-        done.keys += 1
-        count += 1
-        report(f"writing {label}", count, total)
+    for reading in readings:
+        done.expired += reading.expired
+        for key, expire_ms in sorted(reading.large.items()):
+            done.bytes += target.write_large(reading.scratch.client, key)
+            if expire_ms:
+                target.expire(key, expire_ms)
+            (target.given.passing if expire_ms else target.given.permanent)[target.owner(key)] += 1
+            done.keys += 1
+            report(f"writing {label}", done.keys - before, total)
     copied = time.monotonic()
     done.copy_s += copied - begin
-    verify_large(scratch, target, label, report)
+    for reading in readings:
+        verify_large(reading, target, label, report)
     done.verify_s += time.monotonic() - copied
 
 
@@ -171,9 +163,10 @@ def check_databases(scratch: Scratch, label: str, *, plain: bool) -> None:
         raise ConfigError(f"{label}: has keys in db{others[-1]}; a plain cluster has {DATABASES} databases")
 
 
-def verify_large(scratch: Scratch, target: Target, label: str, report: Report) -> None:
+def verify_large(reading: Reading, target: Target, label: str, report: Report) -> None:
     """RestoreFailed unless every key that went in parts, and has not expired, is there with its value."""
-    for count, (key, expire_ms) in enumerate(sorted(scratch.large.items()), start=1):
+    scratch = reading.scratch
+    for count, (key, expire_ms) in enumerate(sorted(reading.large.items()), start=1):
         for part in parts(scratch.client, key, b""):
             # The second time, if a field of a hash has expired between the two.
             same = any(
@@ -183,7 +176,7 @@ def verify_large(scratch: Scratch, target: Target, label: str, report: Report) -
             )
             if not same and not 0 < expire_ms <= time.time() * 1000:
                 raise RestoreFailed(f"after the restore key {printable(key)} has another value")
-        report(f"verifying {label}", count, len(scratch.large))
+        report(f"verifying {label}", count, len(reading.large))
 
 
 # -- commands ----------------------------------------------------------------------------------------------
@@ -305,19 +298,10 @@ def fill(target: Target, sources: Sequence[Source], done: Restored, report: Repo
     """An empty cluster that runs."""
     target.room.check(sum(source.size for source in sources))
     target.check_empty()
-    binary, functions = find_engine(target.config.engine_path), dict[str, bytes]()
+    functions: dict[str, bytes] = {}
     with _undone_on_error(target, functions):
-        for label, _, open_file, manifest in sources:
-            with open_file(report) as file, loaded(binary, file, label, report) as scratch:
-                if manifest is not None:
-                    check_digest(label, manifest, scratch.digest())
-                _inspect(scratch, label, functions, plain=target.config.plain)
-                with _undone_on_error(target, {}):  # as long as there is an engine that knows what is ours
-                    copy_data(scratch, target, label, done, report)
-                    for database in scratch.other_databases():
-                        target.select(database)
-                        copy_data(scratch, target, f"{label}, database {database}", done, report)
-                target.scratch = None
+        for some in side_by_side(sources, memory_bytes()):
+            copy_files(some, target, functions, done, report)
         _finish(target, functions, done)
 
 

@@ -6,6 +6,8 @@ while there is room for that, and for the snapshots by which the logs get short 
 
 import shutil
 from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.control.launcher import Launcher
@@ -13,6 +15,16 @@ from azimuth.cluster.errors import ConfigError
 
 UNDER_WAY_BYTES: Final = 8 << 20  # a node: writes sent before the last check, its engine's files
 UNDO_BYTES: Final = 64  # that the log of one key's removal takes besides the key
+
+
+def memory_bytes() -> int:
+    """What is free on this machine, and in this container. 0 where that cannot be told."""
+    free = 0
+    with suppress(OSError, ValueError, IndexError):  # a container's limit may be absent, or "max"
+        free = int(Path("/proc/meminfo").read_bytes().split(b"MemAvailable:")[1].split()[0]) << 10
+        most, used = (int(Path(f"/sys/fs/cgroup/memory.{it}").read_bytes()) for it in ("max", "current"))
+        free = min(free, most - used)
+    return free
 
 
 class Room:

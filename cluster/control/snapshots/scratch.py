@@ -23,7 +23,7 @@ from redis.retry import Retry
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.repository import write_all
 from azimuth.cluster.control.snapshots.sets import Report, no_report
-from azimuth.cluster.control.snapshots.shard_link import ask_packed, has_errors
+from azimuth.cluster.control.snapshots.shard_link import Words, ask_raw, for_each, has_errors
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.front.lua import as_written
@@ -53,11 +53,8 @@ class Scratch:
     def __init__(self, door: Path) -> None:
         self._door = str(door)
         self.client: Any = _make_client(unix_socket_path=self._door)
-        self._free: Any = _make_client(unix_socket_path=self._door, db=FREE_DATABASE)
         self._raw: Any = None
         self._database = 0
-        # Keys that no single command can carry, and when they expire (ms since 1970, or 0). Here they stay.
-        self.large: dict[bytes, int] = {}
 
     def batch_keys(self) -> int:
         """So many keys of average size make a batch."""
@@ -115,11 +112,10 @@ class Scratch:
             importer.config_set("import-mode", "no")
 
     def select(self, database: int) -> None:
-        """The one that `client`, `large` and `key_count` are about; at first it is 0."""
+        """The one that `client` and `key_count` are about; at first it is 0."""
         self._database = database
         self.client = _make_client(unix_socket_path=self._door, db=database)
         self._raw = None
-        self.large = {}
 
     def key_count(self) -> int:
         """Expired ones included."""
@@ -160,19 +156,25 @@ class Scratch:
             found[pairs[b"library_name"].decode()] = as_written(bytes(pairs[b"library_code"]))
         return found
 
-    def same_value(self, key: bytes, payload: bytes) -> bool:
-        """Whether a DUMP's payload means what our key holds; sets and hashes come in any order."""
-        self._free.execute_command("RESTORE", b"other", 0, payload, "REPLACE")
-        theirs = self._free.execute_command("DEBUG", "DIGEST-VALUE", b"other")
-        self._free.delete(b"other")
-        ours = self.client.execute_command("DEBUG", "DIGEST-VALUE", key)
-        return bool(ours == theirs)
+    def meanings(self, payloads: Sequence[bytes]) -> list[bytes]:
+        """A digest of the value in each payload of DUMP, where sets and hashes come in any order. For any
+        thread."""
+        names = [b"%d" % number for number in range(len(payloads))]
+        commands: list[Words] = [("MULTI",)]
+        commands += [("RESTORE", name, 0, payload) for name, payload in zip(names, payloads, strict=True)]
+        commands += [("DEBUG", "DIGEST-VALUE", *names), ("DEL", *names), ("EXEC",)]
+        with _make_client(
+            unix_socket_path=self._door, db=FREE_DATABASE, single_connection_client=True
+        ) as free:
+            return list(_checked(_checked(ask_raw(free, commands))[-1])[-2])
 
 
 def _each(client: Any, command: bytes, keys: Sequence[bytes]) -> list[Any]:
     """In a pipeline, which takes the engine half as long as a script's loop."""
-    pattern = b"*2\r\n$%d\r\n%b\r\n$%%d\r\n%%b\r\n" % (len(command), command)
-    replies = ask_packed(client, [pattern % (len(key), key) for key in keys])
+    return _checked(ask_raw(client, for_each(command, keys)))
+
+
+def _checked(replies: list[Any]) -> list[Any]:
     if has_errors(replies):
         raise next(reply for reply in replies if isinstance(reply, Exception))
     return replies
@@ -285,6 +287,7 @@ def _command_line(binary: Path, directory: Path, door: Path) -> Sequence[str]:
         ("proto-max-bulk-len", str(_BULK_BYTES_MAX)),
         ("client-query-buffer-limit", str(_BULK_BYTES_MAX)),
         ("timeout", "0"),
+        ("latency-tracking", "no"),
     ]
     argv = [str(binary)]
     for name, *values in options:

@@ -1,8 +1,8 @@
 """A connection to one shard's primary that follows it: for a restore, which must outlive a failover.
 
 Every command that goes this way may be sent again: reads and FUNCTION LOAD REPLACE do the same twice, and
-a RESTORE that was executed says BUSYKEY the second time, an MSETNX 0. So an answer that is in doubt is simply
-asked for again.
+a RESTORE that was executed says BUSYKEY the second time, an MSETNX 0, a SET NX nil. So an answer that is in
+doubt is simply asked for again.
 """
 
 import re
@@ -24,8 +24,10 @@ SOCKET_TIMEOUT_S: Final = 60.0
 RECEIVE_BYTES: Final = 1 << 20
 _AGAIN: Final = re.compile(r"^(INDOUBT|CLUSTERDOWN|TRYAGAIN|LOADING|MASTERDOWN|READONLY)\b")
 _make_client: Any = redis.Redis  # only half annotated
+_pack: Any = hiredis.pack_command  # its stub knows one-tuples only
 
 Words = tuple[bytes | str | int, ...]
+Command = Words | bytes  # or packed already, which only `raw` takes
 
 
 class Login(NamedTuple):
@@ -68,7 +70,7 @@ class ShardLink:
         self.close()
 
     def run(
-        self, commands: Sequence[Words], doubtful: set[int] | None = None, *, raw: bool = False
+        self, commands: Sequence[Command], doubtful: set[int] | None = None, *, raw: bool = False
     ) -> list[Any]:
         """The replies, errors among them as redis's ResponseError. `doubtful` is given the places of commands
         that may have been executed before they were sent again. `raw`: as they come, which is faster by far.
@@ -91,7 +93,7 @@ class ShardLink:
 
     def _attempt(
         self,
-        commands: Sequence[Words],
+        commands: Sequence[Command],
         left: Sequence[int],
         replies: list[Any],
         doubtful: set[int],
@@ -102,7 +104,7 @@ class ShardLink:
         try:
             if self._client is None:
                 self._client = _connect(self._address, self._login, self._authority, self._database)
-            wanted = [commands[index] for index in left]
+            wanted = commands if len(left) == len(commands) else [commands[index] for index in left]
             answers = ask_raw(self._client, wanted) if raw else _ask(self._client, wanted)
         except redis.exceptions.AuthenticationError as error:
             if self._login is None:
@@ -145,7 +147,7 @@ class ShardLink:
             client.close()
 
 
-def _ask(client: Any, commands: Sequence[Words]) -> list[Any]:
+def _ask(client: Any, commands: Sequence[Command]) -> list[Any]:
     pipeline = client.pipeline(transaction=False)
     for words in commands:
         pipeline.execute_command(*words)
@@ -153,15 +155,11 @@ def _ask(client: Any, commands: Sequence[Words]) -> list[Any]:
     return answers
 
 
-def ask_raw(client: Any, commands: Sequence[Words]) -> list[Any]:
+def ask_raw(client: Any, commands: Sequence[Command]) -> list[Any]:
     """Past all that a client does for each command besides sending it. It has a single connection."""
-    packed = [hiredis.pack_command(words) for words in commands]  # type: ignore[arg-type]  # its stub knows one-tuples only
-    return ask_packed(client, packed)
-
-
-def ask_packed(client: Any, commands: Sequence[bytes]) -> list[Any]:
+    packed = [it if isinstance(it, bytes) else _pack(it) for it in commands]
     connection, incomplete = client.connection, object()
-    connection.send_packed_command([b"".join(commands)])
+    connection.send_packed_command([b"".join(packed)])
     # A call for each reply would take longer than all the rest. Nothing waits in the connection's own reader.
     reader = hiredis.Reader(replyError=connection._parser.parse_error, notEnoughData=incomplete)
     answers: list[Any] = []
@@ -172,6 +170,11 @@ def ask_packed(client: Any, commands: Sequence[bytes]) -> list[Any]:
         reader.feed(data)
         answers += iter(reader.gets, incomplete)
     return answers
+
+
+def for_each(command: bytes, keys: Sequence[bytes]) -> list[bytes]:
+    pattern = b"*2\r\n$%d\r\n%b\r\n$%%d\r\n%%b\r\n" % (len(command), command)
+    return [pattern % (len(key), key) for key in keys]
 
 
 def has_errors(answers: Sequence[object]) -> bool:

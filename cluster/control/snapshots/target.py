@@ -7,14 +7,14 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from functools import partial
 from types import TracebackType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import redis
 
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.slot_change import known_owners
+from azimuth.cluster.control.snapshots.batches import Batch
 from azimuth.cluster.control.snapshots.large import parts
 from azimuth.cluster.control.snapshots.room import Room
 from azimuth.cluster.control.snapshots.scratch import BATCH_KEYS, Scratch
@@ -22,37 +22,16 @@ from azimuth.cluster.control.snapshots.shard_link import Login, ShardLink, Shard
 from azimuth.cluster.control.up import counted
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.shard.shard_map import ShardMap
-from azimuth.cluster.shard.slots import key_slot, key_slots
+from azimuth.cluster.shard.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 
-# One command of so many strings, each so long with its key, still takes a node's fast path (cluster/native).
-STRINGS_TOGETHER: Final = 31
-STRING_BYTES: Final = 2000
 STATUS_TIMEOUT_S: Final = 3.0
 IN_FLIGHT: Final = 4  # batches a shard
-RESTORE_BYTES: Final = 128  # what a RESTORE takes besides key and payload
+TAKEN: Final = frozenset({b"OK", 1})  # replies to a write
 
 
 class RestoreFailed(AzimuthError):
     """The cluster did not take everything, or does not hold what it took. One line."""
-
-
-class Item(NamedTuple):
-    key: bytes
-    expire_ms: int  # since 1970; 0: never
-    payload: bytes
-
-
-class Strings(NamedTuple):
-    """Of one slot. All of them are written, or none."""
-
-    keys: list[bytes]
-    values: list[bytes]
-
-    def command(self) -> Words:
-        words = self.keys * 2
-        words[::2], words[1::2] = self
-        return ("MSETNX", *words)
 
 
 def printable(key: bytes) -> str:
@@ -74,8 +53,7 @@ class Given:
         self.permanent: Counter[ShardId] = Counter()  # keys without a time to live
         self.passing: Counter[ShardId] = Counter()  # the others
         self.written: defaultdict[ShardId, list[bytes]] = defaultdict(list)  # keys: by us alone
-        self.unsettled: defaultdict[ShardId, list[Item]] = defaultdict(list)  # perhaps by us
-        self.unsettled_strings: defaultdict[ShardId, list[Strings]] = defaultdict(list)
+        self.unsettled: defaultdict[ShardId, list[Batch]] = defaultdict(list)  # perhaps by us
         # Large ones by the name under which each was built. Once it is gone, the key is by us.
         self.built: defaultdict[ShardId, dict[bytes, bytes]] = defaultdict(dict)
 
@@ -87,7 +65,7 @@ class Target:
         """`undoes`: after an error it is taken back, for which there must be room."""
         config = self.config = launcher.config
         self.room = Room(launcher)
-        self._shard_of = shards_of_slots(ShardMap(config.topology))
+        self.shard_of = shards_of_slots(ShardMap(config.topology))
         self.undoes = undoes
         self._stopped = threading.Event()
         shards = config.topology.shards
@@ -101,8 +79,7 @@ class Target:
         self._pending: dict[ShardId, deque[Future[Any]]] = {shard.id: deque() for shard in shards}
         self.database = 0  # that is written to
         self._given = {self.database: Given()}
-        self._same_value = threading.Lock()
-        self.scratch: Scratch | None = None  # what is being written comes from there
+        self.scratch: Scratch | None = None  # compares payloads
 
     def __enter__(self) -> "Target":
         return self
@@ -127,12 +104,10 @@ class Target:
                 self._threads[shard].submit(link.select, database).result()  # behind whatever is under way
             self.database = database
             self._given.setdefault(database, Given())
-            if self.scratch is not None:
-                self.scratch.select(database)
 
     def learn_owners(self, launcher: Launcher) -> None:
         """Of a cluster that was there before: slots may have moved."""
-        self._shard_of = shards_of_slots(known_owners(launcher))
+        self.shard_of = shards_of_slots(known_owners(launcher))
 
     def check_empty(self) -> None:
         """ConfigError if there is a key or a library of functions."""
@@ -171,118 +146,86 @@ class Target:
                     f"shard {shard} does not hold the libraries of functions that it was given"
                 )
 
-    def write_strings(self, strings: dict[bytes, bytes]) -> int:
-        """As `write`, of keys that never expire. It is fast if those of a slot stand together."""
-        size = sum(map(len, strings)) + sum(map(len, strings.values()))
-        self.room.check(size)
+    def write(self, batch: Batch) -> None:
+        """And read back, when it is committed. Raises RestoreFailed, ShardSilent: perhaps of an earlier call.
+        And ConfigError: see room.py."""
+        self.room.check(batch.size)
         if self.undoes:
-            self.room.note_written(strings)
-        parts: defaultdict[ShardId, list[Strings]] = defaultdict(list)
-        keys, values, end = list(strings), list(strings.values()), 0
-        for slot, same in itertools.groupby(key_slots(keys)):
-            shard, first = self._shard_of[slot], end
-            end += len(list(same))
-            self.given.permanent[shard] += end - first
-            for begin in range(first, end, STRINGS_TOGETHER):
-                some = slice(begin, min(begin + STRINGS_TOGETHER, end))
-                parts[shard].append(Strings(keys[some], values[some]))
-        for shard, part in parts.items():
-            self._submit(shard, partial(self._write_strings, shard, part))
-        return size
+            self.room.note_written(batch.keys)
+        (self.given.passing if batch.expiries else self.given.permanent)[batch.shard] += len(batch.keys)
+        pending = self._pending[batch.shard]
+        while pending and (len(pending) >= IN_FLIGHT or pending[0].done()):
+            pending.popleft().result()
+        pending.append(self._threads[batch.shard].submit(self._write, batch))
 
-    def _write_strings(self, shard: ShardId, part: Sequence[Strings]) -> None:
-        commands: list[Words] = [some.command() for some in part]
-        commands += [("MGET", *some.keys) for some in part]
-        doubtful: set[int] = set()
+    def _write(self, batch: Batch) -> None:
+        writes, doubtful = batch.writes(), set[int]()
         try:
-            replies = self._links[shard].run(commands, doubtful, raw=True)
+            replies = self._links[batch.shard].run([*writes, *batch.reads()], doubtful, raw=True)
         except ShardSilent:
-            self.given.unsettled_strings[shard] += part
+            self.given.unsettled[batch.shard].append(batch)
             raise
-        for place, some in enumerate(part):  # all of them, before anything is raised
-            if replies[place] == 1:
-                self.given.written[shard] += some.keys
-            elif place in doubtful:
-                self.given.unsettled_strings[shard].append(some)
-        for some, taken, there in zip(part, replies, replies[len(part) :], strict=False):
-            if isinstance(taken, redis.exceptions.ResponseError):
-                raise RestoreFailed(f"key {printable(some.keys[0])} was refused: {taken}")
-            if there != some.values:
-                self._check_strings(shard, some, taken=taken == 1)
-
-    def _check_strings(self, shard: ShardId, some: Strings, *, taken: bool) -> None:
-        """They were not read back. Perhaps only not yet, when their MSETNX had to be sent again."""
-        wrong = sorted({*some.keys} - {*self._equal_strings(shard, some)})
-        if not wrong:
-            return
-        if taken:
+        if TAKEN.issuperset(replies[: len(writes)]):
+            self.given.written[batch.shard] += batch.keys
+        else:
+            self._check_taken(batch, replies[: len(writes)], doubtful)
+        # A read may have come too early, when its write had to be sent again.
+        suspect = batch.only(self._differing(batch, replies[len(writes) :]))
+        if wrong := self._lacking(suspect):
             raise RestoreFailed(
                 f"key {printable(wrong[0])} was written, and is not there or has another value"
             )
-        found = self._links[shard].run([("EXISTS", key) for key in wrong])
-        key = wrong[found.index(1) if 1 in found else 0]
-        raise RestoreFailed(f"key {printable(key)} is there already: another client writes, too")
 
-    def _equal_strings(self, shard: ShardId, some: Strings) -> list[bytes]:
-        """The keys that have the value that we want to write."""
-        found = self._links[shard].run([("GET", key) for key in some.keys])
-        return [key for key, value, there in zip(*some, found, strict=True) if there == value]
-
-    def write(self, items: Sequence[Item]) -> int:
-        """And read back, when it is committed. Returns their bytes. Raises RestoreFailed, ShardSilent:
-        perhaps of an earlier call. And ConfigError: see room.py."""
-        size = sum(len(item.key) + len(item.payload) for item in items)
-        self.room.check(size)
-        if self.undoes:
-            self.room.note_written([item.key for item in items])
-        for shard, part in self._by_shard(items).items():
-            passing = sum(item.expire_ms > 0 for item in part)
-            self.given.passing[shard] += passing
-            self.given.permanent[shard] += len(part) - passing
-            self._submit(shard, partial(self._write_part, shard, part))
-        return size
-
-    def _write_part(self, shard: ShardId, part: Sequence[Item]) -> None:
-        commands: list[Words] = [
-            (b"RESTORE", key, b"%d" % expire_ms, payload, b"ABSTTL") for key, expire_ms, payload in part
-        ]
-        commands += [("DUMP", item.key) for item in part]
-        doubtful: set[int] = set()
-        try:
-            replies = self._links[shard].run(commands, doubtful, raw=True)
-        except ShardSilent:
-            self.given.unsettled[shard] += part
-            raise
-        self._check_taken(shard, part, replies[: len(part)], doubtful)
-        for item, there in zip(part, replies[len(part) :], strict=True):
-            if there != item.payload:
-                self._check_read_back(shard, item)
-
-    def _check_taken(
-        self, shard: ShardId, part: Sequence[Item], replies: Sequence[Any], doubtful: set[int]
-    ) -> None:
-        if replies.count(b"OK") == len(part):
-            self.given.written[shard] += [item.key for item in part]
-            return
-        trouble = ""
-        for place, (item, reply) in enumerate(zip(part, replies, strict=True)):
-            if not isinstance(reply, redis.exceptions.ResponseError):
-                self.given.written[shard].append(item.key)
-            elif not str(reply).startswith("BUSYKEY"):
-                trouble = trouble or f"key {printable(item.key)} was refused: {reply}"
-            elif not self._holds(shard, item):
-                trouble = trouble or f"key {printable(item.key)} is there already: another client writes, too"
-            elif place in doubtful:  # else another client has written the same
-                self.given.written[shard].append(item.key)
+    def _check_taken(self, batch: Batch, replies: Sequence[Any], doubtful: set[int]) -> None:
+        """Some keys were refused, or were there: by our own first try, or by another client."""
+        taken, there, perhaps, trouble = list[int](), list[int](), list[int](), ""
+        for write, reply in enumerate(replies):
+            places = batch.places_of(write)
+            (taken if reply in TAKEN else there).extend(places)
+            if reply not in TAKEN and write in doubtful:
+                perhaps += places
+            if isinstance(reply, Exception) and not str(reply).startswith("BUSYKEY"):
+                trouble = trouble or f"key {printable(batch.keys[places[0]])} was refused: {reply}"
+        written, unsettled = self.given.written[batch.shard], self.given.unsettled[batch.shard]
+        written += batch.only(taken).keys
+        unsettled.append(batch.only(perhaps))
         if trouble:
             raise RestoreFailed(trouble)
+        if wrong := self._lacking(batch.only(there)):
+            found = self._links[batch.shard].run([("EXISTS", key) for key in wrong])
+            key = wrong[found.index(1) if 1 in found else 0]
+            raise RestoreFailed(f"key {printable(key)} is there already: another client writes, too")
+        written += self._held(unsettled[-1])
+        unsettled.pop()
 
-    def _check_read_back(self, shard: ShardId, item: Item) -> None:
-        """It is not there byte for byte. Or it was not yet, when its RESTORE had to be sent again."""
-        if not self._holds(shard, item) and not 0 < item.expire_ms <= time.time() * 1000:
-            raise RestoreFailed(
-                f"key {printable(item.key)} was written, and is not there or has another value"
-            )
+    def _lacking(self, batch: Batch) -> list[bytes]:
+        """The keys that do not have our value now, but for those that are gone because their time is over."""
+        replies = self._read(batch)
+        found, now_ms = batch.found(replies), time.time() * 1000
+        gone = {
+            at for at, expire_ms in enumerate(batch.expiries) if expire_ms <= now_ms and found[at] is None
+        }
+        return [batch.keys[at] for at in self._differing(batch, replies) if at not in gone]
+
+    def _held(self, batch: Batch) -> list[bytes]:
+        """The keys that have our value now."""
+        others = set(self._differing(batch, self._read(batch)))
+        return [key for at, key in enumerate(batch.keys) if at not in others]
+
+    def _read(self, batch: Batch) -> list[Any]:
+        return self._links[batch.shard].run(batch.reads(), raw=True) if batch.keys else []
+
+    def _differing(self, batch: Batch, replies: list[Any]) -> list[int]:
+        """The places where the replies to its reads do not have our value."""
+        found = batch.found(replies)
+        if found == batch.values:
+            return []
+        places = {at for at, value in enumerate(batch.values) if found[at] != value}
+        dumps = [at for at in places if batch.is_dumped and isinstance(found[at], bytes)]
+        if dumps and self.scratch is not None:
+            said = self.scratch.meanings([it for at in dumps for it in (batch.values[at], found[at])])
+            places -= {at for at, ours, its in zip(dumps, said[::2], said[1::2], strict=True) if ours == its}
+        return sorted(places)
 
     def write_large(self, client: Any, key: bytes) -> int:
         """In parts, from the engine that has it. The key appears only when it is whole. Returns its bytes.
@@ -309,14 +252,6 @@ class Target:
     def read(self, key: bytes, commands: Sequence[Words]) -> list[Any]:
         return self._ask(self.owner(key), commands)
 
-    def _holds(self, shard: ShardId, item: Item) -> bool:
-        """Does it have the value that we want to write?"""
-        (there,) = self._links[shard].run([("DUMP", item.key)])
-        if there == item.payload or self.scratch is None or not isinstance(there, bytes):
-            return bool(there == item.payload)
-        with self._same_value:
-            return self.scratch.same_value(item.key, there)
-
     def take_back(self) -> None:
         """Remove what we have written, and nothing that another client has. May raise ShardSilent."""
         self.undoes = False  # it is tried once
@@ -334,9 +269,8 @@ class Target:
         for name, key in self.given.built[shard].items():
             if link.run([("EXISTS", name)]) == [0]:
                 written.append(key)
-        written += [item.key for item in self.given.unsettled[shard] if self._holds(shard, item)]
-        for some in self.given.unsettled_strings[shard]:
-            written += self._equal_strings(shard, some)
+        for batch in self.given.unsettled[shard]:
+            written += self._held(batch)
         for begin in range(0, len(written), BATCH_KEYS):
             for reply in link.run([("UNLINK", key) for key in written[begin : begin + BATCH_KEYS]]):
                 if isinstance(reply, redis.exceptions.ResponseError):
@@ -371,21 +305,8 @@ class Target:
 
     # -- all shards alike
 
-    def _by_shard(self, items: Sequence[Item]) -> dict[ShardId, list[Item]]:
-        parts: dict[ShardId, list[Item]] = {}
-        shard_of = self._shard_of
-        for slot, item in zip(key_slots([item.key for item in items]), items, strict=True):
-            parts.setdefault(shard_of[slot], []).append(item)
-        return parts
-
     def owner(self, key: bytes) -> ShardId:
-        return self._shard_of[key_slot(key)]
-
-    def _submit(self, shard: ShardId, job: Any) -> None:
-        pending = self._pending[shard]
-        while pending and (len(pending) >= IN_FLIGHT or pending[0].done()):
-            pending.popleft().result()
-        pending.append(self._threads[shard].submit(job))
+        return self.shard_of[key_slot(key)]
 
     def _ask(self, shard: ShardId, commands: Sequence[Words], *, repeatable: bool = False) -> list[Any]:
         """`repeatable`: an error of one that may have been executed before only says that it was."""
