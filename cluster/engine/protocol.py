@@ -107,9 +107,11 @@ class Engine(OpensLanes, Protocol):
     """One engine. All methods return at once; results come by `EngineEvents`.
 
     `busy_reply`: the error that all clients get while a script keeps it busy, as RESP; empty otherwise.
+    `run_id`: as in INFO, once it has booted.
     """
 
     busy_reply: bytes
+    run_id: str
 
     def boot(self) -> None:
         """Start empty, as a replica of this node. → on_booted, then on_feed_requested(None); or on_died."""

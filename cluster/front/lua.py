@@ -30,7 +30,7 @@ _WRAPPED: Final = re.compile(rb"azimuth_(?:info|register)\(([\w.\s]+)(?:%b)?\)" 
 # Of key_guard.py, whose edits come first.
 GUARD_NAMES: Final = re.compile(rb"azimuth_(?:keys|calls)")
 _GUARDED: Final = re.compile(
-    rb"azimuth_calls\(([\w.]+)\)|azimuth_keys\((.*?)%b(?:, 1)?\)" % re.escape(HERE), re.DOTALL
+    rb"azimuth_calls\((.*?register_function)\)|azimuth_keys\((.*?)%b(?:, 1)?\)" % re.escape(HERE), re.DOTALL
 )
 
 _INFO: Final = b"""
@@ -102,6 +102,8 @@ def as_written(text: bytes) -> bytes:
     head, code = split(text)
     while code.startswith(_BEGIN) and _END in code:
         wrappers, _, code = code.partition(_END)
+        if b"azimuth_all" in wrappers:
+            break  # the code behind it has no edits
         code = _GUARDED.sub(rb"\1\2", code) if GUARD_NAMES.search(wrappers) else _WRAPPED.sub(rb"\1", code)
     return head + code
 

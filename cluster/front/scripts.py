@@ -1,7 +1,7 @@
 """Scripts in a cluster, although the engine that runs them is a single server.
 
 * The flags in a script's first line count for EVALSHA as for EVAL, so those that matter here are remembered.
-* A script that calls INFO is edited (lua.py), and so is one that may reach for keys of other shards
+* A script that calls INFO is edited (lua.py), and so is one that may scan, or reach for keys of other shards
   (key_guard.py). The engine knows it by another digest, which no client sees.
 """
 
@@ -38,8 +38,8 @@ _FLAGS: Final = re.compile(rb"#![^\n]*\bflags=(\S*)")
 class _Known(NamedTuple):
     flags: list[bytes]
     digest: bytes  # the engine's
-    needs_guard: bool
-    is_guarded: bool
+    takes_slots: bool  # and the mark, as a last argument
+    lacks_guard: bool  # for keys, because it came while there was one shard
 
 
 class Scripts:
@@ -60,6 +60,7 @@ class Scripts:
         # By the clients' digest; only those with flags or edits. As in the engine, EVAL evicts no loaded one.
         self._loaded: dict[bytes, _Known] = {}
         self._evaluated: dict[bytes, _Known] = {}
+        self._forgot_unguarded = False  # the engine may still have it: from then on all are remembered
 
     def may_write(self, command: Command, spec: CommandSpec) -> bool:
         """Of any command. Raises Err for a script that says that it is not for clusters."""
@@ -74,13 +75,14 @@ class Scripts:
             raise Err(lua.NO_CLUSTER)
         return spec.is_write and b"no-writes" not in flags
 
-    def for_engine(self, command: Command, spec: CommandSpec) -> tuple[bytes, Rewrite | None]:
-        """One of ABOUT_SCRIPTS as the engine hears it, and what becomes of its reply."""
+    def for_engine(self, command: Command, spec: CommandSpec, mark: int) -> tuple[bytes, Rewrite | None]:
+        """One of ABOUT_SCRIPTS as the engine hears it, and what becomes of its reply. `mark`: cursors.py."""
         args, slots = list(command.args), self._slots()
+        known: _Known | None
         if at := _TEXT_AT.get(spec.full_name):
             edit = self._edit_again if len(args[at]) <= TEXT_BYTES_MAX else self._edit
             theirs, args[at], known = edit(args[at], slots is not None)
-            if known:
+            if known.flags or known.lacks_guard or known.digest != theirs or self._forgot_unguarded:
                 self._remember(theirs, known, is_loaded=spec.name == "script")
         else:
             digests = _DIGESTS_AT[spec.full_name]
@@ -92,43 +94,47 @@ class Scripts:
         if spec.full_name == "script|show":
             return encode_command(args), _as_written
         # With too few keys the engine would take ours for one.
-        if known and known.is_guarded and spec.name != "script" and strict_integer(args[2]) != len(args) - 2:
-            args.append(
-                b"%b%b %b"
-                % (_SLOTS_MARK, theirs, (_ALL_SLOTS if slots is None else slots_text(slots)).encode())
-            )
+        if known and known.takes_slots and spec.name != "script" and strict_integer(args[2]) != len(args) - 2:
+            ranges = _ALL_SLOTS if slots is None else slots_text(slots)
+            args.append(b"%b%b %d %b" % (_SLOTS_MARK, theirs, mark, ranges.encode()))
         return encode_command(args), partial(_with_digest, theirs, known.digest) if known else None
 
+    def library_editor(self) -> Callable[[bytes], bytes] | None:
+        """None: the engine has no functions."""
+        table = self._table()
+        return self.library_for_engine if table is not None and "fcall" in table.specs else None
+
     def library_for_engine(self, text: bytes) -> bytes:
-        guard = bytes if self._slots() is None else partial(self._guarded, library=True)
+        guard = partial(self._guarded, keys=self._slots() is not None, library=True)
         return lua.library_for_engine(text, cluster_enabled=not self._plain, guard=guard)
 
-    def _guarded(self, text: bytes, *, library: bool = False) -> bytes:
+    def _guarded(self, text: bytes, *, keys: bool, library: bool = False) -> bytes:
         table = self._table()
-        return text if table is None or self._plain else guarded(text, table, library=library)
+        return text if table is None else guarded(text, table, library=library, keys=keys)
 
     def _find(self, digest: bytes) -> _Known | None:
         return self._loaded.get(digest) or self._evaluated.get(digest)
 
     def _engines(self, digest: bytes, guards: bool) -> bytes:
         known = self._find(digest.lower())
-        if known and guards and known.needs_guard and not known.is_guarded:
+        if guards and (known.lacks_guard if known else self._forgot_unguarded):
             return _NO_SCRIPT  # it came while there was one shard: the client has to send it again
         return known.digest if known else digest
 
-    def _edit(self, text: bytes, guards: bool) -> tuple[bytes, bytes, _Known | None]:
+    def _edit(self, text: bytes, guards: bool) -> tuple[bytes, bytes, _Known]:
         """Its digest, what the engine runs, and what must be remembered."""
-        flags, with_guard = _flags_of(text), self._guarded(text)
-        runs = lua.script_for_engine(with_guard if guards else text, self._place)
-        needs_guard = with_guard != text
-        known = _Known(flags, _digest(runs), needs_guard, needs_guard and guards)
-        return _digest(text), runs, known if flags or needs_guard or runs != text else None
+        edited = self._guarded(text, keys=guards)
+        lacks_guard = not (guards or self._plain) and (
+            edited != text or self._guarded(text, keys=True) != text
+        )
+        runs = lua.script_for_engine(edited, self._place)
+        return _digest(text), runs, _Known(_flags_of(text), _digest(runs), edited != text, lacks_guard)
 
     def _remember(self, digest: bytes, known: _Known, *, is_loaded: bool) -> None:
         among = self._loaded if is_loaded or digest in self._loaded else self._evaluated
         among[digest] = known
         if len(among) > KNOWN_MAX:
-            del among[next(iter(among))]
+            self._forgot_unguarded |= among.pop(next(iter(among))).lacks_guard
 
 
 def without_slots(args: list[bytes]) -> list[bytes]:

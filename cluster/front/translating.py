@@ -18,7 +18,7 @@ def translated(
     name, args, raw = spec.full_name, command.args, command.raw
     rewrite: Rewrite | None = None
     if name in ABOUT_SCRIPTS:
-        raw, rewrite = likeness.scripts.for_engine(command, spec)
+        raw, rewrite = likeness.scripts.for_engine(command, spec, host.engine_mark)
     elif name == "function|list":
         rewrite = libraries_as_written
     elif name in cursors.CURSOR_AT:

@@ -97,6 +97,7 @@ class Clients:
         self._waits_under: object = None  # their `_conditions`; None: not all under the same
         self._unsubscribed: dict[int, Client] = {}  # the engine has forgotten their subscriptions
         scripts = Scripts(self.info.place, lambda: self.table, self.info.slots, plain=connect is not None)
+        self.library_editor = scripts.library_editor
         self.standstill = Standstill(users.engine)
         self._likeness = Likeness(scripts, self.answered, self.standstill, self._logs_all, self._memory_check)
 
@@ -287,8 +288,6 @@ class Clients:
         return ask_leader_too(self.sessions[session.id], args, self)
 
     def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        if words[1].lower() == b"load":
-            words = [*words[:-1], self._likeness.scripts.library_for_engine(words[-1])]
         self._context.functions.ask(words, on_done)
 
     # -- where a command goes --------------------------------------------------------------------------

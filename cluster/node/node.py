@@ -614,7 +614,8 @@ class Node(NodeContext):
     # -- from the engine (`EngineEvents`) --------------------------------------------------------------
 
     def on_booted(self, version: str, command_table: object) -> None:
-        self.clients.engine_mark = mark_of(self.node_id, self.host.now_us())
+        assert self.replica.engine is not None, "it has booted"
+        self.clients.engine_mark = mark_of(self.replica.engine.run_id)
         table = self.clients.table = CommandTable.from_engine(
             command_table, together=not self.clients.cluster_enabled
         )

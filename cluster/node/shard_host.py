@@ -26,6 +26,7 @@ class ShardHost:
         self.now_us, self.call_later = context.host.now_us, context.call_later
         self.primary_of, self.served_term = context.primary_of, context.served_term
         self.execute, self.keys_of = clients.lanes.execute, clients.keys_of
+        self.library_editor = clients.library_editor
         self.settle, self.on_slots_given = clients.settle, clients.on_slots_given
 
     @property

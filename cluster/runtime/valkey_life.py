@@ -165,6 +165,7 @@ class Life:
             return
         if self.engine.guard == "pipe":
             self.process.pid = int(info["process_id"])
+        self.engine.run_id = info["run_id"]
         self.log.info("engine_booted", version=version, pid=self.process.pid)
         self.state = State.REPLICA
         self.engine.trouble, self.engine.deaths_in_a_row = "", 0

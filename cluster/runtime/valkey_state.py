@@ -47,6 +47,7 @@ class EngineState:
     parameters: Mapping[str, str] = field(default_factory=dict)  # as CONFIG SET takes them
     place: str = ""  # what functions read of their node (front/lua.py)
     keys: FileKeys | None = None
+    run_id: str = field(default="", init=False)
     busy_reply: bytes = field(default=b"", init=False)
     trouble: str = field(default="", init=False)  # why it last died; "" once it has booted again
     deaths_in_a_row: int = field(default=0, init=False)  # without having booted in between

@@ -14,6 +14,8 @@ executed on all shards before it is answered.
    all.
 4. A client that goes round asks the second shard for what the first has just done everywhere. An error would
    be wrong: each shard is asked for the same once more within a minute, and answers the same.
+5. The sequencer edits libraries (front/lua.py). It *reviews* all of them, and loads those again that lack an
+   edit: when it begins to serve, when shards come or go, and after RESTORE.
 """
 
 import hashlib
@@ -21,6 +23,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
+
+import hiredis
 
 from azimuth.cluster.errors import ClusterDown, InDoubt
 from azimuth.cluster.shard.gossip import FunctionsChange, FunctionsChanged, FunctionsReply, FunctionsRequest
@@ -33,6 +37,7 @@ REPLY_US: Final = 15_000_000  # for the sequencer
 PAUSE_US: Final = 2_000_000  # between two attempts for which no client waits
 ROUND_US: Final = 60_000_000
 REMEMBERED_MAX: Final = 100
+_LIST: Final = (b"FUNCTION", b"LIST", b"WITHCODE")
 OnReply = Callable[[bytes], None]
 
 
@@ -55,6 +60,10 @@ class FunctionsHost(Protocol):
         """With every right. The reply comes when it is committed, or never."""
         ...
 
+    def library_editor(self) -> Callable[[bytes], bytes] | None:
+        """What makes of a library the text that engines shall have. None: ours has no functions."""
+        ...
+
 
 @dataclass(slots=True)
 class _Asked:
@@ -71,7 +80,7 @@ class _Asked:
 class _Task:
     """Of the sequencer."""
 
-    asker: NodeId
+    asker: NodeId | None  # None: it is only a review
     shard: ShardId
     number: int  # the asker's
     words: tuple[bytes, ...]
@@ -100,13 +109,14 @@ class ClusterFunctions:
         self._number = first_number
         self._asked: dict[int, _Asked] = {}
         self._tasks: deque[_Task] = deque()  # the first is being done
-        self._answered: dict[tuple[NodeId, int], bytes] = {}
+        self._answered: dict[tuple[NodeId | None, int], bytes] = {}
         self._done: dict[bytes, _Done] = {}  # by the SHA-256 of the command
         self._change = FunctionsChange(Term(0), 0, ())  # the sequencer's last; a follower's: that it knows of
         # The shards that have not followed the sequencer's `_change` yet, and why. None: there may be other
         # functions now.
         self._missing: dict[ShardId, str] | None = None
         self._next_attempt_us = 0
+        self._reviewed = False
         self._followed = True
         self._follows_until_us = 0  # by then its engine has answered, or never will
 
@@ -116,7 +126,9 @@ class ClusterFunctions:
             left = {shard: why for shard, why in self._missing.items() if shard in shards}
             new = [shard for shard in shards if shard not in self._shards]
             self._missing = left | dict.fromkeys(new, "it does not answer")
+        self._reviewed &= shards == self._shards
         self._shards = shards
+        self._review_if_due()
 
     def forget(self) -> None:
         """Our engine serves no client any more, and our clients have been told so."""
@@ -127,6 +139,7 @@ class ClusterFunctions:
         self._tasks.clear()
         self._done.clear()
         self._missing = None
+        self._reviewed = False
         self._follows_until_us = 0
 
     # -- for our clients
@@ -172,9 +185,12 @@ class ClusterFunctions:
         if known is not None:
             self._host.send_functions(asker, FunctionsReply(request.number, known))
         elif not any((task.asker, task.number) == (asker, request.number) for task in self._tasks):
-            self._tasks.append(_Task(asker, shard, request.number, request.words, self._host.now_us()))
-            if len(self._tasks) == 1:
-                self._begin(self._tasks[0])
+            self._queue(_Task(asker, shard, request.number, request.words, self._host.now_us()))
+
+    def _queue(self, task: _Task) -> None:
+        self._tasks.append(task)
+        if len(self._tasks) == 1:
+            self._begin(task)
 
     def _begin(self, task: _Task) -> None:
         if not self._is_first(task):
@@ -194,10 +210,53 @@ class ClusterFunctions:
         self._host.call_later(FOLLOW_US, lambda: self._give_up(task))
         shards, before, self._missing = self._shards, self._missing, None
 
-        def on_executed(reply: bytes) -> None:  # a shard that was added meanwhile has to be told
+        words, edit = task.words, self._host.library_editor() or bytes
+
+        def go_on(reply: bytes) -> None:  # a shard that was added meanwhile has to be told
             self._on_executed(task, before if shards == self._shards else None, reply)
 
-        self._host.execute(task.words, on_executed)
+        def on_executed(reply: bytes) -> None:
+            if words[1].lower() == b"restore" and reply[:1] != b"-":
+                self._review(task, edit, lambda: go_on(reply))
+            else:
+                go_on(reply)
+
+        if task.asker is None:
+            self._review(task, edit, lambda: self._end_review(task))
+        elif words[1].lower() == b"load":
+            self._host.execute((*words[:-1], edit(words[-1])), on_executed)
+        else:
+            self._host.execute(words, on_executed)
+
+    def _review_if_due(self) -> None:
+        if self._reviewed or self._own != self._shards[0] or self._host.served_term() is None:
+            return
+        if self._host.library_editor() is not None and all(task.asker for task in self._tasks):
+            self._queue(_Task(None, self._own, 0, _LIST, self._host.now_us()))
+
+    def _end_review(self, task: _Task) -> None:
+        self._end(task, b"")
+        self._tell_unasked()
+
+    def _review(self, task: _Task, edit: Callable[[bytes], bytes], on_done: Callable[[], None]) -> None:
+        """Rule 5. One library a turn, so that heartbeats leave in between."""
+        shards, self._reviewed = self._shards, False
+        libraries: list[bytes] = []
+
+        def step(reply: bytes = b"") -> None:
+            if not self._is_first(task):
+                return
+            libraries.extend(_libraries_in(reply))
+            try_later = reply[:1] == b"-" and not reply.startswith(b"-ERR")  # BUSY, OOM
+            if try_later or not libraries:
+                self._reviewed = not try_later and shards == self._shards
+                on_done()
+            elif (edited := edit(text := libraries.pop())) == text:
+                self._host.call_later(0, step)
+            else:
+                self._host.execute((b"FUNCTION", b"LOAD", b"REPLACE", edited), step)
+
+        self._host.execute(_LIST, step)
 
     def _on_executed(self, task: _Task, before: dict[ShardId, str] | None, reply: bytes) -> None:
         if not self._is_first(task):
@@ -261,6 +320,10 @@ class ClusterFunctions:
 
     def on_tick(self) -> None:
         """Call it about twice a second. The second half of rule 3: no client waits for that."""
+        self._review_if_due()
+        self._tell_unasked()
+
+    def _tell_unasked(self) -> None:
         if self._own != self._shards[0] or len(self._shards) == 1 or self._missing == {} or self._tasks:
             return
         now_us = self._host.now_us()
@@ -298,7 +361,8 @@ class ClusterFunctions:
     def _end(self, task: _Task, reply: bytes) -> None:
         self._answered[task.asker, task.number] = reply
         _limit(self._answered)
-        self._host.send_functions(task.asker, FunctionsReply(task.number, reply))
+        if task.asker is not None:
+            self._host.send_functions(task.asker, FunctionsReply(task.number, reply))
         self._tasks.popleft()
         if self._tasks:
             following = self._tasks[0]
@@ -343,6 +407,15 @@ class ClusterFunctions:
 
 def _content(bulk: bytes) -> bytes:
     return bulk[bulk.index(b"\r\n") + 2 : -2]
+
+
+def _libraries_in(reply: bytes) -> list[bytes]:
+    """Their texts, if it is the reply to FUNCTION LIST WITHCODE."""
+    if reply[:1] != b"*":
+        return []
+    reader = hiredis.Reader()
+    reader.feed(reply)
+    return [dict(zip(one[::2], one[1::2], strict=True))[b"library_code"] for one in reader.gets()]
 
 
 def _library(words: Sequence[bytes], reply: bytes) -> bytes | None:

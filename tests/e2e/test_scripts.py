@@ -7,13 +7,18 @@ from redis.exceptions import ResponseError
 
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import slot_of
+from tests.front.engine import stock_engine, valkey_binary
 from tests.front.test_scripts import LIBRARY as ASKS_INFO
 from tests.programs import run_azimuth
 
 pytestmark = pytest.mark.e2e
 
-# `_G` hides the call from front/key_guard.py.
-SET_ALL = "for _, key in ipairs(ARGV) do _G.redis.call('SET', key, 'x') end return 'done'"
+# front/key_guard.py does not look at what GEORADIUS stores.
+SET_ALL = """redis.call('GEOADD', '{b}', 1, 1, 'place')
+for _, key in ipairs(ARGV) do
+  redis.call('GEORADIUS', '{b}', 1, 1, 1, 'km', 'STORE', key) redis.pcall('SET', key, 'x')
+end
+redis.call('DEL', '{b}') return 'done'"""
 LIBRARY = f"#!lua name=lib\nredis.register_function('set_all', function(KEYS, ARGV) {SET_ALL} end)"
 
 
@@ -87,6 +92,46 @@ def test_scripts_and_functions_follow_a_slot_that_moves(make_cluster: Callable[.
             assert new.execute_command(*command, 0, "b") == "moves"
             with pytest.raises(ResponseError, match=NON_LOCAL):
                 old.execute_command(*command, 0, "b")
+
+
+def test_a_library_from_another_server_is_guarded(cluster: RunningCluster) -> None:
+    with stock_engine(valkey_binary()) as engine, engine.connect() as connection:
+        connection.call(b"FUNCTION", b"LOAD", GETS.encode())
+        dump = connection.call(b"FUNCTION", b"DUMP")
+    with cluster.node_client(cluster.primary("0002")) as client:
+        client.execute_command("FUNCTION", "RESTORE", dump, "FLUSH")
+        with pytest.raises(ResponseError, match=NON_LOCAL):
+            client.fcall("get", 0, "b")
+
+
+def test_a_cursor_passes_between_commands_scripts_and_functions(cluster: RunningCluster) -> None:
+    page = "return redis.call('SSCAN', KEYS[1], ARGV[1])"
+    with cluster.node_client(cluster.primary("0001")) as client:
+        client.sadd("b", *(f"m{number}" for number in range(300)))
+        client.function_load(
+            f"#!lua name=pages\nredis.register_function('page', function(KEYS, ARGV) {page} end)"
+        )
+        cursor, _ = client.sscan("b")
+        following, members = client.sscan("b", cursor)
+        assert following != cursor
+        assert (
+            client.eval(page, 1, "b", cursor)
+            == client.fcall("page", 1, "b", cursor)
+            == [str(following), members]
+        )
+
+
+@pytest.mark.nightly
+def test_a_library_is_guarded_when_a_second_shard_comes(make_cluster: Callable[..., RunningCluster]) -> None:
+    cluster = make_cluster(shards=1)
+    with cluster.node_client(cluster.primary("0001")) as client:
+        client.function_load(GETS)
+        assert client.fcall("get", 0, "a") is None
+        for words in (("shard", "add"), ("slots", "move", str(slot_of("a")), "--to", "0002")):
+            done = run_azimuth(cluster.launcher.directory, *words)
+            assert done.returncode == 0, done.stderr
+        with pytest.raises(ResponseError, match=NON_LOCAL):
+            client.fcall("get", 0, "a")
 
 
 def test_a_script_knows_that_it_runs_in_a_cluster(cluster: RunningCluster) -> None:

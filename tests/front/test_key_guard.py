@@ -5,16 +5,17 @@ import random
 from collections.abc import Iterator
 from contextlib import ExitStack
 
+import hiredis
 import pytest
 
 from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
-from azimuth.cluster.front import lua
+from azimuth.cluster.front import cursors, lua
 from azimuth.cluster.front.commands import CommandTable
-from azimuth.cluster.front.key_guard import guarded
+from azimuth.cluster.front.key_guard import TEXT_BYTES_MAX, guarded
 from azimuth.cluster.front.resp import CommandParser, encode_bulk, encode_command
 from azimuth.cluster.front.scripts import Scripts
 from azimuth.cluster.shard.slots import SlotRange, parse_slot_range
-from tests.front.engine import StockEngine, stock_engine, valkey_binary
+from tests.front.engine import StockEngine, redis_binary, stock_engine, valkey_binary
 from tests.waiting import wait_until
 
 OURS, ALSO_OURS, THEIRS = "b", "c", "a"
@@ -27,6 +28,7 @@ class Server:
         self.engine, self.slots = engine, slots
         with engine.connect() as connection:
             self.table = CommandTable.from_engine(connection.call(b"COMMAND"))
+            self.mark = cursors.mark_of(str(connection.call(b"INFO")).partition("run_id:")[2])
         self.scripts = Scripts(dict, lambda: self.table, self._ranges)
 
     def _ranges(self) -> list[SlotRange] | None:
@@ -39,16 +41,16 @@ class Server:
         assert command is not None
         raw, rewrite = command.raw, None
         if words[0].startswith(("EVAL", "SCRIPT")):
-            raw, rewrite = self.scripts.for_engine(command, self.table.lookup(command.args))
+            raw, rewrite = self.scripts.for_engine(command, self.table.lookup(command.args), self.mark)
         elif words[0] == "FUNCTION":
             text = self.scripts.library_for_engine(command.args[-1])
             assert lua.as_written(text) == command.args[-1]
+            assert self.scripts.library_for_engine(text) == text
             raw = encode_command([*command.args[:-1], text])
         with self.engine.connect() as connection:
             connection.call(b"AUTH", user, b"any")
-            connection.send(raw)
-            connection.end()
-            return (rewrite or bytes)(connection.receive_all())
+            connection.send(raw + b"QUIT\r\n")
+            return (rewrite or bytes)(connection.receive_all().removesuffix(b"+OK\r\n"))
 
     def load(self, body: str, flags: str = "'allow-cross-slot-keys'") -> None:
         fields = f"function_name = 'f', flags = {{{flags}}}, callback = function(KEYS, ARGV) {body}\nend"
@@ -102,6 +104,18 @@ SCRIPTS = [
     "return redis.call('get', KEYS[9] or ARGV[1])",
     "local server = {} function server.call(_, k) return k end server[1] = 2 return server.call('get', 'a')",
     "(function() end)() redis.call('get', ARGV[1])\nerror('no')",
+    "return _G.redis.call('get', ARGV[1])",
+    "local t = {redis.call, n = 1} return t[1]('get', ARGV[1])",
+    "local t = {redis, _G} t[#KEYS + 1].new = 1",
+    "return rawget(_G._G, 'ser' .. 'ver').pcall('get', ARGV[1])",
+    "local function f(api) return api.call('get', ARGV[1]) end return f(redis)",
+    "local r = redis local t = {r} return t[1].call('get', ARGV[1])",
+    "local names = {'call'} return redis[names[1]]('get', ARGV[1])",
+    "return loadstring([[return redis.pcall('get', ...) -- no line end]])(ARGV[1]) or {loadstring('(')}",
+    "local t = {'.pcall(...)', 'return redis'} "
+    "return load(function() return table.remove(t) end)('get', ARGV[1])",
+    "local azimuth_keys = 'azimuth_calls(redis.register_function)' return redis.call('get', ARGV[1])",
+    pytest.param(f"{GET} --{'x' * TEXT_BYTES_MAX}", id="long"),
 ]
 
 
@@ -149,7 +163,8 @@ def test_a_user_needs_no_further_right_and_gains_none(ours: Server, stock: Serve
         server("ACL", "SETUSER", "app", "on", "nopass", "~?", "+get", "+@scripting")
         server.load(GET, flags="")
     for command in (("EVAL", GET), ("FCALL", "f")):
-        for key in (OURS, THEIRS, "{b}secret"):
+        assert ours(*command, "1", OURS, THEIRS, user=b"app").startswith(NON_LOCAL)
+        for key in (OURS, "{b}secret"):
             assert ours(*command, "1", OURS, key, user=b"app") == stock(*command, "1", OURS, key, user=b"app")
     assert b"info\r\n" not in ours("ACL", "LOG").replace(b"client-info", b"")
 
@@ -179,3 +194,91 @@ def test_on_another_server_a_library_has_all_keys() -> None:
         server = Server(engine, "0-8191")
         server.load(GET, flags="")
         assert server("FCALL", "f", "1", OURS, THEIRS) == b"$-1\r\n"
+
+
+def test_a_script_that_was_forgotten_does_not_run_unguarded(
+    ours: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("azimuth.cluster.front.scripts.KNOWN_MAX", 1)
+    server = Server(ours.engine, None)
+    digest = server("SCRIPT", "LOAD", GET).split()[1].decode()
+    server("SCRIPT", "LOAD", f"{GET} -- another")
+    server.slots = "0-8191"
+    assert server("EVALSHA", digest, "0", THEIRS).startswith(b"-NOSCRIPT")
+    assert server("EVALSHA", server("SCRIPT", "LOAD", "return 1").split()[1].decode(), "0") == b":1\r\n"
+
+
+@pytest.fixture(scope="module", params=["valkey", "redis"])
+def pair(request: pytest.FixtureRequest) -> Iterator[list[Server]]:
+    """The engines of two nodes of a shard."""
+    binary, options = redis_binary(), []
+    if request.param == "valkey":
+        binary, options = valkey_binary(), [f"--{lua.PLACE_SETTING}", lua.place_text({"slots": "0-8191"})]
+    if binary is None:
+        pytest.skip("no redis-server")
+    with stock_engine(binary, *options) as one, stock_engine(binary, *options) as other:
+        servers = [Server(one, "0-8191"), Server(other, "0-8191")]
+        for server in servers:
+            server("ACL", "SETUSER", "app", "on", "nopass", "~*", "+@all", "-@dangerous")
+        yield servers
+
+
+DELETE_ALL = """local cursor, count = 0, 0
+repeat
+  local page = redis.call('scan', cursor, 'match', '*', 'count', 2)
+  for _, key in ipairs(page[2]) do count = count + redis.call('del', key) + redis.call('exists', key) end
+  cursor = tonumber(page[1])
+until cursor == 0
+return count"""
+
+
+@pytest.mark.parametrize("user", [b"default", b"app"])
+def test_a_function_without_keys_finds_ours_and_is_refused_theirs(pair: list[Server], user: bytes) -> None:
+    server = pair[0]
+    server.slots = "0-8191"
+    server("FLUSHALL")
+    for number in range(50):
+        server("MSET", f"{{{OURS}}}{number}", "x", f"{{{ALSO_OURS}}}{number}", "x")
+    server.load(DELETE_ALL)
+    assert server("FCALL", "f", "0", user=user) == b":100\r\n"
+    ways = ["redis", "_G.redis"]
+    if server("EVAL", "return rawget(_G, 'getfenv') ~= nil", "0") == b":1\r\n":
+        ways += ["getfenv().redis", "getfenv(0).redis"]
+    for way in ways:
+        server.load(GET.replace("redis", way))
+        assert server("FCALL", "f", "0", THEIRS, user=user).startswith(NON_LOCAL), way
+        assert server("FCALL", "f", "1", OURS, f"{{{OURS}}}new", user=user) == b"$-1\r\n"
+
+
+PAGES = [
+    "return redis.call('SSCAN', KEYS[1], ARGV[1])",
+    "local page = redis.pcall('sscan', KEYS[1], ARGV[1] + 0) return {cjson.encode(page[1] + 0), page[2]}",
+    "redis.setresp(3) return redis.call(ARGV[2], KEYS[1], ARGV[1])",
+    "return _G.redis.call(ARGV[2], KEYS[1], ARGV[1])",
+]
+
+
+@pytest.mark.parametrize("slots", [None, "0-8191"])
+@pytest.mark.parametrize("script", PAGES)
+def test_a_scan_by_a_script_misses_nothing_on_another_engine(
+    pair: list[Server], script: str, slots: str | None
+) -> None:
+    members = [f"m{number}" for number in range(300)]
+    for server in pair:
+        server.slots = slots
+        server("SADD", OURS, *members)
+    reader = hiredis.Reader(encoding="ascii")
+    for *command, user in (("EVAL", script, "app"), ("FCALL", "f", "app"), ("FCALL", "f", "default")):
+        cursor, seen = "0", []
+        for server in pair:
+            server.load(script)
+        for page in range(60):
+            reader.feed(pair[page >= 10](*command, "1", OURS, cursor, "sscan", user=user.encode()))
+            cursor, found = reader.gets()
+            seen += found
+            if cursor == "0":
+                break
+        assert cursor == "0" and set(seen) == set(members), (command, user)
+    marked = cursors.for_client(pair[0]("SSCAN", OURS, "0"), pair[0].mark)
+    for words in (("EVAL", script), ("FCALL", "f")):
+        assert pair[0](*words, "1", OURS, "0", "sscan") == marked, "the client may go on without the script"

@@ -20,9 +20,9 @@ def test_inside_a_transaction_only_the_replies_that_are_meant_are_rewritten() ->
 
 
 def test_a_cursor_belongs_to_one_life_of_one_engine() -> None:
-    mark, other = cursors.mark_of("0001-001", 1), cursors.mark_of("0001-001", 2)
+    mark, other = cursors.mark_of("f" * 40), cursors.mark_of("0" * 40)
     cursor = cursors.for_client(SCANNED, mark).split(b"\r\n")[2]
-    assert 0 < int(cursor) < 2**63
+    assert 0 < int(cursor) < 2**53, "some clients keep it in a float"
     assert cursors.for_client(SCANNED, mark).endswith(b"*1\r\n$1\r\nk\r\n")
     command = [b"HSCAN", b"h", cursor, b"COUNT", b"9"]
     assert cursors.for_engine(command, 2, mark) == encode_command([b"HSCAN", b"h", b"26", b"COUNT", b"9"])

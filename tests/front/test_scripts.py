@@ -26,7 +26,7 @@ def call() -> Iterator[Call]:
             parser.feed(encode_command([word.encode() for word in words]))
             command = parser.next()
             assert command is not None
-            raw, rewrite = scripts.for_engine(command, table.lookup(command.args))
+            raw, rewrite = scripts.for_engine(command, table.lookup(command.args), 0)
             with engine.connect() as connection:
                 connection.send(raw)
                 connection.end()

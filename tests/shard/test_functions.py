@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from azimuth.cluster.front.resp import encode_array, encode_command
 from azimuth.cluster.shard.functions import ClusterFunctions
 from azimuth.cluster.shard.gossip import FunctionsChange, FunctionsChanged, FunctionsReply, FunctionsRequest
 from azimuth.cluster.shard.peer import FunctionsMessage
@@ -53,6 +54,7 @@ class Place:
         self.term: Term | None = Term(1)
         self.error = b""
         self.executed = self.restored = 0
+        self.editor: Callable[[bytes], bytes] | None = None
         self.deaf = False  # for its engine's replies
         self.functions = ClusterFunctions(self, SHARDS, name, 0)
 
@@ -75,6 +77,8 @@ class Place:
             case (b"DUMP",):
                 dump = self.library or b""
                 return b"$%d\r\n%b\r\n" % (len(dump), dump)
+            case b"LIST", b"WITHCODE":
+                return encode_array([encode_command([b"library_code", self.library])] if self.library else [])
             case b"RESTORE", dump, b"FLUSH":
                 self.restored += 1
                 self.library = dump or None
@@ -87,6 +91,9 @@ class Place:
             case _:
                 before, self.library = self.library, None
                 return NOT_FOUND if before is None else OK
+
+    def library_editor(self) -> Callable[[bytes], bytes] | None:
+        return self.editor
 
     def now_us(self) -> int:
         return self.world.now
@@ -370,3 +377,23 @@ def test_a_cluster_of_one_shard_has_no_peer_to_tell() -> None:
     only.functions.set_shards(SHARDS[:2])
     world.run_idle(3_000_000)
     assert second.library == b"v1", "until one comes"
+
+
+def test_a_library_is_edited_however_it_came() -> None:
+    world = World()
+    first = world.nodes[SHARDS[0]]
+    first.library, first.editor, first.error = b"old", bytes.upper, b"-BUSY a script runs\r\n"
+    world.run_idle(1_000_000)
+    first.error = b""
+    world.run_idle(3_000_000)
+    assert world.libraries() == [b"OLD"] * 3
+    for words in ((b"LOAD", b"REPLACE", b"loaded"), (b"RESTORE", b"restored", b"FLUSH")):
+        heard = world.nodes[SHARDS[1]].call(*words)
+        world.run()
+        assert (heard, world.libraries()) in (([NAME], [b"LOADED"] * 3), ([OK], [b"RESTORED"] * 3))
+    first.editor = bytes.title
+    world.run_idle(3_000_000)
+    assert first.library == b"RESTORED", "no review without a cause"
+    first.functions.set_shards(SHARDS[:1])
+    world.run()
+    assert first.library == b"Restored"

@@ -92,6 +92,7 @@ class ModelEngine:
         version: str = MODEL_VERSION,
     ) -> None:
         self.events = events
+        self.run_id = "0" * 40  # all model engines scan in the same order
         self.busy_reply = b""  # it runs no long scripts, but a test may say that it does
         self.parameters: dict[bytes, bytes] = {}
         self._version = version
