@@ -19,6 +19,6 @@ def test_the_same_steps_give_the_same_replies_and_logs(seeds):
 @pytest.mark.nightly
 @pytest.mark.parametrize("seed", [3, 10])
 def test_a_seed_is_the_same_run_with_the_extension_and_without(seed):
-    command = ("azimuth.cli", "sim", "run", "--seed", seed, "--json")
+    command = ("azimuth.cli.main", "sim", "run", "--seed", seed, "--json")
     without, installed = (json_of(*command, native=choice) for choice in ("0", ""))
     assert without["trace_hash"] == installed["trace_hash"]
