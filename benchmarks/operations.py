@@ -5,7 +5,8 @@
                                                              strings, expiring or hashes
 
 The gap of a step is the longest time between two acknowledgements, from the command's start to its end, for a
-client that writes one key without a pause.
+client that writes one key without a pause. All nodes share one disk here, so a stall of that disk is a gap as
+well. To tell the two apart, a thread syncs a file of its own meanwhile. No step is left out for that.
 """
 
 import json
@@ -14,11 +15,13 @@ import selectors
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import median
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, TemporaryFile
 from typing import Any
 
 from azimuth.cluster.control.launcher import Launcher
@@ -26,10 +29,12 @@ from azimuth.cluster.control.up import DEFAULT_AZS, DEFAULT_REPLICAS, down, free
 from azimuth.cluster.live.bench.failover import GapProbe
 from azimuth.cluster.live.bench.generator import encode, key_name
 from azimuth.cluster.live.bench.ours import OurCluster, our_cluster
+from azimuth.cluster.live.record import percentile
 from azimuth.cluster.shard.shard_map import ShardMap
 from azimuth.cluster.shard.slots import key_slot
 
 CONNECTIONS, PIPELINE, VALUE_BYTES = 17, 16, 100  # to each of three shards: the load of P4
+SYNC_EVERY_S, LONG_MS = 0.01, 50
 KINDS = {  # a write's words before and behind its key, and its reply; b"" is a value
     "strings": (b"SET", [b""], b"+OK\r\n"),
     "expiring": (b"SET", [b"", b"EX", b"86400"], b"+OK\r\n"),
@@ -42,21 +47,37 @@ def azimuth(directory: Path, *words: str) -> Any:
     return json.loads(subprocess.run(argv, stdout=subprocess.PIPE, check=True).stdout)
 
 
+def longest_sync_ms(ended: threading.Event) -> float:
+    longest_s = 0.0
+    with TemporaryFile() as file:
+        while not ended.wait(SYNC_EVERY_S):
+            begin = time.monotonic()
+            os.pwrite(file.fileno(), b"x", 0)
+            os.fsync(file.fileno())
+            longest_s = max(longest_s, time.monotonic() - begin)
+    return 1000 * longest_s
+
+
 def gap_ms(directory: Path, *words: str) -> float:
     launcher = Launcher(directory)
     nodes = [node for node in map(launcher.node, launcher.running()) if not node.journal_only]
     probe = GapProbe(nodes, nodes[0])
+    ended = threading.Event()
+    disk = ThreadPoolExecutor(1).submit(longest_sync_ms, ended)
     probe.start()
     try:
         probe.wait_acked_after(0)
         azimuth(directory, *words)
         probe.wait_acked_after(time.monotonic_ns())
     finally:
+        ended.set()
         probe.stop()
-    return probe.longest_gap_ms(0)
+    if (gap := probe.longest_gap_ms(0)) > LONG_MS:
+        print(f"{' '.join(words)}: {gap:.0f} ms; the longest sync of another file: {disk.result():.0f} ms")
+    return gap
 
 
-def gaps(rounds: int = 2, shards: int = 1) -> None:
+def gaps(rounds: int = 8, shards: int = 1) -> None:
     found: defaultdict[str, list[float]] = defaultdict(list)
     with our_cluster(shards) as ours:
         ours.wait_caught_up()
@@ -72,8 +93,9 @@ def gaps(rounds: int = 2, shards: int = 1) -> None:
             found[command].append(gap_ms(ours.launcher.directory, *command.split(), what))
     for command, some in found.items():
         print(f"{command:15}", *(f"{gap:.0f}" for gap in some), "ms")
-    every = [gap for some in found.values() for gap in some]
-    print(f"{len(every)} steps: median {median(every):.0f} ms, longest {max(every):.0f} ms")
+    every = sorted(gap for some in found.values() for gap in some)
+    p99 = percentile(every, 99)
+    print(f"{len(every)} steps: median {median(every):.0f} ms, p99 {p99:.0f} ms, longest {max(every):.0f} ms")
 
 
 def fill_s(ours: OurCluster, keys: int, kind: str) -> float:

@@ -32,7 +32,7 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, TLS_NAME, ClusterConfig, load, save
 from azimuth.cluster.runtime.event_file import AUDIT_NAME, BYTES_MAX, read_events
 from azimuth.cluster.runtime.event_file import NAME as EVENTS_NAME
-from azimuth.cluster.runtime.files import make_directories
+from azimuth.cluster.runtime.files import make_directories, remove_gently
 from azimuth.cluster.runtime.line_file import LineFile, old_of
 from azimuth.cluster.runtime.markers import NEW_NAME, mark
 from azimuth.cluster.runtime.process_setup import LOG_NAME
@@ -310,7 +310,7 @@ class ClusterDirectory:
             kept = LineFile(self.directory / EVENTS_NAME, 4 * BYTES_MAX)
             kept.add(seen.decode(errors="replace").rstrip("\n"))
             kept.sync()
-        shutil.rmtree(self.node_directory(node), ignore_errors=True)
+        remove_gently(self.node_directory(node))
 
     # -- describing ------------------------------------------------------------------------------------------
 

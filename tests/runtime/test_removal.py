@@ -1,0 +1,37 @@
+"""The files of a node that has gone are freed in steps: others sync to the same disk."""
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.runtime.files import STEP_BYTES
+from azimuth.cluster.types import NodeId
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells whether a file is open elsewhere")
+def test_a_large_file_goes_in_steps_and_one_with_another_name_stays_whole(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    launcher, node = Launcher(tmp_path), NodeId("0001-001")
+    wal, kept = launcher.node_directory(node) / "wal", tmp_path / "kept"
+    wal.mkdir(parents=True)
+    for path in (wal / "large", kept):
+        path.touch()
+        os.truncate(path, 3 * STEP_BYTES)
+    (wal / "hard").hardlink_to(kept)
+    (wal / "soft").symlink_to(kept)
+    (wal / "beside").symlink_to(tmp_path)
+    sizes, truncate = list[int](), os.ftruncate
+
+    def noted(descriptor: int, size: int) -> None:
+        sizes.append(size)
+        truncate(descriptor, size)
+
+    monkeypatch.setattr(os, "ftruncate", noted)
+    for _ in range(2):  # an interrupted command is given again
+        launcher.delete_node(node)
+    assert sizes == [2 * STEP_BYTES, STEP_BYTES, 0]
+    assert not wal.parent.exists() and kept.stat().st_size == 3 * STEP_BYTES
