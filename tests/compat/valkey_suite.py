@@ -63,7 +63,8 @@ def run(source: Path, unit: str, port: int, more: list[str], log: Path) -> list[
     finally:
         with suppress(ProcessLookupError):
             os.killpg(tests.pid, signal.SIGKILL)
-    return _VERDICT.findall(log.read_text(encoding="utf-8", errors="replace").partition(_SUMMARY)[0])
+    said, ended, _ = log.read_text(encoding="utf-8", errors="replace").partition(_SUMMARY)
+    return _VERDICT.findall(said) + ([] if ended else [("broken off", f"see {log}")])
 
 
 def main() -> None:
