@@ -17,8 +17,8 @@ Left out: columns, and where a value ends.
 import pathlib
 import re
 import tomllib
-from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -28,9 +28,6 @@ MESSAGE_CHARS_MAX: Final = 500
 Path = tuple[str | int, ...]
 _Value = TypeVar("_Value")
 _Word = TypeVar("_Word", bound=str)
-
-_BLANK = " \t"
-_ESCAPES = {"b": "\b", "t": "\t", "n": "\n", "f": "\f", "r": "\r", '"': '"', "\\": "\\"}
 
 
 # -- reading -----------------------------------------------------------------------------------------------
@@ -210,6 +207,18 @@ class Table:
 # -- lines -------------------------------------------------------------------------------------------------
 
 
+_STRING: Final = "|".join(
+    (
+        r'"""(?:\\.|[^\\])*?"{3,5}',  # up to two quotes before the end belong to the string
+        r"'{3}.*?'{3,5}",
+        r'"(?:\\.|[^"\\])*"',
+        r"'[^']*'",
+    )
+)
+# A comment, a bracket, or a whole key or simple value. Commas and equals signs only stand between them.
+_TOKEN: Final = re.compile(r"#[^\n]*|[][{}]|(?:" + _STRING + r"""|[^][{}=,#"'\n])+""", re.DOTALL)
+
+
 def line_numbers(text: str) -> dict[Path, int]:
     """Line, from 1, of every key, table and array element. `text` must be valid TOML. RecursionError if it is
     nested as deeply as only nonsense is.
@@ -217,172 +226,72 @@ def line_numbers(text: str) -> dict[Path, int]:
     return _Scanner(text.replace("\r\n", "\n")).scan()
 
 
+def _tokens(text: str) -> Iterator[tuple[str, int]]:
+    """Brackets, keys and simple values, each with the line on which it begins."""
+    line, at = 1, 0
+    for match in _TOKEN.finditer(text):
+        line += text.count("\n", at, match.start())
+        at = match.start()
+        if match[0].strip() and not match[0].startswith("#"):
+            yield match[0], line
+
+
 class _Scanner:
     def __init__(self, text: str) -> None:
-        self._text = text
-        self._at = 0
-        self._line_starts = [0, *(i + 1 for i, char in enumerate(text) if char == "\n")]
+        self._tokens = deque(_tokens(text))
         self._lines: dict[Path, int] = {(): 1}
-        self._sizes: dict[Path, int] = {}  # of arrays of tables, so far
+        self._sizes = Counter[Path]()  # of arrays of tables, so far
 
     def scan(self) -> dict[Path, int]:
         table: Path = ()
-        while self._skip_space():
-            if self._text.startswith("[[", self._at):
-                table = self._array_header()
-            elif self._text[self._at] == "[":
-                table = self._table_header()
+        while self._tokens:
+            if self._skip("["):
+                table = self._header()
             else:
-                self._pair(table)
+                self._value(self._key(table))
         return self._lines
 
-    # -- statements ----------------------------------------------------------------------------------------
+    def _skip(self, bracket: str) -> bool:
+        """Step over it if it comes next."""
+        comes = self._tokens[0][0] == bracket
+        if comes:
+            self._tokens.popleft()
+        return comes
 
-    def _array_header(self) -> Path:
-        at = self._at
-        self._at += 2
-        *parents, last = self._key()
-        self._at += 2
-        array = (*self._within((), parents, at), last)
-        index = self._sizes.get(array, 0)
-        self._sizes[array] = index + 1
-        self._note(array, at)
-        self._note((*array, index), at)
-        return (*array, index)
+    def _header(self) -> Path:
+        is_array = self._skip("[")
+        path = self._key(())
+        if is_array:
+            self._sizes[path] += 1
+            path = (*path, self._sizes[path] - 1)
+            self._note(path)
+            self._skip("]")
+        self._skip("]")
+        return path
 
-    def _table_header(self) -> Path:
-        at = self._at
-        self._at += 1
-        keys = self._key()
-        self._at += 1
-        return self._within((), keys, at)
-
-    def _within(self, table: Path, keys: list[str], at: int) -> Path:
-        """The path of `keys` in a table; a key that names an array of tables means its last one so far."""
-        for key in keys:
-            table = (*table, key)
-            self._note(table, at)
-            if table in self._sizes:
-                table = (*table, self._sizes[table] - 1)
-        return table
-
-    def _pair(self, table: Path) -> None:
-        at = self._at
-        path = self._within(table, self._key(), at)
-        self._at += 1  # the equals sign
-        self._value(path)
-
-    def _note(self, path: Path, at: int) -> None:
-        self._lines.setdefault(path, bisect_right(self._line_starts, at))
-
-    # -- keys ----------------------------------------------------------------------------------------------
-
-    def _key(self) -> list[str]:
-        """The parts of a dotted key; ends on what follows it and its blanks."""
-        parts = [self._key_part()]
-        while self._text[self._at] == ".":
-            self._at += 1
-            parts.append(self._key_part())
-        return parts
-
-    def _key_part(self) -> str:
-        self._skip_blank()
-        quote = self._text[self._at]
-        if quote in "\"'":
-            part = self._string()
-        else:
-            begin = self._at
-            while self._text[self._at] not in " \t.=]":
-                self._at += 1
-            part = self._text[begin : self._at]
-        self._skip_blank()
-        return part
-
-    # -- values --------------------------------------------------------------------------------------------
+    def _key(self, path: Path) -> Path:
+        """Where a dotted key leads from a table. An array of tables on the way means its last one so far."""
+        nested = tomllib.loads(self._tokens[0][0] + "= {}")  # it knows quotes and escapes
+        while nested:
+            [(key, nested)] = nested.items()
+            path = (*path, self._sizes[path] - 1, key) if path in self._sizes else (*path, key)
+            self._note(path)
+        self._tokens.popleft()
+        return path
 
     def _value(self, path: Path) -> None:
-        self._skip_blank()
-        first = self._text[self._at]
-        if first in "\"'":
-            self._string()
-        elif first == "[":
-            self._array(path)
-        elif first == "{":
-            self._inline_table(path)
-        else:  # a number, a date or a word: none of them holds a character that may follow it
-            while self._at < len(self._text) and self._text[self._at] not in ",]}#\n":
-                self._at += 1
+        self._note(path)
+        if self._skip("["):
+            index = 0
+            while not self._skip("]"):
+                self._value((*path, index))
+                index += 1
+        elif self._skip("{"):
+            while not self._skip("}"):
+                self._value(self._key(path))
+        else:
+            self._tokens.popleft()
 
-    def _array(self, path: Path) -> None:
-        self._at += 1
-        index = 0
-        while self._skip_space() and self._text[self._at] != "]":
-            if self._text[self._at] == ",":
-                self._at += 1
-                continue
-            self._note((*path, index), self._at)
-            self._value((*path, index))
-            index += 1
-        self._at += 1
-
-    def _inline_table(self, path: Path) -> None:
-        self._at += 1
-        while self._skip_space() and self._text[self._at] != "}":
-            if self._text[self._at] == ",":
-                self._at += 1
-                continue
-            self._pair(path)
-        self._at += 1
-
-    def _string(self) -> str:
-        """Step over a string of any of the four kinds. The text is right for the kinds that a key can be."""
-        quote = self._text[self._at]
-        if self._text.startswith(quote * 3, self._at):
-            return self._long_string(quote)
-        self._at += 1
-        parts = []
-        while (char := self._text[self._at]) != quote:
-            parts.append(self._escape() if char == "\\" and quote == '"' else char)
-            self._at += 1
-        self._at += 1
-        return "".join(parts)
-
-    def _long_string(self, quote: str) -> str:
-        self._at += 3
-        while not self._text.startswith(quote * 3, self._at):
-            self._at += 2 if self._text[self._at] == "\\" and quote == '"' else 1
-        self._at += 3
-        for _ in range(2):  # up to two quotes more belong to the string
-            if self._text.startswith(quote, self._at):
-                self._at += 1
-        return ""
-
-    def _escape(self) -> str:
-        """The character that a backslash begins; ends on the last one of the escape."""
-        self._at += 1
-        char = self._text[self._at]
-        if char in _ESCAPES:
-            return _ESCAPES[char]
-        digits = 4 if char == "u" else 8
-        code = self._text[self._at + 1 : self._at + 1 + digits]
-        self._at += digits
-        return chr(int(code, 16))
-
-    # -- between -------------------------------------------------------------------------------------------
-
-    def _skip_blank(self) -> None:
-        while self._at < len(self._text) and self._text[self._at] in _BLANK:
-            self._at += 1
-
-    def _skip_space(self) -> bool:
-        """Step over blanks, line ends and comments. False at the end of the text."""
-        while self._at < len(self._text):
-            char = self._text[self._at]
-            if char == "#":
-                end = self._text.find("\n", self._at)
-                self._at = len(self._text) if end < 0 else end
-            elif char in " \t\n":
-                self._at += 1
-            else:
-                return True
-        return False
+    def _note(self, path: Path) -> None:
+        """It stands on the line of the next token, unless it was mentioned before."""
+        self._lines.setdefault(path, self._tokens[0][1])

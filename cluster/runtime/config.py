@@ -48,6 +48,11 @@ SEGMENT_BYTES_MIN: Final = 1 << 20
 SEGMENT_BYTES_MAX: Final = 64 << 20
 SIZE_FRACTION_MAX: Final = 10.0
 _TIME_OF_DAY: Final = re.compile(r"([01][0-9]|2[0-3]):[0-5][0-9]")
+# At the top of the file, and written only where they differ from the default.
+_SIMPLE_KEYS: Final = (
+    "durability", "plain", "primaries_return_after_s", "auto_replace_after_s", "new_until",
+    "allow_unsafe_placement", "allow_insecure_network",
+)  # fmt: skip
 _HEADER: Final = "# An Azimuth cluster. Every node reads this file; keep it the same everywhere.\n\n"
 _Settings = TypeVar("_Settings", "Limits", "SnapshotSettings")
 
@@ -304,9 +309,8 @@ def _member(root: Table, name: str) -> Table:
 
 def _read_config(root: Table) -> ClusterConfig:
     root.only(
-        "cluster_id", "name", "azs", "durability", "plain", "new_until", "primaries_return_after_s",
-        "auto_replace_after_s", "allow_unsafe_placement", "allow_insecure_network", "raft", "tls", "engine",
-        "network", "encryption", "limits", "snapshots", "shards",
+        "cluster_id", "name", "azs", *_SIMPLE_KEYS, "raft", "tls", "engine", "network", "encryption",
+        "limits", "snapshots", "shards",
     )  # fmt: skip
     topology = Topology(
         cluster_id=root.take("cluster_id", str),
@@ -404,21 +408,12 @@ def _read_node(table: Table, shard: ShardId) -> NodeSpec:
 def render(config: ClusterConfig) -> str:
     """The file's text; `load` reads the same configuration out of it."""
     topology, raft = config.topology, config.raft
+    usual = ClusterConfig(topology)
     values: dict[str, Any] = {
         "cluster_id": topology.cluster_id,
         "name": topology.name,
         "azs": list(topology.azs),
-        **({"durability": config.durability} if config.durability != "journal" else {}),
-        **({"plain": True} if config.plain else {}),
-        **(
-            {"primaries_return_after_s": config.primaries_return_after_s}
-            if config.primaries_return_after_s != RETURN_AFTER_S
-            else {}
-        ),
-        **({"auto_replace_after_s": config.auto_replace_after_s} if config.auto_replace_after_s else {}),
-        **({"new_until": config.new_until} if config.new_until else {}),
-        **({"allow_unsafe_placement": True} if config.allow_unsafe_placement else {}),
-        **({"allow_insecure_network": True} if config.allow_insecure_network else {}),
+        **{key: getattr(config, key) for key in _SIMPLE_KEYS if getattr(config, key) != getattr(usual, key)},
         "raft": {
             "election_timeout_ms": [raft.election_timeout_min_ms, raft.election_timeout_max_ms],
             "heartbeat_ms": raft.heartbeat_ms,
