@@ -10,8 +10,8 @@ protobuf's encoding of a repeated field is exactly that, and a queue then knows 
 """
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from typing import assert_never
+from dataclasses import asdict, dataclass
+from typing import Any
 
 from google.protobuf.message import DecodeError
 
@@ -56,6 +56,23 @@ GOSSIP_MAX = 16384  # a shard owns at least one slot
 _KINDS = dict(enumerate(EntryKind))
 assert all(number == kind for number, kind in _KINDS.items())
 _LARGE_BYTES = 1 << 20
+# By their names in `pb.Message`: messages whose fields are the same here and in protobuf.
+_FLAT: dict[str, type[PeerMessage]] = {
+    "request_vote": RequestVote,
+    "vote_response": VoteResponse,
+    "timeout_now": TimeoutNow,
+    "recall": Recall,
+    "snapshot_offer": SnapshotOffer,
+    "snapshot_fetch": SnapshotFetch,
+    "publication": Publication,
+    "functions_request": FunctionsRequest,
+    "functions_reply": FunctionsReply,
+    "functions_change": FunctionsChange,
+    "functions_changed": FunctionsChanged,
+    "access_record": AccessRecord,
+    "members_record": MembersRecord,
+}
+_BODY_OF = {kind: body for body, kind in _FLAT.items()}
 
 
 class ProtocolError(AzimuthError):
@@ -108,24 +125,6 @@ def encode_message(message: PeerMessage) -> bytes:
             response.round = message.round
             response.hint_index = message.hint_index
             response.hint_term = message.hint_term
-        case RequestVote():
-            out.request_vote.CopyFrom(
-                pb.RequestVote(
-                    term=message.term,
-                    last_index=message.last_index,
-                    last_term=message.last_term,
-                    pre_vote=message.pre_vote,
-                    transfer=message.transfer,
-                )
-            )
-        case VoteResponse():
-            out.vote_response.CopyFrom(
-                pb.VoteResponse(term=message.term, granted=message.granted, pre_vote=message.pre_vote)
-            )
-        case TimeoutNow():
-            out.timeout_now.CopyFrom(pb.TimeoutNow(term=message.term))
-        case Recall():
-            out.recall.CopyFrom(pb.Recall(term=message.term, life=message.life))
         case RecallAnswer():
             out.recall_answer.CopyFrom(
                 pb.RecallAnswer(
@@ -138,17 +137,6 @@ def encode_message(message: PeerMessage) -> bytes:
                     outgoing=sorted(message.outgoing),
                     since=message.since,
                     decided=message.decided,
-                )
-            )
-        case SnapshotOffer():
-            out.snapshot_offer.CopyFrom(pb.SnapshotOffer(term=message.term, manifest=message.manifest))
-        case SnapshotFetch():
-            out.snapshot_fetch.CopyFrom(
-                pb.SnapshotFetch(
-                    index=message.index,
-                    sha256=message.sha256,
-                    position=message.position,
-                    size=message.size,
                 )
             )
         case SnapshotChunk():
@@ -182,24 +170,12 @@ def encode_message(message: PeerMessage) -> bytes:
                     ],
                 )
             )
-        case Publication():
-            out.publication.CopyFrom(pb.Publication(channel=message.channel, message=message.message))
-        case FunctionsRequest(number, words):
-            out.functions_request.CopyFrom(pb.FunctionsRequest(number=number, words=words))
-        case FunctionsReply(number, reply):
-            out.functions_reply.CopyFrom(pb.FunctionsReply(number=number, reply=reply))
-        case FunctionsChange(term, number, words):
-            out.functions_change.CopyFrom(pb.FunctionsChange(term=term, number=number, words=words))
-        case FunctionsChanged(term, number, error):
-            out.functions_changed.CopyFrom(pb.FunctionsChanged(term=term, number=number, error=error))
-        case AccessRecord():
-            out.access_record.CopyFrom(pb.AccessRecord(data=message.data))
-        case MembersRecord(shard, version, data):
-            out.members_record.CopyFrom(pb.MembersRecord(shard=shard, version=version, data=data))
         case MoveRequest() | MoveAnswer() | MoveQuestion() | SlotNews():
             slots_codec.encode(message, out)
         case _:
-            assert_never(message)
+            name = _BODY_OF[type(message)]
+            values: Any = {key: getattr(message, key) for key in _field_names(getattr(out, name))}
+            out = pb.Message(**{name: values})
     return out.SerializeToString()
 
 
@@ -237,16 +213,7 @@ def _field(number: int, pieces: Sequence[bytes]) -> list[bytes]:
 
 
 def encode_hello(hello: Hello) -> bytes:
-    return pb.Frame(
-        session=hello.session,
-        hello=pb.Hello(
-            protocol_version=hello.protocol_version,
-            cluster_id=hello.cluster_id,
-            from_node=hello.from_node,
-            to_node=hello.to_node,
-            session=hello.session,
-        ),
-    ).SerializeToString()
+    return pb.Frame(session=hello.session, hello=pb.Hello(**asdict(hello))).SerializeToString()
 
 
 def decode_frame(data: bytes) -> Frame:
@@ -275,18 +242,6 @@ def _message(message: pb.Message) -> PeerMessage:
             return _append_entries(message.append_entries)
         case "append_response":
             return _append_response(message.append_response)
-        case "request_vote":
-            vote = message.request_vote
-            return RequestVote(
-                _term(vote.term), _index(vote.last_index), _term(vote.last_term), vote.pre_vote, vote.transfer
-            )
-        case "vote_response":
-            response = message.vote_response
-            return VoteResponse(_term(response.term), response.granted, response.pre_vote)
-        case "timeout_now":
-            return TimeoutNow(_term(message.timeout_now.term))
-        case "recall":
-            return Recall(_term(message.recall.term), _number(message.recall.life, "life"))
         case "recall_answer":
             answer = message.recall_answer
             leads_to = _index(answer.last_index) if answer.leads else None
@@ -300,34 +255,12 @@ def _message(message: pb.Message) -> PeerMessage:
                 _index(answer.since),
                 answer.decided,
             )
-        case "snapshot_offer":
-            return SnapshotOffer(_term(message.snapshot_offer.term), message.snapshot_offer.manifest)
-        case "snapshot_fetch":
-            fetch = message.snapshot_fetch
-            position = _number(fetch.position, "position")
-            return SnapshotFetch(_index(fetch.index), fetch.sha256, position, fetch.size)
         case "snapshot_chunk":
             chunk = message.snapshot_chunk
             position = _number(chunk.position, "position")
             return SnapshotChunk(_index(chunk.index), chunk.sha256, position, chunk.data, chunk.crc32c)
         case "gossip":
             return _gossip(message.gossip)
-        case "publication":
-            return Publication(message.publication.channel, message.publication.message)
-        case "functions_request":
-            request = message.functions_request
-            return FunctionsRequest(_number(request.number, "number"), _functions_command(request.words))
-        case "functions_reply":
-            return FunctionsReply(
-                _number(message.functions_reply.number, "number"), message.functions_reply.reply
-            )
-        case "functions_change":
-            change = message.functions_change
-            number = _number(change.number, "number")
-            return FunctionsChange(_term(change.term), number, _functions_command(change.words))
-        case "functions_changed":
-            changed = message.functions_changed
-            return FunctionsChanged(_term(changed.term), _number(changed.number, "number"), changed.error)
         case "access_record":
             return _access_record(message.access_record.data)
         case "members_record":
@@ -337,8 +270,22 @@ def _message(message: pb.Message) -> PeerMessage:
                 return slots_codec.decode(message)
             except ValueError as error:
                 raise ProtocolError(str(error)) from None
+        case str(name) if name in _FLAT:
+            body = getattr(message, name)
+            return _FLAT[name](**{key: _checked(key, getattr(body, key)) for key in _field_names(body)})
         case _:  # nothing set, or a body that a newer version has
             raise ProtocolError("a message without a known body")
+
+
+def _field_names(body: Any) -> list[str]:
+    return list(body.DESCRIPTOR.fields_by_name)
+
+
+def _checked(name: str, value: Any) -> Any:
+    """A field of a flat message."""
+    if name == "words":
+        return _functions_command(value)
+    return _number(value, name) if isinstance(value, int) else value
 
 
 def _append_entries(body: pb.AppendEntries) -> AppendEntries:

@@ -1,5 +1,7 @@
 """Dataclasses to protobuf and back, and what a peer may not send."""
 
+from dataclasses import fields
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,6 +21,7 @@ from azimuth.cluster.raft.messages import (
     VoteResponse,
 )
 from azimuth.cluster.runtime.codec import (
+    _FLAT,
     NUMBER_MAX,
     Hello,
     ProtocolError,
@@ -141,6 +144,12 @@ def test_a_frame_larger_than_a_short_varint_comes_back() -> None:
         entry = Entry(Index(1), Term(1), EntryKind.EFFECTS, bytes(size))
         sent = AppendEntries(Term(1), Index(0), Term(0), (entry,), Index(0), 1)
         assert decode_frame(encode_frame(1, 1, [encode_message(sent)])).messages == [sent]
+
+
+@pytest.mark.parametrize("name", _FLAT)
+def test_a_flat_message_has_the_fields_of_its_protobuf(name: str) -> None:
+    theirs = getattr(pb.Message(), name).DESCRIPTOR.fields_by_name
+    assert {field.name for field in fields(_FLAT[name])} == set(theirs)
 
 
 def test_hello_comes_back() -> None:
