@@ -45,11 +45,11 @@ class Worker:
         except BrokenPipeError:
             raise self._ended() from None
 
-    def finish(self) -> list[Summary]:
+    def finish(self) -> Summary:
         """Wait for the answer. AzimuthError if the process has ended instead."""
         assert self.process.stdout is not None
         try:
-            answer: list[Summary] = pickle.load(self.process.stdout)
+            answer: Summary = pickle.load(self.process.stdout)
         except (EOFError, pickle.UnpicklingError):
             raise self._ended() from None
         self.task = None
@@ -58,12 +58,12 @@ class Worker:
     def _ended(self) -> AzimuthError:
         code = self.process.wait()
         how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
-        seeds = " ".join(map(str, self.task.seeds)) if self.task is not None else "none"
-        return AzimuthError(f"the process that ran seed {seeds} {how} (AZIMUTH_DEBUG=1 shows why)")
+        seed = self.task[0] if self.task is not None else "none"
+        return AzimuthError(f"the process that ran seed {seed} {how} (AZIMUTH_DEBUG=1 shows why)")
 
 
 class Pool:
-    """`with Pool(jobs) as pool: for task, summaries in pool.run(tasks): …`"""
+    """`with Pool(jobs) as pool: for summary in pool.run(tasks): …`"""
 
     def __init__(self, jobs: int, *, hash_seed: int | None = None, compiled: Path | None = None) -> None:
         """`compiled`: from `azimuth.cluster.runtime.compiled.find`; None: plain Python."""
@@ -76,9 +76,6 @@ class Pool:
         return self
 
     def __exit__(self, *error: Any) -> None:
-        self.close()
-
-    def close(self) -> None:
         """End all workers, whatever they are doing."""
         for worker in self._workers:
             worker.process.kill()
@@ -92,8 +89,8 @@ class Pool:
                     pass  # what it was told last was still in our buffer
         self._workers.clear()
 
-    def run(self, tasks: Iterable[Task]) -> Iterator[tuple[Task, list[Summary]]]:
-        """Each task with its answer, as they come; with one job in the order of the tasks. The next task is
+    def run(self, tasks: Iterable[Task]) -> Iterator[Summary]:
+        """The answers, as they come; with one job in the order of the tasks. The next task is
         under way before an answer is handed out."""
         waiting = iter(tasks)
         with selectors.DefaultSelector() as selector:
@@ -107,14 +104,7 @@ class Pool:
                     break
             while any(worker.task is not None for worker in self._workers):
                 for key, _ in selector.select():
-                    yield self._turn(key.data, waiting)
-
-    def _turn(self, worker: Worker, waiting: Iterator[Task]) -> tuple[Task, list[Summary]]:
-        """Take its answer, give it the next task."""
-        task = worker.task
-        summaries = worker.finish()
-        assert task is not None
-        following = next(waiting, None)
-        if following is not None:
-            worker.begin(following)
-        return task, summaries
+                    summary = key.data.finish()
+                    if (following := next(waiting, None)) is not None:
+                        key.data.begin(following)
+                    yield summary

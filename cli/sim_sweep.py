@@ -162,22 +162,20 @@ def sweeping(
 ) -> "Generator[Summary]":
     """Run all of them in worker processes, under a progress bar; none is left when the loop ends."""
     from azimuth.cli.sim_pool import Pool
-    from azimuth.cli.sim_worker import Task
     from azimuth.cluster.runtime import compiled as builds
 
     compiled = builds.find()
-    tasks = (Task((seed,), subject, scenario) for seed in seeds)
+    tasks = ((seed, subject, scenario) for seed in seeds)
     before_s = ended_workers_cpu_s()
     try:
         with Pool(min(jobs, len(seeds)), compiled=compiled) as pool, sweep_progress(tally) as show:
-            for task, summaries in pool.run(tasks):
-                if compiled is not None and not all(summary.ok for summary in summaries):
+            for summary in pool.run(tasks):
+                if compiled is not None and not summary.ok:
                     with Pool(1) as plain:  # what counts is what the sources do
-                        [(_, summaries)] = plain.run([task])
-                for summary in summaries:
-                    tally.add(summary)
-                    show(summary)
-                    yield summary
+                        [summary] = plain.run([(summary.seed, subject, scenario)])
+                tally.add(summary)
+                show(summary)
+                yield summary
     finally:
         tally.cpu_s = ended_workers_cpu_s() - before_s
 
@@ -338,11 +336,10 @@ def comparing(
 ) -> "Iterator[list[dict[str, Any]]]":
     """For each seed how its two runs differ; an empty list if they don't."""
     from azimuth.cli.sim_pool import Pool
-    from azimuth.cli.sim_worker import Task
 
-    tasks = [Task((seed,), subject, scenario) for seed in seeds]
+    tasks = [(seed, subject, scenario) for seed in seeds]
     with Pool(1, hash_seed=1, compiled=compiled) as one, Pool(1, hash_seed=2) as two:
-        for (_, [first]), (_, [second]) in zip(one.run(tasks), two.run(tasks), strict=True):
+        for first, second in zip(one.run(tasks), two.run(tasks), strict=True):
             yield [] if first == second else [difference(first, second)]
 
 

@@ -8,24 +8,14 @@ import os
 import pickle
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from azimuth.cluster.sim.scenario import Scenario
-from azimuth.cluster.sim.sweep import Summary, run_chunk
+from azimuth.cluster.sim.sweep import Summary, run_summarized
+
+Task = tuple[int, str, Scenario | None]  # seed, subject, scenario
 
 
-@dataclass(frozen=True, slots=True)
-class Task:
-    seeds: tuple[int, ...]
-    subject: str = "azimuth"
-    scenario: Scenario | None = None
-
-
-def run_task(task: Task) -> list[Summary]:
-    return run_chunk(task.seeds, subject=task.subject, scenario=task.scenario)
-
-
-def main(answer: Callable[[Task], list[Summary]] = run_task) -> None:
+def main(answer: Callable[[int, str, Scenario | None], Summary] = run_summarized) -> None:
     answers = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # whatever a library prints is no answer
     # A run makes millions of short-lived objects, all of which die with it: looking for cycles meanwhile took
@@ -37,16 +27,13 @@ def main(answer: Callable[[Task], list[Summary]] = run_task) -> None:
             task = pickle.load(sys.stdin.buffer)
         except EOFError:
             return
-        answers.write(pickle.dumps(answer(task)))
+        answers.write(pickle.dumps(answer(*task)))
         answers.flush()
         gc.collect()
 
 
 if __name__ == "__main__":
-    # Pickle names classes by module: this one must have the same name on both sides.
-    from azimuth.cli import sim_worker
-
     try:
-        sim_worker.main()
+        main()
     except BrokenPipeError:
         pass  # the parent is gone

@@ -1,6 +1,6 @@
-"""Parses lists of seeds, runs them one after another, and summarizes each result.
+"""Parses lists of seeds, runs them, and summarizes each result.
 
-The caller hands out chunks of seeds to worker processes, which call `run_chunk`, and gathers `Summary`
+The caller hands out seeds to worker processes, which call `run_summarized`, and gathers `Summary`
 objects. The processes, the progress bar and every wall clock are the caller's (`cli/sim_pool.py`).
 
 A run of which the *simulator* breaks is a failing seed too (`SIMULATOR_ERROR`): it must neither end a sweep
@@ -94,17 +94,12 @@ def run_config(config: SimConfig, *, subject: str = "azimuth", sink: Sink | None
     return Simulation(config, subject=make_subject(subject), sink=sink).run()
 
 
-def run_chunk(
-    seeds: Sequence[int], *, subject: str = "azimuth", scenario: Scenario | None = None
-) -> list[Summary]:
-    """What a worker process does: run these seeds, in this order."""
-    found = []
-    for seed in seeds:
-        try:
-            found.append(summarize(run_seed(seed, subject=subject, scenario=scenario)))
-        except Exception as error:
-            found.append(crashed(seed, subject, error))
-    return found
+def run_summarized(seed: int, subject: str = "azimuth", scenario: Scenario | None = None) -> Summary:
+    """What a worker process does."""
+    try:
+        return summarize(run_seed(seed, subject=subject, scenario=scenario))
+    except Exception as error:
+        return crashed(seed, subject, error)
 
 
 def summarize(outcome: Outcome) -> Summary:

@@ -15,11 +15,7 @@ from azimuth.cluster.sim.history import LOST_WRITE, Violation
 from azimuth.cluster.sim.sweep import Summary
 
 
-def answer(task: sim_worker.Task) -> list[Summary]:
-    return [one(seed, task.subject) for seed in task.seeds]
-
-
-def one(seed: int, subject: str) -> Summary:
+def answer(seed: int, subject: str, scenario: object) -> Summary:
     if seed == 666:
         os.kill(os.getpid(), signal.SIGKILL)
     if seed % 1000 == 999:

@@ -1,11 +1,10 @@
-"""Several subjects in one run: rows to compare, and runs that go on where Azimuth's would end."""
+"""Several subjects in one run: outcomes to compare, and runs that go on where Azimuth's would end."""
 
 from dataclasses import replace
 
 import pytest
 
 from azimuth.cluster.sim import swarm
-from azimuth.cluster.sim.compare import compare, rows
 from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.drills import DRILLS, LINE_TITLES, DrillResult, drill_config, run_drill
 from azimuth.cluster.sim.environment import BUG
@@ -14,6 +13,7 @@ from azimuth.cluster.sim.scenario_reader import parse_scenario
 from azimuth.cluster.sim.simulation import Broken, Simulation
 from azimuth.cluster.sim.subjects.asynchronous import AsyncSubject
 from azimuth.cluster.sim.subjects.registry import SUBJECTS
+from azimuth.cluster.sim.sweep import run_config, run_seed
 from azimuth.cluster.types import ShardId
 
 SMALL = SimConfig(
@@ -41,14 +41,13 @@ keys = 3
 """
 
 
-def test_one_row_a_subject_in_the_order_asked_for() -> None:
-    outcomes = compare(SMALL, ("async", "azimuth"))
-    lossy, ours = rows(outcomes)
+def test_the_same_faults_cost_async_writes_and_azimuth_time() -> None:
+    lossy, ours = (run_config(SMALL, subject=subject) for subject in ("async", "azimuth"))
     assert (lossy.subject, ours.subject) == ("async", "azimuth")
-    assert lossy.lost == lossy.violations[LOST_WRITE] >= 1
-    assert ours.lost == 0 and ours.violations == {}
-    assert min(lossy.acknowledged, ours.acknowledged) > 30
-    assert ours.unavailable_s > 0
+    assert lossy.lost == sum(violation.kind == LOST_WRITE for violation in lossy.violations) >= 1
+    assert ours.lost == 0 and ours.violations == []
+    assert min(lossy.acked, ours.acked) > 30
+    assert ours.unavailable_ms > 0
 
 
 def test_time_without_requests_is_not_unavailable() -> None:
@@ -61,7 +60,7 @@ def test_time_without_requests_is_not_unavailable() -> None:
 
 def test_a_scenario_is_compared_under_a_seed() -> None:
     scenario = parse_scenario(SCENARIO, "quiet.toml")
-    found = rows(compare(scenario, scenario.subjects, seed=3))
+    found = [run_seed(3, subject=subject, scenario=scenario) for subject in scenario.subjects]
     assert [(row.subject, row.seed, row.lost) for row in found] == [("azimuth", 3, 0), ("async", 3, 0)]
 
 
@@ -70,7 +69,7 @@ def test_every_subject_is_made_under_its_own_name() -> None:
     for name in ("azimuth", "async"):
         assert SUBJECTS[name]().name == name
     with pytest.raises(KeyError):
-        compare(SMALL, ("redis",))
+        run_config(SMALL, subject="redis")
 
 
 def test_a_violation_ends_azimuth_s_run_at_once_and_another_subject_s_goes_on() -> None:

@@ -12,7 +12,7 @@ from azimuth.cluster.sim.history import Violation
 from azimuth.cluster.sim.scenario import Subject
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.subjects.registry import SUBJECTS
-from azimuth.cluster.sim.sweep import SIMULATOR_ERROR, parse_seeds, run_chunk
+from azimuth.cluster.sim.sweep import SIMULATOR_ERROR, parse_seeds, run_summarized
 
 
 def small_config(seed: int) -> SimConfig:
@@ -50,13 +50,13 @@ def test_nonsense_is_one_line(text: str) -> None:
     assert str(caught.value).isprintable() and len(str(caught.value)) < 250
 
 
-def test_a_chunk_is_what_its_seeds_say_and_small_when_pickled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_summary_is_what_its_seed_says_and_small_when_pickled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(swarm, "draw_config", small_config)
-    first, second = run_chunk([3, 4])
+    first, second = map(run_summarized, [3, 4])
     assert [first.seed, second.seed] == [3, 4]
     assert first.ok and first.acked > 0 and first.ops >= first.acked
     assert first.trace_hash != second.trace_hash
-    assert run_chunk([3]) == [first]
+    assert run_summarized(3) == first
     assert pickle.loads(pickle.dumps(first)) == first
     assert len(pickle.dumps(first)) < 1_000
 
@@ -70,7 +70,7 @@ def test_where_the_simulator_breaks_the_seed_has_failed_and_the_sweep_goes_on(
         return small_config(seed)
 
     monkeypatch.setattr(swarm, "draw_config", draw)
-    good, bad, after = run_chunk([0, 1, 2])
+    good, bad, after = map(run_summarized, [0, 1, 2])
     assert good.ok and after.ok
     assert bad.violations == (Violation(SIMULATOR_ERROR, "", "RuntimeError: two lines"),)
 

@@ -62,25 +62,7 @@ from azimuth.cluster.sim.checkers.transactions import check_transactions
 from azimuth.cluster.sim.checkers.zones import check_register
 from azimuth.cluster.sim.history import NOT_LINEARIZABLE, Op, Violation, by_key, of_workload
 
-__all__ = [
-    "check_bank",
-    "check_broadcast",
-    "check_chain",
-    "check_counter",
-    "check_digests",
-    "check_geo",
-    "check_history",
-    "check_leaderboard",
-    "check_list",
-    "check_message",
-    "check_queue",
-    "check_register",
-    "check_session",
-    "check_set",
-    "check_small",
-    "check_stream",
-    "check_transactions",
-]
+__all__ = ["check_digests", "check_history"]
 
 CHECKERS: dict[str, Callable[[str, Sequence[Op]], list[Violation]]] = {
     "register": check_register,
