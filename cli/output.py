@@ -7,6 +7,7 @@ from contextlib import contextmanager
 import click
 from rich.console import Console
 from rich.markup import escape
+from rich.table import Table
 
 from azimuth.cluster.control.progress import Part
 
@@ -21,6 +22,13 @@ def make_console() -> Console:
     """Standard output; wide enough for every table when it is not a terminal."""
     console = Console()
     return console if console.is_terminal else Console(width=PIPED_COLUMNS)
+
+
+def two_columns() -> Table:
+    table = Table(box=None, show_header=False, padding=(0, 2, 0, 0))
+    table.add_column(style="dim", no_wrap=True)
+    table.add_column()
+    return table
 
 
 @contextmanager

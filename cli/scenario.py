@@ -20,9 +20,9 @@ from rich.table import Table
 from rich.text import Text
 
 from azimuth.cli.options import json_option
-from azimuth.cli.output import make_console, print_json
+from azimuth.cli.output import make_console, print_json, two_columns
 from azimuth.cluster.errors import ConfigError, one_line, shown
-from azimuth.cluster.sim.scenario import ACTIONS, Expect, Scenario, Step, runs_live, times_of, where_of
+from azimuth.cluster.sim.scenario import ACTIONS, Expect, Scenario, Step, times_of
 from azimuth.cluster.sim.scenario_reader import parse_scenario
 from azimuth.cluster.strict_toml import read_file
 
@@ -30,6 +30,7 @@ BESIDE_PACKAGE: Final = Path(__file__).resolve().parent.parent / "scenarios"
 FILE_BYTES_MAX: Final = 64 << 10  # the longest of ours has 4 kB
 BAR_CELLS: Final = 36
 EXIT_FAILED: Final = 1
+RUNS_ON: Final = "simulator, processes"  # every action is possible on both
 
 
 # -- files -------------------------------------------------------------------------------------------------
@@ -191,10 +192,6 @@ def counted(number: int, thing: str) -> str:
     return f"{number} {thing}" if number == 1 else f"{number} {thing}s"
 
 
-def runs_on(scenario: Scenario) -> str:
-    return "simulator, processes" if runs_live(scenario) else "simulator"
-
-
 def in_short(scenario: Scenario) -> str:
     steps, workloads = len(scenario.steps), len(scenario.workloads)
     return f"{seconds(scenario.duration_ms)}, {counted(steps, 'step')}, {counted(workloads, 'workload')}"
@@ -207,7 +204,7 @@ def summary(path: Path, scenario: Scenario) -> dict[str, Any]:
         "title": scenario.title,
         "duration_ms": scenario.duration_ms,
         "steps": len(scenario.steps),
-        "runs_live": runs_live(scenario),
+        "runs_live": True,
         "subjects": list(scenario.subjects),
     }
 
@@ -223,7 +220,7 @@ def list_table(scenarios: Sequence[Scenario]) -> Table:
     table.add_column("steps", justify="right", no_wrap=True)
     table.add_column("can run on", no_wrap=True)
     for each in scenarios:
-        row = (each.name, Text(each.title), seconds(each.duration_ms), str(len(each.steps)), runs_on(each))
+        row = (each.name, Text(each.title), seconds(each.duration_ms), str(len(each.steps)), RUNS_ON)
         table.add_row(*row)
     return table
 
@@ -247,9 +244,7 @@ def scenario_view(scenario: Scenario) -> RenderableType:
 def facts(scenario: Scenario) -> Table:
     cluster, raft = scenario.cluster, scenario.raft
     nodes = len(cluster.topology().shards[0].nodes)
-    table = Table(box=None, show_header=False, padding=(0, 2, 0, 0))
-    table.add_column(style="dim", no_wrap=True)
-    table.add_column()
+    table = two_columns()
     table.add_row(
         "cluster",
         f"{counted(cluster.shards, 'shard')} of {counted(nodes, 'node')} over {', '.join(cluster.azs)}; "
@@ -264,7 +259,7 @@ def facts(scenario: Scenario) -> Table:
     clients = sum(each.clients for each in scenario.workloads)
     table.add_row("workloads", f"{', '.join(loads)}; {counted(clients, 'client')}")
     table.add_row("subjects", ", ".join(scenario.subjects))
-    table.add_row("can run on", runs_on(scenario))
+    table.add_row("can run on", RUNS_ON)
     return table
 
 
@@ -278,8 +273,6 @@ def timeline(scenario: Scenario) -> Table:
     table.add_column("what")
     for step in scenario.steps:
         text = Text.assemble((step.action, "bold"), f" {doing(step)}".rstrip())
-        if where_of(step) == "sim":
-            text.append("  simulator only", "dim")
         table.add_row(str(step.line), begins(step), bar(scenario, step), text)
     return table
 
@@ -325,9 +318,7 @@ def bar(scenario: Scenario, step: Step) -> str:
 
 
 def expectations(scenario: Scenario) -> Table:
-    table = Table(box=None, show_header=False, padding=(0, 2, 0, 0))
-    table.add_column(style="dim", no_wrap=True)
-    table.add_column()
+    table = two_columns()
     table.add_row("expected", ", ".join(expected(scenario.expect)))
     for each in scenario.expect.subjects:
         counts = ((each.lost_min, "lost write"), (each.stale_reads_min, "stale read"))

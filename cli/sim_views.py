@@ -7,6 +7,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from azimuth.cli.output import two_columns
 from azimuth.cluster.errors import one_line
 from azimuth.cluster.sim.config import SimConfig
 from azimuth.cluster.sim.history import NEVER_US, Op, Violation
@@ -30,13 +31,6 @@ def config_view(title: str, config: SimConfig) -> RenderableType:
             value = ", ".join(f"{key} {each}" for key, each in value.items()) or "none"
         facts.add_row(name.replace("_", " "), Text(str(value)))
     return Group(Text(title, "bold"), facts)
-
-
-def two_columns() -> Table:
-    table = Table(box=None, show_header=False, padding=(0, 2, 0, 0))
-    table.add_column(style="dim", no_wrap=True)
-    table.add_column()
-    return table
 
 
 def faults_view(faults: Sequence[tuple[int, str]]) -> RenderableType:

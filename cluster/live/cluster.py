@@ -44,7 +44,7 @@ from azimuth.cluster.runtime.markers import NEW_NAME
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.processes import ProcessRef, identify, kill_families, send_signal
 from azimuth.cluster.runtime.valkey_binary import check_engine, find_engine
-from azimuth.cluster.sim.scenario import Action, Scenario, Step, where_of
+from azimuth.cluster.sim.scenario import Action, Scenario, Step
 from azimuth.cluster.types import NodeId, ShardId
 
 Undo = Callable[[], None]
@@ -110,7 +110,7 @@ def why_not(step: Step, *, durability: Durability, netns: bool) -> str | None:
     """Why a step cannot be done to real processes in this way; None if it can."""
     if durability == "async" and step.action in NOT_ASYNC:
         return "disk and clock faults cannot be injected into stock Valkey without persistence"
-    if where_of(step) == "netns" and not netns:
+    if step.options.clients and not netns:
         return "clients can only be cut off with --netns"
     if netns and step.action in ("slow", "lossy"):
         return "is not possible with network namespaces; leave --netns out"

@@ -1,8 +1,8 @@
 """Scenarios: a cluster, workloads, faults and expectations as data, and the words that they may use.
 
-One TOML file, one `Scenario`. It runs in the simulator and, where its faults allow it (`runs_live`), on real
-processes. It computes nothing: the tables below are its whole language, they are what `scenario_reader`
-checks a file against, and the reference in docs/scenarios.md is printed from them.
+One TOML file, one `Scenario`. It runs in the simulator and on real processes. It computes nothing: the tables
+below are its whole language, they are what `scenario_reader` checks a file against, and the reference in
+docs/scenarios.md is printed from them.
 
 Every runner of a scenario guarantees:
 
@@ -55,7 +55,6 @@ WorkloadKind = Literal[
 ]
 Condition = Literal["serving", "caught_up", "primary_moved", "previous_done"]
 Subject = Literal["azimuth", "async", "pysyncobj"]
-Where = Literal["both", "sim", "netns"]  # netns: live only with a network namespace for each AZ
 Direction = Literal["both", "in", "out"]
 TargetKind = Literal[
     "az",
@@ -311,7 +310,7 @@ class OptionSpec:
     least: int = 0  # of an int
     most: int = 0
     words: tuple[str, ...] = ()  # of a str
-    where: Where = "both"  # other than its default
+    needs_netns: bool = False  # on real processes, unless it has its default
     attribute: str = ""  # of Options, if it is not the key
 
 
@@ -319,7 +318,6 @@ class OptionSpec:
 class ActionSpec:
     text: str
     targets: frozenset[TargetKind]
-    where: Where
     undo: str | None = None  # what for_ms does in the end; None: it is not allowed
     options: Mapping[str, OptionSpec] = field(default_factory=dict)
     target_required: bool = True
@@ -335,26 +333,23 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
     "kill": ActionSpec(
         "SIGKILL nodes with their engines, all at once",
         NODES,
-        "both",
         undo="start",
         options={
             "lose_unsynced": OptionSpec(bool, "bytes not yet fsynced are lost, too", False),
         },
     ),
-    "power_cut": ActionSpec("`kill` with `lose_unsynced`", NODES, "both", undo="start"),
-    "start": ActionSpec("start dead nodes on their old disks", NODES, "both"),
+    "power_cut": ActionSpec("`kill` with `lose_unsynced`", NODES, undo="start"),
+    "start": ActionSpec("start dead nodes on their old disks", NODES),
     "restart": ActionSpec(
         "`kill`, and `start` after `down_ms`",
         NODES,
-        "both",
         options={"down_ms": _ms("how long the nodes stay down", 500)},
     ),
-    "pause": ActionSpec("SIGSTOP: the nodes freeze with all connections open", NODES, "both", undo="resume"),
-    "resume": ActionSpec("SIGCONT what is paused", NODES, "both"),
+    "pause": ActionSpec("SIGSTOP: the nodes freeze with all connections open", NODES, undo="resume"),
+    "resume": ActionSpec("SIGCONT what is paused", NODES),
     "isolate": ActionSpec(
         "cut all links between the target and the other nodes",
         NODES - {"all"},
-        "both",
         undo="mend these links",
         options={
             "direction": OptionSpec(
@@ -363,13 +358,12 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
                 "both",
                 words=get_args(Direction),
             ),
-            "clients": OptionSpec(bool, "clients do not reach it either", False, where="netns"),
+            "clients": OptionSpec(bool, "clients do not reach it either", False, needs_netns=True),
         },
     ),
     "cut": ActionSpec(
         "drop all messages `from` some nodes `to` others; the opposite direction still works",
         frozenset(),
-        "both",
         undo="mend these links",
         options={
             "from": OptionSpec(Target, "whose messages are lost", attribute="link_from"),
@@ -380,14 +374,12 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
     "slow": ActionSpec(
         "delay every message between nodes that leaves or reaches the target",
         NODES,
-        "both",
         undo="full speed again",
         options={"delay_ms": _ms("the extra delay in each direction")},
     ),
     "lossy": ActionSpec(
         "lose or duplicate some of the messages between nodes that leave or reach the target",
         NODES,
-        "both",
         undo="mend these links",
         options={
             "drop_percent": OptionSpec(int, "how many are lost", 0, least=0, most=100),
@@ -397,27 +389,23 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
     "heal": ActionSpec(
         "end `isolate`, `cut`, `slow` and `lossy`: on every link, or on those of the target",
         NODES,
-        "both",
         target_required=False,
     ),
-    "disk_full": ActionSpec("nothing more fits on the disk (ENOSPC)", NODES, "both", undo="disk_heal"),
+    "disk_full": ActionSpec("nothing more fits on the disk (ENOSPC)", NODES, undo="disk_heal"),
     "disk_stall": ActionSpec(
         "the disk stalls: no fsync returns during this time",
         NODES,
-        "both",
         options={"stall_ms": _ms("for how long")},
     ),
-    "disk_heal": ActionSpec("end `disk_full`, and end `disk_stall` early", NODES, "both"),
+    "disk_heal": ActionSpec("end `disk_full`, and end `disk_stall` early", NODES),
     "clock_jump": ActionSpec(
         "the clock jumps ahead",
         NODES,
-        "both",
         options={"jump_ms": _ms("how far", most=3_600_000)},
     ),
     "clock_drift": ActionSpec(
         "the clock runs faster or slower from now on",
         NODES,
-        "both",
         undo="true time again",
         options={
             "percent": OptionSpec(
@@ -429,32 +417,28 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
             )
         },
     ),
-    "engine_kill": ActionSpec("SIGKILL only the engine; its node rebuilds it", NODES, "both"),
-    "engine_hang": ActionSpec("the engine stops answering", NODES, "both", undo="resume the engine"),
+    "engine_kill": ActionSpec("SIGKILL only the engine; its node rebuilds it", NODES),
+    "engine_hang": ActionSpec("the engine stops answering", NODES, undo="resume the engine"),
     "transfer": ActionSpec(
-        "planned failover: the primary hands the shard to a replica", frozenset({"shard"}), "both"
+        "planned failover: the primary hands the shard to a replica", frozenset({"shard"})
     ),
     "empty": ActionSpec(
         "scale in: all slots of the shard move to the others",
         frozenset({"shard"}),
-        "both",
         undo="scale out: they come back",
     ),
     "drain": ActionSpec(
         "maintenance: primaries leave the zone, then its nodes stop",
         frozenset({"az", "random_az", "each_az", "primary_az"}),
-        "both",
         undo="its nodes start, and it gets its share of primaries",
     ),
     "upgrade": ActionSpec(
         "restart one node at a time, primaries last; in the simulator with a newer engine",
         frozenset({"all"}),
-        "both",
     ),
     "replicas": ActionSpec(
         "replicas are added to the shard, or removed, until it has `count`",
         frozenset({"shard"}),
-        "both",
         options={"count": OptionSpec(int, "the new number of replicas", least=0, most=REPLICAS_MAX)},
     ),
 }
@@ -483,21 +467,7 @@ WORKLOADS: Final[Mapping[WorkloadKind, str]] = {
 }
 
 
-def runs_live(scenario: Scenario) -> bool:
-    """Whether each of its faults can be made on real processes, too."""
-    return all(where_of(step) != "sim" for step in scenario.steps)
-
-
 def times_of(step: Step, cluster: ClusterPart) -> int:
     """How often it is done in all."""
     each_az = step.target is not None and step.target.kind == "each_az"
     return len(cluster.azs) if each_az else step.repeat
-
-
-def where_of(step: Step) -> Where:
-    """Where this step can be carried out, its options considered."""
-    spec = ACTIONS[step.action]
-    for key, option in spec.options.items():
-        if option.where != "both" and getattr(step.options, option.attribute or key) != option.default:
-            return option.where
-    return spec.where

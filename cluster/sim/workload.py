@@ -101,9 +101,24 @@ class Workload:
         """Unique values that this reply acknowledges or shows."""
         return ()
 
-    def all_keys(self) -> list[tuple[ShardId, str]]:
+
+class WriteOrRead(Workload):
+    """Each operation writes one key or reads it, and in the end every key is read."""
+
+    def write(self, shard: ShardId, key: str) -> Request:
+        raise NotImplementedError  # each kind has its own
+
+    def read(self, shard: ShardId, key: str) -> Request:
+        """All that the key holds."""
+        return command(shard, "GET", key, None, "GET", key)
+
+    def draw(self) -> Request:
+        shard, key = self.pick()
+        return self.write(shard, key) if self.writes() else self.read(shard, key)
+
+    def final_reads(self) -> list[Request]:
         return [
-            (shard, f"{{{self.stage.tags[shard]}}}{self.kind}{number}")
+            self.read(shard, f"{{{self.stage.tags[shard]}}}{self.kind}{number}")
             for shard in self.shards
             for number in range(self.keys)
         ]

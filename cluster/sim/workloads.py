@@ -15,7 +15,16 @@ from typing import Any
 from azimuth.cluster.shard.slots import key_slot
 from azimuth.cluster.sim.history import Op
 from azimuth.cluster.sim.model.scripts import NUMBERED
-from azimuth.cluster.sim.workload import Request, Stage, Workload, as_text, as_texts, as_whole, command
+from azimuth.cluster.sim.workload import (
+    Request,
+    Stage,
+    Workload,
+    WriteOrRead,
+    as_text,
+    as_texts,
+    as_whole,
+    command,
+)
 from azimuth.cluster.types import ShardId, Slot
 
 SMALL_OPS_PER_KEY = 60
@@ -29,22 +38,13 @@ MESSAGES = (b"message", b"smessage")  # how a push to a subscriber begins
 CITY = (2.35, 48.86)  # longitude and latitude of its middle
 
 
-class Register(Workload):
+class Register(WriteOrRead):
     kind = "register"
     write_percent = 45
 
-    def draw(self) -> Request:
-        shard, key = self.pick()
-        if self.writes():
-            value = self.stage.unique()
-            return command(shard, "SET", key, value, "SET", key, value)
-        return self._get(shard, key)
-
-    def _get(self, shard: ShardId, key: str) -> Request:
-        return command(shard, "GET", key, None, "GET", key)
-
-    def final_reads(self) -> list[Request]:
-        return [self._get(shard, key) for shard, key in self.all_keys()]
+    def write(self, shard: ShardId, key: str) -> Request:
+        value = self.stage.unique()
+        return command(shard, "SET", key, value, "SET", key, value)
 
     def understand(self, op: Op, reply: object) -> object:
         return as_text(reply) if op.command == "GET" else None
@@ -55,21 +55,15 @@ class Register(Workload):
         return (reply.decode(),) if isinstance(reply, bytes) else ()
 
 
-class List(Workload):
+class List(WriteOrRead):
     kind = "list"
 
-    def draw(self) -> Request:
-        shard, key = self.pick()
-        if self.writes():
-            value = self.stage.unique()
-            return command(shard, "RPUSH", key, value, "RPUSH", key, value)
-        return self._read(shard, key)
+    def write(self, shard: ShardId, key: str) -> Request:
+        value = self.stage.unique()
+        return command(shard, "RPUSH", key, value, "RPUSH", key, value)
 
-    def _read(self, shard: ShardId, key: str) -> Request:
+    def read(self, shard: ShardId, key: str) -> Request:
         return command(shard, "LRANGE", key, None, "LRANGE", key, "0", "-1")
-
-    def final_reads(self) -> list[Request]:
-        return [self._read(shard, key) for shard, key in self.all_keys()]
 
     def understand(self, op: Op, reply: object) -> object:
         return as_texts(reply) if op.command == "LRANGE" else reply
@@ -78,17 +72,11 @@ class List(Workload):
         return (str(op.argument),) if op.command == "RPUSH" else as_texts(reply)[-3:]
 
 
-class Counter(Workload):
+class Counter(WriteOrRead):
     kind = "counter"
 
-    def draw(self) -> Request:
-        shard, key = self.pick()
-        if self.writes():
-            return command(shard, "INCR", key, None, "INCR", key)
-        return command(shard, "GET", key, None, "GET", key)
-
-    def final_reads(self) -> list[Request]:
-        return [command(shard, "GET", key, None, "GET", key) for shard, key in self.all_keys()]
+    def write(self, shard: ShardId, key: str) -> Request:
+        return command(shard, "INCR", key, None, "INCR", key)
 
     def understand(self, op: Op, reply: object) -> object:
         if op.command == "GET":
@@ -96,16 +84,13 @@ class Counter(Workload):
         return reply
 
 
-class Chain(Workload):
+class Chain(WriteOrRead):
     kind = "chain"
 
     def draw(self) -> Request:
         shard, key = self.pick()
         value = self.stage.unique()
         return command(shard, "SETGET", key, value, "SET", key, value, "GET")
-
-    def final_reads(self) -> list[Request]:
-        return [command(shard, "GET", key, None, "GET", key) for shard, key in self.all_keys()]
 
     def understand(self, op: Op, reply: object) -> object:
         return as_text(reply)
@@ -115,18 +100,15 @@ class Chain(Workload):
         return [*shown, reply.decode()] if isinstance(reply, bytes) else shown
 
 
-class Set(Workload):
+class Set(WriteOrRead):
     kind = "set"
 
-    def draw(self) -> Request:
-        shard, key = self.pick()
-        if self.writes():
-            value = self.stage.unique()
-            return command(shard, "SADD", key, value, "SADD", key, value)
-        return command(shard, "SMEMBERS", key, None, "SMEMBERS", key)
+    def write(self, shard: ShardId, key: str) -> Request:
+        value = self.stage.unique()
+        return command(shard, "SADD", key, value, "SADD", key, value)
 
-    def final_reads(self) -> list[Request]:
-        return [command(shard, "SMEMBERS", key, None, "SMEMBERS", key) for shard, key in self.all_keys()]
+    def read(self, shard: ShardId, key: str) -> Request:
+        return command(shard, "SMEMBERS", key, None, "SMEMBERS", key)
 
     def understand(self, op: Op, reply: object) -> object:
         return sorted(as_texts(reply)) if op.command == "SMEMBERS" else reply
@@ -193,15 +175,10 @@ class Small(Workload):
     def draw(self) -> Request:
         shard, key = self.pick()
         value = self.rng.choice(SMALL_VALUES)
-        match self.rng.choice(("SET", "GET", "GET", "SETNX", "DEL")):
-            case "SET":
-                return command(shard, "SET", key, value, "SET", key, value)
-            case "SETNX":
-                return command(shard, "SETNX", key, value, "SETNX", key, value)
-            case "DEL":
-                return command(shard, "DEL", key, None, "DEL", key)
-            case _:
-                return command(shard, "GET", key, None, "GET", key)
+        name = self.rng.choice(("SET", "GET", "GET", "SETNX", "DEL"))
+        if name in ("SET", "SETNX"):
+            return command(shard, name, key, value, name, key, value)
+        return command(shard, name, key, None, name, key)
 
     def understand(self, op: Op, reply: object) -> object:
         match op.command:
@@ -254,10 +231,7 @@ class Session(Register):
     kind = "session"
     write_percent = 35
 
-    def draw(self) -> Request:
-        shard, key = self.pick()
-        if not self.writes():
-            return self._get(shard, key)
+    def write(self, shard: ShardId, key: str) -> Request:
         value, ttl_ms = self.stage.unique(), self.rng.choice(SESSION_TTLS_MS)
         return command(shard, "SET", key, [value, ttl_ms], "SET", key, value, "PX", str(ttl_ms))
 
@@ -268,7 +242,7 @@ class Session(Register):
         return super().values_shown(op, reply)
 
 
-class Leaderboard(Workload):
+class Leaderboard(WriteOrRead):
     kind = "leaderboard"
 
     def draw(self) -> Request:
@@ -278,13 +252,10 @@ class Leaderboard(Workload):
             return command(shard, "ZINCRBY", key, player, "ZINCRBY", key, "1", player)
         if self.rng.random() < 0.5:
             return command(shard, "ZSCORE", key, player, "ZSCORE", key, player)
-        return self._all(shard, key)
+        return self.read(shard, key)
 
-    def _all(self, shard: ShardId, key: str) -> Request:
+    def read(self, shard: ShardId, key: str) -> Request:
         return command(shard, "ZRANGE", key, None, "ZRANGE", key, "0", "-1", "REV", "WITHSCORES")
-
-    def final_reads(self) -> list[Request]:
-        return [self._all(shard, key) for shard, key in self.all_keys()]
 
     def understand(self, op: Op, reply: object) -> object:
         if op.command == "ZRANGE":
@@ -295,7 +266,7 @@ class Leaderboard(Workload):
         return as_whole(reply)
 
 
-class Stream(Workload):
+class Stream(WriteOrRead):
     kind = "stream"
 
     def draw(self) -> Request:
@@ -306,13 +277,10 @@ class Stream(Workload):
         if self.rng.random() < 0.5:
             count = self.rng.randint(1, 20)
             return command(shard, "XREVRANGE", key, count, "XREVRANGE", key, "+", "-", "COUNT", str(count))
-        return self._all(shard, key)
+        return self.read(shard, key)
 
-    def _all(self, shard: ShardId, key: str) -> Request:
+    def read(self, shard: ShardId, key: str) -> Request:
         return command(shard, "XRANGE", key, None, "XRANGE", key, "-", "+")
-
-    def final_reads(self) -> list[Request]:
-        return [self._all(shard, key) for shard, key in self.all_keys()]
 
     def understand(self, op: Op, reply: object) -> object:
         if op.command == "XADD":
@@ -329,7 +297,7 @@ class Stream(Workload):
         return [fields[1].decode() for _, fields in newest]
 
 
-class Geo(Workload):
+class Geo(WriteOrRead):
     """Positions of people in a city."""
 
     kind = "geo"
@@ -349,15 +317,12 @@ class Geo(Workload):
             )
         if self.rng.random() < 0.5:
             return command(shard, "GEOPOS", key, newest, "GEOPOS", key, newest)
-        return self._all(shard, key)
+        return self.read(shard, key)
 
-    def _all(self, shard: ShardId, key: str) -> Request:
+    def read(self, shard: ShardId, key: str) -> Request:
         lon, lat = (f"{middle:f}" for middle in CITY)
         words = ("GEOSEARCH", key, "FROMLONLAT", lon, lat, "BYRADIUS", "50", "km", "WITHCOORD")
         return command(shard, "GEOSEARCH", key, None, *words)
-
-    def final_reads(self) -> list[Request]:
-        return [self._all(shard, key) for shard, key in self.all_keys()]
 
     def understand(self, op: Op, reply: object) -> object:
         if op.command == "GEOADD" or not isinstance(reply, list):
@@ -431,7 +396,7 @@ class Bank(Workload):
 # -- what needs a connection of its own, or a script -------------------------------------------------------
 
 
-class Queue(Workload):
+class Queue(WriteOrRead):
     """Workers that wait for jobs. As many are taken as are pushed, about."""
 
     kind = "queue"
@@ -444,8 +409,8 @@ class Queue(Workload):
             return command(shard, "PUSH", key, value, "RPUSH", key, value)
         return command(shard, "TAKE", key, None, "BLPOP", key, BLOCKS_S)
 
-    def final_reads(self) -> list[Request]:
-        return [command(shard, "REST", key, None, "LRANGE", key, "0", "-1") for shard, key in self.all_keys()]
+    def read(self, shard: ShardId, key: str) -> Request:
+        return command(shard, "REST", key, None, "LRANGE", key, "0", "-1")
 
     def understand(self, op: Op, reply: object) -> object:
         if op.command == "TAKE":
@@ -458,25 +423,16 @@ class Queue(Workload):
         return as_texts(reply)[1:] if op.command == "TAKE" else as_texts(reply)[-3:]
 
 
-class Script(Workload):
+class Script(List):
     """A script that numbers what it appends. A number that does not fit its place shows as a value that no
     client wrote: then one half of the script happened without the other."""
 
     kind = "script"
     write_percent = 50
 
-    def draw(self) -> Request:
-        shard, key = self.pick()
-        if self.writes():
-            value = self.stage.unique()
-            return command(shard, "RPUSH", key, value, "EVAL", NUMBERED, "2", f"{key}n", key, value)
-        return self._read(shard, key)
-
-    def _read(self, shard: ShardId, key: str) -> Request:
-        return command(shard, "LRANGE", key, None, "LRANGE", key, "0", "-1")
-
-    def final_reads(self) -> list[Request]:
-        return [self._read(shard, key) for shard, key in self.all_keys()]
+    def write(self, shard: ShardId, key: str) -> Request:
+        value = self.stage.unique()
+        return command(shard, "RPUSH", key, value, "EVAL", NUMBERED, "2", f"{key}n", key, value)
 
     def understand(self, op: Op, reply: object) -> object:
         if op.command != "LRANGE":

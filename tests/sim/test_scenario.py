@@ -25,9 +25,7 @@ from azimuth.cluster.sim.scenario import (
     TargetKind,
     Trigger,
     WorkloadKind,
-    runs_live,
     times_of,
-    where_of,
 )
 from azimuth.cluster.sim.scenario_reader import parse_scenario
 from azimuth.cluster.strict_toml import read_toml
@@ -113,14 +111,13 @@ def test_cutting_clients_off_needs_real_hosts() -> None:
         'at_ms = 1\naction = "isolate"\ntarget = "az-a"',
         'at_ms = 2\naction = "isolate"\ntarget = "az-a"\nclients = true',
     ).steps
-    assert (where_of(links), where_of(clients)) == ("both", "netns")
+    assert (links.options.clients, clients.options.clients) == (False, True)
 
 
 def test_each_az_is_done_once_for_each() -> None:
     scenario = with_steps('at_ms = 0\naction = "restart"\ntarget = "each_az"\nevery_ms = 1000')
     assert times_of(scenario.steps[0], scenario.cluster) == 3
     assert scenario.steps[0].lasts_ms == 500
-    assert runs_live(scenario)
 
 
 def test_expectations_have_defaults_that_forgive_nothing() -> None:

@@ -25,14 +25,12 @@ from azimuth.cluster.sim.scenario import (
     OptionSpec,
     Scenario,
     Target,
-    runs_live,
 )
 from azimuth.cluster.sim.scenario_reader import parse_scenario
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 REFERENCE = ROOT / "docs" / "scenarios.md"
 FOLDER = ROOT / "scenarios"
-WHERE = {"both": "both", "sim": "simulator", "netns": "on processes with `--netns`"}
 
 
 def block(text: str, name: str) -> str:
@@ -76,7 +74,7 @@ def option_text(key: str, spec: OptionSpec) -> str:
     else:
         default_text = str(spec.default).lower() if spec.kind is bool else f'"{spec.default}"'
         value = f"(`{default_text}` if not given)"
-    where = "" if spec.where == "both" else f"; {WHERE[spec.where]}"
+    where = "; on processes with `--netns`" if spec.needs_netns else ""
     return f"`{key}` {value}: {spec.text}{where}"
 
 
@@ -85,8 +83,8 @@ def actions_table() -> str:
     for name, spec in ACTIONS.items():
         options = "; ".join(option_text(key, option) for key, option in spec.options.items())
         undo = "–" if spec.undo is None else f"`{spec.undo}`" if spec.undo in ACTIONS else spec.undo
-        rows.append([f"`{name}`", spec.text, targets_text(spec), options or "–", undo, WHERE[spec.where]])
-    return table(["action", "what it does", "target", "options", "end of `for_ms`", "where"], rows)
+        rows.append([f"`{name}`", spec.text, targets_text(spec), options or "–", undo])
+    return table(["action", "what it does", "target", "options", "end of `for_ms`"], rows)
 
 
 def errors_text() -> str:
@@ -97,9 +95,8 @@ def files_table() -> str:
     rows = []
     for path in sorted(FOLDER.glob("*.toml")):
         scenario = parse_scenario(path.read_text(encoding="utf-8"), path.name)
-        where = "simulator, processes" if runs_live(scenario) else "simulator"
-        rows.append([f"[{scenario.name}]({path.name})", scenario.title, where])
-    return table(["scenario", "what happens", "can run on"], rows)
+        rows.append([f"[{scenario.name}]({path.name})", scenario.title])
+    return table(["scenario", "what happens"], rows)
 
 
 def workloads_table() -> str:
