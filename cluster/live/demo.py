@@ -18,9 +18,7 @@ go.
 Left out: it judges no order between clients and injects nothing but SIGKILL; the simulator does.
 """
 
-import json
 import secrets
-import subprocess
 import sys
 import time
 from collections import Counter
@@ -33,7 +31,7 @@ import redis
 
 from azimuth.cluster.az.topology import check_placement
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.launcher import Launcher, tail
+from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.up import (
     DEFAULT_SHARDS,
@@ -42,15 +40,18 @@ from azimuth.cluster.control.up import (
     up,
 )
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.live.client_processes import ClientProcesses
 from azimuth.cluster.live.demo_check import Final, Kind, Outcome, Verdict, check, longest_gaps_ms
 from azimuth.cluster.live.demo_client import connect
 from azimuth.cluster.live.demo_worker import read_history
+from azimuth.cluster.live.oplog import now_us
 from azimuth.cluster.live.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.processes import end_children, uninterrupted
+from azimuth.cluster.runtime.processes import uninterrupted
 from azimuth.cluster.types import Az, NodeId, ShardId
 
 WORKERS = 3
+ARGV = (sys.executable, "-P", "-m", "azimuth.cluster.live.demo_worker")
 CATCH_UP_TIMEOUT_S = 40.0
 READ_TIMEOUT_S = 40.0
 DIGEST_TIMEOUT_S = 30.0
@@ -128,60 +129,6 @@ class DemoResult:
         }
 
 
-class Workers:
-    """The writing processes. They end when their standard input closes, so they cannot outlive us."""
-
-    def __init__(self, jobs: Sequence[dict[str, Any]]) -> None:
-        self.histories = [Path(job["history"]) for job in jobs]
-        self._processes: list[subprocess.Popen[str]] = []
-        self._reports: list[dict[str, int]] = [{} for _ in jobs]
-        argv = [sys.executable, "-P", "-m", "azimuth.cluster.live.demo_worker"]
-        for job in jobs:
-            output = open(f"{job['history']}.progress", "w", encoding="utf-8")  # noqa: SIM115  # the child's; ours closes below
-            try:
-                # A separate session: only this process gets Ctrl-C, and then closes their input.
-                process = subprocess.Popen(
-                    argv, stdin=subprocess.PIPE, stdout=output, stderr=subprocess.STDOUT, text=True,
-                    start_new_session=True,
-                )  # fmt: skip
-            finally:
-                output.close()
-            self._processes.append(process)
-            assert process.stdin is not None
-            process.stdin.write(json.dumps(job) + "\n")
-            process.stdin.flush()
-
-    def totals(self) -> dict[str, int]:
-        """Acked, in doubt and refused so far. DemoFailed if a worker has ended."""
-        for index, history in enumerate(self.histories):
-            lines = tail(Path(f"{history}.progress"), 50)
-            if self._processes[index].poll() is not None:
-                raise DemoFailed(f"a writing process ended: {lines[-1] if lines else 'it printed nothing'}")
-            for line in reversed(lines):
-                try:
-                    self._reports[index] = json.loads(line)
-                    break
-                except ValueError:
-                    continue
-        return {name: sum(r.get(name, 0) for r in self._reports) for name in ("acked", "in_doubt", "refused")}
-
-    def stop(self) -> None:
-        """Let every operation under way finish and be recorded. DemoFailed if a worker did not end well."""
-        for process in self._processes:
-            assert process.stdin is not None
-            process.stdin.close()
-        for process in self._processes:
-            try:
-                code = process.wait(30)
-            except subprocess.TimeoutExpired:
-                raise DemoFailed("a writing process did not stop") from None
-            if code != 0:
-                raise DemoFailed(f"a writing process ended with code {code}")
-
-    def kill(self) -> None:
-        end_children(self._processes)
-
-
 class Demo:
     """One run. `view` changes while `run` goes on; everything is cleaned up when `run` returns or raises."""
 
@@ -200,7 +147,7 @@ class Demo:
         self._work = Path()
         self._launcher = Launcher(Path())
         self._admin: AdminClient | None = None
-        self._workers: Workers | None = None
+        self._workers = ClientProcesses()
         self._ran_before = False  # the given cluster ran already, and shall go on
         self._written_from_us = 0
         self._rate_from = (0.0, 0)
@@ -230,12 +177,10 @@ class Demo:
             az = self._next_az(killed)
             killed.append(az)
             catch_up_ms.append(self._lose_and_regain(az))
-        assert self._workers is not None
         stop_us = now_us()
-        self._workers.totals()
         self._workers.stop()
         self._say("writing stopped")
-        verdict, gaps_ms = self._judge(self._workers.histories, stop_us)
+        verdict, gaps_ms = self._judge(self._workers.logs, stop_us)
         digests, equal = self._compare_digests()
         return DemoResult(
             verdict=verdict,
@@ -337,17 +282,14 @@ class Demo:
                 # Each begins with another node, so that no one of them must be alive.
                 "addresses": addresses[worker:] + addresses[:worker],
                 "shards": {shard.id: [[r.first, r.last] for r in shard.slots] for shard in topology.shards},
-                "history": str(self._work / f"history-{worker}"),
+                "log": str(self._work / f"history-{worker}"),
                 "pause_ms": self.plan.pause_ms,
             }
             for worker in range(WORKERS)
         ]
-        self._workers = Workers(jobs)
-        deadline = time.monotonic() + 30 * slowness()
-        while self._workers.totals()["acked"] == 0:
-            if time.monotonic() > deadline:
-                raise DemoFailed("the writing processes got no write acknowledged in time")
-            time.sleep(POLL_S)
+        for job in jobs:
+            self._workers.begin(ARGV, job)
+        self._workers.wait_first_acks(30 * slowness())
         self._written_from_us = now_us()
         self._say(f"{WORKERS} processes with {WORKERS * len(topology.shards)} clients write")
 
@@ -360,7 +302,6 @@ class Demo:
             time.sleep(POLL_S)
 
     def _look_at_workers(self) -> None:
-        assert self._workers is not None
         totals = self._workers.totals()
         now, (then, acked_then) = time.monotonic(), self._rate_from
         if now - then > 1:
@@ -417,8 +358,7 @@ class Demo:
         self.view.azs = {**self.view.azs, az: state}
 
     def _clean_up(self) -> None:
-        if self._workers is not None:
-            self._workers.kill()
+        self._workers.kill()
         if self._admin is not None:
             self._admin.close()
         if self._given_directory is None or not self._launcher.exists():
@@ -427,10 +367,6 @@ class Demo:
             self._launcher.start(self._launcher.node_ids())  # what an interrupted demo has killed
         else:
             down(self._launcher)
-
-
-def now_us() -> int:
-    return time.monotonic_ns() // 1000
 
 
 def has_caught_up(answer: "admin_pb2.StatusReply | None", goals: dict[str, int]) -> bool:

@@ -2,7 +2,7 @@
 JSON on stdin.
 
 The job is one line: `{"run": "5d41", "worker": 0, "addresses": [[host, port], …], "shards": {"0001": [[0,
-5460]], …}, "history": FILE, "pause_ms": 4}`. It works until stdin closes, so it ends with its parent. Once a
+5460]], …}, "log": FILE, "pause_ms": 4}`. It works until stdin closes, so it ends with its parent. Once a
 second or so it prints a line `{"acked": n, "in_doubt": n, "refused": n}`.
 
 Each shard has its own thread and client, so a shard without a primary blocks no other shard and the write gap
@@ -21,6 +21,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import IO, Any, Protocol
 
@@ -52,10 +53,6 @@ def keys_of_shard(stem: str, ranges: Sequence[Sequence[int]]) -> Iterator[str]:
         number += 1
 
 
-def take(keys: Iterator[str], count: int) -> list[str]:
-    return [next(keys) for _ in range(count)]
-
-
 class Records(Protocol):
     def record(self, shard: str, op: Op, start_us: int, end_us: int) -> None: ...
 
@@ -70,20 +67,9 @@ class Recorder:
         self.totals = {Outcome.OK: 0, Outcome.REFUSED: 0, Outcome.IN_DOUBT: 0}
 
     def record(self, shard: str, op: Op, start_us: int, end_us: int) -> None:
-        row = (
-            shard,
-            op.kind,
-            op.key,
-            op.member,
-            op.value,
-            int(op.outcome),
-            op.reply,
-            op.read,
-            start_us,
-            end_us,
-        )
+        said = (op.kind, op.key, op.member, op.value, int(op.outcome), op.reply, op.read)
         with self._lock:
-            self._file.write(self._pack.pack(row))
+            self._file.write(self._pack.pack((shard, *said, start_us, end_us)))
             if not op.read:
                 self.totals[op.outcome] += 1
 
@@ -112,11 +98,11 @@ class ShardWriter(threading.Thread):
         stem = f"{job.get('stem', 'demo')}-{job['run']}"
         self._strings = keys_of_shard(f"{stem}:string:{me}", ranges)
         self._register = next(keys_of_shard(f"{stem}:register:{me}", ranges))
-        self._lists = take(keys_of_shard(f"{stem}:list", ranges), SHARED_KEYS)
+        self._lists = list(islice(keys_of_shard(f"{stem}:list", ranges), SHARED_KEYS))
         self._hash = next(keys_of_shard(f"{stem}:hash:{me}", ranges))
         self._zset = next(keys_of_shard(f"{stem}:zset", ranges))
         self._geo = next(keys_of_shard(f"{stem}:geo", ranges))
-        self._counters = take(keys_of_shard(f"{stem}:counter", ranges), SHARED_KEYS)
+        self._counters = list(islice(keys_of_shard(f"{stem}:counter", ranges), SHARED_KEYS))
 
     def run(self) -> None:
         client = self._connect()
@@ -207,7 +193,7 @@ class ShardWriter(threading.Thread):
 
 def work(job: dict[str, Any]) -> None:
     stop = threading.Event()
-    with open(job["history"], "wb") as file:
+    with open(job["log"], "wb") as file:
         recorder = Recorder(file)
         writers = [ShardWriter(job, shard, recorder, stop) for shard in sorted(job["shards"])]
         for writer in writers:

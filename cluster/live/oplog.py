@@ -142,18 +142,8 @@ def read_log(paths: Sequence[Path]) -> tuple[list[Op], dict[int, ShardId]]:
     return history, shards
 
 
-def read_history(paths: Sequence[Path]) -> list[Op]:
-    """The operations of all logs, as the checkers want them."""
-    return read_log(paths)[0]
-
-
-def shards_of(paths: Sequence[Path]) -> dict[int, ShardId]:
-    """The shard of each operation of `read_history`, by its number."""
-    return read_log(paths)[1]
-
-
 def answered_by(paths: Sequence[Path]) -> dict[int, str]:
-    """The "host:port" that answered each operation, where known, by its number in `read_history`."""
+    """The "host:port" that answered each operation, where known, by its number in `read_log`."""
     found: list[tuple[int, int, int, str]] = []
     for place, path in enumerate(paths):
         answers = {record[1]: record[5] for record in _records(path) if record[0] == END and record[5]}

@@ -20,7 +20,6 @@ Whatever ends a run, also Ctrl-C or SIGKILL, its processes, namespaces, mounts a
 import heapq
 import itertools
 import random
-import secrets
 import shutil
 import threading
 import time
@@ -35,9 +34,9 @@ from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.launcher import LaunchError
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.up import BASE_PORTS
-from azimuth.cluster.live.cluster import FaultTools, LiveCluster, Undo, fault_tools_for, shard_ranges
+from azimuth.cluster.live.cluster import FaultTools, LiveCluster, Undo, fault_tools_for
 from azimuth.cluster.live.demo import has_caught_up
-from azimuth.cluster.live.oplog import answered_by, read_log
+from azimuth.cluster.live.oplog import answered_by, now_us, read_log
 from azimuth.cluster.live.record import Record, StepDone
 from azimuth.cluster.live.temporary import TemporaryClusters
 from azimuth.cluster.live.workers import FINAL_TIMEOUT_S, Workers
@@ -59,10 +58,6 @@ DIGEST_TIMEOUT_S = 60.0
 RESTART_PAUSE_S = 1.0  # a supervisor does not start what ends at once again and again
 GOALS_US_MAX = 2_000_000  # an older look at what was committed counts no more
 LATE_US_MAX = 60_000_000  # how long a step is waited for: a busy machine takes its time
-
-
-def now_us() -> int:
-    return time.monotonic_ns() // 1000
 
 
 @dataclass(slots=True)
@@ -256,7 +251,7 @@ class LiveRun:
             self.scenario, work / "c", durability=self.durability, tools=self.tools, seed=self.seed,
             ports=self._ports,
         )  # fmt: skip
-        workers = Workers(work, cluster.client_argv)
+        workers = Workers(work, cluster)
         watch: StatusWatch | None = None
         try:
             for words in self.tools.words():
@@ -294,10 +289,8 @@ class LiveRun:
     # -- the phases ------------------------------------------------------------------------------------
 
     def _run_phases(self, cluster: LiveCluster, workers: Workers, watch: StatusWatch, record: Record) -> None:
-        scenario, topology = self.scenario, cluster.topology
-        run = secrets.token_hex(3)
-        ranges, addresses = shard_ranges(topology), cluster.addresses()
-        workers.start(scenario, run=run, seed=self.seed, addresses=addresses, shards=ranges, rate=self.rate)
+        scenario = self.scenario
+        workers.start(self.rate)
         self._set_phase("waiting for the clients")
         workers.wait_first_acks(FIRST_ACK_TIMEOUT_S * slowness())
         scene = LiveScene(cluster, watch, random.Random(f"live {scenario.name} {self.seed}"), record)
@@ -324,8 +317,7 @@ class LiveRun:
         self._count(workers)
         self._heal(cluster, scene, record)
         self._set_phase("reading everything back")
-        workers.final(scenario, run=run, seed=self.seed, addresses=addresses, shards=ranges)
-        if unread := workers.wait_final(FINAL_TIMEOUT_S * slowness()):
+        if unread := workers.read_back():
             text = f"{unread} keys could not be read back in {FINAL_TIMEOUT_S * slowness():.0f} s"
             record.violations.append(Violation(LIVENESS, "", text))
         record.history, record.shard_of = read_log(workers.logs)

@@ -1,22 +1,18 @@
-"""Distributes the clients of a live run over processes, and starts and stops these.
+"""Distributes the clients of a live run over processes.
 
 Half of the processes go through redis-py's cluster client, half through sockets of their own
-(`cluster/live/worker.py`). They end when their standard input closes, so they cannot outlive us.
+(`cluster/live/worker.py`).
 """
 
-import json
-import subprocess
 import sys
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from azimuth.cluster.control.launcher import tail
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.live.client_processes import STOP_TIMEOUT_S, ClientProcesses
+from azimuth.cluster.live.cluster import LiveCluster, shard_ranges
 from azimuth.cluster.live.worker import EXIT_UNREAD
-from azimuth.cluster.runtime.processes import end_children
 from azimuth.cluster.sim.scenario import Scenario, WorkloadKind
 from azimuth.cluster.types import ShardId
 
@@ -30,136 +26,57 @@ PROBE_KEYS = 2
 OP_TIMEOUT_MS = 3000
 FINAL_TIMEOUT_S = 60.0  # to read everything back
 FIRST_FINAL_CLIENT = 10_000  # clients that read everything back have numbers of their own
-STOP_TIMEOUT_S = 30.0
-POLL_S = 0.05
 ARGV = (sys.executable, "-P", "-m", "azimuth.cluster.live.worker")
 
 
-class WorkerFailed(AzimuthError):
-    """A client process ended, or would not."""
+class Workers(ClientProcesses):
+    """The clients of a scenario."""
 
+    good_ends = (0, EXIT_UNREAD)
 
-class Workers:
-    def __init__(self, directory: Path, argv: Callable[[Sequence[str]], list[str]] = list) -> None:
-        """`argv` makes the command line that starts a command where clients are."""
+    def __init__(self, directory: Path, cluster: LiveCluster) -> None:
+        super().__init__()
         self._directory = directory
-        self._argv = argv
-        self._processes: list[subprocess.Popen[str]] = []
-        self._outputs: list[Path] = []
-        self._reports: list[dict[str, int]] = []
-        self.logs: list[Path] = []
+        self._cluster = cluster
+        self._shards: dict[ShardId, list[list[int]]] = {}
+        self._addresses: list[tuple[str, int]] = []
 
-    def start(
-        self, scenario: Scenario, *, run: str, seed: int, addresses: Sequence[tuple[str, int]],
-        shards: Mapping[ShardId, Sequence[Sequence[int]]], rate: float,
-    ) -> None:  # fmt: skip
-        for number, clients in enumerate(share_out(scenario, shards, rate)):
+    def start(self, rate: float) -> None:
+        # Kept for reading back: keys are named after the slots that the shards have now.
+        self._shards, self._addresses = shard_ranges(self._cluster.topology), self._cluster.addresses()
+        for number, clients in enumerate(share_out(self._cluster.scenario, self._shards, rate)):
             if clients:
-                job = self._job(number, run, seed, addresses, shards, clients, "work")
-                self._begin(job)
+                self._begin(number, clients, "work")
 
-    def final(
-        self, scenario: Scenario, *, run: str, seed: int, addresses: Sequence[tuple[str, int]],
-        shards: Mapping[ShardId, Sequence[Sequence[int]]],
-    ) -> None:  # fmt: skip
-        """One process that reads everything back."""
+    def read_back(self) -> int:
+        """One process reads everything, and ends by itself. Returns how many keys it could not read."""
         keys = {PROBE_KIND: PROBE_KEYS}
-        for work in scenario.workloads:
-            keys[work.kind] = max(keys.get(work.kind, 0), keys_per_shard(work.keys, shards))
+        for work in self._cluster.scenario.workloads:
+            keys[work.kind] = max(keys.get(work.kind, 0), keys_per_shard(work.keys, self._shards))
         clients = [
             client(FIRST_FINAL_CLIENT + number, kind, 1.0, keys[kind])
             for number, kind in enumerate(sorted(keys))
         ]
-        self._begin(self._job(WORKERS, run, seed, addresses, shards, clients, "final"))
+        self._begin(WORKERS, clients, "final")
+        self._wait(FINAL_TIMEOUT_S * slowness() + STOP_TIMEOUT_S)
+        return self.totals()["unread"]
 
-    def _job(
-        self, number: int, run: str, seed: int, addresses: Sequence[tuple[str, int]],
-        shards: Mapping[ShardId, Sequence[Sequence[int]]], clients: Sequence[Mapping[str, Any]], mode: str,
-    ) -> dict[str, Any]:  # fmt: skip
+    def _begin(self, number: int, clients: list[dict[str, Any]], mode: str) -> None:
         # Each begins with another node, so that no one of them must be alive.
-        turned = [*addresses[number % len(addresses) :], *addresses[: number % len(addresses)]]
-        return {
+        first = number % len(self._addresses)
+        job = {
             "worker": number,
-            "run": run,
             "via": "cluster" if number % 2 else "raw",
-            "addresses": [list(address) for address in turned],
-            "shards": {shard: [list(r) for r in ranges] for shard, ranges in shards.items()},
-            "seed": seed,
-            "clients": list(clients),
+            "addresses": self._addresses[first:] + self._addresses[:first],
+            "shards": self._shards,
+            "seed": self._cluster.seed,
+            "clients": clients,
             "log": str(self._directory / f"ops-{number}"),
             "op_timeout_ms": round(OP_TIMEOUT_MS * slowness()),
             "final_timeout_s": FINAL_TIMEOUT_S * slowness(),
             "mode": mode,
         }
-
-    def _begin(self, job: Mapping[str, Any]) -> None:
-        output_path = Path(f"{job['log']}.progress")
-        with open(output_path, "w", encoding="utf-8") as output:
-            # A separate session: only this process gets Ctrl-C, and then closes their input.
-            process = subprocess.Popen(
-                self._argv(ARGV), stdin=subprocess.PIPE, stdout=output, stderr=subprocess.STDOUT, text=True,
-                start_new_session=True,
-            )  # fmt: skip
-        self._processes.append(process)
-        self._outputs.append(output_path)
-        self._reports.append({})
-        self.logs.append(Path(job["log"]))
-        assert process.stdin is not None
-        process.stdin.write(json.dumps(job) + "\n")
-        process.stdin.flush()
-
-    def _read_reports(self) -> None:
-        for index, path in enumerate(self._outputs):
-            for line in reversed(tail(path, 50)):
-                try:
-                    self._reports[index] = json.loads(line)
-                    break
-                except ValueError:
-                    continue
-
-    def totals(self) -> dict[str, int]:
-        """Acknowledged, failed and in doubt so far. WorkerFailed if one has ended in error."""
-        for index, process in enumerate(self._processes):
-            if process.poll() not in (None, 0, EXIT_UNREAD):
-                lines = tail(self._outputs[index], 1)
-                raise WorkerFailed(f"a client process ended: {lines[-1] if lines else 'it printed nothing'}")
-        self._read_reports()
-        names = ("acked", "failed", "in_doubt")
-        return {name: sum(report.get(name, 0) for report in self._reports) for name in names}
-
-    def wait_first_acks(self, timeout_s: float) -> None:
-        deadline = time.monotonic() + timeout_s
-        while True:
-            self.totals()
-            if all(report.get("acked", 0) > 0 for report in self._reports):
-                return
-            if time.monotonic() > deadline:
-                raise WorkerFailed(f"the clients got nothing acknowledged in {timeout_s:.0f} s")
-            time.sleep(POLL_S)
-
-    def stop(self) -> None:
-        """Let every operation under way end and be recorded."""
-        for process in self._processes:
-            assert process.stdin is not None
-            process.stdin.close()
-        self._wait(STOP_TIMEOUT_S)
-
-    def wait_final(self, timeout_s: float) -> int:
-        """The reading process ends by itself. Returns how many keys it could not read."""
-        self._wait(timeout_s + STOP_TIMEOUT_S)
-        return sum(report.get("unread", 0) for report in self._reports)
-
-    def _wait(self, timeout_s: float) -> None:
-        deadline = time.monotonic() + timeout_s
-        for process in self._processes:
-            try:
-                process.wait(max(0.1, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                raise WorkerFailed("a client process did not stop") from None
-        self.totals()
-
-    def kill(self) -> None:
-        end_children(self._processes)
+        self.begin(self._cluster.client_argv(ARGV), job)
 
 
 def client(number: int, kind: str, ops_per_second: float, keys: int) -> dict[str, Any]:

@@ -5,13 +5,15 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
 import hiredis
 
+from azimuth.cluster.live.oplog import read_log
+from azimuth.cluster.sim.history import Op
 from tests.waiting import DEADLINE_S
 
 # What a node does with a command: answers, closes the connection (None), or says nothing (b"").
@@ -72,8 +74,10 @@ class FakeNode:
                 return b"*1\r\n*%d\r\n:0\r\n:16383\r\n" % (2 + len(rows)) + b"".join(rows)
             case b"COMMAND":
                 rows = [b"*6\r\n$%d\r\n%s\r\n:-2\r\n*1\r\n+write\r\n:1\r\n:1\r\n:1\r\n" % (len(n), n)
-                        for n in (b"rpush", b"lrange", b"set")]  # fmt: skip
+                        for n in (b"rpush", b"lrange", b"set", b"incrby")]  # fmt: skip
                 return b"*%d\r\n" % len(rows) + b"".join(rows)
+            case b"HELLO" if command[1:2] == [b"3"]:
+                return b"%1\r\n+proto\r\n:3\r\n"
             case b"CLIENT" | b"HELLO":
                 return b"+OK\r\n"
             case _:
@@ -144,3 +148,8 @@ class Worker:
         assert self.process.stdin is not None
         self.process.stdin.close()
         return self.process.wait(timeout=DEADLINE_S)
+
+
+def read_history(paths: Sequence[Path]) -> list[Op]:
+    """The operations of all logs, as the checkers want them."""
+    return read_log(paths)[0]

@@ -16,13 +16,12 @@ from azimuth.cluster.live.oplog import (
     LogFailed,
     OpLog,
     answered_by,
-    read_history,
     read_log,
-    shards_of,
 )
 from azimuth.cluster.sim.history import NEVER_US, Op, Result
 from azimuth.cluster.sim.workload import Request
 from azimuth.cluster.types import ShardId
+from tests.live.playing import read_history
 
 SHARD = ShardId("0001")
 OTHER_SHARD = ShardId("0002")
@@ -65,7 +64,7 @@ def test_what_was_written_is_read(tmp_path: Path) -> None:
     ]
     assert history[0].began_us <= history[1].began_us <= history[1].ended_us <= history[0].ended_us
     assert history[0].ended_us <= history[2].began_us
-    assert shards == {0: SHARD, 1: OTHER_SHARD, 2: SHARD} == shards_of([tmp_path / "log"])
+    assert shards == {0: SHARD, 1: OTHER_SHARD, 2: SHARD}
     assert log.totals() == {Result.OK: 1, Result.FAIL: 1, Result.DOUBT: 0}
 
 

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.live.oplog import read_history, read_log, shards_of
+from azimuth.cluster.live.oplog import read_log
 from azimuth.cluster.live.worker import BadJob, Job, Scene
 from azimuth.cluster.shard.slots import key_slot
 from azimuth.cluster.sim.history import Result
 from azimuth.cluster.types import ShardId
 from tests.e2e.conftest import wait_until
-from tests.live.playing import COMMAND, FakeNode, Worker, in_turn, job
+from tests.live.playing import COMMAND, FakeNode, Worker, in_turn, job, read_history
 from tests.waiting import DEADLINE_S
 
 
@@ -248,7 +248,7 @@ def test_a_client_may_be_of_one_shard_alone(
     worker = start_worker(task)
 
     def both() -> bool:
-        return worker.totals["acked"] > 60 and set(shards_of([worker.log]).values()) == {"0001", "0002"}
+        return worker.totals["acked"] > 60 and set(read_log([worker.log])[1].values()) == {"0001", "0002"}
 
     wait_until(both, "both shards are worked on")
     assert worker.finish() == 0

@@ -33,6 +33,7 @@ from azimuth.cluster.live.demo import READ_BATCH, read_batch
 from azimuth.cluster.live.demo_check import Kind, Op, Outcome, Verdict, check
 from azimuth.cluster.live.demo_client import connect
 from azimuth.cluster.live.demo_worker import ShardWriter
+from azimuth.cluster.live.oplog import now_us
 from azimuth.cluster.live.record import percentile
 
 REPORT_S: Final = 0.5
@@ -48,10 +49,6 @@ USUAL_OF: Final = 200  # writes
 AGAIN_S: Final = 20.0  # after which no write in doubt is on its way any more
 FAREWELL_S: Final = 5.0
 CLIENT_ERRORS: Final = (redis.RedisError, redis.exceptions.RedisClusterException, OSError)
-
-
-def now_us() -> int:
-    return time.monotonic_ns() // 1000
 
 
 @dataclass(slots=True)
