@@ -6,10 +6,10 @@ from typing import Final
 
 import click
 
+from azimuth.cli import sim_build
 from azimuth.cli.sim_options import spinner
 from azimuth.cli.sim_sweep import comparing
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime import compiled
 
 COMPARED_SEEDS: Final = range(8)
 
@@ -27,19 +27,19 @@ def compile_() -> None:
         azimuth sim sweep --seeds 0..10000
     """
     click.echo("nodes need no compiling; this is for sweeps of the simulator")
-    if compiled.find() is not None:
+    if sim_build.find() is not None:
         click.echo("compiled already")
         return
-    missing = compiled.missing_tool()
+    missing = sim_build.missing_tool()
     if missing:
         click.echo(f"not compiled, so everything runs in plain Python: {missing} is missing")
         return
     began = time.perf_counter()
-    place = compiled.BUILDS / "unfinished"
-    sources = compiled.checksum()  # now: the files may change while we compile
+    place = sim_build.BUILDS / "unfinished"
+    sources = sim_build.checksum()  # now: the files may change while we compile
     shutil.rmtree(place, ignore_errors=True)
     with spinner("compiling") as status:
-        compiled.compile_into(place)
+        sim_build.compile_into(place)
         status.say("comparing with plain Python")
         differences = [each for found in comparing(COMPARED_SEEDS, "azimuth", None, place) for each in found]
     if differences:
@@ -48,5 +48,5 @@ def compile_() -> None:
             f"the compiled simulator gives another result for seed {differences[0]['seed']}; the "
             "build was deleted"
         )
-    compiled.keep(place, sources)
+    sim_build.keep(place, sources)
     click.echo(f"compiled in {time.perf_counter() - began:.0f} s")

@@ -17,9 +17,9 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final, Self
 
+from azimuth.cli.sim_build import environment as compiled_environment
 from azimuth.cli.sim_worker import Task
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.compiled import environment as compiled_environment
 from azimuth.cluster.sim.sweep import Summary
 
 WORKER_COMMAND: Final = (sys.executable, "-P", "-m", "azimuth.cli.sim_worker")
@@ -66,7 +66,7 @@ class Pool:
     """`with Pool(jobs) as pool: for summary in pool.run(tasks): …`"""
 
     def __init__(self, jobs: int, *, hash_seed: int | None = None, compiled: Path | None = None) -> None:
-        """`compiled`: from `azimuth.cluster.runtime.compiled.find`; None: plain Python."""
+        """`compiled`: from `azimuth.cli.sim_build.find`; None: plain Python."""
         self._jobs = jobs
         self._hash_seed = hash_seed
         self._compiled = compiled

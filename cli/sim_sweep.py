@@ -161,10 +161,10 @@ def sweeping(
     seeds: Sequence[int], jobs: int, subject: str, scenario: Scenario | None, tally: Tally
 ) -> "Generator[Summary]":
     """Run all of them in worker processes, under a progress bar; none is left when the loop ends."""
+    from azimuth.cli import sim_build
     from azimuth.cli.sim_pool import Pool
-    from azimuth.cluster.runtime import compiled as builds
 
-    compiled = builds.find()
+    compiled = sim_build.find()
     tasks = ((seed, subject, scenario) for seed in seeds)
     before_s = ended_workers_cpu_s()
     try:
@@ -301,13 +301,13 @@ def determinism(
         azimuth sim determinism --seeds 0..20
         azimuth sim determinism --seeds 7 --scenario az_loss
     """
-    from azimuth.cluster.runtime import compiled as builds
+    from azimuth.cli import sim_build
 
     loaded = None if scenario is None else load(find(scenario))
     differences = []
     compared = 0
     with spinner("comparing") as status:
-        for found in comparing(seeds, subject, loaded, builds.find()):
+        for found in comparing(seeds, subject, loaded, sim_build.find()):
             compared += 1
             status.say(f"comparing: {compared} of {len(seeds)} seeds")
             differences += found

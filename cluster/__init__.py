@@ -2,7 +2,8 @@
 
 Layers, lowest first (docs/architecture.md has the table; tests/test_layers.py enforces it):
 `raft`, `az`, `engine` know nothing of each other; `shard` joins them; `front` speaks RESP;
-`node` is one node, sans-IO; `runtime` is the only place with sockets, files, clocks and processes.
+`node` is one node, sans-IO; `runtime` gives it sockets, files, clocks and processes, and `sim` simulates
+them; `control` is the operator's side; `live` runs throw-away clusters; `service` is `azimuth serve`.
 """
 
 import sys

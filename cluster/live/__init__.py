@@ -1,1 +1,1 @@
-"""Scenarios on real processes."""
+"""Throw-away clusters of real processes: scenarios, the demo, the bench and the pytest plugin."""

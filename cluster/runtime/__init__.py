@@ -1,4 +1,4 @@
-"""The shell: the only place with asyncio, gRPC, files, clocks and child processes.
+"""What a node process loads: the shell with asyncio, gRPC, files, clocks and child processes.
 
 It drives the pure parts (`cluster/node/` and below) and decides nothing of its own. `wal` and `files` keep
 the log, `codec` turns messages into protobuf and back, `transport` carries them between nodes. Everything

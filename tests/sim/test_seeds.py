@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from azimuth.cli import sim_build
 from azimuth.cli.scenario import load
-from azimuth.cluster.runtime import compiled
 from azimuth.cluster.sim import swarm
 from azimuth.cluster.sim.scenario_run import run_scenario
 from azimuth.cluster.sim.simulation import Simulation
@@ -41,7 +41,7 @@ def test_compiled_it_runs_the_same() -> None:
 def test_compiled_the_parser_takes_whatever_comes() -> None:
     """Where clients reach it first. The simulator's are polite."""
     argv = [sys.executable, "-P", "-m", "tests.front.fuzz", "--inputs", "50000", "--seed", "17"]
-    places = [str(place) for place in (compiled.find(), ROOT) if place is not None]
+    places = [str(place) for place in (sim_build.find(), ROOT) if place is not None]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(places)}
     done = subprocess.run(argv, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-2000:]

@@ -89,7 +89,7 @@ def missing_tool() -> str:
 def compile_into(place: Path) -> None:
     """A copy of the package with machine code in it. AzimuthError with the compiler's last words."""
     shutil.copytree(PACKAGE, place / PACKAGE.name, ignore=shutil.ignore_patterns("__pycache__"))
-    command = [sys.executable, "-P", "-m", "azimuth.cluster.runtime.compiled"]
+    command = [sys.executable, "-P", "-m", "azimuth.cli.sim_build"]
     done = subprocess.run(command, cwd=place, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     if done.returncode:
         raise AzimuthError("mypyc failed:\n" + "\n".join(done.stdout.splitlines()[-15:]))
