@@ -242,9 +242,7 @@ def list_users(directory: Path, as_json: bool) -> None:
         closed_text = "no client can log in until you run `azimuth user create NAME`"
         click.echo(f"no users: {closed_text if launcher.config.needs_users else open_text}")
         return
-    table = Table(caption=nameless_note(access) or None)
-    for column in ("user", "access", "passwords", "can log in"):
-        table.add_column(column)
+    table = Table("user", "access", "passwords", "can log in", caption=nameless_note(access) or None)
     for user in described(access)["users"]:
         admitted = "yes" if user["admitted"] else "no"
         table.add_row(
@@ -271,8 +269,7 @@ def acl_group() -> None:
     """
 
 
-def users_option(command: Command) -> Command:
-    return click.option("--users", required=True, help="Their names, comma-separated.")(command)
+users_option = click.option("--users", required=True, help="Their names, comma-separated.")
 
 
 def names_of(users: str) -> list[str]:
@@ -355,9 +352,7 @@ def list_acls(directory: Path, as_json: bool) -> None:
     if as_json:
         print_json(said)
         return
-    table = Table()
-    for column in ("ACL", "users", "in force"):
-        table.add_column(column)
+    table = Table("ACL", "users", "in force")
     rows = {OPEN_ACCESS: "no login is required", ALL_USERS: ", ".join(sorted(access.users)) or "–"}
     rows |= {acl["name"]: ", ".join(acl["users"]) for acl in said["acls"]}
     for name, users in rows.items():

@@ -307,9 +307,8 @@ def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSe
     subject = "" if durability == "journal" else f"-{durability}"
     name = f"{stem(scenario.name, seed)}{subject}-logs"
     passing = how.report is None
-    aside = (
-        Path(tempfile.gettempdir()) / f"azimuth-{name}-{secrets.token_hex(4)}"
-    )  # made at the end of the run
+    # Made at the end of the run.
+    aside = Path(tempfile.gettempdir()) / f"azimuth-{name}-{secrets.token_hex(4)}"
     keep = aside if how.report is None else how.report / name
     live = LiveRun(
         scenario, seed=seed, durability=durability, netns=how.netns, keep=keep, ports=how.ports or BASE_PORTS

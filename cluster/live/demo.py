@@ -51,6 +51,11 @@ from azimuth.cluster.runtime.processes import uninterrupted
 from azimuth.cluster.types import Az, NodeId, ShardId
 
 WORKERS = 3
+KILLS = 2
+WARM_UP_S = 2.0
+DOWN_S = 4.0  # an AZ stays dead
+AFTER_S = 1.0  # after catching up
+PAUSE_MS = 4  # between the operations of one client
 ARGV = (sys.executable, "-P", "-m", "azimuth.cluster.live.demo_worker")
 CATCH_UP_TIMEOUT_S = 40.0
 READ_TIMEOUT_S = 40.0
@@ -61,18 +66,6 @@ POLL_S = 0.05
 
 class DemoFailed(AzimuthError):
     """The demo could not be carried out (which is not the same as having found a loss)."""
-
-
-@dataclass(frozen=True, slots=True)
-class DemoPlan:
-    """How long each part takes. Changed only by tests."""
-
-    warm_up_s: float = 2.0
-    down_s: float = 4.0  # an AZ stays dead
-    after_s: float = 1.0  # after catching up
-    pause_ms: int = 4  # between the operations of one client
-    kills: int = 2
-    shards: int = DEFAULT_SHARDS
 
 
 @dataclass(slots=True)
@@ -135,11 +128,9 @@ class Demo:
     def __init__(
         self,
         directory: Path | None = None,
-        plan: DemoPlan | None = None,
         on_event: Callable[[float, str], None] | None = None,
     ) -> None:
         """`on_event` hears each event of the view as it comes, with the seconds since the start."""
-        self.plan = plan or DemoPlan()
         self.view = DemoView()
         self._begin = time.monotonic()
         self._given_directory = directory
@@ -170,10 +161,10 @@ class Demo:
 
     def _with_cluster(self) -> DemoResult:
         self._start_writing()
-        self._write_for(self.plan.warm_up_s, "writing")
+        self._write_for(WARM_UP_S, "writing")
         killed: list[str] = []
         catch_up_ms: list[int] = []
-        for _ in range(self.plan.kills):
+        for _ in range(KILLS):
             az = self._next_az(killed)
             killed.append(az)
             catch_up_ms.append(self._lose_and_regain(az))
@@ -200,7 +191,7 @@ class Demo:
             self._ran_before = bool(self._launcher.running())
             result = up(self._launcher, UpOptions(), self._set_phase)
         else:
-            result = make_anywhere(self._launcher, UpOptions(shards=self.plan.shards), self._set_phase)
+            result = make_anywhere(self._launcher, UpOptions(shards=DEFAULT_SHARDS), self._set_phase)
         if result.failed:
             raise DemoFailed(
                 "; ".join(f"node {node} does not start: {why}" for node, why in result.failed.items())
@@ -239,7 +230,7 @@ class Demo:
         self._launcher.kill(nodes)
         self._set_az(az, "killed")
         self._say(f"{az}: SIGKILL to all its processes")
-        self._write_for(self.plan.down_s, f"{az} is dead, writing on")
+        self._write_for(DOWN_S, f"{az} is dead, writing on")
         begin = time.monotonic()
         self._launcher.start(nodes)
         self._set_az(az, "catching up")
@@ -248,7 +239,7 @@ class Demo:
         took_ms = round((time.monotonic() - begin) * 1000)
         self._set_az(az, "up")
         self._say(f"{az}: caught up after {took_ms / 1000:.1f} s")
-        self._write_for(self.plan.after_s, "writing")
+        self._write_for(AFTER_S, "writing")
         return took_ms
 
     def _wait_caught_up(self, nodes: Sequence[NodeId]) -> None:
@@ -283,7 +274,7 @@ class Demo:
                 "addresses": addresses[worker:] + addresses[:worker],
                 "shards": {shard.id: [[r.first, r.last] for r in shard.slots] for shard in topology.shards},
                 "log": str(self._work / f"history-{worker}"),
-                "pause_ms": self.plan.pause_ms,
+                "pause_ms": PAUSE_MS,
             }
             for worker in range(WORKERS)
         ]

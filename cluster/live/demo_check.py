@@ -21,7 +21,7 @@ Values and members are unique, so the data set at the end is its own witness and
 
 Assumptions: a register is written and read by one client that waits for each answer, and all final reads
 follow the end of all writes. An in-doubt write may take effect late, so it stays allowed for good.
-Left out: order between clients (the zone checker of the simulator's issue does that).
+Left out: order between clients (the simulator's checkers judge that).
 """
 
 from collections import Counter
@@ -29,10 +29,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from itertools import pairwise
-from typing import Literal, get_args
+from typing import Literal
 
 Kind = Literal["string", "register", "list", "hash", "zset", "geo", "counter"]
-KINDS: tuple[Kind, ...] = get_args(Kind)
 
 GEO_STEPS = 26  # bits of each coordinate
 GEO_LATITUDE_MAX = 85.05112878  # of Web Mercator

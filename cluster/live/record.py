@@ -196,9 +196,7 @@ class Record:
             for shard, times in sorted(ends.items()):
                 found = longest_gap(times, self.began_us, self.ended_us)
                 if found is not None:
-                    each.append(
-                        {"shard": shard, "at_ms": self.at_ms(found[0]), "ms": round(found[1] / 1000, 1)}
-                    )
+                    each.append(self._gap(shard, *found))
         return _spread(each)
 
     def planned_failovers(self) -> dict[str, Any]:

@@ -282,6 +282,11 @@ def numbers_section(run: Result) -> Html:
     )
 
 
+def grid(head: Sequence[Html], rows: Sequence[Html]) -> Html:
+    """A table whose first column has no title."""
+    return tag("table", tag("thead", tag("tr", tag("td"), *head)), tag("tbody", *rows))
+
+
 def matrix(run: Result, rows: Sequence[tuple[str, str]], columns: Sequence[tuple[str, str]]) -> Html:
     head = [tag("th", label, scope="col", class_="number") for _, label in columns]
     lines = [
@@ -295,7 +300,7 @@ def matrix(run: Result, rows: Sequence[tuple[str, str]], columns: Sequence[tuple
         )
         for row, label in rows
     ]
-    return tag("table", tag("thead", tag("tr", tag("td"), *head)), tag("tbody", *lines))
+    return grid(head, lines)
 
 
 # ------------------------------------------------------------------------------------------------- timeline
@@ -406,11 +411,7 @@ def latency_section(
             class_="note",
         ),
         plot("latency", heights, "Latency percentiles as ranges; the same numbers are in the table below."),
-        tag(
-            "div",
-            tag("table", tag("thead", tag("tr", tag("td"), *head)), tag("tbody", *rows)),
-            class_="scroll",
-        ),
+        tag("div", grid(head, rows), class_="scroll"),
     )
 
 
@@ -462,11 +463,7 @@ def what_was_run(runs: Sequence[tuple[str, Result]], comparing: bool) -> Html:
         tag("h2", "What was run"),
         tag("dl", *pairs, class_="facts"),
         tag("h3", "The cluster"),
-        tag(
-            "div",
-            tag("table", tag("thead", tag("tr", tag("td"), *head)), tag("tbody", *rows)),
-            class_="scroll",
-        ),
+        tag("div", grid(head, rows), class_="scroll"),
     )
 
 

@@ -172,9 +172,8 @@ class LiveScene:
         if step.action in DISTURBING or step.action == "transfer":
             primaries = {shard.id: self.primary_of(shard.id) for shard in self.topology.shards}
             hit = [shard for shard, primary in primaries.items() if primary in nodes]
-        named = (
-            tuple(nodes) if step.target is not None or step.action == "cut" else ()
-        )  # of `heal`: all links
+        # Of `heal`: all links.
+        named = tuple(nodes) if step.target is not None or step.action == "cut" else ()
         self._record.steps.append(StepDone(now_us(), None, step, named, tuple(hit)))
         self.on_step(step, named)
 
@@ -227,14 +226,13 @@ class LiveRun:
 
     def __init__(
         self, scenario: Scenario, *, seed: int, durability: Durability = "journal", netns: bool = False,
-        rate: float = 1.0, keep: Path | None = None, ports: Sequence[int] = BASE_PORTS,
+        keep: Path | None = None, ports: Sequence[int] = BASE_PORTS,
     ) -> None:  # fmt: skip
         """`keep`: a directory in which the logs of nodes and operations outlive the run. `ports`: where its
         nodes listen for clients."""
         self.scenario = scenario
         self.seed = seed
         self.durability = durability
-        self.rate = rate
         self._keep = keep
         self._ports = ports
         self.tools: FaultTools = fault_tools_for(scenario, durability=durability, netns=netns)
@@ -290,7 +288,7 @@ class LiveRun:
 
     def _run_phases(self, cluster: LiveCluster, workers: Workers, watch: StatusWatch, record: Record) -> None:
         scenario = self.scenario
-        workers.start(self.rate)
+        workers.start()
         self._set_phase("waiting for the clients")
         workers.wait_first_acks(FIRST_ACK_TIMEOUT_S * slowness())
         scene = LiveScene(cluster, watch, random.Random(f"live {scenario.name} {self.seed}"), record)

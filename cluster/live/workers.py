@@ -41,10 +41,10 @@ class Workers(ClientProcesses):
         self._shards: dict[ShardId, list[list[int]]] = {}
         self._addresses: list[tuple[str, int]] = []
 
-    def start(self, rate: float) -> None:
+    def start(self) -> None:
         # Kept for reading back: keys are named after the slots that the shards have now.
         self._shards, self._addresses = shard_ranges(self._cluster.topology), self._cluster.addresses()
-        for number, clients in enumerate(share_out(self._cluster.scenario, self._shards, rate)):
+        for number, clients in enumerate(share_out(self._cluster.scenario, self._shards)):
             if clients:
                 self._begin(number, clients, "work")
 
@@ -87,15 +87,13 @@ def keys_per_shard(keys: int, shards: Mapping[ShardId, object]) -> int:
     return max(1, keys // len(shards))
 
 
-def share_out(
-    scenario: Scenario, shards: Mapping[ShardId, object], rate: float
-) -> list[list[dict[str, Any]]]:
+def share_out(scenario: Scenario, shards: Mapping[ShardId, object]) -> list[list[dict[str, Any]]]:
     """The clients of each process: every workload's in turn, so that each process has some of each kind."""
     shared: list[list[dict[str, Any]]] = [[] for _ in range(WORKERS)]
     number = 0
     for work in scenario.workloads:
         for _ in range(work.clients):
-            rate_of_each = rate * work.ops_per_second / work.clients
+            rate_of_each = work.ops_per_second / work.clients
             keys = keys_per_shard(work.keys, shards)
             # What is judged by search must stay short, and a process counts its own operations only.
             place = 0 if work.kind == "small" else number % WORKERS

@@ -43,9 +43,8 @@ class Wire(asyncio.Protocol):
         self._first: list[bytes] = []  # messages that have no listener yet
         self._on_message: Callable[[bytes], None] = self._first.append
         self._on_room: Callable[[], None] = lambda: None
-        self._heard: list[bytes] | None = (
-            None if on_arrival is None else []
-        )  # until it is clear what is wanted
+        # Until it is clear what is wanted.
+        self._heard: list[bytes] | None = None if on_arrival is None else []
         self._is_full = False  # what was written has not left
         self._quiet = 0  # how many times QUIET_S nothing has come
         self._watch: asyncio.TimerHandle | None = None

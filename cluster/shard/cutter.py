@@ -74,9 +74,8 @@ class EffectCutter:
         self.proposed = Offset(0)
         self.tapped = Offset(0)
         self.crc = 0
-        self.inflight: deque[tuple[Index, Term, Offset]] = (
-            deque()
-        )  # proposed, not yet committed, with its end
+        # Proposed, not yet committed, with its end.
+        self.inflight: deque[tuple[Index, Term, Offset]] = deque()
 
     def reset(self, offset: Offset, crc: int) -> None:
         """Start over at `offset`: the engine has been promoted there and holds nothing beyond."""

@@ -144,9 +144,8 @@ class Safety:
     def _check_durable(self, index: Index) -> None:
         term = self.committed[index][0]
         has = {
-            voter: int(
-                voter in self.wiped or (storage.last_index >= index and storage.term(index) == term)
-            )  # what a lost disk had still counts: its member does not vote before it has it again
+            # What a lost disk had still counts: its member does not vote before it has it again.
+            voter: int(voter in self.wiped or (storage.last_index >= index and storage.term(index) == term))
             for voter, storage in self.storages.items()
         }
         assert self._quorum.value(has) == 1, f"entry {index} is committed but not durable on a quorum"

@@ -27,9 +27,8 @@ class Mutant:
     why: str  # what the sabotage does
     sweep: bool = True  # the random sweep must find it as well
     reason: str = ""  # why it need not
-    behind: tuple[
-        tuple[str, str, str], ...
-    ] = ()  # file, old, new: second walls, which fall for the sweep only
+    # File, old, new: second walls, which fall for the sweep only.
+    behind: tuple[tuple[str, str, str], ...] = ()
 
     def apply(self, source: str) -> str:
         return sabotage(source, self.file, self.old, self.new)

@@ -112,7 +112,7 @@ def _check_transfers(check: ListCheck, ops: Sequence[Op], findings: Findings) ->
     """Rule 3, along the longest ledger that was seen, and as far beyond as places were acknowledged."""
     acked = {op.argument: op for op in ops if op.command == "TRANSFER" and op.result is Result.OK}
     ledger: list[object] = list(check.list)
-    beyond = {place: value for value, place in check.acked.items() if value not in check.named}
+    beyond = {place: value for value, place in check.acked.items() if value not in check.findings.named}
     while (following := beyond.get(len(ledger) + 1)) is not None:
         ledger.append(following)
     balances: Balances = {}
@@ -122,7 +122,7 @@ def _check_transfers(check: ListCheck, ops: Sequence[Op], findings: Findings) ->
             return
         apply_entry(balances, entry)
         op = acked.get(each)
-        if op is None or each in check.named or check.acked.get(str(each)) != place:
+        if op is None or each in check.findings.named or check.acked.get(str(each)) != place:
             continue
         returned = list(elements(op.reply) or ())[:2]
         expected = [balances[entry[0]], balances[entry[1]]]

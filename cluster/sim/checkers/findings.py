@@ -20,6 +20,7 @@ class Findings:
     def __init__(self, key: str) -> None:
         self.key = key
         self.violations: list[Violation] = []
+        self.named: set[str] = set()  # values that are lost or out of place
         self._counts: dict[str, int] = {}
 
     def add(self, kind: str, text: str, *ops: Op | None) -> None:
@@ -29,6 +30,12 @@ class Findings:
         if count < KIND_MAX:
             numbers = tuple(dict.fromkeys(op.number for op in ops if op is not None))
             self.violations.append(Violation(kind, self.key, text, numbers))
+
+    def name(self, value: str, kind: str, text: str, *ops: Op | None) -> None:
+        """A finding about one value, which is then left out of further questions."""
+        if value not in self.named:
+            self.named.add(value)
+            self.add(kind, text, *ops)
 
     def odd_reply(self, op: Op) -> None:
         self.add(ABORTED_READ, f"#{op.number} {op.command} returned {shown(op.reply)}, which cannot be", op)

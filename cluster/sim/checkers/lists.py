@@ -67,7 +67,6 @@ class ListCheck:
         self.kept = {
             value for read in self.reads if read.op.final for value in read.values if isinstance(value, str)
         }
-        self.named: set[str] = set()  # values that are out of place or lost
         self.faulty: set[int] = set()  # final reads in which something acknowledged is missing
         for value, op in self.pushes.items():
             if op.result is Result.OK and is_count(op.reply, 1):
@@ -122,7 +121,7 @@ class ListCheck:
                     text = (
                         f"{shown(value)} of #{op.number} is acknowledged and not in final #{read.op.number}"
                     )
-                    self.name(value, LOST_WRITE, text, op, read.op)
+                    self.findings.name(value, LOST_WRITE, text, op, read.op)
 
     def check_elements(self, view: Read) -> None:
         """Only values that a client pushed, each once."""
@@ -135,10 +134,10 @@ class ListCheck:
             op = self.pushes[value]
             if op.result is Result.FAIL:
                 text = f"#{view.op.number} shows {shown(value)} of #{op.number}, which failed"
-                self.name(value, ABORTED_READ, text, op, view.op)
+                self.findings.name(value, ABORTED_READ, text, op, view.op)
             elif value in places:
                 here = f"{places[value]} and {place} in #{view.op.number}"
-                self.name(
+                self.findings.name(
                     value, DOUBLE_APPLY, f"{shown(value)} of #{op.number} stands at {here}", op, view.op
                 )
             places[value] = place
@@ -154,7 +153,7 @@ class ListCheck:
             at = places.get(value)
             if at is not None and at != position:
                 here = f"acknowledged at {position}, stands at {at} in #{view.op.number}"
-                self.name(value, ORDER, f"{shown(value)} of #{op.number}, {here}", op, view.op)
+                self.findings.name(value, ORDER, f"{shown(value)} of #{op.number}, {here}", op, view.op)
             elif at is None and position <= len(view.values):
                 text = (
                     f"{shown(value)} of #{op.number} was acknowledged at {position}, where "
@@ -162,16 +161,16 @@ class ListCheck:
                 )
                 if view.agrees:  # otherwise it may stand there in the longest, and the deviation is told
                     late = op.ended_us < view.op.began_us and value not in self.kept
-                    self.name(value, LOST_WRITE if late else ORDER, text, op, view.op)
+                    self.findings.name(value, LOST_WRITE if late else ORDER, text, op, view.op)
 
     def check_same_position(self) -> None:
         owners: dict[int, str] = {}
         for value, position in self.acked.items():
             owner = owners.setdefault(position, value)
-            if owner != value and owner not in self.named and value not in self.named:
+            if owner != value and owner not in self.findings.named and value not in self.findings.named:
                 one, other = self.pushes[owner], self.pushes[value]
                 text = f"#{one.number} and #{other.number} were both acknowledged at {position}"
-                self.name(value, ORDER, text, one, other)
+                self.findings.name(value, ORDER, text, one, other)
 
     def check_lengths(self) -> None:
         """Lengths follow real time, and a push can explain every position."""
@@ -203,10 +202,4 @@ class ListCheck:
 
     def position(self, value: str) -> int | None:
         """Where a value stands; None if that is unknown or in doubt."""
-        return None if value in self.named else self.acked.get(value, self.places.get(value))
-
-    def name(self, value: str, kind: str, text: str, *ops: Op) -> None:
-        """A finding about one value, which is then left out of further questions."""
-        if value not in self.named:
-            self.named.add(value)
-            self.findings.add(kind, text, *ops)
+        return None if value in self.findings.named else self.acked.get(value, self.places.get(value))

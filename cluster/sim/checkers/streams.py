@@ -65,7 +65,6 @@ class StreamCheck:
         self.reads: list[Read] = []
         self.ids: dict[str, Id] = {}  # value -> where it stands
         self.acked: set[str] = set()
-        self.named: set[str] = set()  # values that are lost or out of place
         self.faulty: set[int] = set()  # reads about which enough was said
 
     def run(self) -> list[Violation]:
@@ -122,36 +121,30 @@ class StreamCheck:
         add = self.adds.get(value)
         if add is None or add.result is Result.FAIL:
             whose = f"of #{add.number}, which failed" if add else "which no client added"
-            self.name(value, ABORTED_READ, f"#{op.number} shows {shown(value)}, {whose}", add, op)
+            self.findings.name(value, ABORTED_READ, f"#{op.number} shows {shown(value)}, {whose}", add, op)
             return False
         if op.ended_us < add.began_us:
             early_us = add.began_us - op.ended_us
             text = f"#{op.number} shows {shown(value)} {early_us} µs before #{add.number} began"
-            self.name(value, ABORTED_READ, text, op, add)
+            self.findings.name(value, ABORTED_READ, text, op, add)
             return False
         if self.ids.setdefault(value, place) != place:
             here, there = text_of(place), text_of(self.ids[value])
             kind = ORDER if value in self.acked else DOUBLE_APPLY
             text = f"{shown(value)} of #{add.number} stands at {here} in #{op.number} and at {there}"
-            self.name(value, kind, text, add, op)
+            self.findings.name(value, kind, text, add, op)
             return False
         return True
-
-    def name(self, value: str, kind: str, text: str, *ops: Op | None) -> None:
-        """A finding about one value, which is then left out of further questions."""
-        if value not in self.named:
-            self.named.add(value)
-            self.findings.add(kind, text, *ops)
 
     def check_owners(self) -> None:
         """An id belongs to one value."""
         owners: dict[Id, str] = {}
         for value, place in self.ids.items():
             owner = owners.setdefault(place, value)
-            if owner != value and owner not in self.named:
+            if owner != value and owner not in self.findings.named:
                 one, other = self.adds[owner], self.adds[value]
                 text = f"#{one.number} and #{other.number} both have id {text_of(place)}"
-                self.name(value, ORDER, text, one, other)
+                self.findings.name(value, ORDER, text, one, other)
 
     # Rule 2, and what is lost.
 
@@ -166,10 +159,10 @@ class StreamCheck:
                         f"{shown(value)} of #{add.number} is acknowledged as {text_of(place)} and not in "
                         f"final #{read.op.number}"
                     )
-                    self.name(value, LOST_WRITE, text, add, read.op)
+                    self.findings.name(value, LOST_WRITE, text, add, read.op)
 
     def check_holes(self) -> None:
-        self.values = {place: value for value, place in self.ids.items() if value not in self.named}
+        self.values = {place: value for value, place in self.ids.items() if value not in self.findings.named}
         self.places = sorted(self.values)
         for read in self.reads:
             shown_ids = list(read.entries)

@@ -31,9 +31,8 @@ from azimuth.cluster.sim.history import CYCLE, NEVER_US, ORDER, Op, Result, Viol
 @dataclass(slots=True, eq=False)
 class Txn:
     op: Op
-    parts: list[
-        Op
-    ]  # one for each command, with its own key, argument and reply, and the interval of the whole
+    # One for each command, with its own key, argument and reply, and the interval of the whole.
+    parts: list[Op]
     shown_us: int = NEVER_US  # when the first read that showed one of its pushes had ended
 
     @property
