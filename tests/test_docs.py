@@ -10,22 +10,20 @@ import importlib
 import importlib.util
 import json
 import re
-import socketserver
-import sys
-import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import fields
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-import hiredis
 import pytest
 
 from azimuth.cluster import errors
 from azimuth.cluster.errors import Outcome, ReplyError
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.config import Limits, SnapshotSettings, load
+from tests.live.playing import FakeNode, in_turn
 
 ROOT = Path(__file__).resolve().parent.parent
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("scenarios/*.md")])
@@ -303,67 +301,10 @@ def test_every_command_named_in_the_documents_exists() -> None:
 # -- the snippet that users copy ---------------------------------------------------------------------------
 
 
-class FlakyCluster(socketserver.ThreadingTCPServer):
-    """One node that owns all slots. It counts INCRs; `answer` makes the reply, None breaks the connection."""
-
-    daemon_threads = True
-    allow_reuse_address = True
-
-    def __init__(self, answer: Callable[[int], bytes | None]) -> None:
-        super().__init__(("127.0.0.1", 0), FlakyClient)
-        self.answer = answer
-        self.increments = 0
-        self.port = int(self.server_address[1])
-
-
-class FlakyClient(socketserver.BaseRequestHandler):
-    def handle(self) -> None:
-        server = self.server
-        assert isinstance(server, FlakyCluster)
-        reader = hiredis.Reader()
-        while data := self.request.recv(65536):
-            reader.feed(data)
-            while (words := reader.gets()) is not False:
-                reply = self.reply(server, [bytes(word).upper() for word in words])
-                if reply is None:
-                    return
-                self.request.sendall(reply)
-
-    def reply(self, server: FlakyCluster, words: list[bytes]) -> bytes | None:
-        match words:
-            case [b"CLUSTER", b"SLOTS"]:
-                port = server.port
-                return b"*1\r\n*3\r\n:0\r\n:16383\r\n*3\r\n$9\r\n127.0.0.1\r\n:%d\r\n$40\r\n%s\r\n" % (
-                    port,
-                    b"a" * 40,
-                )
-            case [b"HELLO", *_]:
-                return b"%1\r\n$5\r\nproto\r\n:3\r\n"
-            case [b"COMMAND", *_]:
-                return b"*1\r\n*6\r\n$4\r\nincr\r\n:2\r\n*1\r\n+write\r\n:1\r\n:1\r\n:1\r\n"
-            case [b"INFO", *_]:
-                return b"$0\r\n\r\n"
-            case [b"INCR", _]:
-                server.increments += 1
-                return server.answer(server.increments)
-            case _:
-                return b"+OK\r\n"
-
-
 @pytest.fixture
-def flaky() -> Iterator[Callable[[Callable[[int], bytes | None]], FlakyCluster]]:
-    servers: list[FlakyCluster] = []
-
-    def start(answer: Callable[[int], bytes | None]) -> FlakyCluster:
-        server = FlakyCluster(answer)
-        servers.append(server)
-        threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True).start()
-        return server
-
-    yield start
-    for server in servers:
-        server.shutdown()
-        server.server_close()
+def server() -> Iterator[FakeNode]:
+    with closing(FakeNode()) as node:
+        yield node
 
 
 def snippet(port: int) -> Callable[..., tuple[str, Any]]:
@@ -378,21 +319,18 @@ def snippet(port: int) -> Callable[..., tuple[str, Any]]:
     return write
 
 
-StartFlaky = Callable[[Callable[[int], bytes | None]], FlakyCluster]
-
-
-def test_the_snippet_reports_a_done_write(flaky: StartFlaky) -> None:
-    server = flaky(lambda count: b":%d\r\n" % count)
+def test_the_snippet_reports_a_done_write(server: FakeNode) -> None:
+    server.behaviour = in_turn(b":1\r\n")
     assert snippet(server.port)("INCR", "n") == ("done", 1)
 
 
 def test_the_snippet_sends_a_write_once_and_reports_doubt_when_the_connection_breaks(
-    flaky: StartFlaky,
+    server: FakeNode,
 ) -> None:
-    server = flaky(lambda count: None)
+    server.behaviour = in_turn(None)
     outcome, _ = snippet(server.port)("INCR", "n")
     assert outcome == "in doubt"
-    assert server.increments == 1
+    assert server.count("INCR") == 1
 
 
 @pytest.mark.parametrize(
@@ -405,21 +343,17 @@ def test_the_snippet_sends_a_write_once_and_reports_doubt_when_the_connection_br
         (b"-READONLY You can't write against a read only replica.\r\n", "refused"),
     ],
 )
-def test_the_snippet_tells_doubt_from_refusal(flaky: StartFlaky, reply: bytes, outcome: str) -> None:
-    server = flaky(lambda count: reply)
+def test_the_snippet_tells_doubt_from_refusal(server: FakeNode, reply: bytes, outcome: str) -> None:
+    server.behaviour = in_turn(reply)
     assert snippet(server.port)("INCR", "n")[0] == outcome
-    assert server.increments == 1
+    assert server.count("INCR") == 1
 
 
-def test_a_client_with_its_default_retries_applies_a_write_twice(flaky: StartFlaky) -> None:
+def test_a_client_with_its_default_retries_applies_a_write_twice(server: FakeNode) -> None:
     """Why README warns: two increments, one success."""
     from redis.cluster import RedisCluster
 
-    server = flaky(lambda count: None if count == 1 else b":%d\r\n" % count)
+    server.behaviour = in_turn(None, b":2\r\n")
     execute: Callable[..., Any] = RedisCluster(host="127.0.0.1", port=server.port).execute_command
     assert execute("INCR", "n") == 2
-    assert server.increments == 2
-
-
-if __name__ == "__main__":
-    sys.exit(pytest.main([__file__]))
+    assert server.count("INCR") == 2

@@ -14,7 +14,6 @@ import pytest
 
 from azimuth.cli.audit import is_act, leaves
 from azimuth.cli.commands import cli
-from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.up import UpOptions, plan
 from azimuth.cluster.runtime.config import save
@@ -22,6 +21,7 @@ from azimuth.cluster.runtime.event_file import AUDIT_NAME
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.types import Az
 from tests.cli.test_cli import azimuth
+from tests.topologies import make_topology
 
 
 def acts(directory: Path) -> list[dict[str, Any]]:
@@ -80,9 +80,7 @@ def test_a_node_that_takes_a_while_to_greet_is_not_silent() -> None:
         threading.Thread(target=relay_late, args=(outside, inner), daemon=True).start()
         azs = (Az("az-a"), Az("az-b"), Az("az-c"))
         port = outside.getsockname()[1] - 10_000
-        topology = plan_topology(
-            name="t", cluster_id="t", shards=1, replicas=0, azs=azs, host="127.0.0.1", base_port=port
-        )
+        topology = make_topology(replicas=0, azs=azs, base_port=port)
         node = topology.shards[0].nodes[0]
         with AdminClient([node]) as client:
             assert client.statuses([node.id], timeout_s=20)

@@ -5,15 +5,15 @@ import json
 import random
 from pathlib import Path
 
-from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.control.events import parsed, tell
 from azimuth.cluster.runtime import event_file
 from azimuth.cluster.runtime.event_file import read_events
 from azimuth.cluster.runtime.line_file import LineFile
 from azimuth.cluster.types import Az
+from tests.topologies import make_topology
 
 AZS = (Az("az-a"), Az("az-b"), Az("az-c"))
-TOPOLOGY = plan_topology(name="t", cluster_id="t", shards=1, replicas=2, azs=AZS, host="h", base_port=1000)
+TOPOLOGY = make_topology(azs=AZS, host="h", base_port=1000)
 A, B, C = (node.id for node in TOPOLOGY.nodes)
 
 

@@ -22,7 +22,6 @@ import pytest
 from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
-from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.control import certificates
 from azimuth.cluster.control.access_change import read_access
 from azimuth.cluster.control.admin_client import AdminClient
@@ -40,6 +39,7 @@ from azimuth.cluster.runtime.socket_directory import make_socket_directory
 from azimuth.cluster.shard.members import newcomer_like
 from azimuth.cluster.types import Az, NodeId
 from tests.cli.conftest import AZS, FAKE_NODE, MakeLauncher
+from tests.topologies import make_topology
 
 
 def test_up_makes_a_cluster_and_a_second_up_changes_nothing(
@@ -516,15 +516,7 @@ def test_clusters_side_by_side_have_no_port_in_common_whichever_is_down(
     taken: set[int] = set()
     for within in ports_apart(32):
         base = free_base_port(16, 5, AZS, within)  # the largest cluster that a scenario may have
-        topology = plan_topology(
-            name="c",
-            cluster_id="c",
-            shards=16,
-            replicas=5,
-            azs=[Az(az) for az in AZS],
-            host="h",
-            base_port=base,
-        )
+        topology = make_topology(shards=16, replicas=5, azs=[Az(az) for az in AZS], host="h", base_port=base)
         ports = {port for node in topology.nodes for port in (node.port, node.peer_port, bus_port(node))}
         assert len(ports) == 3 * len(topology.nodes) and not ports & taken
         taken |= ports

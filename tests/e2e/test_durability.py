@@ -14,7 +14,6 @@ from tests.e2e.running import RunningCluster
 from tests.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
-AZS = ("az-a", "az-b", "az-c")
 
 
 class Writer(threading.Thread):

@@ -50,29 +50,8 @@ class Events:
     def on_booted(self, version: str, command_table: object) -> None:
         self.seen.append(("booted",))
 
-    def on_feed_requested(self, offset: Offset | None) -> None:
-        self.seen.append(("feed_requested", offset))
-
-    def on_feed_drained(self) -> None:
-        self.seen.append(("feed_drained",))
-
-    def on_feed_lost(self) -> None:
-        self.seen.append(("feed_lost",))
-
-    def on_offset(self, offset: Offset) -> None:
-        self.seen.append(("offset", offset))
-
-    def on_promoted(self, offset: Offset) -> None:
-        self.seen.append(("promoted", offset))
-
-    def on_effects(self, data: bytes) -> None:
-        self.seen.append(("effects", data))
-
-    def on_tap_lost(self) -> None:
-        self.seen.append(("tap_lost",))
-
-    def on_died(self, reason: str) -> None:
-        self.seen.append(("died", reason))
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        return lambda *arguments: self.seen.append((name.removeprefix("on_"), *arguments))
 
 
 class Bench:

@@ -74,10 +74,12 @@ class FakeNode:
                 return b"*1\r\n*%d\r\n:0\r\n:16383\r\n" % (2 + len(rows)) + b"".join(rows)
             case b"COMMAND":
                 rows = [b"*6\r\n$%d\r\n%s\r\n:-2\r\n*1\r\n+write\r\n:1\r\n:1\r\n:1\r\n" % (len(n), n)
-                        for n in (b"rpush", b"lrange", b"set", b"incrby")]  # fmt: skip
+                        for n in (b"rpush", b"lrange", b"set", b"incr", b"incrby")]  # fmt: skip
                 return b"*%d\r\n" % len(rows) + b"".join(rows)
             case b"HELLO" if command[1:2] == [b"3"]:
                 return b"%1\r\n+proto\r\n:3\r\n"
+            case b"INFO":
+                return b"$0\r\n\r\n"
             case b"CLIENT" | b"HELLO":
                 return b"+OK\r\n"
             case _:

@@ -21,7 +21,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from azimuth.cluster.az.topology import Topology, plan_topology
+from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.launcher import NODE_COMMAND, Launcher
 from azimuth.cluster.control.up import UpOptions, free_base_port, plan
@@ -34,6 +34,7 @@ from azimuth.cluster.runtime.processes import identify, is_alive
 from azimuth.cluster.types import Az, NodeId
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.live.cut_off import check_replaced_and_follows
+from tests.topologies import make_topology
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 SOCKET_TIMEOUT_S = 30.0
@@ -42,9 +43,7 @@ ONE_READ = 1 << 18  # what the hop takes from a socket at once, at most
 
 def a_topology(port: int = 20_000) -> Topology:
     azs = [Az("az-a"), Az("az-b"), Az("az-c")]
-    return plan_topology(
-        name="links", cluster_id="links", shards=2, replicas=2, azs=azs, host="127.0.0.1", base_port=port
-    )
+    return make_topology(name="links", cluster_id="links", shards=2, azs=azs, base_port=port)
 
 
 class Peers:

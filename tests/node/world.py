@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import hiredis
 
 from azimuth.cluster import native
-from azimuth.cluster.az.topology import Topology, plan_topology
+from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.front.session import Session
 from azimuth.cluster.node import Node, NodeSettings
 from azimuth.cluster.raft import MemoryStorage, RaftConfig
@@ -22,7 +22,8 @@ from azimuth.cluster.shard.peer import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.ticks import Ticks
-from azimuth.cluster.types import Az, NodeId, NullLog
+from azimuth.cluster.types import NodeId, NullLog
+from tests.topologies import make_topology
 
 
 class Client:
@@ -231,15 +232,7 @@ class World:
     def __init__(self, seed: int = 0, shards: int = 1, replicas: int = 2, read_mode: str = "lease") -> None:
         self.rng = random.Random(seed)
         self.now = 1_000_000
-        self.topology: Topology = plan_topology(
-            name="test",
-            cluster_id="test",
-            shards=shards,
-            replicas=replicas,
-            azs=(Az("az-a"), Az("az-b"), Az("az-c")),
-            host="127.0.0.1",
-            base_port=7001,
-        )
+        self.topology: Topology = make_topology(shards=shards, replicas=replicas)
         self.use_lease = read_mode == "lease"
         self.cut: set[frozenset[NodeId]] = set()
         self.drop_percent = 0

@@ -56,14 +56,7 @@ class EventLog:
     def debug(self, event: str, **fields: object) -> None:
         self._sink(event, fields)
 
-    def info(self, event: str, **fields: object) -> None:
-        self._sink(event, fields)
-
-    def warning(self, event: str, **fields: object) -> None:
-        self._sink(event, fields)
-
-    def error(self, event: str, **fields: object) -> None:
-        self._sink(event, fields)
+    info = warning = error = debug
 
 
 @dataclass(frozen=True)

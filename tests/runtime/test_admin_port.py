@@ -8,12 +8,12 @@ import grpc
 import pytest
 from grpc import aio
 
-from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.control import certificates
 from azimuth.cluster.runtime import tls
 from azimuth.cluster.runtime.admin_port import AdminPort
 from azimuth.cluster.runtime.transport import PeerTransport
 from azimuth.cluster.types import Az, NodeId, NullLog
+from tests.topologies import make_topology
 
 ME, OTHER = NodeId("0001-001"), NodeId("0001-002")
 PIECE, PIECES = bytes(1 << 20), 20
@@ -22,9 +22,7 @@ PIECE, PIECES = bytes(1 << 20), 20
 @pytest.mark.parametrize("encrypted", [False, True])
 def test_a_caller_is_answered_in_full_and_known_by_its_certificate(tmp_path: Path, encrypted: bool) -> None:
     azs = [Az("az-a"), Az("az-b"), Az("az-c")]
-    topology = plan_topology(
-        name="test", cluster_id="c", shards=1, replicas=2, azs=azs, host="127.0.0.1", base_port=21_000
-    )
+    topology = make_topology(cluster_id="c", azs=azs, base_port=21000)
     if encrypted:
         certificates.ensure_certificates(tmp_path / "tls", topology)
     heard: list[tuple[bytes, frozenset[str], bool]] = []

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
-from azimuth.cluster.az.topology import Topology, plan_topology, redis_node_id
+from azimuth.cluster.az.topology import Topology, redis_node_id
 from azimuth.cluster.control.up import UpOptions, check_agrees, without_journals
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.async_failover import FAILED, Survey, may_come_up_empty, takes_over
@@ -27,16 +27,12 @@ from azimuth.cluster.runtime.async_valkey import (
 from azimuth.cluster.runtime.config import ClusterConfig, bus_port, load, render, save, unsafe_placement
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import Az, NodeId, Offset, Term
+from tests.topologies import make_topology
 
 
 def planned(shards: int = 3, replicas: int = 2, azs: int = 3) -> Topology:
     names = [Az(f"az-{letter}") for letter in "abcdef"[:azs]]
-    return without_journals(
-        plan_topology(
-            name="t", cluster_id="c", shards=shards, replicas=replicas, azs=names, host="127.0.0.1",
-            base_port=7001,
-        )
-    )  # fmt: skip
+    return without_journals(make_topology(cluster_id="c", shards=shards, replicas=replicas, azs=names))
 
 
 def node(number: int, shard: int = 1) -> NodeId:
@@ -58,9 +54,7 @@ def test_durability_is_saved_only_if_it_is_not_the_usual_one(tmp_path: Path) -> 
 
 
 def test_an_asynchronous_cluster_has_a_port_more_and_no_journals() -> None:
-    with_journals = plan_topology(
-        name="t", cluster_id="c", shards=1, replicas=1, azs=[Az("a"), Az("b"), Az("c")], host="h", base_port=1
-    )
+    with_journals = make_topology(replicas=1, azs=("a", "b", "c"), host="h", base_port=1)
     with pytest.raises(ConfigError, match="node 0001-003: journal_only has no meaning"):
         ClusterConfig(with_journals, durability="async")
     config = ClusterConfig(without_journals(with_journals), durability="async")

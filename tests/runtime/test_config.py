@@ -10,29 +10,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology, plan_topology
+from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.config import ClusterConfig, Limits, SnapshotSettings, load, render, save
 from azimuth.cluster.runtime.valkey_binary import find_engine
 from azimuth.cluster.shard.slots import ranges_of
 from azimuth.cluster.types import SLOT_COUNT, Az, NodeId
+from tests.topologies import make_topology
 
 AZS = (Az("az-a"), Az("az-b"), Az("az-c"))
 
 
 def usual(shards: int = 1, replicas: int = 2) -> ClusterConfig:
-    return ClusterConfig(
-        plan_topology(
-            name="t",
-            cluster_id="c",
-            shards=shards,
-            replicas=replicas,
-            azs=AZS,
-            host="127.0.0.1",
-            base_port=7001,
-        )
-    )
+    return ClusterConfig(make_topology(name="t", cluster_id="c", shards=shards, replicas=replicas, azs=AZS))
 
 
 # -- round trip -----------------------------------------------------------------------------------------
@@ -44,14 +35,12 @@ names = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,20}", fullmatch=True)
 def configs(draw: st.DrawFn) -> ClusterConfig:
     """Any valid configuration: odd names, scattered slots, several hosts, odd numbers."""
     azs = tuple(Az(az) for az in draw(st.lists(names, min_size=1, max_size=4, unique=True)))
-    planned = plan_topology(
-        name="t",
-        cluster_id="c",
+    planned = make_topology(
         shards=draw(st.integers(1, 4)),
         replicas=draw(st.integers(0, 3)),
         azs=azs,
         host=draw(st.sampled_from(["127.0.0.1", "::1", "db-1.example"])),
-        base_port=draw(st.integers(1, 50_000)),
+        base_port=draw(st.integers(1, 50000)),
     )
     cut = draw(st.integers(1, 50))  # slots dealt out like cards, `cut` at a time
     shards = tuple(

@@ -11,19 +11,18 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from azimuth.cluster.az.topology import Topology, plan_topology
+from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control import certificates
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime import tls
 from azimuth.cluster.runtime.config import ClusterConfig, check_exposure
 from azimuth.cluster.types import Az, NullLog
+from tests.topologies import make_topology
 
 
 def planned(host: str = "127.0.0.1") -> Topology:
     azs = [Az("az-a"), Az("az-b"), Az("az-c")]
-    return plan_topology(
-        name="test", cluster_id="0123abcd", shards=1, replicas=2, azs=azs, host=host, base_port=21_000
-    )
+    return make_topology(cluster_id="0123abcd", azs=azs, host=host, base_port=21000)
 
 
 def contents(directory: Path) -> dict[str, bytes]:

@@ -16,7 +16,6 @@ import uvicorn
 from botocore.config import Config
 from starlette.applications import Starlette
 
-from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.live.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import ClusterConfig
@@ -24,7 +23,7 @@ from azimuth.cluster.service.app import make_app
 from azimuth.cluster.service.guards import Entry
 from azimuth.cluster.service.jobs import Jobs
 from azimuth.cluster.service.service import Service
-from azimuth.cluster.types import Az
+from tests.topologies import make_topology
 
 CREDENTIALS = {"aws_access_key_id": "any", "aws_secret_access_key": "any", "region_name": "eu-west-1"}
 
@@ -103,14 +102,8 @@ def lay() -> Callable[..., Path]:
     """Makes the description of a cluster that never ran: `lay(directory, shards=2)`."""
 
     def make(directory: Path, shards: int = 1, port: int = 20_000) -> Path:
-        topology = plan_topology(
-            name="azimuth",
-            cluster_id=f"id-{port}",
-            shards=shards,
-            replicas=1,
-            azs=[Az("az-a"), Az("az-b"), Az("az-c")],
-            host="127.0.0.1",
-            base_port=port,
+        topology = make_topology(
+            name="azimuth", cluster_id=f"id-{port}", shards=shards, replicas=1, base_port=port
         )
         directory.parent.mkdir(parents=True, exist_ok=True)
         Launcher(directory).create(ClusterConfig(topology))

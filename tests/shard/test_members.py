@@ -5,21 +5,19 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.az.topology import NodeSpec, Topology, plan_topology
+from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft import Membership
 from azimuth.cluster.raft.membership import decode_membership, encode_membership
 from azimuth.cluster.shard.gossip import MembersRecord
 from azimuth.cluster.shard.members import Members, Step, decode_nodes, members_of, newcomer_like, next_step
 from azimuth.cluster.shard.roster import Roster
-from azimuth.cluster.types import Az, Index, NodeId, NullLog, ShardId
+from azimuth.cluster.types import Index, NodeId, NullLog, ShardId
+from tests.topologies import make_topology
 
 
 def topology() -> Topology:
-    return plan_topology(
-        name="test", cluster_id="test", shards=2, replicas=2, azs=[Az("a"), Az("b"), Az("c")],
-        host="127.0.0.1", base_port=7001,
-    )  # fmt: skip
+    return make_topology(shards=2, azs=("a", "b", "c"))
 
 
 NODES = topology().shards[0].nodes

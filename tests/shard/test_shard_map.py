@@ -3,19 +3,11 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.shard.shard_map import KnownLeader, ShardMap
-from azimuth.cluster.types import Az, NodeId, ShardId, Term
+from azimuth.cluster.types import NodeId, ShardId, Term
+from tests.topologies import make_topology
 
-TOPOLOGY = plan_topology(
-    name="t",
-    cluster_id="c",
-    shards=3,
-    replicas=2,
-    azs=[Az("az-a"), Az("az-b"), Az("az-c")],
-    host="127.0.0.1",
-    base_port=7001,
-)
+TOPOLOGY = make_topology(shards=3)
 FIRST = ShardId("0001")
 A, B = NodeId("0001-001"), NodeId("0001-002")
 

@@ -4,7 +4,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.shard.shard_map import ShardMap
 from azimuth.cluster.shard.slot_record import (
     Incoming,
@@ -15,7 +14,8 @@ from azimuth.cluster.shard.slot_record import (
     decode_ownership,
     decode_record,
 )
-from azimuth.cluster.types import SLOT_COUNT, Az, ShardId, Slot, Term
+from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot, Term
+from tests.topologies import make_topology
 
 Moves = list[tuple[int, int, str]]
 SHARDS = ("0001", "0002", "0003")
@@ -62,10 +62,7 @@ def test_news_are_what_the_other_does_not_know(ours: Moves, theirs: Moves) -> No
 
 @given(MOVES)
 def test_every_slot_is_in_the_ranges_of_its_owner_and_no_other(moves: Moves) -> None:
-    topology = plan_topology(
-        name="test", cluster_id="test", shards=3, replicas=0, azs=(Az("a"), Az("b"), Az("c")),
-        host="127.0.0.1", base_port=7001,
-    )  # fmt: skip
+    topology = make_topology(shards=3, replicas=0, azs=("a", "b", "c"))
     shard_map = ShardMap(topology)
     shard_map.learn_slots(moved(moves)[0])
     owners = {

@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
-from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.sim.config import SimConfig
 from azimuth.cluster.sim.disk import SimDisk
@@ -19,6 +18,7 @@ from azimuth.cluster.sim.process import ProcessKilled, SimProcess
 from azimuth.cluster.sim.subjects.pysyncobj_ import PySyncObjNode, PySyncObjSubject, Store
 from azimuth.cluster.sim.world import World
 from azimuth.cluster.types import Az
+from tests.topologies import make_topology
 
 Message = dict[str, Any]
 TICK_US = 101_000  # longer than the library's appendEntriesPeriod, so a leader's tick sends
@@ -71,10 +71,13 @@ class Log:
 class Bench:
     def __init__(self, members: int = 3, **settings: Any) -> None:
         self.world = World("bench")
-        self._topology = plan_topology(
-            name="sim", cluster_id="sim", shards=1, replicas=members - 1,
-            azs=tuple(Az(f"az-{letter}") for letter in "abcde"[:members]), host="sim", base_port=7001,
-        )  # fmt: skip
+        self._topology = make_topology(
+            name="sim",
+            cluster_id="sim",
+            replicas=members - 1,
+            azs=tuple(Az(f"az-{letter}") for letter in "abcde"[:members]),
+            host="sim",
+        )
         self._ids = dict(zip("ABCDE", [node.id for node in self._topology.nodes], strict=False))
         self._letters = {node_id: letter for letter, node_id in self._ids.items()}
         self._subject = PySyncObjSubject(raw=True, **settings)

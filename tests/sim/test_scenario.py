@@ -106,7 +106,7 @@ def test_power_cut_is_kill_that_loses_what_was_not_synced() -> None:
     assert cut.options.lose_unsynced and harder.options.lose_unsynced and not kill.options.lose_unsynced
 
 
-def test_cutting_clients_off_needs_real_hosts() -> None:
+def test_clients_are_cut_off_only_if_the_step_says_so() -> None:
     links, clients = with_steps(
         'at_ms = 1\naction = "isolate"\ntarget = "az-a"',
         'at_ms = 2\naction = "isolate"\ntarget = "az-a"\nclients = true',

@@ -69,7 +69,6 @@ class Clients:
     writes: list[Write] = field(default_factory=list)
     reads: list[Read] = field(default_factory=list)
     begun: int = 0
-    reads_judged: int = 0
 
     def write(self, node: RaftNode) -> None:
         self.begun += 1
@@ -112,7 +111,6 @@ class Clients:
     def _judge(self, node: RaftNode, known: int) -> None:
         """A read of everything that `node` has applied, by a client that knows of the first `known`
         writes."""
-        self.reads_judged += 1
         applied = self.cluster.members[node.node_id].applied
         for index, payload in self.acknowledged[:known]:
             assert len(applied) >= index, f"{node.node_id} answers a read without acknowledged entry {index}"

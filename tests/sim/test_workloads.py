@@ -11,7 +11,6 @@ import hiredis
 import msgpack
 import pytest
 
-from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.shard.slots import key_slot
 from azimuth.cluster.sim.checkers import check_history
 from azimuth.cluster.sim.checkers.sessions import CLOCKS_APART_US
@@ -24,12 +23,11 @@ from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.swarm import KINDS as SWARM_KINDS
 from azimuth.cluster.sim.workload import Request
 from azimuth.cluster.sim.workloads import KINDS, find_tags
-from azimuth.cluster.types import Az, Offset, ShardId
+from azimuth.cluster.types import Offset, ShardId
+from tests.topologies import make_topology
 
 USES = ["session", "leaderboard", "stream", "geo", "bank"]
-TOPOLOGY = plan_topology(
-    name="t", cluster_id="t", shards=3, replicas=2, azs=(Az("a"), Az("b"), Az("c")), host="h", base_port=7001
-)
+TOPOLOGY = make_topology(shards=3, azs=("a", "b", "c"), host="h")
 
 
 class PlainStage:

@@ -2,7 +2,8 @@
 
 import pytest
 
-from azimuth.cluster.sim.checkers import check_history, check_small
+from azimuth.cluster.sim.checkers import check_history
+from azimuth.cluster.sim.checkers.linearizability import check_small
 from azimuth.cluster.sim.history import ABORTED_READ, NOT_LINEARIZABLE
 from tests.sim.checkers.support import Found, found, story
 
