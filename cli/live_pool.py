@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from queue import SimpleQueue
 from typing import Any, Final
 
+from azimuth.cluster.control.processes import uninterrupted
 from azimuth.cluster.control.up import ports_apart
-from azimuth.cluster.runtime.processes import uninterrupted
 
 COMMAND: Final = (sys.executable, "-P", "-m", "azimuth.cli.main", "scenario", "run")
 

@@ -223,6 +223,18 @@ def test_every_package_has_its_line_in_the_table() -> None:
     assert packages - set(LAYERS) == set()
 
 
+def test_the_runtime_holds_only_what_a_node_process_loads() -> None:
+    paths = list((ROOT / "cluster" / "runtime").glob("*.py"))
+    imported = {
+        name.split(".")[2]
+        for path in paths
+        for _, name in imports(ast.parse(path.read_bytes()), module_name(path, ROOT), package=False)
+        if name.startswith("cluster.runtime.")
+    }
+    programs = {"main", "async_node", "nursery", "guard"}  # each becomes a node, or its engine
+    assert {path.stem for path in paths} - imported - {"__init__"} <= programs
+
+
 def test_a_file_above_600_lines_says_why_in_its_first_lines() -> None:
     for top in ("cluster", "cli", "tests"):
         for path in (ROOT / top).rglob("*"):

@@ -27,6 +27,7 @@ from pathlib import Path
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.processes import ProcessRef
 from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, TLS_NAME, ClusterConfig, load, save
@@ -36,7 +37,6 @@ from azimuth.cluster.runtime.files import make_directories, remove_gently
 from azimuth.cluster.runtime.line_file import LineFile, old_of
 from azimuth.cluster.runtime.markers import NEW_NAME, mark
 from azimuth.cluster.runtime.process_setup import LOG_NAME
-from azimuth.cluster.runtime.processes import ProcessRef
 from azimuth.cluster.runtime.tls import ADMIN, AUTHORITY, caller
 from azimuth.cluster.types import Az, NodeId, ShardId
 

@@ -4,7 +4,7 @@ Rules:
 1. Everything that can be checked is checked before anything is created or started.
 2. state.json is replaced atomically after every start, so a command that dies leaves at most one process that
    was not recorded; `_adopt` finds it by its command line, and all of them if the file is lost.
-3. Signals go through `ProcessRef`s only (cluster/runtime/processes.py).
+3. Signals go through `ProcessRef`s only (cluster/control/processes.py).
 4. What fails half-way is undone: processes end, and a directory that `up` made disappears.
 5. Only loopback: the launcher knows no other machine. Many hosts use `azimuth node run` under a supervisor.
 """
@@ -35,13 +35,7 @@ from azimuth.cluster.control.cluster_directory import (
 )
 from azimuth.cluster.control.cluster_directory import LaunchError as LaunchError
 from azimuth.cluster.control.ports import check_ports_free, once_released
-from azimuth.cluster.control.progress import Progress as Progress
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime import iam_keys, nursery
-from azimuth.cluster.runtime.config import check_survives_a_zone
-from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.processes import (
+from azimuth.cluster.control.processes import (
     ProcessRef,
     command_line,
     family,
@@ -57,6 +51,12 @@ from azimuth.cluster.runtime.processes import (
     wait_gone,
     wait_held,
 )
+from azimuth.cluster.control.progress import Progress as Progress
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime import iam_keys, nursery
+from azimuth.cluster.runtime.config import check_survives_a_zone
+from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.socket_directory import remove_socket_directories
 from azimuth.cluster.types import Az, NodeId, ShardId
 

@@ -32,9 +32,9 @@ from typing import Any
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.processes import ProcessRef, is_stopped
 from azimuth.cluster.control.up import counted
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.processes import ProcessRef, is_stopped
 from azimuth.cluster.types import NodeId
 
 OFFSET_ANSWER_S = 0.02

@@ -17,6 +17,7 @@ from azimuth.cluster.az.topology import PEER_PORT_OFFSET, Topology, plan_topolog
 from azimuth.cluster.control.engine_trial import try_engine
 from azimuth.cluster.control.launcher import SERVE_S, Launcher, LaunchError, Progress
 from azimuth.cluster.control.ports import check_ports_free, once_released, port_is_free
+from azimuth.cluster.control.processes import uninterrupted
 from azimuth.cluster.control.slowness import given, patient
 from azimuth.cluster.errors import ConfigError, EngineError
 from azimuth.cluster.raft.config import RaftConfig
@@ -33,7 +34,6 @@ from azimuth.cluster.runtime.config import (
 )
 from azimuth.cluster.runtime.files import expanded
 from azimuth.cluster.runtime.master_keys import FileProvider, checked_provider, default_path, provider_of
-from azimuth.cluster.runtime.processes import uninterrupted
 from azimuth.cluster.runtime.valkey_binary import check_engine, find_engine
 from azimuth.cluster.types import Az, NodeId
 

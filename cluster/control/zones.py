@@ -16,11 +16,11 @@ from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.failover import FailedOver, check_has_successor, fail_over
 from azimuth.cluster.control.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.overview import SERVING_ROLES, ask, collect, has_caught_up
+from azimuth.cluster.control.processes import is_alive
 from azimuth.cluster.control.progress import Part, within
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.starting import await_serving
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.processes import is_alive
 from azimuth.cluster.types import NodeId, ShardId
 
 STAND_S = 60.0  # until the others have what was committed

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from azimuth.cluster.control.launcher import tail
+from azimuth.cluster.control.processes import end_children
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.processes import end_children
 
 STOP_TIMEOUT_S = 30.0
 POLL_S = 0.05

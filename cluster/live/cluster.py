@@ -28,6 +28,7 @@ from pathlib import Path
 from azimuth.cluster.az.topology import NodeSpec, Topology, plan_topology
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.launcher import NODE_COMMAND, Launcher, Progress
+from azimuth.cluster.control.processes import ProcessRef, identify, kill_families, send_signal
 from azimuth.cluster.control.slowness import patient, slowness
 from azimuth.cluster.control.up import BASE_PORTS, HOST, free_base_port, without_journals
 from azimuth.cluster.errors import ConfigError
@@ -42,7 +43,6 @@ from azimuth.cluster.live.unsynced import lose_unsynced as lose_unsynced_of
 from azimuth.cluster.runtime.config import ClusterConfig, Durability, bus_port, load
 from azimuth.cluster.runtime.markers import NEW_NAME
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.processes import ProcessRef, identify, kill_families, send_signal
 from azimuth.cluster.runtime.valkey_binary import check_engine, find_engine
 from azimuth.cluster.sim.scenario import Action, Scenario, Step
 from azimuth.cluster.types import NodeId, ShardId

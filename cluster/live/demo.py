@@ -32,6 +32,7 @@ import redis
 from azimuth.cluster.az.topology import check_placement
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.processes import uninterrupted
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.up import (
     DEFAULT_SHARDS,
@@ -47,7 +48,6 @@ from azimuth.cluster.live.demo_worker import read_history
 from azimuth.cluster.live.oplog import now_us
 from azimuth.cluster.live.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.processes import uninterrupted
 from azimuth.cluster.types import Az, NodeId, ShardId
 
 WORKERS = 3

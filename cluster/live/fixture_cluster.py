@@ -21,6 +21,7 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.launcher import LaunchError
 from azimuth.cluster.control.overview import collect, has_caught_up
+from azimuth.cluster.control.processes import uninterrupted
 from azimuth.cluster.control.replacing import replace_node
 from azimuth.cluster.control.slowness import given, measured, patient, slowness
 from azimuth.cluster.control.up import DEFAULT_AZS, UpOptions
@@ -28,7 +29,6 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.demo_client import connect
 from azimuth.cluster.live.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.runtime.processes import uninterrupted
 from azimuth.cluster.shard.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId
 

@@ -32,6 +32,7 @@ from pathlib import Path
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.launcher import LaunchError
+from azimuth.cluster.control.processes import uninterrupted
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.up import BASE_PORTS
 from azimuth.cluster.live.cluster import FaultTools, LiveCluster, Undo, fault_tools_for
@@ -42,7 +43,6 @@ from azimuth.cluster.live.temporary import TemporaryClusters
 from azimuth.cluster.live.workers import FINAL_TIMEOUT_S, Workers
 from azimuth.cluster.runtime.config import Durability
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.processes import uninterrupted
 from azimuth.cluster.sim.checkers import check_digests, check_history
 from azimuth.cluster.sim.expectations import LIVENESS
 from azimuth.cluster.sim.history import DIVERGED, Violation

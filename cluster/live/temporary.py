@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.control.launcher import Launcher, Progress
+from azimuth.cluster.control.processes import uninterrupted
 from azimuth.cluster.control.up import (
     DEFAULT_AZS,
     DEFAULT_REPLICAS,
@@ -27,7 +28,6 @@ from azimuth.cluster.control.up import (
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.keeper import Keeper, clear
 from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.runtime.processes import uninterrupted
 
 PREFIX: Final = "azlive-"  # short: engines have sockets there
 START_ATTEMPTS: Final = 3  # another process may take a free port before we bind it

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.processes import ProcessRef, family, kill_families
 from azimuth.cluster.control.up import UpOptions, free_base_port
-from azimuth.cluster.runtime.processes import ProcessRef, family, kill_families
 
 MakeLauncher = Callable[[], Launcher]
 

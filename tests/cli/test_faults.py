@@ -6,9 +6,9 @@ import pytest
 
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.overview import collect
+from azimuth.cluster.control.processes import ProcessRef, family, is_alive, is_stopped
 from azimuth.cluster.control.up import UpOptions, down, up
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.processes import ProcessRef, family, is_alive, is_stopped
 from azimuth.cluster.types import NodeId
 from tests.cli.conftest import MakeLauncher
 

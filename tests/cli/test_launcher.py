@@ -28,13 +28,13 @@ from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.launcher import Launcher, LaunchError, tail
 from azimuth.cluster.control.overview import collect
 from azimuth.cluster.control.ports import once_released, port_is_free
+from azimuth.cluster.control.processes import family, is_alive
 from azimuth.cluster.control.scaling import _check_databases, add_shard, remove_shard
 from azimuth.cluster.control.snapshots.restore import new_cluster
 from azimuth.cluster.control.up import UpOptions, check_agrees, down, free_base_port, plan, ports_apart, up
 from azimuth.cluster.errors import ConfigError, EngineError
 from azimuth.cluster.live.tmpfs import SmallDisk, can_mount
 from azimuth.cluster.runtime.config import ClusterConfig, bus_port
-from azimuth.cluster.runtime.processes import family, is_alive
 from azimuth.cluster.runtime.socket_directory import make_socket_directory
 from azimuth.cluster.shard.members import newcomer_like
 from azimuth.cluster.types import Az, NodeId

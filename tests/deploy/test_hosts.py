@@ -17,10 +17,10 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from azimuth.cli.hosts import START
+from azimuth.cluster.control.processes import identify, kill_families
 from azimuth.cluster.live.fixture_cluster import connect
 from azimuth.cluster.live.netns import NetnsNetwork
 from azimuth.cluster.runtime.config import load, save
-from azimuth.cluster.runtime.processes import identify, kill_families
 from azimuth.cluster.types import Az
 from tests.deploy.remote import command_of_unit
 from tests.deploy.test_files import DEPLOY, TOOLS, check

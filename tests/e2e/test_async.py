@@ -16,12 +16,12 @@ from redis.exceptions import MovedError
 
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.launcher import ASYNC_NODE_COMMAND, Launcher, LaunchError
+from azimuth.cluster.control.processes import family, identify, is_alive, send_signal
 from azimuth.cluster.control.up import DEFAULT_AZS, UpOptions, down, free_base_port, plan, up
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.hop import Listener
 from azimuth.cluster.live.links import HopLinks
 from azimuth.cluster.runtime.config import bus_port
-from azimuth.cluster.runtime.processes import family, identify, is_alive, send_signal
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.running import ANSWER_S

@@ -17,8 +17,8 @@ import pytest
 import redis
 
 from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.processes import is_alive
 from azimuth.cluster.control.up import UpOptions, down, up
-from azimuth.cluster.runtime.processes import is_alive
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.programs import AZIMUTH
 from tests.waiting import DEADLINE_S

@@ -17,6 +17,7 @@ import psutil
 import pytest
 import redis
 
+from azimuth.cluster.control.processes import family
 from azimuth.cluster.control.snapshots.places import open_repository
 from azimuth.cluster.control.snapshots.sets import list_sets, no_report
 from azimuth.cluster.control.snapshots.verify import verify_set
@@ -24,7 +25,6 @@ from azimuth.cluster.control.up import UpOptions, down
 from azimuth.cluster.live.temporary import make_anywhere
 from azimuth.cluster.runtime.config import SnapshotSettings
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
-from azimuth.cluster.runtime.processes import family
 from azimuth.cluster.shard.snapshot import decode
 from azimuth.cluster.types import NodeId
 from tests.e2e.running import ANSWER_S, Cluster

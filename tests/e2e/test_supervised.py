@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from azimuth.cluster.control.processes import family, identify, is_alive, kill_families
 from azimuth.cluster.control.up import DEFAULT_AZS, DEFAULT_REPLICAS, UpOptions, free_base_port, plan
 from azimuth.cluster.runtime.config import load, save
-from azimuth.cluster.runtime.processes import family, identify, is_alive, kill_families
 from tests.e2e.conftest import wait_until
 from tests.programs import AZIMUTH, run_azimuth
 from tests.waiting import DEADLINE_S

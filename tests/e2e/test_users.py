@@ -13,7 +13,7 @@ import pytest
 import redis
 from redis.exceptions import AuthenticationError, NoPermissionError
 
-from azimuth.cluster.runtime.processes import is_alive
+from azimuth.cluster.control.processes import is_alive
 from azimuth.cluster.shard.slots import key_slot
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
 from tests.programs import AZIMUTH

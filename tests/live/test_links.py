@@ -24,13 +24,13 @@ import pytest
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.launcher import NODE_COMMAND, Launcher
+from azimuth.cluster.control.processes import identify, is_alive
 from azimuth.cluster.control.up import UpOptions, free_base_port, plan
 from azimuth.cluster.live.flow import BUFFER_BYTES_MAX, RETRANSMIT_S, Chunk, Flow, Link, Side
 from azimuth.cluster.live.hop import Listener
 from azimuth.cluster.live.links import HopLinks, LinksError, Pair
 from azimuth.cluster.live.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import ClusterConfig, load
-from azimuth.cluster.runtime.processes import identify, is_alive
 from azimuth.cluster.types import Az, NodeId
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.live.cut_off import check_replaced_and_follows

@@ -23,12 +23,12 @@ import azimuth.cluster.live.netns as netns
 from azimuth.cluster.az.topology import Topology, plan_topology
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.launcher import NODE_COMMAND, Launcher
+from azimuth.cluster.control.processes import identify, is_alive
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.links import LinksError, Pair
 from azimuth.cluster.live.netns import CLIENTS, NetnsLinks, NetnsNetwork, check_possible, leftovers
 from azimuth.cluster.live.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.runtime.processes import identify, is_alive
 from azimuth.cluster.types import Az, NodeId
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.live.cut_off import check_replaced_and_follows

@@ -28,6 +28,7 @@ import redis
 from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.cluster_directory import RESTORING_NAME
 from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.processes import uninterrupted
 from azimuth.cluster.control.snapshots.batches import Reading, in_turn
 from azimuth.cluster.control.snapshots.data_files import DataFile, open_key
 from azimuth.cluster.control.snapshots.large import parts
@@ -53,7 +54,6 @@ from azimuth.cluster.control.snapshots.target import (
 from azimuth.cluster.control.up import Seed, UpOptions, removed_on_error, up
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
-from azimuth.cluster.runtime.processes import uninterrupted
 from azimuth.cluster.runtime.valkey_binary import find_engine
 
 MEMORY_FACTOR: Final = 32  # an engine may take ten times its file, and nodes on this machine need theirs

@@ -332,7 +332,7 @@ def _unpublish(store: SnapshotRepository, name: str, attempt: str) -> None:
 def undone_on_error(store: SnapshotRepository, name: str, attempt: str) -> Iterator[None]:
     """What was put under `name/attempt/` goes if the block does not end well, also at Ctrl-C. ConfigError if
     another command was faster."""
-    from azimuth.cluster.runtime.processes import uninterrupted
+    from azimuth.cluster.control.processes import uninterrupted
 
     try:
         yield

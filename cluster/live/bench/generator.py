@@ -35,8 +35,8 @@ from typing import Any
 import hiredis
 import psutil
 
+from azimuth.cluster.control.processes import end_children
 from azimuth.cluster.live.bench.latencies import Histogram, added, histogram, percentile
-from azimuth.cluster.runtime.processes import end_children
 from azimuth.cluster.shard.slots import key_slot
 
 WORKS = ("set", "get", "mixed")

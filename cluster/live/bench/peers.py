@@ -23,8 +23,8 @@ from typing import NamedTuple
 
 import redis
 
+from azimuth.cluster.control.processes import end_children, uninterrupted
 from azimuth.cluster.live.bench.sides import Side, wait_until
-from azimuth.cluster.runtime.processes import end_children, uninterrupted
 from azimuth.cluster.types import SLOT_COUNT
 
 DURABLE = "Valkey, 3 nodes, appendfsync always, WAITAOF 1 1"

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.runtime.processes import end_children
+from azimuth.cluster.control.processes import end_children
 from azimuth.cluster.runtime.tls import AUTHORITY
 
 PAUSE_MS: Final = 25  # after each write to a shard: at most 40 a second
