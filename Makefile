@@ -110,7 +110,7 @@ wheels: $(VENV)/.installed-dev
 	CC=/no/compiler $(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist/raw .
 	@if [ -e dist/raw/*-none-any.whl ]; then echo "no C compiler: only the wheel without the native path"; \
-		else $(BIN)/auditwheel repair --wheel-dir dist dist/raw/*.whl; fi
+		else PATH="$(abspath $(BIN)):$$PATH" auditwheel repair --wheel-dir dist dist/raw/*.whl; fi
 	@rm -rf dist/raw build; ls dist
 
 clean:
