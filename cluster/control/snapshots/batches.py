@@ -23,6 +23,7 @@ from azimuth.cluster.types import ShardId
 # One command of so many strings, each so long with its key, still takes a node's fast path (cluster/native).
 STRINGS_TOGETHER: Final = 31
 STRING_BYTES: Final = 2000
+SAMPLE_EVERY: Final = 64  # where short strings are rare, looking for them costs more than it saves
 RESTORE_BYTES: Final = 128  # what a RESTORE takes besides key and payload
 _RESTORE: Final = b"*4\r\n$7\r\nRESTORE\r\n$%d\r\n%b\r\n$1\r\n0\r\n$%d\r\n%b\r\n"
 _RESTORE_UNTIL: Final = b"*5\r\n$7\r\nRESTORE\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$6\r\nABSTTL\r\n"
@@ -137,11 +138,12 @@ class Reading:
                 yield from self._with_values(shard, keys, [])
 
     def _with_values(self, shard: ShardId, keys: list[bytes], expiries: list[int]) -> Iterator[Batch]:
-        strings, others = _split(Batch(shard, keys, self.scratch.strings(keys), expiries), STRING_BYTES)
-        yield from _bounded(strings)
-        if not others.keys:
-            return
-        dumped = Batch(shard, others.keys, self.scratch.dumps(others.keys), others.expiries, is_dumped=True)
+        sample = self.scratch.strings(keys[::SAMPLE_EVERY])
+        if any(value is not None and len(value) < STRING_BYTES for value in sample):
+            strings, others = _split(Batch(shard, keys, self.scratch.strings(keys), expiries), STRING_BYTES)
+            yield from _bounded(strings)
+            keys, expiries = others.keys, others.expiries
+        dumped = Batch(shard, keys, self.scratch.dumps(keys), expiries, is_dumped=True)
         small, rest = _split(dumped, self._bytes_max)
         for key, payload, expire_ms in itertools.zip_longest(rest.keys, rest.values, rest.expiries):
             # It must not go while its parts are read.

@@ -70,7 +70,7 @@ class Scratch:
 
     def strings(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """None for those of other types."""
-        return list(self.client.execute_command("MGET", *keys))
+        return list(_checked(ask_raw(self._raw_client(), [(b"MGET", *keys)]))[0])
 
     def _raw_client(self) -> Any:
         """For one thread."""

@@ -21,7 +21,7 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 RETRY_S: Final = 30.0  # without any progress
 PAUSE_S: Final = 0.05
 SOCKET_TIMEOUT_S: Final = 60.0
-RECEIVE_BYTES: Final = 1 << 20
+RECEIVE_BYTES: Final = 64 << 10  # each call allocates so much
 _AGAIN: Final = re.compile(r"^(INDOUBT|CLUSTERDOWN|TRYAGAIN|LOADING|MASTERDOWN|READONLY)\b")
 _make_client: Any = redis.Redis  # only half annotated
 _pack: Any = hiredis.pack_command  # its stub knows one-tuples only
