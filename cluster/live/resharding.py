@@ -5,16 +5,13 @@ a fault interrupts is tried again, as an operator would.
 """
 
 import threading
-import time
 from collections.abc import Iterable
-from typing import Final
+from contextlib import suppress
 
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.slot_change import Planned, move_slots, plan_rebalance, read_owners
-from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.live.maintenance import insist
 from azimuth.cluster.types import ShardId, Slot
-
-PAUSE_S: Final = 0.1
 
 
 class _Stopped(Exception):
@@ -55,12 +52,8 @@ class Emptying:
             if stopped.is_set():
                 raise _Stopped
 
-        while not stopped.is_set() and self._launcher.exists():
-            try:
-                with self._launcher.admin() as client:
-                    move_slots(self._launcher, client, slots, planned.to, 0, on_progress)
-                return
-            except _Stopped:
-                return
-            except (AzimuthError, OSError):
-                time.sleep(PAUSE_S)
+        def move() -> None:
+            with suppress(_Stopped), self._launcher.admin() as client:
+                move_slots(self._launcher, client, slots, planned.to, 0, on_progress)
+
+        insist(self._launcher, move, until=stopped)

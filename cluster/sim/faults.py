@@ -15,7 +15,7 @@ from functools import partial
 from azimuth.cluster.sim.environment import Environment
 from azimuth.cluster.sim.model.engine import NEWER_VERSION
 from azimuth.cluster.sim.process import KILL_POINTS, Ending, Machine
-from azimuth.cluster.types import ShardId
+from azimuth.cluster.types import NodeId, ShardId
 
 TOPPLE_POLL_US = 300  # less than a message takes
 ELECTED_US = 600_000  # by then the others have a leader
@@ -118,15 +118,17 @@ class Faults:
 
     # -- links -----------------------------------------------------------------------------------------
 
+    def _border(self, machines: Sequence[Machine]) -> list[tuple[NodeId, NodeId]]:
+        """The links between these and all others."""
+        inside = {machine.id for machine in machines}
+        return [(a, b) for a, b in sorted(self.sim.network.links) if (a in inside) != (b in inside)]
+
     def isolate(self, machines: Sequence[Machine], direction: str = "both", *, clients: bool = False) -> Undo:
         """Cut off from all others. `in`: they hear nothing; `out`: no node hears them."""
         inside = {machine.id for machine in machines}
-        links = []
-        for a, b in sorted(self.sim.network.links):
-            if (a in inside) != (b in inside):
-                outwards = a in inside
-                if direction == "both" or (direction == "out") == outwards:
-                    links.append((a, b))
+        links = self._border(machines)
+        if direction != "both":
+            links = [(a, b) for a, b in links if (a in inside) == (direction == "out")]
         for a, b in links:
             self.sim.network.cut(a, b)
         if clients:
@@ -224,10 +226,7 @@ class Faults:
 
     def clog(self, machines: Sequence[Machine]) -> Undo:
         """Messages to and from them pile up; unclogged link by link, in another order."""
-        inside = {machine.id for machine in machines}
-        links = [
-            link for link in sorted(self.sim.network.links) if (link[0] in inside) != (link[1] in inside)
-        ]
+        links = self._border(machines)
         for a, b in links:
             self.sim.network.clog(a, b)
 
@@ -241,12 +240,7 @@ class Faults:
         return unclog
 
     def slow(self, machines: Sequence[Machine], delay_us: int) -> Undo:
-        inside = {machine.id for machine in machines}
-        links = [
-            link
-            for key, link in sorted(self.sim.network.links.items())
-            if (key[0] in inside) != (key[1] in inside)
-        ]
+        links = [self.sim.network.links[ends] for ends in self._border(machines)]
         for link in links:
             link.slow_us += delay_us
 

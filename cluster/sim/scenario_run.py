@@ -181,10 +181,6 @@ def minority_after_us(sim: Simulation, machines: Sequence[Machine]) -> int:
     return max(leases_us, default=0) + 2 * sim.config.delay_max_us
 
 
-def _pause(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Undo:
-    return sim.faults.pause(machines)
-
-
 def _resume(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Undo:
     for machine in machines:
         if machine.process is not None:
@@ -241,7 +237,7 @@ ACTIONS: dict[str, Act] = {
     "power_cut": lambda sim, on, step: sim.faults.kill(on, lose_unsynced=True),
     "start": _start,
     "restart": _restart,
-    "pause": _pause,
+    "pause": lambda sim, on, step: sim.faults.pause(on),
     "resume": _resume,
     "isolate": _isolate,
     "slow": lambda sim, on, step: sim.faults.slow(on, step.options.delay_ms * 1000),

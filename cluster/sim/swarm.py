@@ -208,11 +208,13 @@ Targets = Callable[[SimCluster, float], Sequence[Machine]]
 Act = Callable[[SimCluster, Sequence[Machine], PlannedFault], Undo]
 
 
+def _leaders(sim: SimCluster) -> list[Machine]:
+    return [machine for machine in sim.machines_in_order if machine.node is not None and machine.node.leads]
+
+
 def _one(sim: SimCluster, pick: float) -> Sequence[Machine]:
     """Half of the time a leader, else any node."""
-    leaders = [
-        machine for machine in sim.machines_in_order if machine.node is not None and machine.node.leads
-    ]
+    leaders = _leaders(sim)
     pool = leaders if leaders and pick < 0.5 else sim.machines_in_order
     return (pool[int(pick * 1_000_003) % len(pool)],)
 
@@ -246,14 +248,11 @@ def _victims(sim: SimCluster, pick: float) -> Sequence[Machine]:
 
 def _victim(sim: SimCluster, pick: float) -> Sequence[Machine]:
     """A node in the one AZ whose disks may rot."""
-    pool = [machine for machine in sim.machines_in_order if machine.az == sim.config.azs[sim.config.victim]]
-    return (pool[int(pick * len(pool))],) if pool else ()  # fewer nodes than AZs
+    return _victims(sim, pick)[:1]  # none if there are fewer nodes than AZs
 
 
 def _leader(sim: SimCluster, pick: float) -> Sequence[Machine]:
-    leaders = [
-        machine for machine in sim.machines_in_order if machine.node is not None and machine.node.leads
-    ]
+    leaders = _leaders(sim)
     return (leaders[int(pick * len(leaders))],) if leaders else ()
 
 

@@ -97,15 +97,11 @@ class SimWal(DurableLog):
     def idle_work(self) -> None:
         """What the runtime's thread does when nothing waits: a seal, zeroing ahead, the next segment."""
         if not self._busy and not self._failed and self.recall is None:
-            self._busy = True
-            self._disk.begin()
-            try:
-                if not self.journal.idle():
-                    self.journal.seal()
-            except OSError as error:
-                self._fail(error)
-                return
-            self._when_done(self._next)
+            self._use_disk(self._idle_step, self._next)
+
+    def _idle_step(self) -> None:
+        if not self.journal.idle():
+            self.journal.seal()
 
     # -- as `LentLog` of cluster/node/lending.py ---------------------------------------------------------
 
@@ -125,16 +121,6 @@ class SimWal(DurableLog):
         if not self._busy:
             self._next()
 
-    def _resume(self, resume: Callable[[], None]) -> None:
-        self._busy = True
-        self._disk.begin()
-        try:
-            resume()
-        except OSError as error:
-            self._fail(error)
-            return
-        self._when_done(self._next)
-
     def write_lent(self, position: int, records: bytes, on_durable: Callable[[], None]) -> None:
         """Write for the borrower of the log. The write finishes even if the log is returned first."""
 
@@ -144,14 +130,19 @@ class SimWal(DurableLog):
             if self.recall is None and not self._busy:
                 self._next()
 
+        batch = self.journal.sealed_batch(position, records)
+        self._use_disk(partial(self.journal.file.write_durable, position, batch), done)
+
+    def _use_disk(self, work: Callable[[], None], then: Callable[[], None]) -> None:
+        """`then` follows when the disk has done it, and never if the disk refuses."""
         self._busy = True
         self._disk.begin()
         try:
-            self.journal.file.write_durable(position, self.journal.sealed_batch(position, records))
+            work()
         except OSError as error:
             self._fail(error)
             return
-        self._when_done(done)
+        self._when_done(then)
 
     def _when_done(self, callback: Callable[[], None]) -> None:
         """When the disk has done what it was told so far."""
@@ -208,15 +199,8 @@ class SimWal(DurableLog):
         self._when_done(done)
 
     def _compact_step(self, item: _Compact) -> None:
-        self._busy = True
-        self._disk.begin()
-        try:
-            if self.journal.compact_step(item.up_to):
-                self._queue.append(item)  # what waits comes first
-        except OSError as error:
-            self._fail(error)
-            return
-        self._when_done(self._next)
+        if self.journal.compact_step(item.up_to):
+            self._queue.append(item)  # what waits comes first
 
     def _next(self) -> None:
         self._busy = False
@@ -228,12 +212,12 @@ class SimWal(DurableLog):
             return
         del self._queue[0]
         if isinstance(item, partial):
-            self._resume(item)
+            self._use_disk(item, self._next)
         elif isinstance(item, _Mark):
             mark = item.mark
             self._work(lambda: self.journal.mark_snapshot(mark.index, mark.term), [item.on_durable])
         else:
-            self._compact_step(item)
+            self._use_disk(partial(self._compact_step, item), self._next)
 
     def _fail(self, error: OSError) -> None:
         self._failed = True
