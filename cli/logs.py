@@ -85,7 +85,7 @@ def logs(
     wanted = [name for name, given in (("slow", slow), ("engine", engine), ("audit", audit)) if given]
     is_service = (directory / RECORDS_NAME).is_file()
     if is_service and (wanted != ["audit"] or node_id is not None):
-        raise click.UsageError(f"{directory} is that of `azimuth serve`, which has only --audit")
+        raise click.UsageError(f"{directory} belongs to `azimuth serve`, which has only --audit")
     node = None if node_id is None else launcher.node(node_id).id
     if not wanted:
         if node is None:
@@ -116,7 +116,7 @@ def show_node(launcher: Launcher, node: str, *, follow: bool, lines: int) -> Non
     spec = launcher.node(node)
     path = launcher.log_path(spec.id)
     if not path.exists() and launcher.supervised([spec.id]):
-        raise click.ClickException(f"a supervisor runs {node}, and has what it says (`journalctl`, say)")
+        raise click.ClickException(f"a supervisor runs {node} and keeps its log: try `journalctl`")
     position = path.stat().st_size if path.exists() else 0
     for line in tail(path, lines):
         click.echo(line)

@@ -64,7 +64,7 @@ def metrics(
         "--endpoint-url": endpoint_url, "--namespace": namespace, "--period": period_s, "--once": once or None
     }  # fmt: skip
     if not cloudwatch and (given := [name for name, value in only_cloudwatch.items() if value is not None]):
-        raise click.UsageError(f"{given[0]} goes with --cloudwatch")
+        raise click.UsageError(f"{given[0]} needs --cloudwatch")
     if cloudwatch and port is not None:
         raise click.UsageError("--cloudwatch and --port do not go together: run two of them")
     _ = Launcher(directory).topology  # or say that there is no cluster

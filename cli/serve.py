@@ -114,7 +114,9 @@ def serve(
         try:
             config.load()
         except ssl.SSLError:
-            raise ConfigError(f"{certificate} and {key} are no certificate and its key, in PEM") from None
+            raise ConfigError(
+                f"{certificate} and {key} are not a certificate and its key in PEM format"
+            ) from None
         scheme = "https" if certificate else "http"
         shown = f"[{host}]" if ":" in host else host
         if not given():  # else the first page would wait for it

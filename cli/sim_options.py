@@ -39,7 +39,7 @@ class NumberRange(click.FloatRange):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         found = super().convert(value, param, ctx)
-        return self.fail(f"{value} is no number", param, ctx) if isnan(found) else found
+        return self.fail(f"{value} is not a number", param, ctx) if isnan(found) else found
 
 
 seed_type = click.IntRange(min=0, max=10**18)

@@ -42,7 +42,7 @@ def read_file(path: pathlib.Path, bytes_max: int, what: str) -> str:
     except OSError as error:
         raise ConfigError(f"{file}: {(error.strerror or type(error).__name__).lower()}") from None
     if len(data) > bytes_max:
-        raise ConfigError(f"{file}: larger than {bytes_max >> 10} kB; this is no {what}")
+        raise ConfigError(f"{file}: larger than {bytes_max >> 10} kB; this is not a {what}")
     try:
         return data.decode("utf-8-sig")  # some editors begin with a byte order mark
     except UnicodeDecodeError as error:

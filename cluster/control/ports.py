@@ -46,7 +46,7 @@ def check_ports_free(config: ClusterConfig, nodes: Sequence[NodeId] | None = Non
     elsewhere = next((node for node in specs if not is_here(node.host)), None)
     if elsewhere is not None:
         raise ConfigError(
-            f"node {elsewhere.id} is on {elsewhere.host}, which is no address of this machine: "
+            f"node {elsewhere.id} is on {elsewhere.host}, which is not an address of this machine: "
             "start it there, with `azimuth node run`"
         )
     taken = [port for node in specs for port in config.ports(node) if not port_is_free(node.host, port)]

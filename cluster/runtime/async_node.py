@@ -262,7 +262,7 @@ class AsyncNode:
             raise ValueError(f"{self.spec.id} is not the primary of its shard")
         others = [node.id for node in self.shard.nodes if node.id != self.spec.id]
         if to is not None and to not in others:
-            raise ValueError(f"{to} is no replica of shard {self.shard.id}")
+            raise ValueError(f"{to} is not a replica of shard {self.shard.id}")
         answers = (await self.wrappers.survey(others)).answers
         able = [node for node in sorted(answers) if answers[node].serving == "replica"]
         if to is None:

@@ -358,7 +358,7 @@ def _functions_command(words: Iterable[bytes]) -> tuple[bytes, ...]:
     """An engine executes it with every right, so it must be one of these."""
     command = tuple(words)
     if len(command) < 2 or b"|".join(command[:2]).decode("ascii", "replace").lower() not in CHANGING:
-        raise ProtocolError("a change of functions that is none")
+        raise ProtocolError("a command that does not change functions")
     return command
 
 

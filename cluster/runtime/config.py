@@ -163,21 +163,15 @@ class ClusterConfig:
             raise ConfigError(f"primaries_return_after_s: must be between 0 and {RETURN_AFTER_S_MAX}")
         if self.plain and len(self.topology.shards) > 1:
             raise ConfigError(
-                f"plain: such a cluster has one shard, this one has {len(self.topology.shards)}: leave it out"
+                f"plain: allows one shard, but this cluster has {len(self.topology.shards)}: leave it out"
             )
         if self.durability == "async":
             if self.plain:
-                raise ConfigError(
-                    'plain: an asynchronous cluster is none: leave it out, or durability = "async"'
-                )
+                raise ConfigError('plain: cannot be used with durability = "async"; remove one of them')
             if self.tls:
-                raise ConfigError(
-                    'tls: an asynchronous cluster has none: leave [tls] out, or durability = "async"'
-                )
+                raise ConfigError('tls: cannot be used with durability = "async"; remove one of them')
             if self.encryption:
-                raise ConfigError(
-                    'encryption: an asynchronous cluster has none: leave it out, or durability = "async"'
-                )
+                raise ConfigError('encryption: cannot be used with durability = "async"; remove one of them')
             _check_async(self.topology)
 
     @property
@@ -234,7 +228,7 @@ def check_exposure(config: ClusterConfig, path: Path) -> None:
     if exposed and not config.tls and not config.allow_insecure_network:
         raise ConfigError(
             f"{path}: {exposed[0]} is not on loopback, and there is no [tls] (`azimuth certs` makes "
-            "certificates; allow_insecure_network = true in this file goes without)"
+            "certificates; allow_insecure_network = true in this file allows it)"
         )
 
 

@@ -70,7 +70,7 @@ def changing(directory: Path) -> Iterator[dict[str, IamKey]]:
 def make(region: str, users: tuple[str, ...]) -> tuple[str, IamKey]:
     """A new key, in the shape that AWS' tools expect. ConfigError."""
     if not re.fullmatch(r"[a-z0-9-]{1,63}", region):
-        raise ConfigError(f"{region[:80]!r} is no region; us-east-1 is one")
+        raise ConfigError(f"{region[:80]!r} is not a region; use a name like us-east-1")
     name = "AZIA" + "".join(secrets.choice(_LETTERS) for _ in range(16))
     return name, IamKey(secrets.token_urlsafe(30), region, users)
 

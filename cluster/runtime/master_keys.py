@@ -60,12 +60,12 @@ def checked_provider(text: str) -> str:
     """ConfigError unless it names a provider."""
     kind, colon, rest = text.partition(":")
     if kind not in KINDS or not colon or not rest.strip():
-        raise ConfigError(f"{text!r} is no key provider: it must be file:PATH, kms:KEY or command:PROGRAM")
+        raise ConfigError(f"{text!r} is not a key provider: it must be file:PATH, kms:KEY or command:PROGRAM")
     if kind == "command":
         try:
             shlex.split(rest)
         except ValueError as error:
-            raise ConfigError(f"{text!r} is no key provider: {str(error).lower()}") from None
+            raise ConfigError(f"{text!r} is not a key provider: {str(error).lower()}") from None
     return text
 
 

@@ -17,7 +17,7 @@ def checked_network(text: str) -> str:
     try:
         return str(ipaddress.ip_network(text.strip(), strict=False))
     except ValueError:
-        raise ConfigError(f"{text!r} is no network; write 10.0.0.0/16, or a single address") from None
+        raise ConfigError(f"{text!r} is not a network; write 10.0.0.0/16, or a single address") from None
 
 
 def sorted_networks(networks: Iterable[str]) -> tuple[str, ...]:

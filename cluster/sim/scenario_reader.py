@@ -283,7 +283,7 @@ class _StepReader:
         text = table.take(key, str)
         target = self._find(table, key, text)
         if target is None or target.kind not in allowed:
-            reason = "is no target" if target is None else "does not go here"
+            reason = "is not a target" if target is None else "does not go here"
             table.fail(f"{shown(text)} {reason}; there are {', '.join(self._forms(allowed))}", key)
         return target
 

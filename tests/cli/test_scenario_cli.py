@@ -103,7 +103,7 @@ def test_what_cannot_be_read_is_one_line(here: Path) -> None:
     (here / "directory.toml").mkdir()
     for name, message in (
         ("latin.toml", "latin.toml:2: not UTF-8"),
-        ("large.toml", "large.toml: larger than 64 kB; this is no scenario"),
+        ("large.toml", "large.toml: larger than 64 kB; this is not a scenario"),
         ("directory.toml", "directory.toml: is a directory"),
         ("gone.toml", "gone.toml: no such file or directory"),
     ):
@@ -194,7 +194,7 @@ def test_check_says_in_one_line_each_what_is_right_and_what_is_wrong(here: Path)
     assert both.stdout == "good.toml: ok, 2 s, 1 step, 1 workload\n"
     first, second = both.stderr.splitlines()
     assert first.startswith(
-        "bad.toml:13: target: 'az-z' is no target; there are az-a, az-b, az-c, 0001-002, all,"
+        "bad.toml:13: target: 'az-z' is not a target; there are az-a, az-b, az-c, 0001-002, all,"
     )
     assert second == "gone.toml: no such file"
 

@@ -138,7 +138,7 @@ MISTAKES = [
     (
         'name = "t"',
         'name = "t"\nplain = true\ndurability = "async"',
-        '5: plain: an asynchronous cluster is none: leave it out, or durability = "async"',
+        '5: plain: cannot be used with durability = "async"; remove one of them',
     ),
     ('name = "t"\n', "", "1: name is missing; it must be a string"),
     ('name = "t"', "name = 5", "4: name: must be a string, not 5"),

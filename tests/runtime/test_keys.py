@@ -101,7 +101,7 @@ def test_a_key_file_may_come_from_an_editor(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("text", ["", "file:", "nobody:x", "/etc/key", "kms: "])
 def test_what_is_no_provider_is_refused(text: str) -> None:
-    with pytest.raises(ConfigError, match="no key provider"):
+    with pytest.raises(ConfigError, match="not a key provider"):
         checked_provider(text)
 
 

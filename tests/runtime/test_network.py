@@ -10,7 +10,7 @@ def test_networks_are_taken_as_people_write_them() -> None:
     given = ["10.1.2.3/16", " 192.168.7.9 ", "10.1.0.0/24", "2001:DB8::/32"]
     assert sorted_networks(map(checked_network, given)) == ("10.1.0.0/16", "192.168.7.9/32", "2001:db8::/32")
     for wrong in ("10.0.0.0/33", "example.com", ""):
-        with pytest.raises(ConfigError, match="is no network"):
+        with pytest.raises(ConfigError, match="is not a network"):
             checked_network(wrong)
 
 

@@ -19,7 +19,7 @@ from tests.waiting import DEADLINE_S
         (["--host", "0.0.0.0"], "give --certificate, --key and --password-file"),
         (["--password-file", "/dev/null"], "the first line is empty"),
         (["--adopt", "nothing"], "no cluster in"),
-        (["--certificate", __file__, "--key", __file__], "no certificate and its key"),
+        (["--certificate", __file__, "--key", __file__], "not a certificate and its key"),
     ],
 )
 def test_what_cannot_be_is_said_before_anything_is_served(

@@ -334,7 +334,7 @@ KILL = 'action = "kill"\ntarget = "az-a"'
         ('at_ms = 1\naction = "kill"', "1: target is missing"),
         (
             'at_ms = 1\naction = "kill"\ntarget = "az-d"',
-            "4: target: 'az-d' is no target; there are az-a, az-b, az-c, 0001-002, all,",
+            "4: target: 'az-d' is not a target; there are az-a, az-b, az-c, 0001-002, all,",
         ),
         (
             'at_ms = 1\naction = "kill"\ntarget = "0001-004"',
@@ -345,9 +345,9 @@ KILL = 'action = "kill"\ntarget = "az-a"'
             "4: target: there is no shard '0003'; there are 0001 to 0002",
         ),
         ('at_ms = 1\naction = "kill"\ntarget = "primary:"', "4: target: there is no shard ''"),
-        ('at_ms = 1\naction = "kill"\ntarget = "primary"', "4: target: 'primary' is no target"),
-        ('at_ms = 1\naction = "kill"\ntarget = "all:0001"', "4: target: 'all:0001' is no target"),
-        ('at_ms = 1\naction = "kill"\ntarget = "az:az-a"', "4: target: 'az:az-a' is no target"),
+        ('at_ms = 1\naction = "kill"\ntarget = "primary"', "4: target: 'primary' is not a target"),
+        ('at_ms = 1\naction = "kill"\ntarget = "all:0001"', "4: target: 'all:0001' is not a target"),
+        ('at_ms = 1\naction = "kill"\ntarget = "az:az-a"', "4: target: 'az:az-a' is not a target"),
         (
             'at_ms = 1\naction = "kill"\ntarget = "shard:0001"',
             "4: target: 'shard:0001' does not go here; there are az-a,",
@@ -440,7 +440,7 @@ def test_a_step_that_does_not_fit_those_above_is_refused(steps: tuple[str, ...],
     [
         ('azs = ["a", "b"]', "minority", "a cluster with 2 AZs has no minority"),
         ("replicas = 0", "replica:0001", "shard 0001 has no replica"),
-        ('azs = ["x", "y", "z"]', "az-a", "'az-a' is no target; there are x, y, z, 0001-002,"),
+        ('azs = ["x", "y", "z"]', "az-a", "'az-a' is not a target; there are x, y, z, 0001-002,"),
     ],
 )
 def test_a_target_that_this_cluster_does_not_have_is_refused(cluster: str, target: str, message: str) -> None:

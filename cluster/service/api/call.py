@@ -75,5 +75,5 @@ def resource_of(arn: str) -> tuple[str, str]:
     """Kind and name, whatever region it names. Raises Fault."""
     found = _ARN.fullmatch(arn)
     if found is None:
-        raise Fault("InvalidARNFault", f"{arn[:200]!r} is no ARN of this service")
+        raise Fault("InvalidARNFault", f"{arn[:200]!r} is not an ARN of this service")
     return found[1], found[2]

@@ -277,7 +277,7 @@ def check_settings(call: Call) -> None:
     """What can be given at creation and later."""
     node_type, days = call.get("NodeType"), call.get("SnapshotRetentionLimit", 0)
     if node_type is not None and not re.fullmatch(r"db\.[a-z0-9]+\.[a-z0-9]+", node_type):
-        raise bad_value(f"NodeType: {node_type[:80]!r} is none; db.r7g.large is one.")
+        raise bad_value(f"NodeType: {node_type[:80]!r} is not a node type; use one like db.r7g.large.")
     if not 0 <= days <= RETENTION_DAYS_MAX:
         raise bad_value(f"SnapshotRetentionLimit: {days} must be between 0 and {RETENTION_DAYS_MAX}.")
     for name, (end, example) in _WINDOWS.items():

@@ -129,4 +129,4 @@ def _place(marks: list[str], token: str) -> int:
         count, last = json.loads(base64.urlsafe_b64decode(token))
         return min(bisect_left(marks, last) + max(0, int(count)), bisect_right(marks, last))
     except (ValueError, TypeError, OverflowError):
-        raise bad_value("NextToken: it is none of ours.") from None
+        raise bad_value("NextToken: this service did not issue it.") from None

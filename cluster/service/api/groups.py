@@ -181,7 +181,7 @@ def zones_within(subnets: Sequence[str]) -> dict[str, str]:
     for subnet in subnets:
         found = _SUBNET.fullmatch(subnet)
         if found is None:
-            raise Fault("InvalidSubnet", f"{subnet[:80]!r} is no subnet; subnet-az-a is one.")
+            raise Fault("InvalidSubnet", f"{subnet[:80]!r} is not a subnet; use a name like subnet-az-a.")
         spread = DEFAULT_AZS[len(zones) % len(DEFAULT_AZS)]
         zones.setdefault(subnet, spread if _AMAZONS_ID.fullmatch(found[1]) else found[1])
     return zones

@@ -45,7 +45,7 @@ def checked_request(operation: OperationModel, told: object) -> dict[str, Any]:
     """Raises Fault if the model does not allow it."""
     shape = operation.input_shape
     if not isinstance(told, dict):
-        raise Fault("SerializationException", "the request is no structure")
+        raise Fault("SerializationException", "the request is not a structure")
     known = _known(shape, told)
     report = ParamValidator().validate(known, shape)
     if report.has_errors():
@@ -68,7 +68,7 @@ def _known(shape: Shape, value: Any) -> Any:
     if shape.type_name == "list" and isinstance(value, list):
         return [_known(shape.member, each) for each in value]
     if isinstance(value, str) and any("\ud800" <= character <= "\udfff" for character in value):
-        raise Fault("SerializationException", "half a character: the text is no Unicode")
+        raise Fault("SerializationException", "the text is not valid Unicode")
     if shape.type_name == "timestamp" and isinstance(value, (int, float, str)):
         try:
             return parse_timestamp(value).astimezone(UTC)

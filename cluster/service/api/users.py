@@ -184,7 +184,7 @@ def describe_users(call: Call) -> Answer:
     users = sorted([*users, _default_user(call)], key=lambda user: str(user["Name"]))
     for told in call.get("Filters", []):
         if told["Name"].lower() not in ("user-name", "username", "name"):
-            raise bad_value(f"Filters: {told['Name'][:80]!r} is none; user-name is one.")
+            raise bad_value(f"Filters: {told['Name'][:80]!r} is not a filter; use user-name.")
         users = [user for user in users if user["Name"] in told["Values"]]
     return {"Users": users}
 

@@ -317,7 +317,7 @@ async def body_of(request: Request) -> Body:
     except (ValueError, RecursionError):
         body = None
     if not isinstance(body, dict):
-        raise ConfigError("the request is no JSON object")
+        raise ConfigError("the request is not a JSON object")
     return body
 
 
