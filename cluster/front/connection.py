@@ -169,6 +169,10 @@ class Connection(Client):
         """No primary came for it."""
 
     @abstractmethod
+    def _close_own_lane(self) -> None:
+        """The engine forgets what it keeps for this client."""
+
+    @abstractmethod
     def lanes_lost(self, why: str = "") -> None:
         """The engine serves no client any more: say to each waiting command what is certain about it."""
 
@@ -181,6 +185,11 @@ class Connection(Client):
     def is_idle(self) -> bool:
         """None of its commands is under way."""
         return not self._inflight
+
+    @property
+    def may_block(self) -> bool:
+        """It is blocked, or may become so without sending more."""
+        return self._blocks is not None or self._stall is not None
 
     @property
     def is_blocked(self) -> bool:
@@ -234,6 +243,7 @@ class Connection(Client):
         then we close the connection. A blocked client counts as gone, and gets nothing more."""
         dials = self.leader is not None and not self.leader.reached
         if (self._blocks and self._may_wait_long) or (self._stall is Stall.UNAVAILABLE and not dials):
+            self._close_own_lane()  # before the next command of another client
             return False
         if self._stall is Stall.CLOSING:
             return bool(self._inflight)

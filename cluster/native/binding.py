@@ -120,6 +120,7 @@ class Front:
         self._thread = ffi.new("DataThread *")
         lib.thread_init(self._thread)
         self._stops_it = ffi.gc(self._thread, _thread_stop)
+        self._hangups = 0  # of which `take_news` has told
         self._front = ffi.addressof(self._thread, "front")
         self._log = ffi.addressof(self._thread, "log")
         self._disk = ffi.addressof(self._thread, "disk")
@@ -252,8 +253,8 @@ class Front:
         lib.front_take_commands(self._front, client)
         self._read_on(client)
 
-    def _read_on(self, client: Pointer) -> None:
-        client.told = False
+    def _read_on(self, client: Pointer, may_block: bool = False) -> None:
+        client.told, client.may_block = False, may_block
         lib.client_has_news(self._front, client)
         lib.thread_wake(self._thread)
 
@@ -340,8 +341,8 @@ class Front:
         return bool(lib.client_has_unread(self._client(number)))
 
     @_locked
-    def read_on(self, number: int) -> None:
-        self._read_on(self._client(number))
+    def read_on(self, number: int, may_block: bool = False) -> None:
+        self._read_on(self._client(number), may_block)
 
     @_locked
     def finish(self, number: int, at_once: bool) -> None:
@@ -354,8 +355,20 @@ class Front:
         while len(news) < NEWS_MAX and (client := lib.client_next(self._front, noted)):
             client.noted = False
             news.append((client.id, _take_unread(client), client.choked, client.ended, client.lost))
+        if not _size(self._thread.noted):
+            self._hangups = self._thread.hangups
         lib.thread_heard(self._thread)
         return news
+
+    def end_news(self) -> None:
+        """All that `take_news` gave has been acted on."""
+        if self._thread.hangups_told != self._hangups:  # only we write them
+            self._tell_hangups()
+
+    @_locked
+    def _tell_hangups(self) -> None:
+        self._thread.hangups_told = self._hangups
+        lib.thread_wake(self._thread)
 
     # -- the log: see cluster/node/lending.py ------------------------------------------------------------
 

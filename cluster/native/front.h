@@ -48,6 +48,7 @@ typedef struct {
     uint64_t bytes_in, bytes_out;
     int64_t heard_us; /* when something last came */
     bool noted;        /* in the queue of clients with news for Python */
+    bool may_block;    /* in the engine, on a connection of Python's */
     bool closing;      /* as soon as all is sent */
     bool lost;         /* the connection is gone, and Python has to hear of it */
 } Client;

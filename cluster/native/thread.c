@@ -119,6 +119,11 @@ static void on_client(DataThread *thread, Client *client, uint32_t events) {
         receive(thread, client);
     else if (events & (EPOLLHUP | EPOLLERR))
         lose_client(thread, client);
+    if (client->may_block && (client->ended || client->lost)) {
+        client->may_block = false;
+        thread->hangups++;
+        wake_python(thread);
+    }
     front_take_commands(&thread->front, client); /* before the log's turn: its next entry waits for them */
     client_has_news(&thread->front, client);
 }
@@ -143,7 +148,8 @@ static void hear_engine(DataThread *thread) {
 static void tell_engine(DataThread *thread) {
     if (thread->engine < 0)
         return;
-    front_flush(&thread->front, &thread->for_engine, now_us());
+    if (thread->hangups == thread->hangups_told)
+        front_flush(&thread->front, &thread->for_engine, now_us());
     if (!wire_send(&(Wire){thread->engine, NULL}, &thread->for_engine))
         thread->front.broken = true;
 }

@@ -30,6 +30,9 @@ typedef struct {
     int tap;         /* the engine's effects, if we lead; else -1 */
     uint64_t wanted; /* Python wants to hear when this offset is committed */
     Buffer noted; /* clients with news for Python: their ids; some may have gone */
+    /* Blocked clients that have gone, and for how many Python has told the engine. While these differ the engine gets
+       no new command: it might give such a client an element that is pushed now, which would be lost. */
+    uint64_t hangups, hangups_told;
 } DataThread;
 
 void thread_init(DataThread *thread); /* it is all zeros */

@@ -65,6 +65,7 @@ class ThreadExpress(Express):
             client = self._clients.get(number)
             if client is not None:  # an earlier one may have ended it
                 client.on_news(unread, choked=choked, ended=ended, lost=lost)
+        self.core.end_news()
 
     def adopt(
         self,
@@ -162,7 +163,7 @@ class ThreadClient:
             self._give_back(self.session, b"")
         else:
             self._waits = False
-            self._core.read_on(self._number)
+            self._core.read_on(self._number, self.session.may_block)
 
     # -- Transport ---------------------------------------------------------------------------------------
 

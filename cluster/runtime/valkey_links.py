@@ -15,8 +15,10 @@ Feed and tap speak the replication protocol, once from the primary's side and on
 import asyncio
 import hmac
 import os
+import socket
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Protocol, cast
 
 import hiredis
@@ -53,6 +55,15 @@ class Owner(Protocol):
 
 def command(*words: bytes | str | int) -> bytes:
     return cast(bytes, hiredis.pack_command(cast("tuple[bytes]", words)))
+
+
+def _hang_up(transport: asyncio.WriteTransport) -> None:
+    """Now: `abort` closes in a later turn of the loop. Until then the engine would give this connection what
+    other clients write, such as the element for a BLPOP, and that would be lost."""
+    if not transport.is_closing() and (own := transport.get_extra_info("socket")) is not None:
+        with suppress(OSError), socket.fromfd(own.fileno(), own.family, own.type) as connection:
+            connection.shutdown(socket.SHUT_RDWR)
+    transport.abort()
 
 
 class LaneLink(asyncio.Protocol):
@@ -101,7 +112,7 @@ class LaneLink(asyncio.Protocol):
         self._open_lanes.pop(self, None)
         self._early.clear()
         if self._transport is not None:
-            self._transport.abort()
+            _hang_up(self._transport)
 
     def end(self) -> None:
         """Close and say so, once."""

@@ -241,6 +241,22 @@ def test_clients_that_go_and_come_leave_nothing_behind(middle: Middle) -> None:
     assert len(os.listdir("/proc/self/fd")) <= before
 
 
+def test_the_engine_gets_no_command_until_it_knows_that_a_blocked_client_has_gone(middle: Middle) -> None:
+    (number, blocked), (_, other) = middle.connect(), middle.connect()
+    blocked.sendall(PING)
+    middle.hear()
+    middle.core.read_on(number, True)
+    blocked.close()
+    with closing(other):
+        other.sendall(GET)
+        wait_until(lambda: middle.core.standing()[1], "it is taken")
+        middle.core.end_news()  # of earlier news
+        middle.hear()
+        assert middle.core.standing()[1] == 1, "a batch that leaves ends with ROLE"
+        middle.core.end_news()
+        assert exactly(other, 4) == b":0\r\n"
+
+
 def test_what_a_client_takes_slowly_arrives_whole_and_then_it_ends(middle: Middle) -> None:
     number, client = middle.connect()
     with closing(client):

@@ -189,6 +189,17 @@ def test_a_client_that_speaks_to_a_node_that_is_about_to_end_gets_its_reply_and_
     assert queues.closed
 
 
+def test_a_blocked_client_takes_no_job_while_its_connection_closes(
+    world: World, primary: Member, client: Client
+) -> None:
+    client.send("BLPOP", "q", 0)
+    world.run(SECOND)
+    assert client.session.may_block and not client.session.end_of_input()
+    other = world.client(primary)
+    assert other.call("RPUSH", "q", "job") == 1
+    assert other.call("LRANGE", "q", 0, -1) == [b"job"]
+
+
 def test_a_client_that_leaves_during_a_pause_is_gone(world: World, primary: Member, client: Client) -> None:
     assert client.call("CLIENT", "PAUSE", 3_600_000) == b"OK"
     waiting = world.client(primary)
