@@ -48,13 +48,14 @@ def azimuth(directory: Path, *words: str) -> Any:
 
 
 def longest_sync_ms(ended: threading.Event) -> float:
-    longest_s = 0.0
+    """With what its pause took too long: a virtual machine may stand still as a whole."""
+    longest_s, begin = 0.0, time.monotonic()
     with TemporaryFile() as file:
         while not ended.wait(SYNC_EVERY_S):
-            begin = time.monotonic()
             os.pwrite(file.fileno(), b"x", 0)
             os.fsync(file.fileno())
-            longest_s = max(longest_s, time.monotonic() - begin)
+            end = time.monotonic()
+            longest_s, begin = max(longest_s, end - begin - SYNC_EVERY_S), end
     return 1000 * longest_s
 
 
