@@ -9,6 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from azimuth.cluster.raft.lease import LeaderLease
+from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX
 from azimuth.cluster.raft.membership import encode_membership, joint, left
 from azimuth.cluster.raft.messages import (
     AppendEntries,
@@ -277,7 +278,11 @@ class Leadership:
         last_index = self._log.last_index
         for peer in node.peers:
             progress = self.progress[peer]
+            turn_end = progress.next_index + SLICE_ENTRIES_MAX
             while progress.next_index <= last_index and progress.can_send():
+                if progress.next_index >= turn_end:  # a peer that catches up must not hold up writes
+                    self.send_wanted = True
+                    break
                 self._send_entries(peer, progress)
             if progress.heartbeat_due:
                 self._send_heartbeat(peer, progress)

@@ -23,6 +23,7 @@ from enum import Enum
 
 from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.raft.journal_format import Directory
+from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard import snapshot_store as store
 from azimuth.cluster.shard.engine_series import UNKNOWN, can_apply, series_of, series_text
@@ -218,7 +219,8 @@ class SnapshotJob(EngineEvents):
             return
         try:
             low = Index(self._stream.index + 1)
-            for entry in self._read(low, self.target.index, SLICE_BYTES):
+            high = Index(min(self.target.index, self._stream.index + SLICE_ENTRIES_MAX))
+            for entry in self._read(low, high, SLICE_BYTES):
                 if entry.kind is EntryKind.EFFECTS:
                     series = series_in(entry.payload)
                     if not can_apply(self._series, series):

@@ -21,6 +21,7 @@ from azimuth.cluster.raft import (
     Role,
     VoteResponse,
 )
+from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.types import Index, NodeId, Term
 from tests.raft.harness import Cluster, FixedRng, Member, preset_storage
@@ -92,6 +93,17 @@ def test_the_window_is_bounded_and_what_waited_then_goes_at_once() -> None:
     assert [len(append.entries) for append in first] == [1, 1, 1]
     (late,) = appends(peer.answer([(B, first[0])]), B)
     assert len(late.entries) == 7
+
+
+def test_a_peer_that_lacks_many_entries_gets_one_slice_a_turn() -> None:
+    peer = Peer()
+    peer.lead()
+    for _ in range(2 * SLICE_ENTRIES_MAX + 1):
+        peer.node.propose(EntryKind.EFFECTS, b"x")
+    turns = []
+    while peer.node.has_ready():
+        turns.append([len(append.entries) for append in appends(peer.node.ready().messages, B)])
+    assert turns == [[SLICE_ENTRIES_MAX], [SLICE_ENTRIES_MAX], [1]]
 
 
 def test_messages_keep_to_their_size_unless_one_entry_is_larger() -> None:
