@@ -11,13 +11,13 @@ from azimuth.cli.options import GivenPath, json_option
 from azimuth.cli.output import print_json
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.hosts import DATA, pack, plan_hosts, unit_name, write_out
+from azimuth.cluster.control.hosts import DATA, pack, plan_hosts, unit_name, write_out, write_out_seeded
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.overview import SERVING_ROLES
 from azimuth.cluster.control.ports import node_here
 from azimuth.cluster.control.up import DEFAULT_PORT
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.config import load, render
+from azimuth.cluster.runtime.config import ClusterConfig, load, render
 from azimuth.cluster.runtime.markers import NEW_NAME
 from azimuth.cluster.runtime.tls import caller
 from azimuth.cluster.types import Az, NodeId
@@ -26,6 +26,7 @@ READY_TIMEOUT_S = 3.0
 # As root. The unit stays where it was copied to.
 PREPARE = "useradd --system azimuth; chown -R azimuth /etc/azimuth"
 START = f"{PREPARE}; systemctl enable --now /etc/azimuth/azimuth*.service"
+START_RESTORED = START.replace(PREPARE, f"{PREPARE} {DATA}")
 
 
 def hosts_by_zone(places: Iterable[str]) -> dict[Az, list[str]]:
@@ -87,6 +88,8 @@ def say_last_steps(lines: Sequence[str]) -> None:
 @click.option(
     "--out", type=GivenPath(), help="Write everything there, with a directory to copy to each host."
 )
+@click.option("--restore", metavar="SNAPSHOT", help="Begin with the data of this snapshot.")
+@click.option("--store", envvar="AZIMUTH_STORE", help="Where it is: a directory or s3://BUCKET/PREFIX.")
 @json_option
 def plan(
     places: tuple[str, ...],
@@ -96,12 +99,17 @@ def plan(
     encrypt: str | None,
     no_tls: bool,
     out: Path | None,
+    restore: str | None,
+    store: str | None,
     as_json: bool,
 ) -> None:
     """Describe a new cluster over several hosts: every shard gets a node in each zone.
 
     Without --out it prints only cluster.toml. Start all nodes within an hour: until then they take the
     cluster for new. Later a node without a log knows that its disk was lost.
+
+    With --restore each host also gets a directory of data. Copy it once, before the first start, and delete
+    it here afterwards. Then there is no limit of an hour.
 
     \b
     Example:
@@ -110,16 +118,34 @@ def plan(
     """
     hosts = hosts_by_zone(places)
     config = plan_hosts(hosts, shards, port=port, tls=not no_tls, plain=plain, encryption=encrypt or "")
-    packed_for = {} if out is None else {packed.name: str(packed) for packed in write_out(config, out)}
+    if restore is None:
+        packed, data, then = [] if out is None else write_out(config, out), list[Path](), START
+    elif out is None or store is None:
+        raise click.UsageError("--restore needs --out and --store")
+    else:
+        (packed, data), then = write_restored(config, out, restore, store), START_RESTORED
+        config = Launcher(out).config
     if as_json:
-        print_json({"config": render(config), "hosts": packed_for, "then": START})
+        by_host = [{path.name: str(path) for path in paths} for paths in (packed, data)]
+        print_json({"config": render(config), "hosts": by_host[0], "data": by_host[1], "then": then})
         return
     if out is None:
         click.echo(render(config), nl=False)
         return
-    for host, packed in packed_for.items():
-        click.echo(f"copy {packed} to {host}, as /etc/azimuth")
-    click.echo(f"then, on each: {START}")
+    for path in packed:
+        click.echo(f"copy {path} to {path.name}, as /etc/azimuth")
+    for path in data:
+        click.echo(f"move {path} to {path.name}, as {DATA}; never give a node these files a second time")
+    click.echo(f"then, on each: {then}")
+
+
+def write_restored(config: ClusterConfig, out: Path, name: str, store: str) -> tuple[list[Path], list[Path]]:
+    from azimuth.cli.stores import bar, open_store
+    from azimuth.cluster.control.snapshots.restore import seed_set
+
+    source = open_store(store, out)
+    with bar() as report:
+        return write_out_seeded(config, out, lambda launcher: seed_set(source, name, launcher, report))
 
 
 @click.command("run")

@@ -6,12 +6,14 @@ a host needs is put into a directory of its own, so that there is one thing to c
     DIR/cluster.toml, DIR/tls/    stay with the operator: the keys of the authority and of `azimuth`
     DIR/hosts/HOST/               goes to /etc/azimuth there: the description, this host's certificates, and
                                   a unit for each of its nodes
+    DIR/data/HOST/                only of a restored cluster: goes to /var/lib/azimuth there
 """
 
+import os
 import secrets
 import shutil
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -19,17 +21,19 @@ from pathlib import Path
 import azimuth
 from azimuth.cluster.az.topology import PEER_PORT_OFFSET, NodeSpec, ShardSpec, plan_topology
 from azimuth.cluster.control.certificates import ensure_certificates
+from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.slowness import given, patient
 from azimuth.cluster.control.up import DEFAULT_PORT, DEFAULT_REPLICAS
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig, load, save
 from azimuth.cluster.runtime.files import make_directories
+from azimuth.cluster.runtime.markers import NEW_NAME, mark
 from azimuth.cluster.runtime.master_keys import checked_provider
 from azimuth.cluster.runtime.tls import AUTHORITY
 from azimuth.cluster.types import Az, NodeId
 
 ZONES_LEAST = 3
-DESCRIPTION_NAME, HOSTS_NAME = "cluster.toml", "hosts"
+DESCRIPTION_NAME, HOSTS_NAME, DATA_NAME = "cluster.toml", "hosts", "data"
 NEW_FOR = timedelta(hours=1)
 DATA = "/var/lib/azimuth"
 ONLY_NODE = f"--data {DATA}/node"  # in the unit
@@ -102,6 +106,28 @@ def write_out(config: ClusterConfig, directory: Path) -> list[Path]:
         return [pack(described, host) for host in sorted({node.host for node in config.topology.nodes})]
     except OSError as error:
         raise ConfigError(f"{error.filename}: {error.strerror}") from None
+
+
+def write_out_seeded(
+    config: ClusterConfig, directory: Path, seed: Callable[[Launcher], object]
+) -> tuple[list[Path], list[Path]]:
+    """As `write_out`, and a directory a host with what `seed` gives its nodes. All or nothing.
+
+    Only a node that has these data takes the cluster for new. One whose copy was forgotten would begin
+    empty; instead it takes its disk for lost, and gets them from the others."""
+    if directory.exists():
+        raise ConfigError(f"--out {directory}: exists already; choose a new directory")
+    try:
+        packed = write_out(replace(config, new_until=""), directory)
+        launcher = Launcher(directory)
+        seed(launcher)
+        for node in config.topology.nodes:
+            mark(launcher.node_directory(node.id), NEW_NAME)
+            os.renames(launcher.node_directory(node.id), directory / DATA_NAME / node.host / node.id)
+    except BaseException:
+        shutil.rmtree(directory, ignore_errors=True)
+        raise
+    return packed, sorted((directory / DATA_NAME).iterdir())
 
 
 def pack(described: Path, host: str) -> Path:

@@ -52,8 +52,10 @@ def main(directory: Path, words: list[str]) -> None:
         case ["scp", *sources, target]:
             address, path = target.removeprefix("root@").split(":")
             sys.exit(subprocess.call(["cp", *sources, localized(path, directory / address)]))
-        case ["systemctl", verb, *_, unit]:
-            systemctl(Path.cwd(), verb, Path(unit).stem)
+        case ["systemctl", verb, *units]:
+            for unit in units:
+                if not unit.startswith("--"):
+                    systemctl(Path.cwd(), verb, Path(unit).stem)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,13 @@
 """Three hosts, each a network namespace, that run what deploy/ says and nothing else."""
 
+import base64
 import json
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,14 +17,15 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from azimuth.cli.hosts import START
 from azimuth.cluster.control.processes import identify, kill_families
 from azimuth.cluster.live.fixture_cluster import connect
 from azimuth.cluster.live.netns import NetnsNetwork
+from azimuth.cluster.live.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import load, save
 from azimuth.cluster.types import Az
 from tests.deploy.remote import command_of_unit
 from tests.deploy.test_files import DEPLOY, TOOLS, check
+from tests.e2e.running import RunningCluster
 from tests.e2e.working import Worker
 from tests.live.test_netns import AZS, needs_root
 from tests.waiting import wait_until
@@ -42,11 +44,12 @@ class Hosts:
         self.network = NetnsNetwork(AZS)
         self.environment = {**os.environ, "PATH": f"{directory / 'bin'}:{os.environ['PATH']}"}
 
-    def install(self) -> None:
-        """As docs/operations.md says."""
+    def install(self, *options: str) -> None:
+        """As docs/operations.md says. Of restored data the first host's copy is forgotten."""
         self.network.create()
         places = [f"{az}={self.network.address(az)}" for az in AZS]
-        check(AZIMUTH, "node", "plan", *places, "--out", self.directory)
+        words = [AZIMUTH, "node", "plan", *places, "--out", self.directory, *options, "--json"]
+        plan = json.loads(subprocess.check_output(words))
         (self.directory / "bin").mkdir()
         for tool in ("ssh", "scp", "systemctl", "useradd", "chown"):
             script, remote = self.directory / "bin" / tool, Path(__file__).with_name("remote.py")
@@ -57,7 +60,9 @@ class Hosts:
             (self.directory / host).mkdir()
             (self.directory / host / "enter").write_text(json.dumps(self.network.argv(az, [])))
             self.type(f"scp -r {self.directory}/hosts/{host} root@{host}:/etc/azimuth")
-            self.type(f"ssh root@{host} '{START}'")
+            if plan["data"] and az != AZS[0]:
+                self.type(f"scp -r {plan['data'][host]} root@{host}:/var/lib/azimuth")
+            self.type(f"ssh root@{host} '{plan['then']}'")
         self.azimuth("status", "--wait")
         (self.directory / "password").write_text(PASSWORD)
         self.azimuth("user", "create", "admin", "--password-file", str(self.directory / "password"))
@@ -109,15 +114,41 @@ class Hosts:
 
 
 @pytest.fixture
-def hosts() -> Iterator[Hosts]:
-    directory = Path(tempfile.mkdtemp(prefix="azhosts-"))
-    made = Hosts(directory)
-    try:
-        made.install()
+def bare_hosts() -> Iterator[Hosts]:
+    with tempfile.TemporaryDirectory(prefix="azhosts-") as name, closing(Hosts(Path(name, "c"))) as made:
         yield made
-    finally:
-        made.close()
-        shutil.rmtree(directory)
+
+
+@pytest.fixture
+def hosts(bare_hosts: Hosts) -> Hosts:
+    bare_hosts.install()
+    return bare_hosts
+
+
+@pytest.mark.parametrize("shards", [1, 2], ids=["other shards, encrypted", "the same shards"])
+def test_hosts_begin_with_a_snapshot(bare_hosts, tmp_path, shards) -> None:
+    store, values = str(tmp_path / "store"), {f"key{n}": str(n) for n in range(200)}
+    library = "#!lua name=l\nredis.register_function('f', function(k) return redis.call('GET', k[1]) end)"
+    with TemporaryClusters() as temporary, closing(RunningCluster(temporary.launcher())) as old:
+        old.up(shards=2)
+        with old.client() as client:
+            client.mset_nonatomic(values)
+            client.function_load(library)
+        check(AZIMUTH, "snapshot", "create", "s", "--dir", old.launcher.directory, "--store", store)
+    options = ["--store", store, "--shards", str(shards)]
+    if shards == 1:
+        (key := tmp_path / "key").touch(0o600)
+        key.write_bytes(base64.b64encode(os.urandom(32)))
+        options += ["--encrypt", f"file:{key}"]
+    plan = [AZIMUTH, "node", "plan", *(f"{az}=127.0.0.1" for az in AZS), "--out", bare_hosts.directory]
+    refused = subprocess.run([*plan, *options, "--restore", "typo"], capture_output=True, text=True)
+    assert "typo" in refused.stderr and not bare_hosts.directory.exists()
+    bare_hosts.install(*options, "--restore", "s")
+    for node in load(bare_hosts.directory / "cluster.toml").topology.nodes:
+        if node.az == AZS[0]:
+            bare_hosts.azimuth("failover", node.shard, "--to", node.id)
+    with bare_hosts.client() as client:
+        assert {key: client.fcall("f", 1, key) for key in values} == values
 
 
 def test_the_image_runs_what_the_unit_runs() -> None:

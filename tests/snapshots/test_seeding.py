@@ -35,7 +35,7 @@ def seed(launcher: Launcher, wanted: UpOptions, *sources: Source) -> Seeding:
     config = plan(wanted)
     check_provider(config.encryption)
     launcher.create(config)
-    seeded = Seeding(launcher, lambda scratch, label: None)
+    seeded = Seeding(launcher, lambda scratch, label, functions: None)
     seeded.run(sources, no_report)
     return seeded
 

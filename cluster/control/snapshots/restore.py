@@ -227,12 +227,25 @@ def restore_set(
         check_up(launcher)
     else:
         check_vacant(launcher)
-    found = load_set(store, name)
     trusted = launcher.config.encryption if options is None else options.encrypt
-    keys = open_key(name, found.key, trusted or "")
+    return _restore(_sources_of(store, name, trusted or "", report), launcher, options, report, login, begin)
+
+
+def seed_set(store: SnapshotRepository, name: str, launcher: Launcher, report: Report) -> Restored:
+    """Into the nodes' directories of a cluster that has never run, and is not started. AzimuthError."""
+    if not can_seed(launcher):
+        raise ConfigError("--restore needs Valkey 9: start an empty cluster, and restore into that")
+    done = Restored()
+    _seed(_sources_of(store, name, launcher.config.encryption, report), launcher, done, report)
+    return done
+
+
+def _sources_of(store: SnapshotRepository, name: str, trusted: str, report: Report) -> list[Source]:
+    found = load_set(store, name)
+    keys = open_key(name, found.key, trusted)
     check_present(store, found)
     check_here(store, found, report, keys)
-    sources = [
+    return [
         Source(
             f"snapshot {name}: shard {piece.snapshot.shard}",
             piece.snapshot.size,
@@ -241,7 +254,6 @@ def restore_set(
         )
         for piece in found.pieces
     ]
-    return _restore(sources, launcher, options, report, login, begin)
 
 
 def _restore(
@@ -268,20 +280,12 @@ def _restore(
 def _restore_anew(
     sources: Sequence[Source], launcher: Launcher, options: UpOptions, done: Restored, report: Report
 ) -> None:
-    functions: dict[str, bytes] = {}
     seeding: Seeding | None = None
 
     def seed() -> None:
         nonlocal seeding
-        if not can_seed(launcher):
-            return
-        begin = time.monotonic()
-        try:
-            seeding = Seeding(launcher, partial(_inspect, functions=functions, plain=launcher.config.plain))
-            seeding.run(sources, report)
-        except OSError as error:
-            raise RestoreFailed(f"{error.filename or launcher.directory}: {error.strerror}") from None
-        done.copy_s = time.monotonic() - begin
+        if can_seed(launcher):
+            seeding = _seed(sources, launcher, done, report)
 
     with new_cluster(launcher, options, report, seed), Target(launcher, undoes=False) as target:
         if seeding is None:
@@ -289,9 +293,20 @@ def _restore_anew(
             return
         for (database, shard), (keys, expiring) in seeding.counts.items():
             target.expect(database, shard, keys, expiring)
-        done.keys = sum(keys for keys, _ in seeding.counts.values()) - seeding.expired
-        done.bytes, done.expired = seeding.size, seeding.expired
-        _finish(target, functions, done)
+        _finish(target, seeding.functions, done)
+
+
+def _seed(sources: Sequence[Source], launcher: Launcher, done: Restored, report: Report) -> Seeding:
+    begin = time.monotonic()
+    try:
+        seeding = Seeding(launcher, partial(_inspect, plain=launcher.config.plain))
+        seeding.run(sources, report)
+    except OSError as error:
+        raise RestoreFailed(f"{error.filename or launcher.directory}: {error.strerror}") from None
+    done.copy_s = time.monotonic() - begin
+    done.keys = sum(keys for keys, _ in seeding.counts.values()) - seeding.expired
+    done.bytes, done.expired = seeding.size, seeding.expired
+    return seeding
 
 
 def fill(target: Target, sources: Sequence[Source], done: Restored, report: Report) -> None:

@@ -54,6 +54,7 @@ RECORDS_NAME: Final = "records.tmp"
 DUMP_TRAILER_BYTES: Final = 10  # version and checksum
 # Of an RDB file. A length of 32 bits follows 0x80.
 _SELECT: Final = partial(struct.Struct(">BBI").pack, 0xFE, 0x80)
+_FUNCTION: Final = partial(struct.Struct(">BBI").pack, 0xF5, 0x80)
 _RESIZE: Final = struct.Struct(">BBIB").pack
 _EXPIRES: Final = partial(struct.Struct("<Bq").pack, 0xFC)
 _TYPE_AND_LENGTH: Final = struct.Struct(">BBI").pack
@@ -78,8 +79,9 @@ def can_seed(launcher: Launcher) -> bool:
 class Seeding:
     """Of a cluster that is described and has never run. After an error it is of no use."""
 
-    def __init__(self, launcher: Launcher, inspect: Callable[[Scratch, str], None]) -> None:
-        """`inspect` is shown each source, with its label."""
+    def __init__(self, launcher: Launcher, inspect: Callable[[Scratch, str, dict[str, bytes]], None]) -> None:
+        """`inspect` is shown each source, with its label, and adds its libraries to `functions`."""
+        self.functions: dict[str, bytes] = {}
         self.counts: dict[tuple[int, ShardId], tuple[int, int]] = {}  # as `Scratch.key_counts`, by shard
         self.expired = 0
         self.size = 0
@@ -166,7 +168,7 @@ class Seeding:
         ):
             digest = source.manifest.digest if source.manifest else scratch.digest()
             with self._lock:
-                self._inspect(scratch, source.label)
+                self._inspect(scratch, source.label, self.functions)
                 self._difference ^= _of_keys(digest)
                 if scratch.has_expiring_fields():
                     self._head = NEW_HEADS[-1]
@@ -189,7 +191,9 @@ class Seeding:
 
     def _join(self, shard: ShardSpec, report: Report) -> None:
         def pieces() -> Iterator[bytes]:
-            yield self._head + _SELECT(0) + _RESIZE(0xFB, 0x80, self._appended[0, shard.id], 0)
+            yield self._head
+            yield from (_FUNCTION(len(code)) + code for code in self.functions.values())
+            yield _SELECT(0) + _RESIZE(0xFB, 0x80, self._appended[0, shard.id], 0)
             yield from records.pieces()
             yield RDB_END + bytes(CHECKSUM_BYTES)  # none: the manifest has two
             records.path.unlink()
@@ -206,7 +210,7 @@ class Seeding:
         with loaded(self._binary, files[0], label, _part(report, 10, 50)) as scratch:
             counts, expired = scratch.key_counts(), scratch.expired_count()
             with self._lock:
-                self._inspect(scratch, label)
+                self._inspect(scratch, label, self.functions)
                 self.counts |= {(database, shard.id): count for database, count in counts.items()}
                 self.expired += expired
                 self.size += size
