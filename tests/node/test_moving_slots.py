@@ -22,7 +22,7 @@ from tests.node.world import World
 
 SECOND = 1_000_000
 FIRST, SECOND_SHARD, THIRD = ShardId("0001"), ShardId("0002"), ShardId("0003")
-STRAY = b"_G.redis.call('SET', ARGV[1], 'by script') return redis.call('INCR', KEYS[1])"
+STRAY = b"redis.call('SET', ARGV[1], 'by script') return redis.call('INCR', KEYS[1])"
 Call = Callable[[list[bytes]], object]
 
 
@@ -54,13 +54,15 @@ def is_in_doubt(reply: object) -> bool:
 
 @pytest.fixture
 def writes_unnamed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The model engine learns STRAY, which writes a key that it does not name, hidden from key_guard.py."""
+    """The model engine learns STRAY, which writes a key that it does not name. key_guard.py misses it, as in
+    the cases of docs/limits.md."""
 
     def twin(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> object:
         call([b"SET", args[0], b"by script"])
         return call([b"INCR", keys[0]])
 
     monkeypatch.setitem(SCRIPTS, STRAY, twin)
+    monkeypatch.setattr("azimuth.cluster.front.scripts.guarded", lambda text, *_, **__: text)
 
 
 def test_a_key_that_was_deleted_does_not_come_back_with_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
