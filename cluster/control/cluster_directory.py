@@ -33,7 +33,7 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, TLS_NAME, ClusterConfig, load, save
 from azimuth.cluster.runtime.event_file import AUDIT_NAME, BYTES_MAX, read_events
 from azimuth.cluster.runtime.event_file import NAME as EVENTS_NAME
-from azimuth.cluster.runtime.files import make_directories, remove_gently
+from azimuth.cluster.runtime.files import GENTLY_BYTES, give_back, is_ours_alone, make_directories
 from azimuth.cluster.runtime.line_file import LineFile, old_of
 from azimuth.cluster.runtime.markers import NEW_NAME, mark
 from azimuth.cluster.runtime.process_setup import LOG_NAME
@@ -386,3 +386,16 @@ class ClusterDirectory:
                 mark(self.node_directory(node), NEW_NAME)
         except OSError as error:
             raise LaunchError(f"cannot make {self.directory / 'nodes'}: {error.strerror}") from None
+
+
+def remove_gently(directory: Path) -> None:
+    """With all that is in it, as far as possible. For a disk that running nodes may use."""
+    for _, _, names, parent in os.fwalk(directory) if directory.is_dir() else ():
+        for name in names:
+            with suppress(OSError):
+                if os.stat(name, dir_fd=parent, follow_symlinks=False).st_size >= GENTLY_BYTES:
+                    with open(os.open(name, os.O_RDWR | os.O_NOFOLLOW, dir_fd=parent), "rb") as file:
+                        os.unlink(name, dir_fd=parent)
+                        if is_ours_alone(file.fileno()):
+                            give_back(os.dup(file.fileno()))
+    shutil.rmtree(directory, ignore_errors=True)

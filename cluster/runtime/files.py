@@ -15,7 +15,6 @@ waiting for some 40 ms (ext4 with `discard`), and with it every write of a clien
 import errno
 import fcntl
 import os
-import shutil
 import threading
 import time
 from collections.abc import Sequence
@@ -173,9 +172,9 @@ class RealDirectory:
                 descriptor = os.open(name, _FLAGS, dir_fd=self._descriptor)
         try:
             os.unlink(name, dir_fd=self._descriptor)
-            if descriptor >= 0 and _is_ours_alone(descriptor):
+            if descriptor >= 0 and is_ours_alone(descriptor):
                 with suppress(RuntimeError):  # no thread to be had
-                    threading.Thread(target=_give_back, args=(descriptor,), daemon=True).start()
+                    threading.Thread(target=give_back, args=(descriptor,), daemon=True).start()
                     descriptor = -1  # the thread closes it
         finally:
             if descriptor >= 0:
@@ -193,20 +192,7 @@ class RealDirectory:
             self._spare.clear()
 
 
-def remove_gently(directory: Path) -> None:
-    """With all that is in it, as far as possible. For a disk that running nodes may use."""
-    for _, _, names, parent in os.fwalk(directory) if directory.is_dir() else ():
-        for name in names:
-            with suppress(OSError):
-                if os.stat(name, dir_fd=parent, follow_symlinks=False).st_size >= GENTLY_BYTES:
-                    with open(os.open(name, _FLAGS, dir_fd=parent), "rb") as file:
-                        os.unlink(name, dir_fd=parent)
-                        if _is_ours_alone(file.fileno()):
-                            _give_back(os.dup(file.fileno()))
-    shutil.rmtree(directory, ignore_errors=True)
-
-
-def _is_ours_alone(descriptor: int) -> bool:
+def is_ours_alone(descriptor: int) -> bool:
     """Of a file without this name: no process has it under another one, or open (fcntl(2), F_SETLEASE)."""
     if _SET_LEASE is None or os.fstat(descriptor).st_nlink:
         return False
@@ -217,7 +203,7 @@ def _is_ours_alone(descriptor: int) -> bool:
         return False
 
 
-def _give_back(descriptor: int) -> None:
+def give_back(descriptor: int) -> None:
     """The file's blocks, a few at a time. If we end before, the kernel gives back the rest."""
     try:
         left = os.fstat(descriptor).st_size

@@ -19,13 +19,13 @@ LARGE = 20 << 20
 def gone(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Sizes of the files that were given back, a few blocks at a time."""
     found: list[int] = []
-    original = files._give_back
+    original = files.give_back
 
     def give_back(descriptor: int) -> None:
         found.append(os.fstat(descriptor).st_size)
         original(descriptor)
 
-    monkeypatch.setattr(files, "_give_back", give_back)
+    monkeypatch.setattr(files, "give_back", give_back)
     return found
 
 
