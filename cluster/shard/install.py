@@ -38,6 +38,7 @@ WINDOW = 4
 NOTE_BYTES = 16 << 20  # so much may have to be fetched again after a restart
 RETRY_US = 500_000
 PACE_US = 1_000  # no timer is finer than that
+MAKE_UP_US = 100_000  # of late timers and of waits for the disk: else a transfer gets half of its rate
 RETRY_US_MAX = 4_000_000
 GIVE_UP_US = 10_000_000  # without a piece from the sender
 PAUSE_US = 1_000_000  # after trouble with the own disk
@@ -176,7 +177,7 @@ class SnapshotReceiver:
             return
         self._opened = True
         self.position = self._asked = self._noted = self._begun_at = result
-        self._heard_us = self._host.now_us()
+        self._heard_us = self._paced_us = self._host.now_us()
         if result:
             self._log.info("snapshot_transfer_resumed", position=result)
         self._after_write()
@@ -220,7 +221,7 @@ class SnapshotReceiver:
                 fetch = SnapshotFetch(Index(snapshot.index), snapshot.sha256, self._asked, size)
                 self._host.send(source, fetch)
                 self._asked_us = now_us
-                self._paced_us = max(now_us, self._paced_us) + size * 1_000_000 // self._rate
+                self._paced_us = max(now_us - MAKE_UP_US, self._paced_us) + size * 1_000_000 // self._rate
             self._asked += size
 
     def _ask_later(self, delay_us: int) -> None:

@@ -487,6 +487,17 @@ def test_no_more_is_asked_for_than_the_rate_allows_and_timers_do_not_pile_up() -
     assert bench.host.timers_most <= 2
 
 
+def test_timers_that_are_late_cost_none_of_the_rate() -> None:
+    rate = 20_000
+    bench = Bench(rate_bytes_s=rate)
+    call_later = bench.host.call_later
+    bench.host.call_later = lambda delay_us, callback: call_later(delay_us + 40_000, callback)
+    began = bench.world.now
+    bench.offer()
+    bench.until(lambda: bench.network.fetched_bytes() == SIZE)
+    assert bench.world.now - began < SIZE * 1_000_000 // rate + 100_000
+
+
 def test_memory_is_bounded_whatever_arrives() -> None:
     bench = Bench()
     bench.network.fate = lambda message: []
