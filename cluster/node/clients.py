@@ -323,7 +323,7 @@ class Clients:
         if not write and (slot is None or readonly):
             if replica.serving is Serving.REPLICA:
                 return Route.REPLICA if knows_users else Route.WAIT
-            if readonly and replica.serving in (Serving.BOOTING, Serving.REBUILDING):
+            if readonly and replica.loads:
                 raise Loading("this replica is being rebuilt from the log")
         leader = context.raft.leader
         if leader is None or leader == self.node_id:

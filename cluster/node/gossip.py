@@ -6,7 +6,6 @@ from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.shard.gossip import AccessRecord, Gossip
 from azimuth.cluster.shard.health import Roll
 from azimuth.cluster.shard.members import shard_of
-from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import NodeId
 
 
@@ -81,7 +80,7 @@ class Gossiping:
             health.hear_silent(context.shard.id, silent)
         else:
             self._roll.forget()
-        loading = context.replica.serving in (Serving.BOOTING, Serving.REBUILDING)
+        loading = context.replica.loads
         health.hear_loading(context.node_id, loading)
         if (loading, silent) != (self._loading, self._silent):
             self._loading, self._silent = loading, silent

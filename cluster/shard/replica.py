@@ -128,6 +128,11 @@ class ShardReplica:
     def commit_offset(self) -> Offset:
         return self.stream.offset
 
+    @property
+    def loads(self) -> bool:
+        """The engine starts, or is being filled."""
+        return self.serving in (Serving.BOOTING, Serving.REBUILDING)
+
     def _enter(self, serving: Serving) -> None:
         assert serving in TRANSITIONS[self.serving], f"{self.serving} → {serving}"
         if serving is self.serving:
@@ -283,8 +288,7 @@ class ShardReplica:
 
     def _hand_over(self, to: NodeId | None) -> bool:
         will_serve = self.engine is not None and not self.outdated
-        loads = self.serving in (Serving.BOOTING, Serving.REBUILDING)
-        if not self.succession.hand_over(to, will_serve=will_serve, loads=loads):
+        if not self.succession.hand_over(to, will_serve=will_serve, loads=self.loads):
             return False
         self._host.touch()
         return True

@@ -3,6 +3,7 @@
 1. A snapshot is due when the log behind the last one is so long that a restart would be busier with it than
    with loading the snapshot, or when the last one is old and something has happened (`SnapshotPolicy`). Each
    node makes its own, from its own log; nodes are spread a little, since on a laptop they share the disk.
+   While the node's engine loads, a snapshot waits until the log is twice as long, if there is room for that.
 2. Two are kept. The log is cut behind the **older** one: so a node whose newest snapshot turns out damaged
    starts from the other, and a follower that was away for less than one snapshot's time needs no transfer.
 3. The log is cut only after the log itself says, durably, that a verified snapshot covers what goes. Before
@@ -192,7 +193,10 @@ class ShardSnapshots:
         newest, spread = self.newest, 1 + self._spread / 4
         if self._replica.stream.offset <= (0 if newest is None else newest.offset):
             return False
-        if self._behind(newest) >= self._log_bytes_wanted * spread:
+        wanted = int(self._log_bytes_wanted * spread)
+        if self._replica.loads and self.has_room(wanted + (0 if newest is None else newest.size)):
+            wanted *= 2
+        if self._behind(newest) >= wanted:
             return True
         return now_us - self._last_us >= self._policy.age_us * spread
 

@@ -175,10 +175,10 @@ class Follower:
             self.tell(self.told)  # a heartbeat
         raise AssertionError("it never came to that")
 
-    def snapshot(self) -> int:
+    def snapshot(self, entries: int = 60) -> int:
         """Have one made now. Its index."""
         made = self.snapshots.made
-        self.tell(self.told + 60)
+        self.tell(self.told + entries)
         self.until(lambda: self.snapshots.made > made and self.snapshots.job is None)
         self.run_for(10_000)
         return self.snapshots.kept[-1].index
@@ -269,6 +269,36 @@ def test_an_engine_that_nothing_is_left_for_ends_the_node() -> None:
     assert not follower.snapshots.kept
 
 
+def loading() -> Follower:
+    """With one snapshot, and an engine that is to be filled from it and takes no log."""
+    follower = Follower()
+    follower.snapshot()
+    follower.engines[0].busy = True
+    follower.engines[0].crash("out of memory")
+    follower.until(lambda: follower.node.replica.loads)
+    return follower
+
+
+def test_an_engine_that_loads_goes_before_a_snapshot_that_is_due() -> None:
+    follower = loading()
+    follower.tell(follower.told + 60)
+    follower.run_for(5_000_000)
+    assert (follower.snapshots.made, follower.snapshots.job) == (1, None)
+    follower.engines[0].go_on()
+    follower.until(lambda: follower.snapshots.made == 2)
+
+
+@pytest.mark.parametrize("short", [False, True], ids=["the log is twice as long", "room is short"])
+def test_a_snapshot_does_not_wait_for_an_engine_at_any_price(short: bool) -> None:
+    follower = loading()
+    if short:
+        room = RESERVE_BYTES + follower.snapshots.kept[-1].size + LOG_BYTES - 1
+        follower.disk.capacity_bytes = follower.disk.bytes_used + room
+    follower.tell(follower.told + (60 if short else 120))
+    follower.until(lambda: follower.snapshots.made == 2)
+    assert follower.node.replica.loads
+
+
 def test_no_snapshot_is_begun_where_the_log_needs_the_room() -> None:
     """And the next one as soon as there is room: by the usual time the log would have taken it."""
     follower = Follower()
@@ -316,7 +346,7 @@ def test_an_engine_that_takes_nothing_while_the_log_is_cut_is_filled_from_a_snap
     engine = follower.engines[0]
     engine.busy = True
     for _ in range(4):
-        follower.snapshot()
+        follower.snapshot(120)  # enough also while the engine is replaced
     assert follower.storage.first_index > 101
     engine.go_on()
     follower.until(follower.in_step)
