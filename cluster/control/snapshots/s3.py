@@ -44,16 +44,16 @@ class S3Repository:
         """ConfigError if the URL is wrong, or boto3 is not there or knows no region or credentials."""
         found = _URL.fullmatch(url)
         if found is None:
-            raise ConfigError(f"--store {url}: must be s3://BUCKET/PREFIX")
+            raise ConfigError(f"{url}: must be s3://BUCKET/PREFIX")
         try:
             import boto3
             import botocore.exceptions
         except ImportError:
-            raise ConfigError(f"--store {url}: needs boto3; pip install 'azimuth-db[s3]'") from None
+            raise ConfigError(f"{url}: needs boto3; pip install 'azimuth-db[s3]'") from None
         try:
             client = boto3.client("s3")
         except (botocore.exceptions.BotoCoreError, ValueError) as error:
-            raise ConfigError(f"--store {url}: {one_line(str(error))}") from None
+            raise ConfigError(f"{url}: {one_line(str(error))}") from None
         client.meta.events.register("needs-retry.s3", _pause_if_busy)
         return cls(client, found[1], (found[2] or "").strip("/"))
 
