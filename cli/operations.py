@@ -318,7 +318,7 @@ def upgrade(engine: str | None, all_nodes: bool, restart: str | None, directory:
 
     \b
     Examples:
-        pip install --upgrade azimuth-db && azimuth upgrade
+        pip install . && azimuth upgrade       in a newer checkout
         azimuth upgrade --engine /opt/valkey-9.2/bin/valkey-server
         azimuth upgrade --all       restart everything, one node at a time
         azimuth upgrade --restart 'ssh root@{host} systemctl restart azimuth-{node}'
