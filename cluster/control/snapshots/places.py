@@ -27,7 +27,7 @@ def open_repository(store: str) -> SnapshotRepository:
     if not store:  # "$UNSET", and not the current directory
         raise ConfigError("the store's name is empty: must be a directory or s3://BUCKET/PREFIX")
     if "://" in store:
-        raise ConfigError(f"--store {store}: must be a directory or s3://BUCKET/PREFIX")
+        raise ConfigError(f"{store}: must be a directory or s3://BUCKET/PREFIX")
     return DirectoryRepository(Path(expanded(store)))
 
 
