@@ -1,13 +1,15 @@
 """P8: what a node costs that does nothing, and what happens as shards go from 1 to 3 to 9."""
 
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean, median
 
 import psutil
 
 from azimuth.cluster.live.bench.generator import Load
-from azimuth.cluster.live.bench.ours import OurCluster, our_cluster
+from azimuth.cluster.live.bench.machine import processor_s
+from azimuth.cluster.live.bench.ours import our_cluster
 from azimuth.cluster.live.bench.results import Result, compared
 from azimuth.cluster.live.bench.run import Run
 
@@ -55,7 +57,9 @@ def measure(run: Run, shards: int) -> Size:
         run.say(f"P8: {shards} shards, doing nothing")
         ours.wait_caught_up()
         time.sleep(SETTLE_S)
-        idle, memory = idle_costs(ours, 4 * seconds)
+        nodes = ours.side().processes["nodes"]
+        idle = median(idle_percent(nodes, 2 * seconds) for _ in range(run.settings.rounds))
+        memory = fmean(psutil.Process(pid).memory_info().rss / 1e6 for pid in nodes)
         run.say(f"P8: {shards} shards, writing")
         rounds = [ours.run(Load(port=0, seconds=seconds)) for _ in range(run.settings.rounds)]
     return Size(
@@ -67,14 +71,8 @@ def measure(run: Run, shards: int) -> Size:
     )
 
 
-def idle_costs(ours: OurCluster, seconds: float) -> tuple[float, float]:
-    """Percent of a core and MB, the mean of all nodes."""
-    nodes = [psutil.Process(pid) for pid in ours.side().processes["nodes"]]
-
-    def used_s() -> float:
-        return sum(sum(node.cpu_times()[:2]) for node in nodes)
-
-    before, begin = used_s(), time.monotonic()
+def idle_percent(nodes: Sequence[int], seconds: float) -> float:
+    """Of a core, the mean of these processes."""
+    before, begin = sum(map(processor_s, nodes)), time.monotonic()
     time.sleep(seconds)
-    percent = (used_s() - before) / (time.monotonic() - begin) * 100 / len(nodes)
-    return percent, fmean(node.memory_info().rss / 1e6 for node in nodes)
+    return (sum(map(processor_s, nodes)) - before) / (time.monotonic() - begin) * 100 / len(nodes)

@@ -1,7 +1,9 @@
 """What was measured on: a figure without its machine says nothing."""
 
+import ctypes
 import os
 import platform
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -50,3 +52,12 @@ def sync_ms() -> float:
             os.fsync(file.fileno())
             times.append((time.monotonic() - begin) * 1000)
     return median(times)
+
+
+def processor_s(pid: int) -> float:
+    """Of all threads of a process, so far. What psutil tells comes in steps of 10 ms, and an idle node takes
+    less than one of them in a second."""
+    clock = ctypes.c_int()
+    if sys.platform == "linux" and ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)) == 0:
+        return time.clock_gettime(clock.value)
+    return sum(psutil.Process(pid).cpu_times()[:2])

@@ -78,7 +78,7 @@ MEASURES: dict[str, Measure] = {
     "P5": Measure(p5_mixed, _rounds(3, curve=True)),
     "P6": Measure(p6_failover, lambda settings: 5 + settings.kills * 7),
     "P7": Measure(p7_simulator, lambda settings: 20),
-    "P8": Measure(p8_growth, lambda settings: len(SHARDS) * (15 + (settings.rounds + 4) * settings.seconds)),
+    "P8": Measure(p8_growth, lambda settings: len(SHARDS) * (15 + 3 * settings.rounds * settings.seconds)),
     "P9": Measure(p9_up, lambda settings: settings.rounds * 6),
     "P10": Measure(p10_recovery, lambda settings: 30 + settings.data_mb * (0.05 + 0.04 * settings.rounds)),
     "P11": Measure(p11_encrypted_set, _rounds(2)),
