@@ -1,9 +1,11 @@
 """The examples in `examples/`: their programs work, and each notices when its promise is broken."""
 
 import importlib
+import os
 import shutil
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -71,6 +73,24 @@ def test_an_example_keeps_its_promise_and_notices_a_loss(
             if user == 1:
                 users.visit(user, turn)
         assert users.broken(done) != []
+
+
+def test_a_report_is_written_although_its_task_went_with_a_reply(servers: dict[bool, redis.Redis]) -> None:
+    """In a process of its own: a program connects when it is imported."""
+    server = servers[True]
+    server.flushall()
+    program = """
+from azimuth.examples.reports import app, users
+app.ask("report-0-1", 1)
+assert app.db.brpop("celery")
+people = users.Users()
+try:
+    print(people.broken([(0, 1)]))
+finally:
+    people.close()
+"""
+    address = {ADDRESS: f"redis://127.0.0.1:{server.connection_pool.connection_kwargs['port']}"}
+    assert subprocess.check_output([sys.executable, "-c", program], env=os.environ | address) == b"[]\n"
 
 
 def test_an_example_is_small_and_has_a_page() -> None:
