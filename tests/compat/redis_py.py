@@ -54,7 +54,7 @@ REASONS: Final[tuple[tuple[str, str], ...]] = (
     (r"'acl\|.*' is refused", "refused as with MemoryDB: users belong to the cluster"),
     (r"is refused: the node configures its engine", "refused as with MemoryDB: CONFIG, MODULE, DEBUG"),
     (r"is refused: every acknowledged write", "refused as with MemoryDB: SAVE, BGSAVE"),
-    (r"is refused: (replication|slots and nodes|ask CLUSTER)", "refused: the layout is the cluster's own"),
+    (r"is refused: (replication|`azimuth` changes)", "refused: the layout is the cluster's own"),
     (r"is refused: clients share", "refused: MONITOR"),
     (r"is refused: not supported", "not supported yet"),
     (
@@ -62,7 +62,7 @@ REASONS: Final[tuple[tuple[str, str], ...]] = (
         "needs a server at an address of the authors'",
     ),
     (r"REDIRECT is not supported", "CLIENT TRACKING REDIRECT to another connection"),
-    (r"'lag': -6", "Valkey's answer differs from Redis'"),
+    (r"'lag': -6|b'availability-zone' in \[", "Valkey's answer differs from Redis'"),
     (r"must specify at least one filter", "needs the server's address in CLIENT LIST"),
 )
 
