@@ -20,6 +20,7 @@ R = TypeVar("R")
 
 NEWS_MAX = 64  # clients at a time: the event loop has others to serve
 NO_OFFSET = (1 << 64) - 1
+LAST_US = (1 << 63) - 1
 _faults: list[Pointer] = []  # keeps alive what C points to
 # These two wait for the disk. Called through a pointer, they let go of the interpreter's lock.
 _disk_let_go, _thread_stop = ffi.addressof(lib, "disk_let_go"), ffi.addressof(lib, "thread_stop")
@@ -423,16 +424,17 @@ class Front:
         log.position += log.durable
         log.writing -= log.durable
         log.durable = log.bytes_said = log.bytes_heard = 0
-        log.fetched, log.fetched_us = log.committed, now_us
+        log.fetched, log.fetched_us = min(log.committed, log.stable), now_us
         if log.committed_offset >= self._thread.wanted:
             self._thread.wanted = NO_OFFSET
         if is_over:
             lib.thread_return_log(self._thread)
         return told
 
-    def log_calls(self, now_us: int) -> bool:
-        """Without the lock: after a no, Python is woken again."""
-        return bool(lib.thread_log_calls(self._thread, now_us))
+    def log_calls(self) -> bool:
+        """Without the lock: after a no, Python is woken again. Commits that would wake it later count
+        now, since it may be awake for a client who reads from this replica."""
+        return bool(lib.thread_log_calls(self._thread, LAST_US))
 
     def log_lease(self) -> int:
         return int(self._log.lease_until_us)

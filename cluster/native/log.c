@@ -288,7 +288,7 @@ static bool follow(Log *log, const AppendEntries *append, int64_t now_us) {
 
 void log_begin(Log *log) {
     log->stable = log->writing_last = log->last;
-    log->fetched = log->told = log->committed;
+    log->fetched = log->told = log->counted = log->committed;
     log->committed_offset = log->proposed;
     log->first_round = log->round + 1;
     if (log->leads)
@@ -308,18 +308,32 @@ bool log_needs_boundary(Log *log, int64_t now_us) {
     return is_due;
 }
 
+bool log_has_commits(const Log *log) {
+    return !log->leads && log->committed > log->fetched && log->stable > log->fetched;
+}
+
 int64_t log_due_us(const Log *log) {
     int64_t silent_us = silent_until_us(log), stray_us = log->stray_since_us + STRAY_US;
     if (log->leads && log->holds_until_us > 0)
         return log->holds_until_us;
     if (log->leads)
         return log->stray_since_us > 0 && stray_us < silent_us ? stray_us : silent_us;
-    return log->committed > log->fetched ? log->fetched_us + FEED_US
-                                         : log->heard_us + SILENT_HEARTBEATS * log->heartbeat_us;
+    return log_has_commits(log) ? log->fetched_us + FEED_US : log->heard_us + SILENT_HEARTBEATS * log->heartbeat_us;
 }
 
 static void say_heartbeat(Log *log, int64_t now_us) {
     tell_followers(log, (AppendEntries){log->term, log->last, log->term, log->committed, 0, {0}}, NULL, now_us);
+}
+
+/* Is there a new commit, and one of few? Followers hear of that at once, for its client may read from a replica next.
+   Many commits travel with the entries that follow them. */
+static bool is_rare(Log *log, int64_t now_us) {
+    if (log->counted == log->committed)
+        return false;
+    log->counted = log->committed;
+    int64_t until_us = (log->busy_until_us > now_us ? log->busy_until_us : now_us) + NEWS_US;
+    log->busy_until_us = until_us < now_us + BUSY_US ? until_us : now_us + BUSY_US;
+    return until_us <= now_us + BUSY_US;
 }
 
 void log_end(Log *log, int64_t now_us) {
@@ -338,7 +352,8 @@ void log_turn(Log *log, int64_t now_us) {
         return;
     }
     cut(log, now_us);
-    if (log->stops == NULL && now_us >= silent_until_us(log))
+    bool has_news = is_rare(log, now_us) && log->told < log->committed;
+    if (log->stops == NULL && (has_news || now_us >= silent_until_us(log)))
         say_heartbeat(log, now_us);
     if (now_us > log->lease_until_us)
         log->stops = "no majority answers";

@@ -23,6 +23,7 @@ enum {
     SLOW_DISK_US = 200000, /* for one batch: Python commits without this disk, or ends the node if it has failed */
     STRAY_US = 10000,      /* then the front asks for the engine's offset */
     NEWS_US = 10000,       /* until followers hear of a commit that nothing follows */
+    BUSY_US = 8 * NEWS_US, /* so eight commits in a row are told at once */
     FEED_US = 20000,       /* how often Python hears of commits, for the replica's engine */
     SILENT_HEARTBEATS = 3, /* that did not come: Python sees to the leader */
     PASSED_HEAD_BYTES = 8,
@@ -56,7 +57,7 @@ typedef struct {
     uint64_t round;
     int64_t heartbeat_us;
     int64_t heard_us; /* from the leader */
-    uint64_t fetched; /* what was committed when Python last asked, and when that was */
+    uint64_t fetched; /* what was committed and durable here when Python last asked, and when that was */
     int64_t fetched_us;
     uint64_t bytes_said, bytes_heard; /* since then */
     Buffer passed; /* messages for Python: which peer, size, bytes */
@@ -71,6 +72,8 @@ typedef struct {
     /* Of a leader */
     uint64_t first_round, told; /* `told`: what followers know to be committed */
     int64_t said_us;            /* when they last heard from us */
+    uint64_t counted;           /* the commit that `is_rare` saw last … */
+    int64_t busy_until_us;      /* … each of which adds NEWS_US to this */
     int64_t sent_us[ROUNDS_KEPT], lease_us, lease_until_us;
     Buffer effects; /* from `proposed` on */
     uint64_t proposed, committed_offset;
@@ -95,6 +98,7 @@ void log_boundary(Log *log, uint64_t offset);
 void log_begin(Log *log); /* all fields of the loan are set */
 void log_turn(Log *log, int64_t now_us); /* what is due */
 void log_end(Log *log, int64_t now_us);  /* Python takes it back, and may need a while for what comes next */
+bool log_has_commits(const Log *log);    /* of a follower, for its engine */
 bool log_needs_boundary(Log *log, int64_t now_us);
 int64_t log_due_us(const Log *log);      /* … and when something will be, if nothing comes */
 /* Begin to write: the next batch, which stays where it is until `log_written`. False: there is none. */

@@ -183,7 +183,7 @@ static void hear_peer(Log *log, Peer *peer) {
 
 bool thread_log_calls(const DataThread *thread, int64_t now_us) {
     const Log *log = &thread->log;
-    bool has_commits = !log->leads && log->committed > log->fetched && now_us >= log->fetched_us + FEED_US;
+    bool has_commits = log_has_commits(log) && now_us >= log->fetched_us + FEED_US;
     return log->runs && (log->stops != NULL || log->is_stuck || log->committed_offset >= thread->wanted || has_commits ||
                          buffer_size(&log->passed) > 0 || buffer_size(&log->records) > RECORDS_BYTES_MAX);
 }

@@ -179,7 +179,7 @@ class Lending:
 
     def on_called(self) -> None:
         """The core may have something that cannot wait."""
-        if self._loan is not None and self._core.log_calls(self._now_us()):
+        if self._loan is not None and self._core.log_calls():
             self._fetch(self._loan)
 
     # -- giving and taking -----------------------------------------------------------------------------

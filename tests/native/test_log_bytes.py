@@ -135,6 +135,42 @@ def test_a_leader_says_a_last_heartbeat_when_the_loan_ends() -> None:
     assert [decode_frame(peer[9][14:]).messages[0].prev_index for peer in peers] == [10, 10]
 
 
+def test_a_few_commits_are_told_at_once_and_many_are_not() -> None:
+    core, told_at_once = leader(lease_us=10_000_000), []
+    for number, now_us in enumerate([*range(5_000, 85_000, 4_000), 100_000], start=1):
+        if number > 1:
+            core.hear_for_log(-1, EFFECT, now_us)
+            core.note_boundary(100 + number * len(EFFECT))
+        assert core.turn_log(False, now_us)[1] or core.turn_log(False, now_us + 3_000)[1]
+        answer = AppendResponse(TERM, True, Index(10 + number), TERM, 0)
+        core.hear_for_log(0, framed(number, answer), now_us + 3_000)
+        said = core.turn_log(True, now_us + 3_000)[2][1]
+        told_at_once.append(bool(said) and decode_frame(said[14:]).messages[0].commit_index == 10 + number)
+    assert told_at_once == [True] * 12 + [False] * 8 + [True]  # every 4 ms is many, after a while
+
+
+def test_a_follower_that_is_awake_hears_of_every_commit() -> None:
+    """A client's read wakes it. Commits alone wake it only now and then."""
+    core = follower()
+    core.hear_for_log(0, framed(1, append(11, entries(11, 1))), 1)
+    core.turn_log(False, 1)
+    core.turn_log(True, 2)
+    core.fetch_log(False, 2)
+    assert not core.log_calls()
+    core.hear_for_log(0, framed(2, append(12, (), commit=11)), 3)
+    assert core.log_calls()
+
+
+def test_a_commit_that_comes_before_its_entry_is_durable_is_told_afterwards() -> None:
+    core = follower()
+    core.hear_for_log(0, framed(1, append(11, entries(11, 1), commit=11)), 1)
+    core.turn_log(False, 1)
+    core.fetch_log(False, 2)
+    assert not core.log_calls()
+    core.turn_log(True, 3)
+    assert core.log_calls()
+
+
 @pytest.mark.parametrize("engine_answers", [True, False])
 def test_an_entry_waits_a_moment_for_writes_that_the_engine_has(engine_answers: bool) -> None:
     core = leader()
