@@ -134,7 +134,7 @@ def test_a_place_that_is_no_directory_is_one_line(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("url", ["", "s3://", "s3://Bucket", "s3://b/../x?y", "http://x", "gs://x/y"])
 def test_a_wrong_address_is_refused(url: str) -> None:
-    with pytest.raises(ConfigError, match="must be .*s3://BUCKET/PREFIX"):
+    with pytest.raises(ConfigError, match=r"must be .*s3://BUCKET/PREFIX"):
         open_repository(url)
 
 
