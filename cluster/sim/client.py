@@ -154,7 +154,9 @@ class Connection:
                 following.moved = text
 
     def close(self) -> None:
-        self._sim.world.after(self._client.delay(), self._closed)
+        """As in TCP, the end comes behind the replies."""
+        self._back = max(self._back + 1, self._sim.world.now + self._client.delay())
+        self._sim.world.at(self._back, self._closed)
 
     def pause_reading(self) -> None: ...
     def resume_reading(self) -> None: ...

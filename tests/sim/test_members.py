@@ -8,6 +8,7 @@ import pytest
 
 from azimuth.cluster.shard.slot_export import Phase
 from azimuth.cluster.sim import maintenance, swarm
+from azimuth.cluster.sim.client import Connection, SimClient
 from azimuth.cluster.sim.members import Replacement
 from azimuth.cluster.sim.model.engine import NEWER_VERSION
 from azimuth.cluster.sim.scaling import SPARES, scale
@@ -79,3 +80,23 @@ def test_nothing_is_lost_in_maintenance_under_all_faults(seed: int) -> None:
     outcome = Maintained(seed).run()
     assert outcome.violations == []
     assert outcome.acked > 0, "or it shows nothing"
+
+
+def test_the_end_of_a_connection_does_not_overtake_its_replies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A removed node ends each connection with a reply, which must not look lost."""
+    sim, heard = Maintained(0), []
+    client = SimClient(sim, 99, random.Random(1))
+    machine = sim.machines_in_order[0]
+    machine.wanted = True
+    machine.boot()
+    sim.world.run_until(sim.world.now + SECOND)
+    connection = Connection(client, machine)
+    sim.world.run_until(sim.world.now + SECOND)
+    assert connection.open
+    monkeypatch.setattr(client, "delay", iter([500, 50]).__next__)
+    monkeypatch.setattr(connection, "_deliver", lambda replies: heard.append("reply"))
+    monkeypatch.setattr(connection, "_closed", lambda: heard.append("end"))
+    connection.write(b"")
+    connection.close()
+    sim.world.run_until(sim.world.now + 1_000)
+    assert heard == ["reply", "end"]
