@@ -76,8 +76,7 @@ sweep: $(VENV)/.installed
 	$(BIN)/azimuth sim sweep --seeds $(SEEDS)
 
 # Ever new seeds, in batches, until Ctrl-C. The commands that repeat failing ones gather in failing-seeds.txt.
-soak: $(VENV)/.installed-dev
-	@$(BIN)/azimuth compile
+soak: $(VENV)/.installed
 	@first=$$(date +%s)000; while true; do \
 		$(BIN)/azimuth sim sweep --keep-going --failures-to failing-seeds.txt \
 			--seeds $$first..$$((first + $(BATCH))); \

@@ -14,10 +14,8 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 from typing import Any, Final, Self
 
-from azimuth.cli.sim_build import environment as compiled_environment
 from azimuth.cli.sim_worker import Task
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.sim.sweep import Summary
@@ -26,8 +24,8 @@ WORKER_COMMAND: Final = (sys.executable, "-P", "-m", "azimuth.cli.sim_worker")
 
 
 class Worker:
-    def __init__(self, hash_seed: int | None, compiled: Path | None) -> None:
-        environment = compiled_environment(compiled)
+    def __init__(self, hash_seed: int | None) -> None:
+        environment = dict(os.environ)
         if hash_seed is not None:
             environment["PYTHONHASHSEED"] = str(hash_seed)
         self.task: Task | None = None
@@ -65,11 +63,9 @@ class Worker:
 class Pool:
     """`with Pool(jobs) as pool: for summary in pool.run(tasks): …`"""
 
-    def __init__(self, jobs: int, *, hash_seed: int | None = None, compiled: Path | None = None) -> None:
-        """`compiled`: from `azimuth.cli.sim_build.find`; None: plain Python."""
+    def __init__(self, jobs: int, *, hash_seed: int | None = None) -> None:
         self._jobs = jobs
         self._hash_seed = hash_seed
-        self._compiled = compiled
         self._workers: list[Worker] = []
 
     def __enter__(self) -> Self:
@@ -95,7 +91,7 @@ class Pool:
         waiting = iter(tasks)
         with selectors.DefaultSelector() as selector:
             for task in waiting:
-                worker = Worker(self._hash_seed, self._compiled)
+                worker = Worker(self._hash_seed)
                 self._workers.append(worker)
                 assert worker.process.stdout is not None
                 selector.register(worker.process.stdout, selectors.EVENT_READ, worker)

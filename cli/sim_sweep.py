@@ -161,18 +161,13 @@ def sweeping(
     seeds: Sequence[int], jobs: int, subject: str, scenario: Scenario | None, tally: Tally
 ) -> "Generator[Summary]":
     """Run all of them in worker processes, under a progress bar; none is left when the loop ends."""
-    from azimuth.cli import sim_build
     from azimuth.cli.sim_pool import Pool
 
-    compiled = sim_build.find()
     tasks = ((seed, subject, scenario) for seed in seeds)
     before_s = ended_workers_cpu_s()
     try:
-        with Pool(min(jobs, len(seeds)), compiled=compiled) as pool, sweep_progress(tally) as show:
+        with Pool(min(jobs, len(seeds))) as pool, sweep_progress(tally) as show:
             for summary in pool.run(tasks):
-                if compiled is not None and not summary.ok:
-                    with Pool(1) as plain:  # what counts is what the sources do
-                        [summary] = plain.run([(summary.seed, subject, scenario)])
                 tally.add(summary)
                 show(summary)
                 yield summary
@@ -290,8 +285,6 @@ def determinism(
 ) -> None:
     """Run each seed twice, in processes with different hash seeds, and compare.
 
-    If the simulator has been compiled, one of the two runs the compiled modules, the other plain Python.
-
     Equal trace hashes mean that the same events happened at the same times. The unseed is the next random
     number after a run; equal unseeds mean that both runs drew equally many numbers. The exit code is 1 if
     anything differs.
@@ -301,13 +294,11 @@ def determinism(
         azimuth sim determinism --seeds 0..20
         azimuth sim determinism --seeds 7 --scenario az_loss
     """
-    from azimuth.cli import sim_build
-
     loaded = None if scenario is None else load(find(scenario))
     differences = []
     compared = 0
     with spinner("comparing") as status:
-        for found in comparing(seeds, subject, loaded, sim_build.find()):
+        for found in comparing(seeds, subject, loaded):
             compared += 1
             status.say(f"comparing: {compared} of {len(seeds)} seeds")
             differences += found
@@ -332,13 +323,13 @@ def determinism(
 
 
 def comparing(
-    seeds: Sequence[int], subject: str, scenario: Scenario | None, compiled: Path | None
+    seeds: Sequence[int], subject: str, scenario: Scenario | None
 ) -> "Iterator[list[dict[str, Any]]]":
     """For each seed how its two runs differ; an empty list if they don't."""
     from azimuth.cli.sim_pool import Pool
 
     tasks = [(seed, subject, scenario) for seed in seeds]
-    with Pool(1, hash_seed=1, compiled=compiled) as one, Pool(1, hash_seed=2) as two:
+    with Pool(1, hash_seed=1) as one, Pool(1, hash_seed=2) as two:
         for first, second in zip(one.run(tasks), two.run(tasks), strict=True):
             yield [] if first == second else [difference(first, second)]
 

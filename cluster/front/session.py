@@ -158,7 +158,7 @@ class Session(EngineClient):
         if self._transaction is not None:
             self._transaction.failed = True
         self._host.errors[error.code] += 1
-        self.rejected = self.rejected + 1  # mypyc fails on `+=` for a field of an uncompiled base class
+        self.rejected += 1
         table = self._host.table
         if command is not None and table is not None and (name := table.name_of(command.args)):
             self.likeness.answered.rejected[name] += 1

@@ -1,8 +1,7 @@
 """Stands in for `cli/sim_worker.py`: answers at once, and badly where a test wants it.
 
-Seeds 13, 113 and so on break a promise, 666 kills the process, the trace of 5 depends on PYTHONHASHSEED, 17
-breaks a promise only where the compiled simulator is on the PYTHONPATH. 999 and 1999 never answer, but leave
-a file in the working directory to say that they have begun.
+Seeds 13, 113 and so on break a promise, 666 kills the process, the trace of 5 depends on PYTHONHASHSEED.
+999 and 1999 never answer, but leave a file in the working directory to say that they have begun.
 """
 
 import os
@@ -22,7 +21,7 @@ def answer(seed: int, subject: str, scenario: object) -> Summary:
         Path(f"begun-{seed}").touch()
         signal.pause()
     print("noise that is no answer")
-    breaks = seed % 100 == 13 or (seed == 17 and "compiled" in os.environ.get("PYTHONPATH", ""))
+    breaks = seed % 100 == 13
     lost = (Violation(LOST_WRITE, "k", "v1 is gone", (1, 2)),) if breaks else ()
     trace = os.environ.get("PYTHONHASHSEED", "") if seed == 5 else "00000000"
     return Summary(seed, subject, lost, trace, 7, 2_000_000, 100, len(lost), 100)

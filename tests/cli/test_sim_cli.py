@@ -15,7 +15,7 @@ import psutil
 import pytest
 from click.testing import CliRunner, Result
 
-from azimuth.cli import sim_build, sim_pool
+from azimuth.cli import sim_pool
 from azimuth.cli.commands import cli
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.sim import swarm
@@ -270,44 +270,9 @@ def test_real_workers_run_real_seeds() -> None:
     assert found["acked"] > 0
 
 
-# -- compiled ----------------------------------------------------------------------------------------------
-
-
-@pytest.mark.nightly
-def test_a_build_is_used_but_its_failures_are_checked_again(
-    fake_worker: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.setattr(sim_build, "find", lambda: tmp_path / "compiled")
-    swept = json.loads(sim("sweep", "--seeds", "13,17", "--keep-going", "--json").stdout)
-    assert [failure["seed"] for failure in swept["failures"]] == [13], "17 does not fail in plain Python"
-    compared = json.loads(sim("determinism", "--seeds", "16..19", "--json").stdout)
-    assert [difference["seed"] for difference in compared["differences"]] == [17], "one run of two uses it"
-
-
-def test_a_build_belongs_to_the_sources_from_which_it_was_made(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    sources, builds = tmp_path / "cluster", tmp_path / "builds"
-    sources.mkdir()
-    (sources / "rule.py").write_text("KEPT = True")
-    monkeypatch.setattr(sim_build, "SOURCES", sources)
-    monkeypatch.setattr(sim_build, "BUILDS", builds)
-    assert sim_build.find() is None
-    (builds / "unfinished").mkdir(parents=True)
-    (builds / "of-older-sources").mkdir()
-    sim_build.keep(builds / "unfinished", sim_build.checksum())
-    assert sim_build.find() == builds / sim_build.checksum()
-    assert len(list(builds.iterdir())) == 1
-    (sources / "rule.py").write_text("KEPT = False")
-    assert sim_build.find() is None, "a sabotaged rule must run as it is written"
-
-
-def test_without_a_compiler_sweeps_stay_plain(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(sim_build, "BUILDS", tmp_path / "builds")
-    monkeypatch.setenv("CC", "no-such-compiler")
+def test_compile_says_that_it_is_needless_and_succeeds() -> None:
     result = CliRunner().invoke(cli, ["compile"])
-    assert (result.exit_code, "a C compiler is missing" in result.output) == (0, True)
-    assert not (tmp_path / "builds").exists()
+    assert (result.exit_code, result.output.startswith("nothing to do")) == (0, True)
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.nightly)])

@@ -1,14 +1,10 @@
 """Seeds and scenario files that must hold: 100 seeds and ten files in `make test`. With what
 `make nightly-pure` adds it is 300 seeds and all files."""
 
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from azimuth.cli import sim_build
 from azimuth.cli.scenario import load
 from azimuth.cluster.sim import swarm
 from azimuth.cluster.sim.scenario_run import run_scenario
@@ -26,25 +22,6 @@ QUICK = {
     "lossy_network",
 }
 QUICK |= {"engine_death", "planned_failover", "az_drain", "uses_az_loss"}
-AZIMUTH = [sys.executable, "-c", "import sys; from azimuth.cli.main import main; sys.exit(main())"]
-
-
-@pytest.mark.nightly
-def test_compiled_it_runs_the_same() -> None:
-    """The command compares by itself. The sweep below is faster with what it leaves."""
-    done = subprocess.run([*AZIMUTH, "compile"], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert "compiled" in done.stdout
-
-
-@pytest.mark.nightly
-def test_compiled_the_parser_takes_whatever_comes() -> None:
-    """Where clients reach it first. The simulator's are polite."""
-    argv = [sys.executable, "-P", "-m", "tests.front.fuzz", "--inputs", "50000", "--seed", "17"]
-    places = [str(place) for place in (sim_build.find(), ROOT) if place is not None]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(places)}
-    done = subprocess.run(argv, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr[-2000:]
 
 
 def quick_first() -> list[object]:
