@@ -8,9 +8,17 @@ from cffi import FFI
 # Each header comes after those that it includes.
 HEADERS = ("bytes", "commands", "uncommitted", "openssl", "secure", "seal", "messages", "front", "log",
            "disk", "thread", "faults")  # fmt: skip
+# Called under the data thread's lock. Python's own would let go of the interpreter's, and wait for it again.
+SYSTEM = """
+int close(int);
+ssize_t read(int, void *, size_t);
+ssize_t recv(int, void *, size_t, int);
+int64_t now_us(void);
+"""
 PREAMBLE = """
 #include "faults.h"
 #include "openssl.h"
+#include "system.h"
 #include "thread.h"
 /* Calls are short, and keep the interpreter's lock. The caller holds the data thread's lock, so that thread
    would have to wait for the interpreter as well. */
@@ -30,7 +38,7 @@ def declarations(header: Path) -> str:
 
 def builder(sources: Path = Path("cluster/native")) -> FFI:
     ffi = FFI()
-    ffi.cdef("".join(declarations(sources / f"{name}.h") for name in HEADERS))
+    ffi.cdef(SYSTEM + "".join(declarations(sources / f"{name}.h") for name in HEADERS))
     ffi.set_source(
         "azimuth.cluster.native._native",
         PREAMBLE,

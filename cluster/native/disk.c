@@ -19,142 +19,81 @@ static int write_whole(int file, const char *data, size_t size, uint64_t positio
     return 0;
 }
 
-/* Writing goes without the lock, which the data thread needs in every turn. */
-static void begin_writing(Disk *disk) {
-    disk->writes = true;
-    pthread_mutex_unlock(&disk->lock);
-}
-
-static void end_writing(Disk *disk, int error) {
-    pthread_mutex_lock(&disk->lock);
-    disk->writes = false;
-    disk->error = disk->error != 0 ? disk->error : error;
-}
-
-static void write_batch(Disk *disk) {
+static int write_batch(Disk *disk) {
     char *batch = buffer_start(&disk->batch); /* a copy: the log keeps it plain */
     size_t size = buffer_size(&disk->batch);
-    int64_t begin_us = now_us();
-    begin_writing(disk);
-    bool may_write = disk->seal == NULL || seal_batch(disk->seal, batch, size, disk->seed);
-    end_writing(disk, may_write ? write_whole(disk->file, batch, size, disk->position, true) : EIO);
-    disk->batches++;
-    disk->usual_bytes = (3 * disk->usual_bytes + size) / 4;
-    disk->write_us += (uint64_t)(now_us() - begin_us);
-    buffer_clear(&disk->batch);
-    uint64_t end = (disk->position + size + PAGE_BYTES - 1) / PAGE_BYTES * PAGE_BYTES;
-    disk->zeroed = end > disk->zeroed ? end : disk->zeroed;
-    disk->has_batch = false;
-    disk->is_written = true;
-    pthread_mutex_unlock(&disk->lock); /* the data thread needs it as soon as it wakes */
-    signal_event(disk->tells);
-    pthread_mutex_lock(&disk->lock);
-}
-
-static bool needs_zeros(const Disk *disk) {
-    return disk->usual_bytes < LARGE_BATCH_BYTES && disk->zeroed < disk->segment_end &&
-           disk->zeroed < disk->position + ZERO_STEP_BYTES;
+    if (disk->batch.failed)
+        return ENOMEM;
+    if (disk->seal.cipher != NULL && !seal_batch(&disk->seal, batch, size, disk->seed))
+        return EIO;
+    return write_whole(disk->file, batch, size, disk->position, true);
 }
 
 /* Without a sync: what was never written reads as zeros, too. */
-static void zero_ahead(Disk *disk) {
-    uint64_t begin = disk->zeroed, left = disk->segment_end - begin;
-    size_t size = left < ZERO_STEP_BYTES ? (size_t)left : ZERO_STEP_BYTES;
-    disk->zeroed += size;
-    begin_writing(disk);
-    end_writing(disk, write_whole(disk->file, ZEROS, size, begin, false));
+static void zero_ahead(Disk *disk, uint64_t position) {
+    uint64_t begin = disk->zeroed;
+    if (disk->usual_bytes < LARGE_BATCH_BYTES && begin < disk->segment_end && begin < position + ZERO_STEP_BYTES) {
+        disk->zeroed = begin + ZERO_STEP_BYTES < disk->segment_end ? begin + ZERO_STEP_BYTES : disk->segment_end;
+        disk->error = write_whole(disk->file, ZEROS, disk->zeroed - begin, begin, false);
+    }
 }
 
-static void *run(void *argument) {
+static BatchState state_of(Disk *disk) { return __atomic_load_n(&disk->state, __ATOMIC_ACQUIRE); }
+static void become(Disk *disk, BatchState state) { __atomic_store_n(&disk->state, state, __ATOMIC_RELEASE); }
+
+static void work(Disk *disk) {
+    int64_t begin_us = now_us();
+    if (state_of(disk) != BATCH_IS_DUE || disk->error != 0 || (disk->error = write_batch(disk)) != 0)
+        return;
+    uint64_t position = disk->position, size = buffer_size(&disk->batch);
+    uint64_t end = (position + size + PAGE_BYTES - 1) / PAGE_BYTES * PAGE_BYTES;
+    disk->zeroed = end > disk->zeroed ? end : disk->zeroed;
+    disk->usual_bytes = (3 * disk->usual_bytes + size) / 4;
+    disk->batches++;
+    disk->write_us += (uint64_t)(now_us() - begin_us);
+    become(disk, BATCH_IS_WRITTEN);
+    signal_event(disk->tells);
+    if (state_of(disk) != BATCH_IS_DUE)
+        zero_ahead(disk, position);
+}
+
+void *disk_run(void *argument) {
     Disk *disk = argument;
-    pthread_mutex_lock(&disk->lock);
-    while (!disk->stops) {
-        bool is_well = disk->file >= 0 && disk->error == 0;
-        if (is_well && disk->has_batch) {
-            write_batch(disk);
-        } else if (is_well && needs_zeros(disk)) {
-            zero_ahead(disk);
-        } else {
-            pthread_cond_broadcast(&disk->changed);
-            pthread_cond_wait(&disk->changed, &disk->lock);
+    for (uint64_t times; !__atomic_load_n(&disk->stops, __ATOMIC_ACQUIRE);)
+        if (read(disk->wakes, &times, sizeof times) > 0) {
+            pthread_mutex_lock(&disk->working);
+            work(disk);
+            pthread_mutex_unlock(&disk->working);
         }
-    }
-    pthread_mutex_unlock(&disk->lock);
     return NULL;
 }
 
-bool disk_start(Disk *disk, int tells) {
-    pthread_mutex_init(&disk->lock, NULL);
-    pthread_cond_init(&disk->changed, NULL);
-    disk->tells = tells;
-    disk->file = -1;
-    errno = pthread_create(&disk->thread, NULL, run, disk);
-    disk->runs = errno == 0;
-    return disk->runs;
-}
-
 void disk_stop(Disk *disk) {
-    if (disk->runs) {
-        pthread_mutex_lock(&disk->lock);
-        disk->stops = true;
-        pthread_cond_broadcast(&disk->changed);
-        pthread_mutex_unlock(&disk->lock);
-        pthread_join(disk->thread, NULL);
-        buffer_free(&disk->batch);
-        disk->runs = false;
-    }
-    seal_end(disk->seal);
-    disk->seal = NULL;
-}
-
-void disk_use(Disk *disk, int file, uint64_t position, uint64_t zeroed, uint64_t segment_end) {
-    pthread_mutex_lock(&disk->lock);
-    disk->file = file;
-    disk->position = position;
-    disk->zeroed = zeroed;
-    disk->segment_end = segment_end;
-    disk->is_written = false;
-    pthread_mutex_unlock(&disk->lock);
+    __atomic_store_n(&disk->stops, true, __ATOMIC_RELEASE);
+    signal_event(disk->wakes);
+    pthread_join(disk->thread, NULL);
 }
 
 void disk_write(Disk *disk, Slice batch, uint64_t position) {
-    pthread_mutex_lock(&disk->lock);
+    buffer_clear(&disk->batch);
     buffer_append(&disk->batch, batch.data, batch.size);
-    disk->error = disk->batch.failed ? ENOMEM : disk->error;
     disk->position = position;
-    disk->has_batch = true;
-    pthread_mutex_unlock(&disk->lock);
-    pthread_cond_broadcast(&disk->changed);
+    become(disk, BATCH_IS_DUE);
+    signal_event(disk->wakes);
 }
 
 bool disk_is_written(Disk *disk) {
-    pthread_mutex_lock(&disk->lock);
-    bool is_written = disk->is_written && disk->error == 0;
-    disk->is_written = false;
-    pthread_mutex_unlock(&disk->lock);
+    bool is_written = state_of(disk) == BATCH_IS_WRITTEN;
+    if (is_written)
+        become(disk, NO_BATCH);
     return is_written;
 }
 
-void disk_count(Disk *disk, uint64_t *batches, uint64_t *write_us) {
-    if (disk->runs)
-        pthread_mutex_lock(&disk->lock);
-    *batches = disk->batches;
-    *write_us = disk->write_us;
-    disk->batches = disk->write_us = 0;
-    if (disk->runs)
-        pthread_mutex_unlock(&disk->lock);
-}
-
-int disk_let_go(Disk *disk, uint64_t *zeroed) {
-    pthread_mutex_lock(&disk->lock);
+int disk_let_go(Disk *disk) {
+    pthread_mutex_lock(&disk->working);
     disk->segment_end = 0; /* no more zeros */
-    while (disk->runs && (disk->writes || (disk->has_batch && disk->error == 0)))
-        pthread_cond_wait(&disk->changed, &disk->lock);
-    disk->file = -1;
-    disk->has_batch = false;
-    buffer_clear(&disk->batch);
-    *zeroed = disk->zeroed;
-    int error = disk->error;
-    pthread_mutex_unlock(&disk->lock);
-    return error;
+    work(disk);            /* if the thread has not come to it */
+    become(disk, NO_BATCH);
+    pthread_mutex_unlock(&disk->working);
+    return disk->error;
 }

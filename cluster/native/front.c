@@ -3,18 +3,6 @@
 static const char ROLE[] = "*1\r\n$4\r\nROLE\r\n";
 static const char IS_PRIMARY[] = "*3\r\n$6\r\nmaster\r\n:";
 
-void front_free(Front *front) {
-    front_lose(front, (Slice){"", 0}, (Slice){"", 0}); /* nothing is in flight: so each client is freed at once */
-    for (uint32_t place = 0; place < front->clients_capacity; place++)
-        if (front->clients[place] != NULL)
-            client_gone(front, front->clients[place]);
-    free(front->clients);
-    front->clients = NULL;
-    front->clients_capacity = 0;
-    buffer_free(&front->with_news);
-    buffer_free(&front->uncommitted.unread);
-}
-
 /* -- the queue of replies -------------------------------------------------------------------------------- */
 
 static Reply *reply_at(const Front *front, uint64_t number) {
@@ -31,58 +19,10 @@ static bool expect_reply(Front *front, Reply reply) {
 
 /* -- clients --------------------------------------------------------------------------------------------- */
 
-/* Room for one more; twice as much as there are, so that a free place is found soon. */
-static bool make_place(Front *front) {
-    if (front->clients_count < front->clients_capacity / 2)
-        return true;
-    uint32_t capacity = front->clients_capacity == 0 ? 64 : front->clients_capacity * 2;
-    Client **clients = realloc(front->clients, capacity * sizeof *clients);
-    if (clients == NULL)
-        return false;
-    memset(clients + front->clients_capacity, 0, (capacity - front->clients_capacity) * sizeof *clients);
-    front->clients = clients;
-    front->clients_capacity = capacity;
-    return true;
-}
-
-Client *client_open(Front *front) {
-    Client *client = calloc(1, sizeof *client);
-    if (client == NULL || !make_place(front)) {
-        free(client);
-        return NULL;
-    }
-    uint32_t number = ++front->clients_opened, place = number % front->clients_capacity;
-    while (front->clients[place] != NULL)
-        place = (place + 1) % front->clients_capacity;
-    client->id = (uint64_t)number << 32 | place;
-    client->wire.socket = -1;
-    client->holder = LENT; /* Python says when it may begin */
-    client->told = true;
-    front->clients[place] = client;
-    front->clients_count++;
-    return client;
-}
-
 Client *client_find(const Front *front, uint64_t id) {
     uint32_t place = (uint32_t)id;
     Client *client = place < front->clients_capacity ? front->clients[place] : NULL;
     return client != NULL && client->id == id ? client : NULL;
-}
-
-static void free_if_done(Client *client) {
-    if (client->gone && client->inflight == 0) {
-        buffer_free(&client->input);
-        buffer_free(&client->out);
-        buffer_free(&client->greeting);
-        free(client);
-    }
-}
-
-void client_gone(Front *front, Client *client) {
-    front->clients[(uint32_t)client->id] = NULL;
-    front->clients_count--;
-    client->gone = true;
-    free_if_done(client);
 }
 
 void client_has_news(Front *front, Client *client) {
@@ -104,7 +44,7 @@ Client *front_next_news(Front *front) {
     return client;
 }
 
-static void lend(Front *front, Client *client) {
+void client_lend(Front *front, Client *client) {
     client->last_command = NULL; /* the next one is the session's */
     client->holder = client->inflight == 0 ? LENT : LEAVING;
     if (client->holder == LENT)
@@ -114,10 +54,8 @@ static void lend(Front *front, Client *client) {
 /* A reply for a client, its next one in order. */
 static void answer(Front *front, Client *client, const char *data, size_t size) {
     client->inflight--;
-    if (client->gone) {
-        free_if_done(client);
+    if (client->gone)
         return;
-    }
     buffer_append(&client->out, data, size);
     client_has_news(front, client);
     if (client->holder == LEAVING && client->inflight == 0)
@@ -213,21 +151,13 @@ void front_take_commands(Front *front, Client *client) {
             return;
         const CommandSpec *spec = length > 0 && !too_large ? common_command(front, args, count) : NULL;
         if (spec == NULL) {
-            lend(front, client);
+            client_lend(front, client);
             return;
         }
         execute(front, client, spec, args, (Slice){data, (size_t)length});
         if (front->broken)
             return;
         buffer_take(&client->input, (size_t)length);
-    }
-}
-
-void front_sweep(Front *front) {
-    for (uint32_t place = 0; place < front->clients_capacity; place++) {
-        Client *client = front->clients[place];
-        if (client != NULL && client->holder == HERE && client->inflight == 0 && buffer_size(&client->input) > 0)
-            lend(front, client);
     }
 }
 
@@ -354,11 +284,6 @@ void front_effects(Front *front, const char *data, size_t size) {
     front->broken = !uncommitted_effects(&front->uncommitted, &front->table, data, size) || front->broken;
 }
 
-void front_committed(Front *front, uint64_t offset) {
-    if (offset > front->uncommitted.committed)
-        front->uncommitted.committed = offset;
-}
-
 static void let_out(Front *front, Reply *reply) {
     reply->has_left = true;
     answer(front, reply->client, text_of(front, reply), reply->size);
@@ -426,35 +351,13 @@ void front_release(Front *front, int64_t now_us) {
     release_reads(front, leased);
 }
 
-/* -- terms of service ------------------------------------------------------------------------------------ */
-
 void front_lose_replies(Front *front, const Client *only, Slice in_doubt, Slice try_again) {
-    Replies *replies = &front->replies;
-    for (uint64_t number = replies->left; number < replies->sent; number++) {
+    for (uint64_t number = front->replies.left; number < front->replies.sent; number++) {
         Reply *reply = reply_at(front, number);
-        Client *client = reply->client;
-        if (reply->has_left || client == NULL || (only != NULL && client != only))
+        if (reply->has_left || reply->client == NULL || (only != NULL && reply->client != only))
             continue;
         Slice said = reply->writes ? in_doubt : try_again;
         reply->has_left = true;
-        answer(front, client, said.data, said.size);
+        answer(front, reply->client, said.data, said.size);
     }
-}
-
-void front_lose(Front *front, Slice in_doubt, Slice try_again) {
-    front_lose_replies(front, NULL, in_doubt, try_again);
-    buffer_free(&front->replies.queue);
-    front->replies = (Replies){0};
-    front->batch = front->batch_gathered = front->proven = 0;
-    buffer_free(&front->gathered);
-    buffer_free(&front->heard);
-    buffer_free(&front->greeting);
-    buffer_free(&front->said);
-    buffer_free(&front->slow);
-    front->heard_before = 0;
-    front->scan = (ReplyScan){0};
-    front->commands_gathered = front->roles_gathered = front->roles_awaited = 0;
-    front->bytes_gathered = 0;
-    front->lease_until_us = 0;
-    front->serves = front->broken = front->role_refused = false;
 }

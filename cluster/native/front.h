@@ -36,7 +36,7 @@ typedef struct {
     const CommandSpec *last_command;
     bool choked;       /* it does not take its replies: no more of its commands are taken */
     bool ended;        /* it has said that it will send no more */
-    bool gone;         /* freed as soon as nothing is in flight */
+    bool gone;         /* it has no buffers any more, and is kept only while something is in flight */
     bool has_news;     /* in the list of those with replies to send, or to be lent */
     Buffer input; /* begins with the first command that was not taken */
     Buffer out; /* replies that it has not been sent */
@@ -107,33 +107,23 @@ typedef struct {
     uint64_t proven; /* so many replies came before a round that a quorum has confirmed */
     uint64_t commands, waited, waited_us; /* ever */
     Client **clients; /* by the lower half of their ids; the upper half differs for each client of a place */
-    uint32_t clients_capacity, clients_count, clients_opened;
+    uint32_t clients_capacity;
     Buffer with_news; /* a queue of ids: the client that has waited longest is served first */
 } Front;
 
-void front_free(Front *front);
-
-/* The connection to the engine is gone, or must not be used any more. All that is in flight is answered: with
-   `in_doubt` what may have written, else with `try_again`. */
-void front_lose(Front *front, Slice in_doubt, Slice try_again);
-void front_lose_replies(Front *front, const Client *only, Slice in_doubt, Slice try_again); /* NULL: of all */
-
-Client *client_open(Front *front); /* NULL: no memory */
 Client *client_find(const Front *front, uint64_t id); /* NULL: it has gone */
-/* Never touch it afterwards: it is freed now or later. */
-void client_gone(Front *front, Client *client);
+void client_lend(Front *front, Client *client);
 void client_has_news(Front *front, Client *client);
 Client *client_next(const Front *front, Buffer *ids); /* takes the first one that has not gone; or NULL */
 Client *front_next_news(Front *front); /* away from the list; NULL: there is no more */
 void front_take_commands(Front *front, Client *client); /* from its `input` */
-/* A client that keeps us waiting for the rest of a command is Python's: it knows for how long one may. */
-void front_sweep(Front *front);
 
 /* A batch for the engine is moved to `out`; nothing while it has not answered the one before. */
 bool front_flush(Front *front, Buffer *out, int64_t now_us);
 void front_ask_role(Front *front);
 void front_heard(Front *front, int64_t now_us); /* the engine has said more, which is in `heard` */
 void front_effects(Front *front, const char *data, size_t size);
-void front_committed(Front *front, uint64_t offset);
 /* Let out what may leave at `now_us`: a time when all that was heard had been heard. */
 void front_release(Front *front, int64_t now_us);
+/* What is in flight is answered: with `in_doubt` what may have written, else with `try_again`. NULL: of all. */
+void front_lose_replies(Front *front, const Client *only, Slice in_doubt, Slice try_again);

@@ -7,17 +7,6 @@ enum { DATA = 0, WINDOW_UPDATE = 8, CREDIT_BYTES = 8 << 20, EFFECTS_HEAD_BYTES =
 
 static const char NO_MEMORY[] = "no memory";
 
-void log_free(Log *log) {
-    for (int i = 0; i < log->peers_count; i++) {
-        buffer_free(&log->peers[i].input);
-        buffer_free(&log->peers[i].out);
-    }
-    buffer_free(&log->records);
-    buffer_free(&log->effects);
-    buffer_free(&log->passed);
-    memset(log, 0, sizeof *log);
-}
-
 /* -- saying it ------------------------------------------------------------------------------------------------ */
 
 static void put_big_endian(char *data, int size, uint64_t value) {
@@ -126,7 +115,7 @@ static int64_t majority(int64_t *reached, int count) {
     return reached[(count - 1) / 2];
 }
 
-static void count_answers(Log *log) {
+void log_count_answers(Log *log) {
     int64_t durable[PEERS_MAX + 1] = {(int64_t)log->stable}, sent_us[PEERS_MAX + 1] = {INT64_MAX};
     for (int i = 0; i < log->peers_count; i++) {
         durable[i + 1] = (int64_t)log->peers[i].match;
@@ -162,7 +151,7 @@ static bool hear_answer(Log *log, Peer *peer, const AppendResponse *response) {
         if (response->round >= log->first_round && log->round - response->round < ROUNDS_KEPT)
             peer->sent_us = log->sent_us[response->round % ROUNDS_KEPT];
     }
-    count_answers(log);
+    log_count_answers(log);
     return true;
 }
 
@@ -286,15 +275,6 @@ static bool follow(Log *log, const AppendEntries *append, int64_t now_us) {
 
 /* -- both ------------------------------------------------------------------------------------------------------ */
 
-void log_begin(Log *log) {
-    log->stable = log->writing_last = log->last;
-    log->fetched = log->told = log->counted = log->committed;
-    log->committed_offset = log->proposed;
-    log->first_round = log->round + 1;
-    if (log->leads)
-        count_answers(log);
-}
-
 static int64_t silent_until_us(const Log *log) {
     bool has_news = log->told < log->committed && log->inflight_count == 0;
     return log->said_us + (has_news ? NEWS_US : log->heartbeat_us);
@@ -363,7 +343,7 @@ void log_written(Log *log) {
     log->durable = log->writing;
     log->stable = log->writing_last;
     if (log->leads)
-        count_answers(log);
+        log_count_answers(log);
     else
         acknowledge(log);
 }

@@ -91,11 +91,10 @@ typedef struct {
     int64_t stray_since_us; /* effects wait of which no offset says that they are whole (an expiry); 0: none do */
 } Log;
 
-void log_free(Log *log); /* and begin anew, with zeros */
 void log_hear(Log *log, Peer *peer, int64_t now_us); /* what has come stands in `peer->input` */
 void log_say(Log *log, Peer *peer, Slice message); /* a whole `Message` of Python's */
 void log_boundary(Log *log, uint64_t offset);
-void log_begin(Log *log); /* all fields of the loan are set */
+void log_count_answers(Log *log); /* of a leader: what is committed, and until when the lease holds */
 void log_turn(Log *log, int64_t now_us); /* what is due */
 void log_end(Log *log, int64_t now_us);  /* Python takes it back, and may need a while for what comes next */
 bool log_has_commits(const Log *log);    /* of a follower, for its engine */

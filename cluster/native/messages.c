@@ -166,16 +166,7 @@ void write_frame(Head *head, uint64_t session, uint64_t sequence) {
 
 /* -- the log ------------------------------------------------------------------------------------------------- */
 
-static uint32_t crc_of_byte[256];
-
-void crc32c_prepare(void) {
-    for (uint32_t byte = 0; byte < 256; byte++) {
-        uint32_t value = byte;
-        for (int bit = 0; bit < 8; bit++)
-            value = value >> 1 ^ (value & 1 ? 0x82f63b78 : 0);
-        crc_of_byte[byte] = value;
-    }
-}
+uint32_t crc_of_byte[256];
 
 #if defined(__x86_64__)
 __attribute__((target("sse4.2"))) static uint32_t crc32c_fast(uint32_t crc, const uint8_t *data, size_t size) {

@@ -43,7 +43,7 @@ void write_append(Head *head, const AppendEntries *append, const Entry *entry); 
 void write_response(Head *head, const AppendResponse *response);
 void write_frame(Head *head, uint64_t session, uint64_t sequence);
 
-void crc32c_prepare(void); /* once, before */
+extern uint32_t crc_of_byte[256]; /* for processors without an instruction; Python fills it in */
 uint32_t crc32c(uint32_t crc, const void *data, size_t size); /* of what comes behind something with `crc` */
 uint64_t read_number(const char *data, int size);             /* little-endian, as in the log */
 void write_number(char *data, int size, uint64_t value);

@@ -1,5 +1,5 @@
 /* Functions of the OpenSSL that Python has loaded, as its headers declare them since 1.1. So those headers are not
-   needed to build this, and what one side has made the other can use. binding.py looks them up by these names. */
+   needed to build this, and what one side has made the other can use. calls.py looks them up by these names. */
 
 #pragma once
 
@@ -26,7 +26,6 @@ typedef struct {
     int (*EVP_EncryptInit_ex)(void *cipher, const void *kind, void *engine, const uint8_t *key, const uint8_t *nonce);
     int (*EVP_EncryptUpdate)(void *cipher, uint8_t *out, int *out_size, const uint8_t *in, int in_size);
     int (*EVP_EncryptFinal_ex)(void *cipher, uint8_t *out, int *out_size);
-    int (*RAND_bytes)(uint8_t *data, int size);
 } OpenSsl;
 
 extern OpenSsl openssl;

@@ -5,31 +5,6 @@
 
 enum { NONCE_BYTES = 12, CONTEXT_BYTES = 24, GET_TAG = 0x10 /* EVP_CTRL_AEAD_GET_TAG */ };
 
-/* RAND_bytes takes three times as long as sealing a record: so one salt is random, and the next ones count on. */
-struct Seal {
-    void *cipher;
-    uint64_t salt;
-};
-
-Seal *seal_begin(const uint8_t *key) {
-    Seal *seal = calloc(1, sizeof *seal);
-    if (seal == NULL)
-        return NULL;
-    seal->cipher = openssl.EVP_CIPHER_CTX_new();
-    if (seal->cipher != NULL &&
-        openssl.EVP_EncryptInit_ex(seal->cipher, openssl.EVP_aes_256_gcm(), NULL, key, NULL) == 1 &&
-        openssl.RAND_bytes((uint8_t *)&seal->salt, SEAL_SALT_BYTES) == 1)
-        return seal;
-    seal_end(seal);
-    return NULL;
-}
-
-void seal_end(Seal *seal) {
-    if (seal != NULL)
-        openssl.EVP_CIPHER_CTX_free(seal->cipher);
-    free(seal);
-}
-
 static bool seal_record(void *cipher, const uint8_t *salt, char *record, size_t size) {
     uint8_t *text = (uint8_t *)record + RECORD_HEAD_BYTES + SEAL_SALT_BYTES, nonce[NONCE_BYTES], context[CONTEXT_BYTES];
     int text_size = (int)(size - SEAL_BYTES), done;

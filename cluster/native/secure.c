@@ -109,17 +109,3 @@ void wire_end(const Wire *wire) {
         flush(wire);
     }
 }
-
-void wire_keep(const Wire *wire) {
-    if (wire->tls != NULL)
-        openssl.SSL_up_ref(wire->tls);
-}
-
-void wire_close(Wire *wire) {
-    wire_end(wire);
-    if (wire->tls != NULL)
-        openssl.SSL_free(wire->tls);
-    if (wire->socket >= 0)
-        close(wire->socket);
-    *wire = (Wire){-1, NULL};
-}

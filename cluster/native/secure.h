@@ -17,6 +17,3 @@ WireState wire_receive(const Wire *wire, Buffer *buffer, size_t size);
 bool wire_send(const Wire *wire, Buffer *out); /* takes what the socket takes; false: it is broken */
 bool wire_has_unsent(const Wire *wire, const Buffer *out);
 void wire_end(const Wire *wire); /* say that no more comes */
-/* Both sides may use its TLS for as long as they want: the side that keeps it closes it. */
-void wire_keep(const Wire *wire);
-void wire_close(Wire *wire);

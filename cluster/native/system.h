@@ -1,5 +1,4 @@
-/* What the threads need of the system. Where it has no epoll they cannot start, and say so; the rest of the
-   core works all the same. */
+/* What the threads need of the system. Where it has no epoll they are not started; the core works without. */
 
 #pragma once
 
@@ -12,10 +11,9 @@
 
 #ifdef __linux__
 #include <sys/epoll.h>
-#include <sys/eventfd.h>
 #else
 enum { EPOLLIN = 1, EPOLLOUT = 4, EPOLLERR = 8, EPOLLHUP = 16 };
-enum { EPOLL_CTL_ADD, EPOLL_CTL_DEL, EPOLL_CTL_MOD, EPOLL_CLOEXEC = 0, EFD_CLOEXEC = 0, EFD_NONBLOCK = 0 };
+enum { EPOLL_CTL_ADD, EPOLL_CTL_DEL, EPOLL_CTL_MOD };
 
 struct epoll_event {
     uint32_t events;
@@ -24,14 +22,8 @@ struct epoll_event {
     } data;
 };
 
-static inline int missing(void) {
-    errno = ENOSYS;
-    return -1;
-}
-#define epoll_create1(flags) missing()
-#define epoll_ctl(epoll, operation, descriptor, event) ((void)(event), missing())
-#define epoll_wait(epoll, events, count, timeout) missing()
-#define eventfd(count, flags) missing()
+#define epoll_ctl(epoll, operation, descriptor, event) ((void)(event), -1)
+#define epoll_wait(epoll, events, count, timeout) (-1)
 #endif
 
 #ifndef MSG_NOSIGNAL

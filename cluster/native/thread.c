@@ -22,10 +22,8 @@ void thread_init(DataThread *thread) {
     pthread_mutexattr_settype(&recursive, PTHREAD_MUTEX_RECURSIVE);
     pthread_mutex_init(&thread->lock, &recursive);
     pthread_mutex_init(&thread->turnstile, NULL);
+    pthread_mutex_init(&thread->disk.working, NULL);
     pthread_mutexattr_destroy(&recursive);
-    thread->engine = thread->epoll = thread->wakes_us = thread->wakes_python = thread->tap = -1;
-    thread->wanted = UINT64_MAX;
-    thread->front.slow_us = INT64_MAX;
 }
 
 void thread_lock(DataThread *thread) {
@@ -154,13 +152,6 @@ static void tell_engine(DataThread *thread) {
         thread->front.broken = true;
 }
 
-void thread_disconnect(DataThread *thread) {
-    if (thread->engine >= 0)
-        close(thread->engine);
-    thread->engine = -1;
-    buffer_free(&thread->for_engine);
-}
-
 /* -- the log ------------------------------------------------------------------------------------------------- */
 
 static const char CLOSED[] = "a peer has closed";
@@ -202,7 +193,8 @@ void thread_turn_log(DataThread *thread, int64_t now_us) {
     if (log->leads) {
         if (log_needs_boundary(log, now_us) && thread->front.serves)
             front_ask_role(&thread->front);
-        front_committed(&thread->front, log->committed_offset);
+        if (log->committed_offset > thread->front.uncommitted.committed)
+            thread->front.uncommitted.committed = log->committed_offset;
         thread->front.lease_until_us = log->lease_until_us;
     }
 }
@@ -222,12 +214,6 @@ static void turn_log(DataThread *thread) {
         disk_write(&thread->disk, batch, position);
     if (thread_log_calls(thread, now))
         wake_python(thread);
-}
-
-void thread_return_log(DataThread *thread) {
-    log_free(&thread->log);
-    thread->tap = -1;
-    thread->wanted = UINT64_MAX;
 }
 
 /* -- turns --------------------------------------------------------------------------------------------------- */
@@ -296,12 +282,12 @@ static void *run(void *argument) {
     DataThread *thread = argument;
     struct pollfd watched[WATCHED] = {[WAKES] = {thread->wakes_us, POLLIN, 0}, [CLIENTS] = {thread->epoll, POLLIN, 0}};
     watched[TAP].events = POLLIN;
-    bool stops = false, engine_works = false;
+    bool engine_works = false;
     int64_t due_us = 0; /* 0: nothing will be by itself */
     thread_lock(thread);
     watch(thread, watched);
     thread_unlock(thread);
-    while (!stops) {
+    while (!__atomic_load_n(&thread->stops, __ATOMIC_ACQUIRE)) {
         wait_for_work(watched, engine_works, due_us);
         pthread_mutex_lock(&thread->turnstile);
         pthread_mutex_unlock(&thread->turnstile);
@@ -311,7 +297,6 @@ static void *run(void *argument) {
         watch(thread, watched);
         engine_works = watched[ENGINE].fd >= 0 && thread->front.roles_awaited > 0;
         due_us = thread->log.runs && thread->log.stops == NULL ? log_due_us(&thread->log) : 0;
-        stops = thread->stops;
         pthread_mutex_unlock(&thread->lock);
     }
     return NULL;
@@ -319,63 +304,23 @@ static void *run(void *argument) {
 
 /* -- from Python ---------------------------------------------------------------------------------------------- */
 
-bool thread_start(DataThread *thread) {
-    thread->epoll = epoll_create1(EPOLL_CLOEXEC);
-    thread->wakes_us = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    thread->wakes_python = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    if (thread->epoll < 0 || thread->wakes_us < 0 || thread->wakes_python < 0)
-        return false;
-    if (!disk_start(&thread->disk, thread->wakes_us))
-        return false;
-    errno = pthread_create(&thread->thread, NULL, run, thread);
-    thread->runs = errno == 0;
-    return thread->runs;
+int thread_start(DataThread *thread) {
+    int error = pthread_create(&thread->disk.thread, NULL, disk_run, &thread->disk);
+    if (error == 0 && (error = pthread_create(&thread->thread, NULL, run, thread)) != 0)
+        disk_stop(&thread->disk);
+    return error;
 }
 
 void thread_stop(DataThread *thread) {
-    if (thread->runs) {
-        thread_lock(thread);
-        thread->stops = true;
-        thread_wake(thread);
-        thread_unlock(thread);
-        pthread_join(thread->thread, NULL);
-        thread->runs = false;
-    }
+    __atomic_store_n(&thread->stops, true, __ATOMIC_RELEASE);
+    signal_event(thread->wakes_us);
+    pthread_join(thread->thread, NULL);
     disk_stop(&thread->disk);
-    thread_return_log(thread);
-    for (uint32_t place = 0; place < thread->front.clients_capacity; place++)
-        if (thread->front.clients[place] != NULL)
-            thread_close_client(thread, thread->front.clients[place]);
-    thread_disconnect(thread);
-    int descriptors[] = {thread->epoll, thread->wakes_us, thread->wakes_python};
-    for (size_t i = 0; i < 3; i++)
-        if (descriptors[i] >= 0)
-            close(descriptors[i]);
-    buffer_free(&thread->noted);
-    front_free(&thread->front);
-    pthread_mutex_destroy(&thread->turnstile);
-    pthread_mutex_destroy(&thread->lock);
 }
 
-Client *thread_adopt(DataThread *thread, Wire wire) {
-    Client *client = client_open(&thread->front);
-    if (client == NULL)
-        return NULL;
-    client->wire = wire;
-    client->heard_us = now_us();
+bool thread_watch(DataThread *thread, const Client *client) {
     struct epoll_event event = {.data.u64 = client->id};
-    if (buffer_room(&thread->noted, thread->front.clients_capacity * sizeof client->id) == NULL ||
-        epoll_ctl(thread->epoll, EPOLL_CTL_ADD, wire.socket, &event) != 0) {
-        client_gone(&thread->front, client);
-        return NULL;
-    }
-    wire_keep(&client->wire);
-    return client;
-}
-
-void thread_close_client(DataThread *thread, Client *client) {
-    wire_close(&client->wire); /* epoll forgets it by that */
-    client_gone(&thread->front, client);
+    return epoll_ctl(thread->epoll, EPOLL_CTL_ADD, client->wire.socket, &event) == 0;
 }
 
 void thread_write(DataThread *thread, Client *client, const char *data, size_t size) {
@@ -397,15 +342,4 @@ void thread_finish(DataThread *thread, Client *client, bool at_once) {
         }
     }
     update_interest(thread, client);
-}
-
-void thread_heard(DataThread *thread) {
-    uint64_t times;
-    if (buffer_size(&thread->noted) == 0 && read(thread->wakes_python, &times, sizeof times) > 0)
-        thread->python_is_woken = false;
-}
-
-bool client_has_unread(const Client *client) {
-    char first;
-    return buffer_size(&client->input) > 0 || recv(client->wire.socket, &first, 1, MSG_PEEK | MSG_DONTWAIT) > 0;
 }

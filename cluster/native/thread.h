@@ -40,17 +40,11 @@ void thread_lock(DataThread *thread);
 void thread_unlock(DataThread *thread);
 
 /* All of these with the lock held, except for `thread_stop`. */
-bool thread_start(DataThread *thread); /* false: errno says why */
+int thread_start(DataThread *thread); /* and the disk's; returns an errno, or 0 */
 void thread_wake(DataThread *thread);
-void thread_disconnect(DataThread *thread);
-Client *thread_adopt(DataThread *thread, Wire wire); /* NULL: no memory, or no room with epoll */
-void thread_close_client(DataThread *thread, Client *client);
+bool thread_watch(DataThread *thread, const Client *client); /* a new one; false: no room with epoll */
 void thread_write(DataThread *thread, Client *client, const char *data, size_t size);
 void thread_finish(DataThread *thread, Client *client, bool at_once);
-void thread_heard(DataThread *thread); /* Python has looked. It stays woken while clients are `noted` */
-bool client_has_unread(const Client *client);
-void thread_stop(DataThread *thread); /* and free all that it holds */
+void thread_stop(DataThread *thread);
 void thread_turn_log(DataThread *thread, int64_t now_us); /* do what is due, and tell the front what holds */
 bool thread_log_calls(const DataThread *thread, int64_t now_us); /* for Python to fetch what there is */
-/* The log is Python's again; disk_let_go is still due. */
-void thread_return_log(DataThread *thread);

@@ -10,12 +10,6 @@ uint64_t key_hash(const char *key, size_t size) {
     return hash | 1;
 }
 
-void uncommitted_reset(Uncommitted *uncommitted, uint64_t offset) {
-    buffer_free(&uncommitted->unread);
-    memset(uncommitted, 0, sizeof *uncommitted);
-    uncommitted->tapped = uncommitted->committed = uncommitted->all_until = offset;
-}
-
 /* A place is looked for behind the hash's own; one whose change is committed is free. */
 static size_t place_of(uint64_t key, int tried) { return ((key >> 16) + (uint64_t)tried) % CHANGED_KEYS; }
 

@@ -24,8 +24,6 @@ typedef struct {
     ReplyScan scan;     /* … and how far we have looked for its end */
 } Uncommitted;
 
-/* Everything before `offset` is committed, and there is no more. */
-void uncommitted_reset(Uncommitted *uncommitted, uint64_t offset);
 /* The next bytes of the stream, cut anywhere. False: no memory. */
 bool uncommitted_effects(Uncommitted *uncommitted, const CommandTable *table, const char *data, size_t size);
 uint64_t key_hash(const char *key, size_t size);

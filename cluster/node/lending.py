@@ -94,7 +94,7 @@ class LinksOf(Protocol):
 
 
 class _Told(NamedTuple):
-    """By `fetch_log` of native/binding.py."""
+    """By `fetch_log` of native/log_binding.py."""
 
     stops: str | None  # why
     committed: int
@@ -285,5 +285,5 @@ class Lending:
 
 
 def _for_core(lent: tuple[Link, LentLink] | None, standing: loan.PeerStanding) -> tuple[object, ...]:
-    """As `lend_log` of native/binding.py reads it."""
+    """As `lend_log` of native/log_binding.py reads it."""
     return (*((-1, None, 0, 0, 0, 0, 0, 0) if lent is None else lent[1][:-1]), *standing)

@@ -1,7 +1,6 @@
 """What C and Python both know must be the same."""
 
 import random
-import re
 from pathlib import Path
 
 import pytest
@@ -21,5 +20,4 @@ def test_a_key_has_the_same_slot_in_both_languages() -> None:
 
 def test_the_second_language_stays_small() -> None:
     sources = [path for path in Path(native.__file__).parent.glob("*.[ch]") if path.stem != "_native"]
-    code = re.sub(r"(?s)/\*.*?\*/", "", "".join(path.read_text(encoding="utf-8") for path in sources))
-    assert 0 < sum(bool(line.strip()) for line in code.splitlines()) < 2_500
+    assert 0 < sum(len(path.read_text(encoding="utf-8").splitlines()) for path in sources) < 2_500

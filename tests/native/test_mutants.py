@@ -53,8 +53,9 @@ LOG_MUTANTS = {
     "entries of another term are taken": ("log.c", "entry.term != log->term ||", ""),
     "a reply leaves while its entry is under way": (
         "thread.c",
-        "front_committed(&thread->front, log->committed_offset)",
-        "front_committed(&thread->front, log->proposed)",
+        "    if (log->committed_offset > thread->front.uncommitted.committed)\n"
+        "            thread->front.uncommitted.committed = log->committed_offset;",
+        "thread->front.uncommitted.committed = log->proposed;",
     ),
     "a lease lasts too long": ("log.c", "+ log->lease_us;", "+ 100 * log->lease_us;"),
     "a record is not bound to its place": (
@@ -62,11 +63,7 @@ LOG_MUTANTS = {
         "memcpy(nonce, record + 16, 4);",
         "memset(nonce, 0, 4);",
     ),
-    "two records have one nonce": (
-        "seal.c",
-        "openssl.RAND_bytes((uint8_t *)&seal->salt, SEAL_SALT_BYTES) == 1",
-        "seal->salt == 0",
-    ),
+    "two records have one nonce": ("calls.py", "secrets.randbits(8 * lib.SEAL_SALT_BYTES)", "0"),
     "two batches have one salt": ("seal.c", "    seal->salt++;\n", ""),
 }
 

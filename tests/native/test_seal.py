@@ -32,8 +32,10 @@ def opened(disk: MemoryDisk) -> Journal:
 def seal(place: Place, batch: bytes) -> bytes:
     """What the disk's thread does to a batch."""
     ffi, lib, copy = native.core.ffi, native.core.lib, bytearray(batch)
-    with ffi.gc(lib.seal_begin(place.key), lib.seal_end) as cipher:
-        assert lib.seal_batch(cipher, ffi.from_buffer(copy), len(copy), place.seed)
+    cipher = ffi.new("Seal *")
+    assert native.core.begin_seal(cipher, place.key)
+    assert lib.seal_batch(cipher, ffi.from_buffer(copy), len(copy), place.seed)
+    native.core.begin_seal(cipher, b"")
     return bytes(copy)
 
 

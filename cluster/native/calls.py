@@ -1,0 +1,146 @@
+"""How Python reaches into the C: its buffers, wires and lock, and what C has to be told once."""
+
+import _ssl
+import ctypes
+import secrets
+import threading
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, TypeAlias, TypeVar
+
+import google_crc32c
+
+from azimuth.cluster.native._native import ffi, lib
+
+Pointer: TypeAlias = Any
+G = TypeVar("G", bound="Guarded")
+P = ParamSpec("P")
+R = TypeVar("R")
+
+ALL_BITS = 0xFFFFFFFF
+_faults: list[Pointer] = []  # keeps alive what C points to
+
+
+def _find_openssl() -> bool:
+    """Fills in openssl.h. False: this Python hides its OpenSSL."""
+    try:
+        library = ctypes.CDLL(getattr(_ssl, "__file__", None))
+        for name, field in ffi.typeof("OpenSsl").fields:
+            address = ctypes.cast(library[name], ctypes.c_void_p).value
+            setattr(lib.openssl, name, ffi.cast(field.type, address))
+    except (OSError, AttributeError):
+        return False
+    return True
+
+
+HAS_OPENSSL = _find_openssl()
+lib.crc_of_byte = [google_crc32c.extend(ALL_BITS, bytes([byte])) ^ ALL_BITS for byte in range(256)]
+
+
+def inject_faults(
+    write_at: Callable[[int, bytes, int, bool], int], count: memoryview, ring: memoryview
+) -> None:
+    """Fills in faults.h, for the rest of this process's life."""
+
+    def write(file: int, data: Pointer, size: int, position: int, syncs: bool) -> int:
+        try:
+            return write_at(file, ffi.unpack(data, size), position, syncs)
+        except OSError as error:
+            ffi.errno = error.errno
+            return -1
+
+    callback = ffi.callback(ffi.typeof(lib.faults.write_at), write, error=-1)
+    _faults[:] = callback, ffi.from_buffer("int64_t[]", count), ffi.from_buffer("ClockChange[]", ring)
+    lib.faults = _faults
+
+
+def as_wire(socket: int, tls: object) -> tuple[int, Pointer]:
+    """Since Python 3.7 OpenSSL's connection is the second field of the ssl module's object."""
+    if tls is None:
+        return socket, ffi.NULL
+    if HAS_OPENSSL and type(tls) is vars(_ssl)["_SSLSocket"]:
+        found = ffi.cast("void **", id(tls) + object.__basicsize__)[1]
+        if found and lib.openssl.SSL_get_ex_data(found, 0) == ffi.cast("void *", id(tls)):
+            return socket, found
+    raise TypeError("no object of the ssl module")
+
+
+def as_slice(data: bytes) -> tuple[Pointer, int]:
+    return ffi.from_buffer(data), len(data)
+
+
+def size_of(buffer: Pointer) -> int:
+    return int(buffer.end - buffer.begin)
+
+
+def append(buffer: Pointer, data: bytes) -> bool:
+    return bool(lib.buffer_append(ffi.addressof(buffer), *as_slice(data)))
+
+
+def take(buffer: Pointer, size: int | None = None) -> bytes:
+    """Its first bytes, or all of them."""
+    if size is None:
+        size = buffer.end - buffer.begin
+    if not size:
+        return b""
+    data: bytes = ffi.unpack(buffer.data + buffer.begin, size)
+    lib.buffer_take(ffi.addressof(buffer), size)
+    return data
+
+
+def free(*buffers: Pointer) -> None:
+    for buffer in buffers:
+        lib.buffer_free(ffi.addressof(buffer))
+
+
+def clear(pointer: Pointer) -> None:
+    """All zeros. Whatever it pointed to has been freed."""
+    memory = ffi.buffer(pointer)
+    memory[:] = bytes(len(memory))
+
+
+def close_wire(wire: Pointer) -> None:
+    lib.wire_end(ffi.addressof(wire))
+    if wire.tls:
+        lib.openssl.SSL_free(wire.tls)
+    if wire.socket >= 0:
+        lib.close(wire.socket)  # epoll forgets it by that
+
+
+def begin_seal(seal: Pointer, key: bytes) -> bool:
+    """With this key from now on, or with an empty one not at all. False: there is no cipher."""
+    ssl = lib.openssl
+    if seal.cipher:
+        ssl.EVP_CIPHER_CTX_free(seal.cipher)
+        seal.cipher = ffi.NULL
+    if not HAS_OPENSSL or len(key) != lib.SEAL_KEY_BYTES:
+        return not key
+    seal.cipher, seal.salt = ssl.EVP_CIPHER_CTX_new(), secrets.randbits(8 * lib.SEAL_SALT_BYTES)
+    return bool(seal.cipher) and (
+        ssl.EVP_EncryptInit_ex(seal.cipher, ssl.EVP_aes_256_gcm(), ffi.NULL, key, ffi.NULL) == 1
+    )
+
+
+class Guarded:
+    """A `DataThread`, whether or not the thread runs."""
+
+    def __init__(self) -> None:
+        # A second Python thread must wait here: in C it would keep the interpreter's lock from the first.
+        self._caller = threading.RLock()
+        self._thread = ffi.new("DataThread *")
+        lib.thread_init(self._thread)
+        self._front = ffi.addressof(self._thread, "front")
+        self._uncommitted = ffi.addressof(self._front, "uncommitted")
+
+
+def locked(method: Callable[Concatenate[G, P], R]) -> Callable[Concatenate[G, P], R]:
+    @wraps(method)
+    def with_lock(self: G, /, *args: P.args, **options: P.kwargs) -> R:
+        with self._caller:
+            try:
+                lib.thread_lock(self._thread)
+                return method(self, *args, **options)
+            finally:
+                lib.thread_unlock(self._thread)
+
+    return with_lock
