@@ -162,8 +162,9 @@ class Journal:
 
     def _settle(self, found: Recovered) -> None:
         """Cut for good, and make sure that what recovery read is what the disk holds."""
-        if found.cut_bytes:
-            self._file.write(found.end, bytes(found.cut_bytes))
+        behind = self._file.data_end() - found.end  # a torn batch, or zeros that only the cache may have
+        if behind > 0:
+            self._file.write(found.end, bytes(behind))
         if found.batch:  # a seal as well: its own sync may be the one that failed
             self._file.write(found.batch, self._file.read(found.batch, found.end - found.batch))
         self._file.sync()

@@ -10,9 +10,9 @@ missing or short segment, a segment that does not end where its successor says, 
 
 **After a failed fsync** the kernel may call a page clean that never reached the disk, and a restarted process
 would read it. Recovery therefore writes the last batch again (also if it is a seal: that is a batch of its
-own), syncs it, and seals it, before it is used. The zeros of a cut may be lost in the same way, and
-the torn batch come back behind what is written next; but a seal stands between, and behind a seal only a new
-batch is believed.
+own), syncs it, and seals it, before it is used. Zeros that were written over a batch may be lost in the same
+way, and the batch come back behind the end of the log. So all that is no hole there is zeroed again. Logs of
+the first release may still have such a batch behind a seal, where only a new one is believed.
 
 **Limits.** Rot inside the very last un-sealed batch looks like a torn tail; `seal` in idle moments makes that
 window small. A device that forgets several whole synced batches at the very end is beyond one log's means.

@@ -68,7 +68,8 @@ class SimFile:
         return len(self.current)
 
     def data_end(self) -> int:
-        return len(self.current.rstrip(b"\0"))
+        """As in a real file system, a block that the medium has is no hole, whatever the cache says."""
+        return max(len(self.current.rstrip(b"\0")), len(self.durable.rstrip(b"\0")))
 
     def read(self, position: int, size: int) -> bytes:
         return bytes(self.current[position : position + size])

@@ -120,7 +120,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         7,
         JOURNAL,
-        "        if found.cut_bytes:\n",
+        "        if behind > 0:\n",
         "        if False:\n",
         "what was cut off stays on the disk behind the end of the log",
     ),

@@ -99,6 +99,26 @@ def test_a_batch_that_was_cut_in_vain_is_not_taken_for_part_of_what_stands_befor
     assert bench.last_index() == 2
 
 
+@pytest.mark.parametrize("zeroed_by", ["a start", "the end of a loan"])
+def test_zeros_whose_sync_failed_leave_nothing_behind_the_end_of_a_segment(zeroed_by: str) -> None:
+    bench = Bench()
+    bench.write(1)
+    place = bench.journal.lend()
+    assert place is not None
+    bench.journal.file.write_durable(place.position, b"unfinished" * 100)
+    bench.wait()
+    bench.disk.fail_syncs = 1
+    with pytest.raises(OSError):
+        bench.open() if zeroed_by == "a start" else bench.journal.resume(0, 1000)
+    bench.disk.on_kill()  # the zeros are in the page cache, and not on the disk
+    bench.open()
+    bench.write(2, size=3900)  # too large for this segment
+    bench.wait()
+    bench.disk.on_power_cut()
+    bench.open()
+    assert (bench.last_index(), bench.journal.recovered.segment) == (2, 2)
+
+
 def test_what_was_synced_survives_a_power_cut_and_what_was_not_may_go() -> None:
     survived = set()
     for seed in range(30):
