@@ -39,11 +39,9 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "cluster.node": PURE,
     "cluster.native": ("cluster.front.express",),
     "cluster.sim": (*PURE, "cluster.native"),
-    "cluster.sim.lending": (
-        *PURE,
-        "cluster.sim",
-        "cluster.runtime.codec",
-    ),  # the core in C speaks gRPC's bytes
+    # The native path speaks gRPC's bytes.
+    "cluster.sim.frames": (*PURE, "cluster.runtime.codec"),
+    "cluster.sim.lending": (*PURE, "cluster.sim", "cluster.runtime.codec"),
     "cluster.sim.model": ("cluster.engine",),
     "cluster.runtime": (*PURE, "cluster.native"),
     "cluster.control": (*PURE, "cluster.runtime"),
@@ -113,7 +111,7 @@ def layer_of(module: str) -> str:
 
 
 def is_pure(module: str) -> bool:
-    return any(within(module, package) for package in (*PURE, "cluster.sim.model"))
+    return any(within(module, package) for package in (*PURE, "cluster.sim.model", "cluster.sim.twin"))
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:

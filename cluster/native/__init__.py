@@ -10,10 +10,9 @@ from types import ModuleType
 from typing import Final
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.express import COMMON_BYTES_MAX, Core, Express, ExpressHost
+from azimuth.cluster.front.express import COMMON_BYTES_MAX, Express, ExpressHost, ThreadCore
 
 SWITCH: Final = "AZIMUTH_NATIVE"
-IS_DEMANDED: Final = os.environ.get(SWITCH) == "1"
 
 
 def _load() -> ModuleType | None:
@@ -38,9 +37,9 @@ core: Final = _load()
 HAS_TLS: Final = bool(core and core.HAS_OPENSSL)  # it can go on where Python has shaken hands
 
 
-def make_core(command_bytes_max: int = COMMON_BYTES_MAX) -> Core:
+def make_core(command_bytes_max: int = COMMON_BYTES_MAX) -> ThreadCore:
     assert core is not None, "the caller has checked that there is one"
-    front: Core = core.Front(min(command_bytes_max, COMMON_BYTES_MAX))
+    front: ThreadCore = core.Front(min(command_bytes_max, COMMON_BYTES_MAX))
     return front
 
 

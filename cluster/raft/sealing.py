@@ -26,6 +26,10 @@ _TAG_BYTES: Final = 16
 SEAL_BYTES: Final = _SALT_BYTES + _TAG_BYTES  # that a sealed block is longer
 
 
+def with_room(block: bytes) -> bytes:
+    return bytes(_SALT_BYTES) + block + bytes(_TAG_BYTES)
+
+
 def without_room(block: bytes) -> bytes:
     """Of a block that has room for a seal around it."""
     return block[_SALT_BYTES:-_TAG_BYTES]

@@ -13,7 +13,7 @@ from functools import partial
 
 from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.errors import ReplyError
-from azimuth.cluster.front.express import Core, Express, ExpressHost, lost_replies
+from azimuth.cluster.front.express import Express, ExpressHost, ThreadCore, lost_replies
 from azimuth.cluster.front.session import Session
 from azimuth.cluster.front.session_host import Transport
 from azimuth.cluster.runtime.door import cork
@@ -24,10 +24,11 @@ class ThreadExpress(Express):
     """`connect` gives a new connection to the engine; OSError if there is none now."""
 
     has_thread = True
+    core: ThreadCore
 
     def __init__(
         self,
-        core: Core,
+        core: ThreadCore,
         host: ExpressHost,
         connect: Callable[[], socket.socket],
         loop: asyncio.AbstractEventLoop,

@@ -44,6 +44,7 @@ class SimConfig:
     replicas: int = 2
     azs: tuple[Az, ...] = (Az("az-a"), Az("az-b"), Az("az-c"))
     read_mode: Literal["lease", "quorum"] = "lease"
+    native: bool = False  # nodes take the native path where they can
     raft: RaftConfig = field(default_factory=RaftConfig)
     unavailable_wait_us: int = 1_000_000
     primaries_return_after_us: int = 1_000_000  # short, so that it happens among faults
@@ -98,6 +99,7 @@ class SimConfig:
             "replicas": self.replicas,
             "azs": len(self.azs),
             "read_mode": self.read_mode,
+            "path": "native" if self.native else "Python",
             "tick_ms": self.raft.tick_ms,
             "workloads": {
                 work.kind: f"{work.clients} clients, {work.ops_per_second:g}/s" for work in self.workloads
@@ -112,3 +114,8 @@ class SimConfig:
             "plot": self.plot,
             "faults": kinds,
         }
+
+
+def is_native(seed: int) -> bool:
+    """Every fourth seed: the Python path has far more rules, and the native one costs more time here."""
+    return seed % 4 == 3

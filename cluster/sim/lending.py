@@ -14,14 +14,13 @@ from azimuth.cluster.node.lending import Lending, LentLink
 from azimuth.cluster.raft.journal import Place, Written
 from azimuth.cluster.raft.journal_format import ENTRY_KINDS
 from azimuth.cluster.raft.messages import AppendEntries, AppendResponse, Entry
-from azimuth.cluster.runtime.codec import decode_frame, decode_message, encode_frame, encode_message
+from azimuth.cluster.runtime.codec import decode_message
 from azimuth.cluster.shard.peer import PeerMessage
+from azimuth.cluster.sim.frames import frame, messages
 from azimuth.cluster.sim.process import SimProcess
 from azimuth.cluster.sim.wal import SimWal
 from azimuth.cluster.types import Index, NodeId, Offset, Term
 
-HEAD_BYTES = 9  # of a frame of HTTP/2, whose first three are its length …
-PREFIX_BYTES = 5  # … and of a message of gRPC
 WINDOW_BYTES = 1 << 40
 TURN_US = 500  # at least, from one turn to the next that comes by itself
 
@@ -34,16 +33,14 @@ class SimLink:
         self.peer = peer
         self.life = life
         self.heard = 0  # frames, since it was lent
-        self.say: Callable[[bytes], None] | None = None
 
     def lend(self, recall: Callable[[], None], say: Callable[[bytes], None]) -> LentLink | None:
-        self.heard, self.say = 0, say
+        self.heard = 0
         return LentLink(0, None, 1, 0, 0, 0, WINDOW_BYTES, WINDOW_BYTES)
 
     def resume(self, lent: LentLink, unread: bytes, unsent: bytes) -> None:
-        self.say = None
         self.send(unsent)
-        for message in _messages(unread):
+        for message in messages(unread):
             self._process.call_soon(partial(self._deliver, message))
 
     def _deliver(self, message: PeerMessage) -> None:
@@ -51,24 +48,8 @@ class SimLink:
         self._process.node.on_message(self.peer, message)
 
     def send(self, said: bytes) -> None:
-        for message in _messages(said):
+        for message in messages(said):
             self._process.send(self.peer, message)
-
-
-def _messages(stream: bytes) -> list[PeerMessage]:
-    found: list[PeerMessage] = []
-    at = 0
-    while at < len(stream):
-        size = int.from_bytes(stream[at : at + 3], "big")
-        at += HEAD_BYTES + size
-        found += decode_frame(stream[at - size + PREFIX_BYTES : at]).messages
-    return found
-
-
-def _frame(number: int, message: AppendEntries | AppendResponse) -> bytes:
-    body = encode_frame(0, number, [encode_message(message)])
-    size = PREFIX_BYTES + len(body)
-    return size.to_bytes(3, "big") + b"\0\0\0\0\0\1" + b"\0" + len(body).to_bytes(4, "big") + body
 
 
 class SimTap:
@@ -126,7 +107,7 @@ class SimLending(Lending):
             return False
         link = self._sim_links[sender]
         link.heard += 1
-        self._core.hear_for_log(list(lent.links).index(sender), _frame(link.heard, message), self._now_us())
+        self._core.hear_for_log(list(lent.links).index(sender), frame(link.heard, message), self._now_us())
         self._turn()
         return True
 

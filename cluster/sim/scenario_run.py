@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from azimuth.cluster.sim import maintenance, resharding
 from azimuth.cluster.sim import scenario as files
-from azimuth.cluster.sim.config import SimConfig, WorkloadConfig
+from azimuth.cluster.sim.config import SimConfig, WorkloadConfig, is_native
 from azimuth.cluster.sim.expectations import Shown, allowed, unmet
 from azimuth.cluster.sim.faults import Undo, nothing
 from azimuth.cluster.sim.outcome import Outcome
@@ -30,6 +30,7 @@ def config_of(scenario: files.Scenario, seed: int) -> SimConfig:
     shards, actions = scenario.cluster.shards, {step.action for step in scenario.steps}
     return SimConfig(
         seed=seed,
+        native=is_native(seed),
         shards=shards,
         replicas=scenario.cluster.replicas,
         azs=scenario.cluster.azs,

@@ -12,7 +12,7 @@ from dataclasses import replace
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.sim import moments, plots, resharding
 from azimuth.cluster.sim.cluster import SimCluster
-from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig
+from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig, is_native
 from azimuth.cluster.sim.faults import Undo, nothing
 from azimuth.cluster.sim.members import replace_one
 from azimuth.cluster.sim.process import Machine
@@ -46,6 +46,7 @@ def _draw_mix(seed: int) -> SimConfig:
         replicas = 0  # one engine, and journals; without snapshots a rotten disk would take it away for good
     return SimConfig(
         seed=seed,
+        native=is_native(seed),
         shards=shards,
         replicas=replicas,
         azs=tuple(Az(name) for name in AZ_NAMES[:azs]),

@@ -1,13 +1,14 @@
-"""`python -m tests.native.log_seeds SEED …`, with AZIMUTH_NATIVE=1: simulated clusters whose log the core in
-C runs while it can. One JSON object: what went wrong, and how often leaders and followers lent the log and
-got it back."""
+"""`python -m tests.native.log_seeds SEED …`: these simulated runs, all on the native path. One JSON object:
+what went wrong, the traces, and how often leaders and followers lent the log and got it back."""
 
 import json
 import sys
 from collections import Counter
+from dataclasses import replace
 
 from azimuth.cluster.node.lending import Lending
-from azimuth.cluster.sim.sweep import run_seed
+from azimuth.cluster.sim.swarm import draw_config
+from azimuth.cluster.sim.sweep import run_config
 
 times: Counter[str] = Counter()
 lend, recall = Lending.on_calm, Lending.recall
@@ -26,9 +27,6 @@ def on_recall(self: Lending) -> None:
 
 
 Lending.on_calm, Lending.recall = on_calm, on_recall
-broken = {}
-for seed in map(int, sys.argv[1:]):
-    violations = run_seed(seed).violations
-    if violations:
-        broken[seed] = str(violations[0])
-print(json.dumps({"broken": broken, **times}))
+runs = {seed: run_config(replace(draw_config(int(seed)), native=True)) for seed in sys.argv[1:]}
+broken = {seed: str(run.violations[0]) for seed, run in runs.items() if run.violations}
+print(json.dumps({"broken": broken, "traces": {seed: run.trace_hash for seed, run in runs.items()}, **times}))

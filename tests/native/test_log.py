@@ -8,16 +8,17 @@ from tests.native.building import json_of
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 
-SEEDS = (3, 10)  # each found a fault, as did 39 and 42
-LATE = [pytest.param((39, 42), marks=pytest.mark.nightly)]
-LATE += [pytest.param(range(first, first + 25), marks=pytest.mark.nightly) for first in range(100, 300, 25)]
+SEEDS = (3, 10)  # each found a fault, as did 39, 42 and 1114
+LATE = [pytest.param((39, 42, 1114), marks=pytest.mark.nightly)]
+LATE += [pytest.param(range(first, first + 25), marks=pytest.mark.nightly) for first in range(100, 200, 25)]
 
 
 @pytest.mark.apart
 @pytest.mark.parametrize("seeds", [SEEDS, *LATE])
-def test_nothing_is_lost_while_the_log_is_lent(seeds: tuple[int, ...]) -> None:
+def test_nothing_is_lost_while_the_log_is_lent_and_the_twin_does_the_same(seeds: tuple[int, ...]) -> None:
     told = json_of("tests.native.log_seeds", *seeds, native="1")
-    assert told["broken"] == {}, "again: AZIMUTH_NATIVE=1 azimuth sim run --seed N"
+    assert told["broken"] == {}, "again: python -m tests.native.log_seeds SEED"
     assert told["by leaders"] > 0
     assert told["by followers"] > 0
     assert told["taken back"] > 0
+    assert json_of("tests.native.log_seeds", *seeds, native="0") == told

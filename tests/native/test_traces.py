@@ -1,24 +1,89 @@
-"""The simulator shows the same on both builds."""
+"""The simulator shows the same on both builds, and on both paths.
+
+The native path gathers commands and entries at other moments than the Python path. So here no result
+depends on a moment: an operation begins when the last one has ended, and machines fail between two of them.
+The C and its twin are compared under all faults, in test_log.py.
+"""
+
+import random
 
 import pytest
 
-from azimuth.cluster import native
+from azimuth.cluster.sim.config import SimConfig, WorkloadConfig
+from azimuth.cluster.sim.history import Result
+from azimuth.cluster.sim.process import Ending
+from azimuth.cluster.sim.simulation import Simulation
+from azimuth.cluster.sim.workloads import KINDS
 from tests.native.building import json_of
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+TIMED = {"effects", "session", "stream", "message", "broadcast"}  # their replies tell a time or a node
+ROUNDS, OPERATIONS = 4, 60
+PATIENCE_US, CALM_US = 60_000_000, 500_000
 
 
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 40), marks=pytest.mark.nightly)])
-def test_the_same_steps_give_the_same_replies_and_logs(seeds):
-    plain, in_c = (json_of("tests.native.traces", *seeds, native=choice) for choice in "01")
-    assert plain["lines"] == in_c["lines"]
-    assert plain["lent"] == 0
-    assert in_c["lent"] > len(in_c["lines"]) / 2
+class InSteps(Simulation):
+    def __init__(self, seed, native):
+        workloads = tuple(WorkloadConfig(kind, 1, 1.0, 3) for kind in KINDS if kind not in TIMED)
+        super().__init__(
+            SimConfig(
+                seed,
+                native=native,
+                shards=1,
+                workloads=workloads,
+                snapshot_bytes=4_000,
+                encrypted=seed % 2 == 1,
+            )
+        )
+        self.steps = random.Random(seed)
+        self.lent = 0  # operations that ended while the core had the primary's log
+
+    def lines(self):
+        self._boot()
+        self.accepting = True
+        for _ in range(ROUNDS):
+            for _ in range(OPERATIONS):
+                yield self._operate()
+            yield self._break()
+
+    def _operate(self):
+        driver = self.steps.choice(self.drivers)
+        request = driver._workload.draw()
+        while True:
+            op = driver.issue(request)
+            assert self.go(PATIENCE_US, lambda: not driver.busy)
+            if op.result is not Result.FAIL:
+                break
+        node = self.primary_of(request.shard).node.inner
+        self.lent += node.raft.recall is not None
+        return f"{op.command} {op.key} {op.argument}: {op.result.value} {op.reply}"
+
+    def _break(self):
+        """Ends the primary or all. Returns what each member's log holds once they are back."""
+        ending = self.steps.choice([Ending.KILLED, Ending.POWER])
+        primary = self.primary_of(self.topology.shards[0].id)
+        for machine in self.steps.choice([[primary], self.machines_in_order]):
+            connections = [connection for connection, _ in machine.process.sessions]
+            machine.end(ending)
+            for connection in connections:
+                connection.on_process_ended(reset=True)
+        self.go(CALM_US)
+        assert self.go(PATIENCE_US, self._settled)
+        streams = [machine.node.replica.stream for machine in self.machines_in_order]
+        return f"{ending.value}: {[(stream.offset, stream.crc) for stream in streams]}"
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.nightly) for n in range(2, 40))])
+def test_the_same_steps_give_the_same_replies_and_logs(seed):
+    plain, native = InSteps(seed, native=False), InSteps(seed, native=True)
+    assert list(plain.lines()) == list(native.lines())
+    assert plain.lent == 0
+    assert native.lent > ROUNDS * OPERATIONS / 4
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("seed", [3, 10])
-def test_a_seed_is_the_same_run_with_the_extension_and_without(seed):
+@pytest.mark.parametrize(("seed", "path"), [(3, "native"), (10, "Python")])
+def test_a_seed_is_the_same_run_with_the_extension_and_without(seed, path):
     command = ("azimuth.cli.main", "sim", "run", "--seed", seed, "--json")
     without, installed = (json_of(*command, native=choice) for choice in ("0", ""))
     assert without["trace_hash"] == installed["trace_hash"]
+    assert installed["config"]["path"] == path

@@ -1,5 +1,6 @@
 """Random worlds in which all clients have selected another database."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -28,6 +29,6 @@ def test_writes_stay_in_their_database(seed: int, monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(ClientLane, "__init__", in_another_database)
     monkeypatch.setattr(ShardReplica, "__init__", with_databases)
-    outcome = Simulation(swarm.draw_config(seed)).run()
+    outcome = Simulation(replace(swarm.draw_config(seed), native=False)).run()  # it has database 0 only
     assert outcome.violations == []
     assert outcome.acked > 0, "or it shows nothing"

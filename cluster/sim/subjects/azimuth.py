@@ -5,6 +5,7 @@ from contextlib import suppress
 
 from azimuth.cluster import native
 from azimuth.cluster.errors import ReplyError
+from azimuth.cluster.front.express import Express, ExpressHost
 from azimuth.cluster.front.session import Session
 from azimuth.cluster.node import Node, NodeSettings
 from azimuth.cluster.shard.peer import PeerMessage
@@ -15,6 +16,14 @@ from azimuth.cluster.sim.subjects import ClientSession, ClientTransport
 from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Slot
 
 _SETTLED = frozenset({Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL})
+
+
+def _express(host: ExpressHost) -> Express:
+    if native.core is not None:
+        return native.express(host)
+    from azimuth.cluster.sim.twin import TwinCore
+
+    return Express(TwinCore(), host)
 
 
 class AzimuthNode:
@@ -47,11 +56,10 @@ class AzimuthNode:
             rng=process.rng,
             log=process.log,
             keeping=process.keeping,
-            # Only if it was asked for: a seed means the same wherever it is run.
-            make_express=native.express if native.IS_DEMANDED else None,
+            make_express=_express if config.native else None,
         )
         self.refresh()
-        if native.IS_DEMANDED and self.inner.clients.express is not None:
+        if self.inner.clients.express is not None:
             self._lend_log(process)
         self.start = self.inner.start
         self.on_tick = self.inner.on_tick
