@@ -13,6 +13,7 @@ from azimuth.cluster.sim.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.history import Result
 from azimuth.cluster.sim.process import Ending
 from azimuth.cluster.sim.simulation import Simulation
+from azimuth.cluster.sim.swarm import draw_config
 from azimuth.cluster.sim.workloads import KINDS
 from tests.native.building import json_of
 
@@ -81,9 +82,9 @@ def test_the_same_steps_give_the_same_replies_and_logs(seed):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(("seed", "path"), [(3, "native"), (10, "Python")])
-def test_a_seed_is_the_same_run_with_the_extension_and_without(seed, path):
+@pytest.mark.parametrize(("seed", "native"), [(3, True), (10, False)])
+def test_a_seed_is_the_same_run_with_the_extension_and_without(seed, native):
     command = ("azimuth.cli.main", "sim", "run", "--seed", seed, "--json")
     without, installed = (json_of(*command, native=choice) for choice in ("0", ""))
     assert without["trace_hash"] == installed["trace_hash"]
-    assert installed["config"]["path"] == path
+    assert draw_config(seed).native == native
