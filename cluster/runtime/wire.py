@@ -236,7 +236,9 @@ class Wire(asyncio.Protocol):
             self._stream.ping()
             self._write()
         self._quiet += 1
-        self._watch = asyncio.get_running_loop().call_later(QUIET_S, self._watch_silence)
+        loop = asyncio.get_running_loop()
+        # All connections at the same moments: waking up costs an idle node more than what it then does.
+        self._watch = loop.call_at((round(loop.time() / QUIET_S) + 1) * QUIET_S, self._watch_silence)
 
     def _stop_watching(self) -> None:
         if self._watch is not None:
