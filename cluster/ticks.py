@@ -1,7 +1,8 @@
 """When a node ticks: every tick length while anything is under way, else as often as heartbeats come.
 
 A tick costs little, but a hundred a second on each node of a laptop are most of what an idle cluster does.
-What a node that rests would not notice in time ends the rest: a message, and anything it has to persist.
+What a node that rests would not notice in time ends the rest: a message, anything it has to persist, and a
+log that comes back from the core in C.
 """
 
 from collections.abc import Callable
@@ -53,7 +54,7 @@ class Ticks:
         if self._rests and self._now_us() - self._last_us >= self._tick_us:
             self.tick()
 
-    def before_persist(self) -> None:
+    def end_rest(self) -> None:
         if self._rests:
             self._rest_us = min(self._rest_us, self._now_us() - self._last_us)
             self._wait(0)

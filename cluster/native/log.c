@@ -7,6 +7,9 @@ enum { DATA = 0, WINDOW_UPDATE = 8, CREDIT_BYTES = 8 << 20, EFFECTS_HEAD_BYTES =
 
 static const char NO_MEMORY[] = "no memory";
 
+static int64_t least(int64_t one, int64_t other) { return one < other ? one : other; }
+static int64_t quiet_step_us(const Log *log) { return log->heartbeat_us * 5 / 4; }
+
 /* -- saying it ------------------------------------------------------------------------------------------------ */
 
 static void put_big_endian(char *data, int size, uint64_t value) {
@@ -122,9 +125,8 @@ void log_count_answers(Log *log) {
         sent_us[i + 1] = log->peers[i].sent_us;
     }
     log->lease_until_us = majority(sent_us, log->peers_count + 1) + log->lease_us;
-    uint64_t index = (uint64_t)majority(durable, log->peers_count + 1);
-    if (index > log->stable)
-        index = log->stable; /* Python could not follow; if our disk stays behind it takes the log back */
+    /* Not beyond our own disk: Python could not follow. If that stays behind it takes the log back. */
+    uint64_t index = (uint64_t)least(majority(durable, log->peers_count + 1), (int64_t)log->stable);
     if (index <= log->committed)
         return;
     int committed = 0;
@@ -294,11 +296,13 @@ bool log_has_commits(const Log *log) {
 
 int64_t log_due_us(const Log *log) {
     int64_t silent_us = silent_until_us(log), stray_us = log->stray_since_us + STRAY_US;
-    if (log->leads && log->holds_until_us > 0)
+    if (log->holds_until_us > 0)
         return log->holds_until_us;
     if (log->leads)
-        return log->stray_since_us > 0 && stray_us < silent_us ? stray_us : silent_us;
-    return log_has_commits(log) ? log->fetched_us + FEED_US : log->heard_us + SILENT_HEARTBEATS * log->heartbeat_us;
+        return log->stray_since_us > 0 ? least(stray_us, silent_us) : silent_us;
+    if (log_has_commits(log))
+        return log->fetched_us + FEED_US;
+    return least(log->turned_us + quiet_step_us(log), log->heard_us + SILENT_HEARTBEATS * log->heartbeat_us);
 }
 
 static void say_heartbeat(Log *log, int64_t now_us) {
@@ -312,7 +316,7 @@ static bool is_rare(Log *log, int64_t now_us) {
         return false;
     log->counted = log->committed;
     int64_t until_us = (log->busy_until_us > now_us ? log->busy_until_us : now_us) + NEWS_US;
-    log->busy_until_us = until_us < now_us + BUSY_US ? until_us : now_us + BUSY_US;
+    log->busy_until_us = least(until_us, now_us + BUSY_US);
     return until_us <= now_us + BUSY_US;
 }
 
@@ -327,6 +331,10 @@ void log_turn(Log *log, int64_t now_us) {
     if (now_us > log->disk_idle_us + SLOW_DISK_US)
         log->stops = "a slow disk";
     if (!log->leads) {
+        bool has_heard = log->heard_us >= log->turned_us;
+        int64_t step_us = now_us - (has_heard ? log->heard_us : log->turned_us);
+        log->quiet_us = (has_heard ? 0 : log->quiet_us) + least(step_us, quiet_step_us(log));
+        log->turned_us = now_us;
         if (now_us > log->heard_us + SILENT_HEARTBEATS * log->heartbeat_us)
             log->stops = "the leader is silent";
         return;

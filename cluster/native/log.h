@@ -57,6 +57,7 @@ typedef struct {
     uint64_t round;
     int64_t heartbeat_us;
     int64_t heard_us; /* from the leader */
+    int64_t quiet_us, turned_us; /* since then, as of the last turn. A jump of the clock counts as one step only */
     uint64_t fetched; /* what was committed and durable here when Python last asked, and when that was */
     int64_t fetched_us;
     uint64_t bytes_said, bytes_heard; /* since then */

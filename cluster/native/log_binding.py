@@ -83,7 +83,7 @@ class LentLog(Guarded):
         tapped = log.proposed + size_of(log.effects)
         told = (
             "a large entry" if log.is_stuck else ffi.string(log.stops).decode() if log.stops else None,
-            *(log.committed, log.round, log.heard_us),
+            *(log.committed, log.round, log.heard_us, log.quiet_us if log.heard_us < log.turned_us else 0),
             *(log.position, take(log.records, log.durable), others),
             take(log.effects) if is_over else b"",
             *(tapped, log.boundaries[log.boundaries_count - 1] if log.boundaries_count else 0, log.crc),

@@ -233,7 +233,7 @@ static void watch(DataThread *thread, struct pollfd *watched) {
     bool is_well = thread->engine >= 0 && !thread->front.broken, has_log = log->runs && !log->stops;
     watched[ENGINE].fd = is_well ? thread->engine : -1;
     watched[ENGINE].events = (short)(POLLIN | (buffer_size(&thread->for_engine) > 0 ? POLLOUT : 0));
-    watched[TAP].fd = has_log ? thread->tap : -1;
+    watched[TAP] = (struct pollfd){has_log ? thread->tap : -1, POLLIN, 0};
     for (int i = 0; i < PEERS_MAX; i++) {
         watched[PEERS + i].fd = has_log && i < log->peers_count ? log->peers[i].wire.socket : -1;
         bool has_more = has_log && wire_has_unsent(&log->peers[i].wire, &log->peers[i].out);
@@ -281,7 +281,6 @@ static void end_turn(DataThread *thread) {
 static void *run(void *argument) {
     DataThread *thread = argument;
     struct pollfd watched[WATCHED] = {[WAKES] = {thread->wakes_us, POLLIN, 0}, [CLIENTS] = {thread->epoll, POLLIN, 0}};
-    watched[TAP].events = POLLIN;
     bool engine_works = false;
     int64_t due_us = 0; /* 0: nothing will be by itself */
     thread_lock(thread);

@@ -100,6 +100,7 @@ class _Told(NamedTuple):
     committed: int
     round: int
     heard_at_us: int
+    quiet_us: int
     position: int
     records: bytes
     others: bytes
@@ -141,6 +142,7 @@ class Lending:
         self._find_tap = find_tap
         self._now_us = node.host.now_us
         self._loan: _Loan | None = None
+        self.on_recalled: Callable[[], None] = lambda: None
         self._next_us, self._pause_us = 0, PAUSE_MIN_US
 
     # -- when ------------------------------------------------------------------------------------------
@@ -247,6 +249,7 @@ class Lending:
             proposed = Offset(told.tapped - len(told.effects))
             end = StreamEnd(proposed, told.crc, lent.series, told.effects, Offset(told.boundary))
             self._node.replica.resume_stream(end)
+        self.on_recalled()
         self._pass_on(told.passed, list(lent.links))
         self._node.touch()
 
@@ -272,7 +275,9 @@ class Lending:
         ]
         committed = Index(told.committed)
         entries = self._log.adopt(told.records, told.batches, told.write_us)
-        news = loan.News(entries, others, committed, told.round, told.heard_at_us, peers, is_over)
+        news = loan.News(
+            entries, others, committed, told.round, told.heard_at_us, peers, is_over, told.quiet_us
+        )
         loan.absorb(self._node.raft, news, self._now_us())
         return told
 

@@ -64,6 +64,7 @@ from azimuth.cluster.shard.snapshots import ShardSnapshots
 from azimuth.cluster.types import Index, Log, NodeId, Offset, Term
 
 GOSSIP_INTERVAL_US = 500_000
+TIMER_SLACK_US = 2_000  # by which a timer may come early
 LENT_REST_US = 150_000  # while the log is lent (lending.py), which calls if something cannot wait
 LEND_AFTER_US = 2_000  # a tick comes with a heartbeat, which needs the log until it is answered
 MAKE_WAY_US = 500_000
@@ -122,6 +123,10 @@ class Node(NodeContext):
         self._led_term: Term | None = None
         self._noticed: tuple[Role, Term, NodeId | None] | None = None  # what `_notice_role` last saw
         self._next_gossip_us = self._next_way_us = 0
+        self._is_idle, self._ticked_index = (
+            False,
+            Index(0),
+        )  # nothing was committed between the last two ticks
         self._next_sweep_us = host.now_us() + SWEEP_INTERVAL_US
 
     def _build(self, engine: Engine | None, found: list[Snapshot]) -> None:
@@ -208,7 +213,10 @@ class Node(NodeContext):
         )
         if is_busy:
             return 0
-        return LENT_REST_US if self.raft.recall is not None else self.raft.rest_us()
+        if self.raft.recall is None:
+            return self.raft.rest_us()
+        until_gossip_us = self._next_gossip_us - self.host.now_us() + TIMER_SLACK_US
+        return max(0, until_gossip_us) if self._is_idle else LENT_REST_US
 
     def on_tick(self, rested_us: int = 0) -> None:
         """Call about every `RaftConfig.tick_ms`, or after a rest as long as `rest_us` said."""
@@ -216,6 +224,10 @@ class Node(NodeContext):
             return
         now_us = self.host.now_us()
         self.refresh()
+        self._is_idle, self._ticked_index = (
+            self.raft.commit_index == self._ticked_index,
+            self.raft.commit_index,
+        )
         self.grace.expect(self.replica.waiting_bytes)
         self.raft.tick(now_us, rested_us)
         self.replica.on_tick()

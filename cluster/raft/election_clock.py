@@ -74,13 +74,18 @@ class ElectionClock:
         """After a pre-vote that was refused: that disturbs no member, for it promises nothing."""
         self.timeout_us = self._rng.randint(self.promise_us // 2, self.promise_us)
 
-    def hear_leader(self, heard_at_us: int) -> None:
-        """The leader was last heard then. If that seems long ago, this process may have been paused: some
-        patience is left."""
+    def skip_to_now(self) -> None:
+        """The next tick counts from here: another has kept the time so far."""
+        self._last_tick_us = self.now_us
+
+    def hear_leader(self, heard_at_us: int, surely_ago_us: int) -> None:
+        """The leader was last heard then. If that seems long ago, this process may have been paused, or the
+        clock has jumped: some patience is left, and of the promise all that has not surely passed."""
         ago_us = self.now_us - heard_at_us
         self.elapsed_us = min(ago_us, _SILENCE_MAX * self._config.heartbeat_ms * 1000)
         self.promise_until_us = max(self.promise_until_us, heard_at_us + self.promise_us)
-        self.promise_ticked_us = max(self.promise_ticked_us, self.ticked_us - ago_us + self.promise_us)
+        left_us = self.promise_us - min(ago_us, surely_ago_us)
+        self.promise_ticked_us = max(self.promise_ticked_us, self.ticked_us + left_us)
 
     def has_promised(self) -> bool:
         """Votes are refused now, for the sake of a leader that may hold a lease."""

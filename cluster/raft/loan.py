@@ -54,6 +54,7 @@ class News(NamedTuple):
     heard_at_us: int  # when a follower heard its leader
     peers: dict[NodeId, PeerStanding]
     is_over: bool
+    quiet_us: int = 0  # has surely passed since `heard_at_us`, even if the clock has jumped
 
 
 def lend(
@@ -124,8 +125,10 @@ def absorb(node: RaftNode, news: News, now_us: int) -> None:
     if node._leadership is not None:
         _hear_followers(node, node._leadership, news)
     else:
+        if news.is_over:
+            node.clock.skip_to_now()
         if news.heard_at_us:
-            node.clock.hear_leader(news.heard_at_us)
+            node.clock.hear_leader(news.heard_at_us, news.quiet_us)
         if news.others:
             assert node.leader is not None
             reply = AppendResponse(node.term, True, log.last_index, node.term, news.round)

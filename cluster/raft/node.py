@@ -394,7 +394,7 @@ class RaftNode(RaftState):
     def _hear_leader(self, leader: NodeId) -> None:
         """A leader of our term spoke: be patient, and keep the promise from now on."""
         self._elections.on_leader_heard()
-        self.clock.hear_leader(self.clock.now_us)
+        self.clock.hear_leader(self.clock.now_us, 0)
         if not self.clock.heard_of_leader:
             # The first timeout was drawn for a new group (`preferred`, `yield_ms`); from now on it is the
             # usual one.

@@ -289,6 +289,7 @@ class NodeProcess:
             engine = self.engine
             lending = Lending(self.node, express.core, self.wal, self.transport, lambda: engine.tap)
             self.node.lender, express.on_woken = lending, lending.on_called
+            lending.on_recalled = self._ticks.end_rest
             express.expect = self.node.grace.expect
             self.transport.on_linked = lending.on_linked
         self.transport.on_part = lambda peer: self.node.raft.be_patient(peer)
@@ -323,7 +324,7 @@ class NodeProcess:
     def persist(
         self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]
     ) -> None:
-        self._ticks.before_persist()
+        self._ticks.end_rest()
         self.wal.append(hard_state, entries, on_durable)
 
     def on_topology(self, topology: Topology) -> None:
@@ -411,9 +412,10 @@ class NodeProcess:
         if self.stopped.is_set():
             return
         now = self.now_us()
-        if now - self._last_tick_us > TICK_LATE_WARNING_US:
+        late_us = now - self._last_tick_us - rested_us
+        if late_us > TICK_LATE_WARNING_US:
             self._late_ticks += 1
-            self.log.warning("tick_late", late_ms=(now - self._last_tick_us) // 1000)
+            self.log.warning("tick_late", late_ms=late_us // 1000)
         self._last_tick_us = now
         self.node.on_tick(rested_us)
         if not self._serving_after_us and self.node.replica.serving in SERVES:

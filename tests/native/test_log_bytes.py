@@ -40,6 +40,19 @@ def append(first: int, new: tuple[Entry, ...], commit: int = 10, round_: int = 1
     return AppendEntries(TERM, Index(first - 1), TERM, new, Index(commit), round_)
 
 
+def test_a_silence_counts_in_steps_and_a_jump_of_the_clock_as_one() -> None:
+    def quiet_us(core, now_us):
+        return core.fetch_log(False, now_us)[4]
+
+    waits, jumps = follower(), follower()
+    now_us = 1
+    while not waits.log_calls():
+        now_us = waits.turn_log(False, now_us)[-1] + 1
+    assert quiet_us(waits, now_us) >= 120_000 - 3
+    jumps.turn_log(False, 3_600_000_000)
+    assert quiet_us(jumps, 3_600_000_000) == 50_000
+
+
 def test_entries_are_recorded_then_acknowledged() -> None:
     core = follower()
     new = entries(11, 3)

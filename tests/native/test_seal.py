@@ -95,7 +95,7 @@ def test_the_thread_that_writes_an_encrypted_log_writes_nothing_plain(tmp_path: 
         def all_are_durable() -> bool:
             told = core.fetch_log(False, now_us)
             assert told[0] is None, f"it stops: {told[0]}"
-            durable.extend(place.decode(told[5], told[4]))
+            durable.extend(place.decode(told[6], told[5]))
             return len(durable) == number
 
         for number, entry in enumerate(new, start=1):  # a batch each

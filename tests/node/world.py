@@ -138,7 +138,7 @@ class MemberHost:
     def persist(
         self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]
     ) -> None:
-        self.ticks.before_persist()
+        self.ticks.end_rest()
         self.member.disk.append((hard_state, list(entries), on_durable))
         delay_us = self.world.rng.randint(50, 400)
         self.after(1_000_000 if self.member.id in self.world.slow_disks else delay_us, self._sync)

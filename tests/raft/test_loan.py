@@ -1,4 +1,4 @@
-"""What a leader does with a log that comes back from the core in C."""
+"""What a member does with a log that comes back from the core in C."""
 
 from azimuth.cluster.raft import loan
 from azimuth.cluster.raft.config import RaftConfig
@@ -20,3 +20,23 @@ def test_an_entry_that_both_followers_have_is_committed_while_our_disk_stands() 
     peers = {peer: standing._replace(match_index=entry.index) for peer, standing in lent.peers.items()}
     loan.absorb(leader, loan.News([], [entry], lent.commit_index, lent.round, 0, peers, True), group.now_us)
     assert leader.log.stable_index < leader.log.commit_index == entry.index
+
+
+def test_a_clock_that_jumps_while_the_log_is_lent_breaks_no_promise() -> None:
+    timeouts_ms = {"1": 150, "2": 200, "3": 250}
+    group = Cluster([Member(n, MemoryStorage(), RaftConfig(), FixedRng(ms)) for n, ms in timeouts_ms.items()])
+    for name in timeouts_ms:
+        group.start(name)
+    group.run(400)
+    follower, now_us = group.node("2"), group.now_us
+    lent = loan.lend(follower, ["1", "3"], lambda: None, lambda: 0)
+    now_us += 500_000
+    follower.tick(now_us, 500_000)
+    news = loan.News([], [], lent.commit_index, 1, now_us + 400_000, lent.peers, True, quiet_us=50_000)
+    now_us += 3_600_000_000
+    loan.absorb(follower, news, now_us)
+    kept = []
+    for tick in range(1, 13):
+        follower.tick(now_us + tick * 10_000, 500_000 if tick == 1 else 0)
+        kept.append(follower.clock.has_promised())
+    assert kept == [True] * 9 + [False] * 3

@@ -97,7 +97,11 @@ class Log:
         self.stable: int = self.last
         self.stops: str | None = None
         self.fetched, self.fetched_us = self.committed, 0
-        self._disk_idle_us = 0
+        self._disk_idle_us = self._quiet_us = self._turned_us = 0
+
+    @property
+    def quiet_us(self) -> int:
+        return self._quiet_us if self.heard_us < self._turned_us else 0
 
     def record(self, entry: Entry) -> None:
         self.records.add(entry)
@@ -132,6 +136,8 @@ class Follower(Log):
 
     def turn(self, now_us: int) -> None:
         super().turn(now_us)
+        step_us = min(now_us - max(self.heard_us, self._turned_us), self.heartbeat_us * 5 // 4)
+        self._quiet_us, self._turned_us = self.quiet_us + step_us, now_us
         if now_us > self.heard_us + SILENT_HEARTBEATS * self.heartbeat_us:
             self.stops = "the leader is silent"
 
@@ -140,7 +146,8 @@ class Follower(Log):
 
     def due_us(self) -> int:
         silent_us: int = self.heard_us + SILENT_HEARTBEATS * self.heartbeat_us
-        return self.fetched_us + FEED_US if self.calls() else silent_us
+        step_us: int = self._turned_us + self.heartbeat_us * 5 // 4
+        return self.fetched_us + FEED_US if self.calls() else min(step_us, silent_us)
 
 
 class Leader(Log):
@@ -338,7 +345,7 @@ class TwinCore(TwinFront):
             (it.match, it.round, it.sent_us, 0, 0, 0, 0, 0, *((it.unread, it.out) if is_over else (b"", b"")))
             for it in log.peers
         ]
-        standing = stops, log.committed, log.round, log.heard_us
+        standing = stops, log.committed, log.round, log.heard_us, log.quiet_us
         return *standing, *log.records.fetch(), others, *stream, b"", 0, 0, 0, 0, peers
 
     def log_calls(self) -> bool:
