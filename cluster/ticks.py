@@ -1,8 +1,8 @@
 """When a node ticks: every tick length while anything is under way, else as often as heartbeats come.
 
 A tick costs little, but a hundred a second on each node of a laptop are most of what an idle cluster does.
-What a node that rests would not notice in time ends the rest: a message, anything it has to persist, and a
-log that comes back from the core in C.
+What a node that rests would not notice in time ends the rest: a message, anything it has to persist, a
+client that begins to wait, and a log that comes back from the core in C.
 """
 
 from collections.abc import Callable

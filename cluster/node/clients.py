@@ -405,6 +405,7 @@ class Clients:
             conditions = None
         self._waits_under = conditions
         self._waiting.append(session)
+        self._context.end_rest()
 
     def retry_waiting(self) -> None:
         waiting, self._waiting = self._waiting, []
@@ -456,6 +457,7 @@ class Clients:
 
     def renew_subscriptions(self, session: Client) -> None:
         self._unsubscribed[session.id] = session
+        self._context.end_rest()
 
     @property
     def _takes_subscriptions(self) -> bool:

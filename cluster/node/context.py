@@ -46,6 +46,7 @@ class NodeContext(ABC):
         self.installing = False  # a snapshot, in place of log and data: nothing is handled meanwhile
         self._generation = 0  # how often one was: tells timers of what was before
         self.lender: Lender | None = None
+        self.end_rest: Callable[[], None] = lambda: None  # ticks are needed again (cluster/ticks.py)
         self._use(topology)
 
     def refresh(self) -> None:

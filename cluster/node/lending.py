@@ -142,7 +142,6 @@ class Lending:
         self._find_tap = find_tap
         self._now_us = node.host.now_us
         self._loan: _Loan | None = None
-        self.on_recalled: Callable[[], None] = lambda: None
         self._next_us, self._pause_us = 0, PAUSE_MIN_US
 
     # -- when ------------------------------------------------------------------------------------------
@@ -249,7 +248,7 @@ class Lending:
             proposed = Offset(told.tapped - len(told.effects))
             end = StreamEnd(proposed, told.crc, lent.series, told.effects, Offset(told.boundary))
             self._node.replica.resume_stream(end)
-        self.on_recalled()
+        self._node.end_rest()
         self._pass_on(told.passed, list(lent.links))
         self._node.touch()
 

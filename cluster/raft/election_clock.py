@@ -29,6 +29,7 @@ class ElectionClock:
         self.patience_us = config.election_timeout_max_ms * 1000
         self.now_us = now_us
         self._last_tick_us = now_us
+        self._may_rest = True  # until the next tick
         self.ticked_us = 0
         self.ticked_before_us = 0  # likewise, without the last tick: that may have been a long rest
         self.elapsed_us = 0
@@ -45,8 +46,8 @@ class ElectionClock:
     def tick(self, now_us: int, rested_us: int) -> int:
         """How much of the time since the last tick counts."""
         self.see(now_us)
-        ticked_us = min(self.now_us - self._last_tick_us, 2 * self.tick_us + rested_us)
-        self._last_tick_us = self.now_us
+        ticked_us = min(self.now_us - self._last_tick_us, 2 * self.tick_us + rested_us * self._may_rest)
+        self._last_tick_us, self._may_rest = self.now_us, True
         self.ticked_before_us = self.ticked_us
         self.ticked_us += ticked_us
         return ticked_us
@@ -75,8 +76,8 @@ class ElectionClock:
         self.timeout_us = self._rng.randint(self.promise_us // 2, self.promise_us)
 
     def skip_to_now(self) -> None:
-        """The next tick counts from here: another has kept the time so far."""
-        self._last_tick_us = self.now_us
+        """The next tick counts from here, and no rest: the log's borrower has kept the time so far."""
+        self._last_tick_us, self._may_rest = self.now_us, False
 
     def hear_leader(self, heard_at_us: int, surely_ago_us: int) -> None:
         """The leader was last heard then. If that seems long ago, this process may have been paused, or the

@@ -125,8 +125,6 @@ def absorb(node: RaftNode, news: News, now_us: int) -> None:
     if node._leadership is not None:
         _hear_followers(node, node._leadership, news)
     else:
-        if news.is_over:
-            node.clock.skip_to_now()
         if news.heard_at_us:
             node.clock.hear_leader(news.heard_at_us, news.quiet_us)
         if news.others:
@@ -136,8 +134,10 @@ def absorb(node: RaftNode, news: News, now_us: int) -> None:
     log.maybe_commit(min(news.commit_index, log.last_index))
     if news.is_over:
         node.recall = None
-        if node._leadership is not None:  # the borrower waits for our own disk, and we need not
-            node._leadership.maybe_commit()
+        node.clock.skip_to_now()
+        if node._leadership is not None:
+            node._leadership._commit_moved_ticked_us = node.clock.ticked_us
+            node._leadership.maybe_commit()  # the borrower waits for our own disk, and we need not
     invariants.check_roles(node, node._leadership)
 
 

@@ -144,6 +144,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
     async def Digest(self, request: admin_pb2.DigestRequest, context: Context) -> admin_pb2.DigestReply:
         await self._admit(context)
+        self._process.node.refresh()
         replica = self._process.node.replica
         if replica.engine is None or replica.serving not in (Serving.PRIMARY, Serving.REPLICA):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"this node is {replica.serving.value}")
@@ -183,6 +184,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         in a thread, and no faster than the caller takes it.
         """
         await self._admit(context)
+        self._process.node.refresh()  # and the turn in which the node takes that in comes before the task's
         latest = _Latest()
         making = asyncio.ensure_future(self._process.snapshots.take(latest.set))
         try:

@@ -283,13 +283,13 @@ class NodeProcess:
             make_express=None if native.core is None else make_express,
             connect=self._fronts.connect if config.plain else None,
         )
+        self.node.end_rest = self._ticks.end_rest
         express = self.node.clients.express
         if isinstance(express, ThreadExpress):
             assert self.engine is not None
             engine = self.engine
             lending = Lending(self.node, express.core, self.wal, self.transport, lambda: engine.tap)
             self.node.lender, express.on_woken = lending, lending.on_called
-            lending.on_recalled = self._ticks.end_rest
             express.expect = self.node.grace.expect
             self.transport.on_linked = lending.on_linked
         self.transport.on_part = lambda peer: self.node.raft.be_patient(peer)

@@ -24,6 +24,22 @@ def connect(cluster: RunningCluster) -> Iterator[list[Connection]]:
         connection.close()
 
 
+def test_wait_does_not_count_a_replica_that_lacks_the_write(
+    cluster: RunningCluster, connect: list[Connection]
+) -> None:
+    one, primary = connect[0], cluster.primary("0002")
+    for number in range(200):  # so that the native path has the log
+        one.call("SET", "{here}waited", number)
+    assert one.call("WAIT", 2, 0) == 2
+    other = next(node.id for node in cluster.launcher.topology.shard("0002").nodes if node.id != primary)
+    cluster.launcher.pause([other])
+    try:
+        assert one.call("SET", "{here}waited", "more") == b"OK"
+        assert one.call("WAIT", 2, 50) == 1
+    finally:
+        cluster.launcher.resume([other])
+
+
 def test_a_client_chooses_which_replies_it_gets(connect: list[Connection]) -> None:
     one = connect[0]
     one.send("CLIENT", "REPLY", "OFF")

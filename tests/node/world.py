@@ -302,6 +302,7 @@ class World:
             make_express=native.express if self.native else None,
             connect=(lambda to, *heard: FrontLane(member, self.members[to], *heard)) if self.plain else None,
         )
+        member.node.end_rest = host.ticks.end_rest
         member.node.start()
 
         host.after(self.rng.randint(0, 10_000), host.ticks.tick)

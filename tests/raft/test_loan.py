@@ -1,5 +1,7 @@
 """What a member does with a log that comes back from the core in C."""
 
+import pytest
+
 from azimuth.cluster.raft import loan
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.raft.messages import Entry, EntryKind
@@ -7,13 +9,18 @@ from azimuth.cluster.raft.storage import MemoryStorage
 from tests.raft.harness import Cluster, FixedRng, Member
 
 
-def test_an_entry_that_both_followers_have_is_committed_while_our_disk_stands() -> None:
-    """No later answer would make the leader count: the followers have nothing more to acknowledge."""
+def led_by_1() -> Cluster:
     timeouts_ms = {"1": 150, "2": 200, "3": 250}
     group = Cluster([Member(n, MemoryStorage(), RaftConfig(), FixedRng(ms)) for n, ms in timeouts_ms.items()])
     for name in timeouts_ms:
         group.start(name)
     group.run(400)
+    return group
+
+
+def test_an_entry_that_both_followers_have_is_committed_while_our_disk_stands() -> None:
+    """No later answer would make the leader count: the followers have nothing more to acknowledge."""
+    group = led_by_1()
     leader = group.node("1")
     lent = loan.lend(leader, ["2", "3"], lambda: None, lambda: 0)
     entry = Entry(lent.last_index + 1, lent.term, EntryKind.EFFECTS, b"x")
@@ -23,11 +30,7 @@ def test_an_entry_that_both_followers_have_is_committed_while_our_disk_stands() 
 
 
 def test_a_clock_that_jumps_while_the_log_is_lent_breaks_no_promise() -> None:
-    timeouts_ms = {"1": 150, "2": 200, "3": 250}
-    group = Cluster([Member(n, MemoryStorage(), RaftConfig(), FixedRng(ms)) for n, ms in timeouts_ms.items()])
-    for name in timeouts_ms:
-        group.start(name)
-    group.run(400)
+    group = led_by_1()
     follower, now_us = group.node("2"), group.now_us
     lent = loan.lend(follower, ["1", "3"], lambda: None, lambda: 0)
     now_us += 500_000
@@ -40,3 +43,29 @@ def test_a_clock_that_jumps_while_the_log_is_lent_breaks_no_promise() -> None:
         follower.tick(now_us + tick * 10_000, 500_000 if tick == 1 else 0)
         kept.append(follower.clock.has_promised())
     assert kept == [True] * 9 + [False] * 3
+
+
+def test_a_clock_that_jumps_behind_a_loan_breaks_no_promise() -> None:
+    group = led_by_1()
+    follower, now_us = group.node("2"), group.now_us + 400_000
+    lent = loan.lend(follower, ["1", "3"], lambda: None, lambda: 0)
+    loan.absorb(follower, loan.News([], [], lent.commit_index, 1, now_us, lent.peers, True), now_us)
+    follower.tick(now_us + 3_600_000_000, 400_000)
+    assert follower.clock.has_promised()
+
+
+@pytest.mark.parametrize("rests", [0, 4])
+def test_a_leader_that_rested_while_the_log_was_lent_stays_one(rests: int) -> None:
+    """The rest is no silence of its followers, and no wait for its disk."""
+    group = led_by_1()
+    leader, now_us = group.node("1"), group.now_us
+    lent = loan.lend(leader, ["2", "3"], lambda: None, lambda: 0)
+    for _ in range(rests):
+        now_us += 500_000
+        leader.tick(now_us, 500_000)
+    now_us += 450_000
+    peers = {peer: it._replace(round=lent.round + 9, sent_at_us=now_us) for peer, it in lent.peers.items()}
+    loan.absorb(leader, loan.News([], [], lent.commit_index, lent.round + 9, 0, peers, True), now_us)
+    leader.propose(EntryKind.EFFECTS, b"not durable yet")
+    leader.tick(now_us + 10_000, 450_000)
+    assert leader.is_leader
