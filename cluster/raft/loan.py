@@ -75,8 +75,12 @@ def lend(
     )
     if not is_calm:
         return None
+    heard_at_us = node.clock.promise_until_us - node.clock.promise_us
+    heartbeat_us = node.config.heartbeat_ms * 1000
     if node.role is Role.LEADER:
         peers = _followers(node, present)
+    elif node.clock.now_us - heard_at_us > 2 * heartbeat_us:
+        return None  # it would come back at once, and each time the leader would get more patience
     else:
         leader = node.leader
         peers = None if leader is None or leader not in present else {leader: PeerStanding(Index(0), 0, 0)}
@@ -89,8 +93,8 @@ def lend(
         last_index=log.last_index,
         commit_index=log.commit_index,
         round=0 if node._leadership is None else node._leadership.lease.round,
-        heard_at_us=node.clock.promise_until_us - node.clock.promise_us,
-        heartbeat_us=node.config.heartbeat_ms * 1000,
+        heard_at_us=heard_at_us,
+        heartbeat_us=heartbeat_us,
         lease_us=node.config.lease_ms * 1000,
         peers=peers,
     )

@@ -69,3 +69,10 @@ def test_a_leader_that_rested_while_the_log_was_lent_stays_one(rests: int) -> No
     leader.propose(EntryKind.EFFECTS, b"not durable yet")
     leader.tick(now_us + 10_000, 450_000)
     assert leader.is_leader
+
+
+def test_a_follower_of_a_silent_leader_keeps_its_log() -> None:
+    group = led_by_1()
+    follower = group.node("2")
+    follower.tick(group.now_us + 120_000)
+    assert loan.lend(follower, ["1", "3"], lambda: None, lambda: 0) is None
