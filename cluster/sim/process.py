@@ -190,6 +190,7 @@ class SimProcess:
         self._engine_delay_us = 0
         self._engine_hung_until = 0
         self._tick_us = self.sim.raft_config(machine.spec).tick_ms * 1000
+        self.before_persist: Callback = lambda: None
         self._ticks_left = 0
         self.files = ProcessFiles(
             machine.disk, machine.keys, self.sim.config.chunk_bytes, self.point, self.when_disk_done
@@ -377,6 +378,7 @@ class SimProcess:
         """All simulated nodes can already reach each other."""
 
     def persist(self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callback) -> None:
+        self.before_persist()
         self.point("persist")
         self.watcher.on_persist(self, hard_state, entries)
         assert self.wal is not None

@@ -1,7 +1,8 @@
 """The product as a subject: `cluster/node/` and all other pure code, unchanged."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 from azimuth.cluster import native
 from azimuth.cluster.errors import ReplyError
@@ -13,6 +14,7 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.process import SimProcess
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport
+from azimuth.cluster.ticks import Ticks
 from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Slot
 
 _SETTLED = frozenset({Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL})
@@ -24,6 +26,15 @@ def _express(host: ExpressHost) -> Express:
     from azimuth.cluster.sim.twin import TwinCore
 
     return Express(TwinCore(), host)
+
+
+class _Timer:
+    def __init__(self, process: SimProcess, delay_us: int, callback: Callable[[], None]) -> None:
+        self._callback = callback
+        process.call_later(delay_us, lambda: self._callback())
+
+    def cancel(self) -> None:
+        self._callback = lambda: None
 
 
 class AzimuthNode:
@@ -59,11 +70,31 @@ class AzimuthNode:
             make_express=_express if config.native else None,
         )
         self.refresh()
+        self.start = self.inner.start
+        self.on_tick: Callable[[], None] = self.inner.on_tick
+        if config.native:
+            self._rest_between_ticks(process)
         if self.inner.clients.express is not None:
             self._lend_log(process)
-        self.start = self.inner.start
-        self.on_tick = self.inner.on_tick
         self._on_peer_messages = self.inner.on_peer_messages
+
+    def _rest_between_ticks(self, process: SimProcess) -> None:
+        """As real nodes do. Of the process's own ticks only the first is taken."""
+        node, tick_us = self.inner, self.inner.raft.clock.tick_us
+        ticks = Ticks(node, tick_us, process.now_us, partial(_Timer, process))
+        node.end_rest = process.before_persist = ticks.end_rest
+        on_messages = node.on_peer_messages
+
+        def begin() -> None:
+            self.on_tick = lambda: None
+            ticks.tick()
+
+        def hear_messages(sender: NodeId, messages: Sequence[PeerMessage]) -> None:
+            ticks.before_message()
+            on_messages(sender, messages)
+
+        self.on_tick = begin
+        node.on_peer_messages = hear_messages  # type: ignore[method-assign]
 
     def _lend_log(self, process: SimProcess) -> None:
         from azimuth.cluster.sim.lending import SimLending  # no other part here needs gRPC's bytes
