@@ -129,13 +129,14 @@ def test_the_page_has_the_figures_and_nothing_from_elsewhere() -> None:
     line = found.result(lambda each: each.ops_per_s, "ops/s", 2.0, at_least=True)
     told = {
         "results": [line.as_json()],
-        "comparisons": [found.as_json()],
+        "comparisons": [found.as_json(), Comparison("P2", "no curve", found.rounds).as_json()],
         "machine": {"Processor": "<fast>"},
         "command": "azimuth bench",
     }
     text = page(told)
     for word in ("1 of 1 goals reached", "2.00 ×", "a &lt; b", "&lt;fast&gt;", 'id="curve-P1"'):
         assert word in text
+    assert "P2: no curve" in text and "curve-P2" not in text
     assert set(re.findall(r'(?:src|href)="([^"]{0,5})', text)) == {"data:", "#main", "#logo"}
 
 

@@ -104,14 +104,6 @@ def figure(value: float, unit: str) -> str:
 
 def comparison_section(comparison: Row, heights: Mapping[str, int]) -> Html:
     name = f"curve-{comparison['id']}"
-    drawn = [
-        tag(
-            "p",
-            "99 of 100 were answered within this time, with 1 to 200 connections. Right and low is good.",
-            class_="note",
-        ),
-        plot(name, heights, "Latency over throughput; the table below has the figures of one load."),
-    ]
     sides = comparison["sides"]
     head = ["", "ops/s", *(f"p{percent}" for percent in PERCENTILES), "processor time an operation"]
     rows = [
@@ -124,7 +116,13 @@ def comparison_section(comparison: Row, heights: Mapping[str, int]) -> Html:
         for side_name, side in sides.items()
     ]
     title = f"{comparison['id']}: {comparison['work']}"
-    return section(title, *(drawn if name in heights else ()), table(head, rows, words=1))
+    return section(title, *(curve_part(name, heights) if name in heights else ()), table(head, rows, words=1))
+
+
+def curve_part(name: str, heights: Mapping[str, int]) -> list[Html]:
+    note = "99 of 100 were answered within this time, with 1 to 200 connections. Right and low is good."
+    label = "Latency over throughput; the table below has the figures of one load."
+    return [tag("p", note, class_="note"), plot(name, heights, label)]
 
 
 def costs(spent: Mapping[str, float]) -> str:
