@@ -205,7 +205,8 @@ class RaftNode(RaftState):
         if self._leadership is not None:
             return self._leadership.rest_us()
         if self.role is Role.FOLLOWER and self.leader is not None and self.recollection is None:
-            return self.config.heartbeat_ms * 1000 + self.clock.tick_us  # its next heartbeat comes first
+            beat_us = self.config.heartbeat_ms * 1000 + self.clock.tick_us  # its next heartbeat comes first
+            return max(0, min(beat_us, self.clock.timeout_us - self.clock.elapsed_us))
         return 0
 
     def tick(self, now_us: int, rested_us: int = 0) -> None:

@@ -76,3 +76,14 @@ def test_a_follower_of_a_silent_leader_keeps_its_log() -> None:
     follower = group.node("2")
     follower.tick(group.now_us + 120_000)
     assert loan.lend(follower, ["1", "3"], lambda: None, lambda: 0) is None
+
+
+def test_a_follower_does_not_rest_beyond_its_timeout() -> None:
+    group = led_by_1()
+    follower, now_us = group.node("2"), group.now_us + 7_000
+    follower.tick(now_us)
+    due_us = now_us - follower.clock.elapsed_us + follower.clock.timeout_us
+    while rest_us := follower.rest_us():
+        now_us += rest_us
+        follower.tick(now_us, rest_us)
+    assert now_us == due_us
