@@ -18,6 +18,13 @@ def test_a_key_has_the_same_slot_in_both_languages() -> None:
         assert native.core.lib.key_slot(key, len(key)) == key_slot(key), key
 
 
+def test_the_table_for_processors_without_crc_instructions_is_that_of_crc32c() -> None:
+    crc = 0xFFFFFFFF
+    for byte in b"123456789":
+        crc = crc >> 8 ^ native.core.lib.crc_of_byte[(crc ^ byte) & 255]
+    assert crc ^ 0xFFFFFFFF == 0xE3069283  # the standard's check value
+
+
 def test_the_second_language_stays_small() -> None:
     sources = [path for path in Path(native.__file__).parent.glob("*.[ch]") if path.stem != "_native"]
     assert 0 < sum(len(path.read_text(encoding="utf-8").splitlines()) for path in sources) < 2_500
