@@ -22,8 +22,8 @@ struct epoll_event {
     } data;
 };
 
-#define epoll_ctl(epoll, operation, descriptor, event) ((void)(event), -1)
-#define epoll_wait(epoll, events, count, timeout) (-1)
+static inline int epoll_ctl(int epoll, int operation, int descriptor, struct epoll_event *event) { return -1; }
+static inline int epoll_wait(int epoll, struct epoll_event *events, int count, int timeout) { return -1; }
 #endif
 
 #ifndef MSG_NOSIGNAL
