@@ -19,6 +19,7 @@ from azimuth.cluster.live.report_sheet import base_layout, light, plain
 Row = Mapping[str, Any]
 
 MARKS = (("az0", "circle"), ("az1", "diamond"), ("az2", "square"), ("az3", "triangle-up"))
+NUMBER_CHARS_MAX = 18
 HEIGHT_PX = 420
 PERCENTILES = ("50", "90", "99", "99.9")
 
@@ -87,15 +88,20 @@ def results_table(results: Sequence[Row]) -> Html:
             tag("strong", row["id"], style="white-space:nowrap"),
             join(row["work"], tag("p", row["note"], class_="note") if row["note"] else None),
             row["peer_name"] or "–",
-            figure(row["ours"], row["unit"]),
+            wrapping(figure(row["ours"], row["unit"])),
             "–" if row["peer"] is None else figure(row["peer"], row["unit"]),
             "–" if row["ratio"] is None else f"{row['ratio']:.2f} ×",
-            row["reach"],
+            wrapping(row["reach"]),
             tag("span", "✓ yes" if row["reached"] else "✕ no", class_="met" if row["reached"] else "unmet"),
         )
         for row in results
     ]
     return table(("", "work", "peer", "ours", "peer", "ratio", "to reach", "reached"), rows, words=3)
+
+
+def wrapping(text: str) -> Child:
+    """A unit of many words must not take the room of the columns with text."""
+    return text if len(text) <= NUMBER_CHARS_MAX else tag("span", text, class_="long")
 
 
 def figure(value: float, unit: str) -> str:
