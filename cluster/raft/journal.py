@@ -177,6 +177,11 @@ class Journal:
         return self._file
 
     @property
+    def position(self) -> int:
+        """Where the log ends in that file."""
+        return self._position
+
+    @property
     def sealed(self) -> bool:
         return self._sealed
 

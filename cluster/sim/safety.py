@@ -9,7 +9,8 @@ Checked after every event of a node, in the order of the Raft paper's figure 3.2
    committed is on so many disks that no member without it could win a vote held now (figure 8 of the paper).
 4. **State-machine safety**: what is committed at an index is committed there for ever, on every node.
 5. **Durability**: what is committed is on the disks of a quorum from then on; what a leader believes to be on
-   a member's disk is there; what a node was told is durable is there after any crash (`on_recovered`).
+   a member's disk is there; what a node was told is durable is there after any crash (`on_recovered`), and
+   what recovery cut off is gone, so that no later one can take it for the log.
 6. **Commit is monotone**: in one life commit_index never falls and never passes the end of the log.
 7. **Leases are disjoint**: no lease is valid beside a newer leader, nor before its holder knows what is
    committed, nor once it has told another to campaign. A member that has promised to wait for a leader
@@ -25,7 +26,7 @@ Checked after every event of a node, in the order of the Raft paper's figure 3.2
     one, where the disk has no room for another.
 13. **All or nothing**: a committed entry holds whole commands and whole transactions.
 14. **Once**: an engine that is fed never holds more than was committed.
-15. and 16. are about slots that move: slot_owners.py.
+15. to 17. are about slots that move: slot_owners.py.
 
 The raft core's own invariants are checked whenever an index, the term or the role has moved, and now and then
 otherwise; its window of entries now and then.
@@ -154,6 +155,10 @@ class Safety(Watcher):
             kept = wal.last_index
         for index in range(covered + 1, kept + 1):
             assert wal.term(Index(index)) == disk.terms[index - 1], f"durable entry {index} has changed"
+        file, end = wal.journal.file, wal.journal.position
+        assert process.machine.disk.damaged or not file.read(end, file.size()).strip(b"\0"), (
+            f"{process.id}: a part of a torn batch is still behind the end of its log (5)"
+        )
 
     def on_opened(self, process: SimProcess) -> None:
         """Recovery has synced what it found: that is durable now, whether or not it was acknowledged."""

@@ -4,6 +4,7 @@
     answers a command owned its slot at some moment between the command's arrival and the reply.
 16. **Nothing is left behind**: in the end an engine holds keys of its own shard's slots only, and every node
     knows the owner of every slot.
+17. **No keys come to a slot that is being emptied**: they would be deleted with its leftovers.
 """
 
 from azimuth.cluster.shard.slot_record import Change, Ownership, decode_record
@@ -25,7 +26,11 @@ class SlotOwners:
 
     def on_committed(self, shard: ShardId, payload: bytes) -> None:
         """This shard's log has a new record of slots."""
-        ownership = decode_record(payload).ownership
+        record = decode_record(payload)
+        if record.incoming is not None:
+            both = record.incoming.slots & record.leftovers
+            assert not both, f"{shard} takes slot {min(both)}, whose leftovers are still to be deleted (17)"
+        ownership = record.ownership
         for change in ownership.news(self._truth):
             owner, epoch = self.owner(change.first), 0 if change.before is None else change.before.epoch
             assert change.since.epoch == epoch + 1 and owner == shard, (
