@@ -109,6 +109,7 @@ class ShardReplica:
         # Effects that this engine executed as primary and that were not committed when it stepped down:
         # (index, term, end).
         self._own_tail: list[tuple[Index, Term, Offset]] = []
+        self._left_index = Index(0)  # the end of the log when an engine of this term ended as primary
         self._stepped_down_at = Offset(0)  # committed when it stepped down: up to here its effects are clean
         self._demoted_at: Offset | None = None  # where the demoted engine stands, until its fate is decided
         self._fed_offset = Offset(0)  # end of what was handed to the feed
@@ -215,6 +216,7 @@ class ShardReplica:
 
     def on_elected(self, term: Term) -> None:
         self._leader_term = term
+        self._left_index = Index(0)
         self._moved_us = self._clock.now_us()
         self.succession.on_elected()
         if self.serving is Serving.REPLICA:
@@ -234,8 +236,9 @@ class ShardReplica:
     # -- taking over -----------------------------------------------------------------------------------
 
     def _maybe_promote(self) -> None:
-        """Elected, and everything that others left in the log committed and applied: promote the engine,
-        once. What it then answers waits at the gate for the no-op of this term."""
+        """Elected, and everything that other engines left in the log committed and applied, our own last one
+        included: promote the engine, once. What it then answers waits at the gate for the no-op of this
+        term."""
         if self._leader_term is None or self.engine is None:
             return
         if self.serving is Serving.REPLICA:
@@ -243,7 +246,7 @@ class ShardReplica:
         if self.serving is not Serving.PROMOTING or self._promote_sent:
             return
         raft = self.raft
-        if not raft.inherited_committed:
+        if not raft.inherited_committed or raft.commit_index < self._left_index:
             return
         if self._has_databases and raft.term_at(raft.commit_index) != self._leader_term:
             # A promoted engine forgets which database the stream has selected, and relies on the next primary
@@ -606,6 +609,8 @@ class ShardReplica:
     def _end_engine(self) -> None:
         assert self.engine is not None
         self.raft.take_back()
+        if self.serving is Serving.PRIMARY:
+            self._left_index = self.raft.last_index
         self.engine.kill()
         self._feeding = self._promote_sent = self._polling = False
         self._transferring = False

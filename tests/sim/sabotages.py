@@ -353,8 +353,8 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         22,
         REPLICA,
-        "        if not raft.inherited_committed:",
-        "        if False:",
+        "        if not raft.inherited_committed or ",
+        "        if ",
         "a new primary serves before it has what others have left in its log",
     ),
     Mutant(
@@ -449,6 +449,15 @@ MUTANTS: tuple[Mutant, ...] = (
         "        if self._rebuild_offset is not None and self.applied_offset >= self._rebuild_offset:",
         "        if self._rebuild_offset is not None:",
         "a replica serves before its new engine holds what the old one held",
+    ),
+    Mutant(
+        29,
+        REPLICA,
+        "            self._left_index = self.raft.last_index",
+        "            pass",
+        "a leader's next engine serves before what the last one wrote is committed",
+        sweep=False,
+        reason="it takes a leader that commits nothing for as long as an engine takes to come back",
     ),
     Mutant(
         30,

@@ -382,10 +382,28 @@ def _applies_slowly(stage: Stage) -> None:
     stage.acked(stage.rpush(stage.primary()))
 
 
+@played_on(lambda: Stage("list", op_timeout_us=5 * SECOND))
+def _dies_before_its_commit(stage: Stage) -> None:
+    """The followers' disks hang, so the node stays leader, and its next engine is up before the last write of
+    the dead one is committed."""
+    stage.acked(stage.rpush())
+    stage.settle()
+    primary = stage.primary()
+    free = stage.sim.faults.disk_stall(stage.others(primary), 3 * SECOND)
+    stage.rpush(primary)
+    stage.go(20 * MS)
+    stage.sim.faults.kill_engine(primary)
+    stage.go(1_500 * MS)
+    later = stage.rpush(primary)
+    stage.go(500 * MS)
+    free()
+    stage.done(later)
+
+
 def scenario_29_orphan_engine() -> list[str]:
     found = _engine_killed("primary") + _engine_killed("replica")
     found += _engine_hangs(2 * SECOND) + _engine_hangs(11 * SECOND)
-    return found + _rebuilds_slowly() + _applies_slowly()
+    return found + _rebuilds_slowly() + _applies_slowly() + _dies_before_its_commit()
 
 
 REGRESSIONS = (
