@@ -216,6 +216,11 @@ class AdminClient:
         """Where the moved slots are, as every node knows it that answers."""
         return self._ask_all(nodes, lambda stub: stub.Slots, admin_pb2.SlotsRequest(), timeout_s)
 
+    def load(self, node: NodeId, step: Mapping[str, Any], timeout_s: float = 15.0) -> bool:
+        """One step of giving a data file to this primary. False if it refuses, or does not answer."""
+        answers = self._ask_all([node], lambda stub: stub.Load, admin_pb2.LoadRequest(**step), timeout_s)
+        return node in answers and answers[node].accepted
+
     def snapshot(
         self, node: NodeId, on_reply: Callable[[admin_pb2.SnapshotReply], None], silent_s: float = 600.0
     ) -> None:

@@ -41,6 +41,7 @@ from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.access import Access
 from azimuth.cluster.shard.access import decode as decode_access
+from azimuth.cluster.shard.bulk_load import Download, Upload
 from azimuth.cluster.shard.functions import ClusterFunctions
 from azimuth.cluster.shard.gossip import (
     AccessRecord,
@@ -312,12 +313,33 @@ class Node(NodeContext):
         """A received snapshot takes the place of log and data. That is a restart in place: once the log says
         so durably, Raft core and replica are made anew, with all the rules of a start. Until then nothing is
         handled, so that nothing is appended behind the mark. What was written before still counts."""
+        self._stand_still()
+        self._mark_installed(snapshot)
+
+    def begin_upload(self, manifest: Snapshot, seen: Offset) -> Upload:
+        """Of a file that is to replace the data as they were at `seen` (bulk_load.py). ValueError says why
+        not. `touch` is due after each of its steps."""
+        if self.snapshots is None or self.moves.busy:
+            raise ValueError("this node keeps no snapshots, or slots are moving")
+        return Upload(self.raft, self.replica, self.snapshots.adopt(manifest), seen)
+
+    def _load(self, entry: Entry) -> None:
+        """As `install_snapshot`, with one that is in the log."""
+        assert self.snapshots is not None
+        self.log.info("loading_file", index=entry.index)
+        self.raft.take_back()
+        self._stand_still()
+        Download(entry, self.raft, self._shell.files, self._mark_installed).start(self.snapshots.has_room)
+
+    def _stand_still(self) -> None:
         assert self.snapshots is not None
         self.installing = True
         self.snapshots.stop()
         self.replica.stop()
         self.replica.gate.abandon()
         self.clients.lose_lanes()
+
+    def _mark_installed(self, snapshot: Snapshot) -> None:
         mark = SnapshotMark(Index(snapshot.index), Term(snapshot.term))
         self._shell.mark_snapshot(mark, partial(self._on_snapshot_marked, snapshot))
 
@@ -398,24 +420,33 @@ class Node(NodeContext):
             self.host.persist(ready.hard_state, ready.entries, partial(self._on_durable, ready))
         self._follow_members()
         self._notice_role()  # before commits: what commits in a new term is not the old service's
-        if ready.committed:
-            slots_changed = False
-            for entry in ready.committed:
-                if entry.kind is EntryKind.SLOTS:
-                    self.moves.learn(entry.payload)
-                    slots_changed = True
-                if entry.kind is EntryKind.CONTROL:
-                    self._learn_access(entry.payload)
-                    if self.raft.is_leader:  # the other shards need not wait for gossip
-                        for peer in self.peers:
-                            self.host.send(peer, AccessRecord(entry.payload))
-                elif entry.kind is EntryKind.MEMBERSHIP:
-                    self._settle_members(entry)
-            self.replica.on_committed(ready.committed)
-            if slots_changed:
-                if self.snapshots is not None:
-                    self.snapshots.origin = self._origin()
-                self.moves.on_committed(leads=self.raft.is_leader)
+        for place, entry in enumerate(ready.committed):
+            if entry.kind is EntryKind.LOAD:
+                self._apply(ready.committed[:place])
+                self._load(entry)  # what follows is handed out again
+                return
+        self._apply(ready.committed)
+
+    def _apply(self, committed: Sequence[Entry]) -> None:
+        if not committed:
+            return
+        slots_changed = False
+        for entry in committed:
+            if entry.kind is EntryKind.SLOTS:
+                self.moves.learn(entry.payload)
+                slots_changed = True
+            if entry.kind is EntryKind.CONTROL:
+                self._learn_access(entry.payload)
+                if self.raft.is_leader:  # the other shards need not wait for gossip
+                    for peer in self.peers:
+                        self.host.send(peer, AccessRecord(entry.payload))
+            elif entry.kind is EntryKind.MEMBERSHIP:
+                self._settle_members(entry)
+        self.replica.on_committed(committed)
+        if slots_changed:
+            if self.snapshots is not None:
+                self.snapshots.origin = self._origin()
+            self.moves.on_committed(leads=self.raft.is_leader)
 
     def _on_durable(self, ready: Ready) -> None:
         send = self.host.send

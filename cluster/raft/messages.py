@@ -26,6 +26,8 @@ class EntryKind(IntEnum):
     MEMBERSHIP = 2  # the members of the group from here on (membership.py)
     CONTROL = 3  # a msgpack record of the shard: its users
     SLOTS = 4  # another: which slots have moved
+    PIECE = 5  # of a data file …
+    LOAD = 6  # … that takes the place of the shard's data
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,5 @@
-"""The Admin service of a node (proto/admin.proto): status, digest, isolation, planned failover, snapshots,
-users, members, slots that move.
+"""The Admin service of a node (proto/admin.proto): status, digest, isolation, planned failover, snapshots
+and restores, users, members, slots that move.
 
 It reads state and passes requests on. In a cluster with TLS only its
 certificates open it.
@@ -29,17 +29,20 @@ from azimuth.cluster.runtime.node_process import NodeProcess
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.runtime.valkey_snapshot import open_data_file
 from azimuth.cluster.shard import access as users
+from azimuth.cluster.shard.bulk_load import Upload
 from azimuth.cluster.shard.gossip import MembersRecord
 from azimuth.cluster.shard.members import decode_nodes
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.slot_moves import HOLD_US, HOLD_US_MAX
 from azimuth.cluster.shard.slots import parse_slot_range
+from azimuth.cluster.shard.snapshot import decode as decode_manifest
 from azimuth.cluster.types import NodeId, Offset, ShardId, Slot
 
 if TYPE_CHECKING:
     Context = grpc.aio.ServicerContext[Any, Any]
 
 CHUNK_BYTES: Final = 1 << 20  # of a data file; gRPC's own limit for a message is 4 MB
+PIECES_AHEAD: Final = 4  # of the commit, so that a large file does not wait in memory
 PROGRESS_S: Final = 0.2
 CONFIRMED_S: Final = 0.5
 INFO_S: Final = 1.0
@@ -52,6 +55,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     def __init__(self, process: NodeProcess) -> None:
         self._process = process
         self._changing = asyncio.Lock()  # users
+        self._upload: Upload | None = None
 
     async def _admit(self, context: Context) -> None:
         """Ends the call unless the caller belongs to this cluster."""
@@ -208,6 +212,26 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         finally:
             if not making.cancel() and not making.cancelled() and making.exception() is None:
                 self._process.snapshots.release(making.result()[0])
+
+    async def Load(self, request: admin_pb2.LoadRequest, context: Context) -> admin_pb2.LoadReply:
+        await self._admit(context)
+        node, step = self._process.node, request.WhichOneof("step")
+        try:
+            if step == "manifest":
+                self._upload = node.begin_upload(decode_manifest(request.manifest), Offset(request.offset))
+            elif self._upload is None:
+                raise ValueError("no file has been begun")
+            elif step == "piece":
+                self._upload.add(request.piece)
+            else:
+                self._upload.finish()
+        except (AzimuthError, ValueError) as error:
+            return admin_pb2.LoadReply(reason=str(error))
+        node.touch()
+        while step == "piece" and self._upload.uncommitted > PIECES_AHEAD:
+            await asyncio.sleep(CHANGE_POLL_S)
+            node.refresh()
+        return admin_pb2.LoadReply(accepted=True)
 
     async def Events(self, request: admin_pb2.EventsRequest, context: Context) -> admin_pb2.EventsReply:
         await self._admit(context)

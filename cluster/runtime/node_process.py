@@ -31,6 +31,7 @@ from azimuth.cluster.errors import (
     ConfigError,
     EngineError,
     WalCorrupt,
+    WalFailed,
 )
 from azimuth.cluster.front.express import Express, ExpressHost
 from azimuth.cluster.front.key_guard import slots_text
@@ -563,6 +564,8 @@ class NodeProcess:
             return
         if self.stopped.is_set():
             return
+        if isinstance(error, WalFailed):
+            self._on_disk_failed(error)
         if isinstance(error, WalCorrupt):  # the next start sees to it
             self.log.error("log_lost", reason=str(error))
             self._die(EXIT_BUG)

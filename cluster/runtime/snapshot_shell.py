@@ -103,7 +103,7 @@ class ProcessSnapshots:
         self._snapshots = self._node.snapshots
         for asked in list(self._asked):
             if not asked.done():
-                asked.set_exception(SnapshotInvalid("the node has just begun anew from a peer's snapshot"))
+                asked.set_exception(SnapshotInvalid("the node has just begun anew from another snapshot"))
 
     def on_remembers(self) -> None:
         unmark(self._data, RECOVERING_NAME)
@@ -164,5 +164,6 @@ class ProcessSnapshots:
             "log_bytes": self._wal.bytes_on_disk,
             "installing_bytes": receiver.position,
             "installing_total": 0 if receiver.snapshot is None else receiver.snapshot.size,
+            "load_bytes_max": snapshots.load_bytes_max,
             "recovering": int(self._recovering),
         }

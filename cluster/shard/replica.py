@@ -43,7 +43,13 @@ from azimuth.cluster.shard.engine_series import UNKNOWN, can_apply, selecting, s
 from azimuth.cluster.shard.gate import ReplyGate
 from azimuth.cluster.shard.replica_host import TRANSITIONS, ReplicaHost, Serving
 from azimuth.cluster.shard.snapshot import DATA_SUFFIX, Snapshot
-from azimuth.cluster.shard.stream import HEADER_BYTES, CommittedStream, decode_header, series_in
+from azimuth.cluster.shard.stream import (
+    HEADER_BYTES,
+    CommittedStream,
+    check_passable,
+    decode_header,
+    series_in,
+)
 from azimuth.cluster.shard.succession import RETRY_US, Succession
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Clock, Index, Log, NodeId, Offset, Term
@@ -161,6 +167,10 @@ class ShardReplica:
                         self._host.on_own_effects(entry.payload)
                 case EntryKind.NOOP | EntryKind.MEMBERSHIP | EntryKind.CONTROL | EntryKind.SLOTS:
                     self.stream.skip(entry.index)
+                case EntryKind.PIECE:
+                    self.stream.skip(entry.index, is_piece=True)
+                case EntryKind.LOAD:
+                    raise AssertionError("the node begins anew there")
                 case _:
                     assert_never(entry.kind)
         if self.serving is Serving.PRIMARY:
@@ -452,6 +462,7 @@ class ShardReplica:
             entries = self.raft.entries(Index(self._fed_index + 1), self.stream.index, FEED_CHUNK_BYTES)
             effects: list[bytes] = []
             for entry in entries:
+                check_passable(entry)
                 if entry.kind is EntryKind.EFFECTS:
                     series = series_in(entry.payload)
                     if series != self._series and not self._understands(series):
@@ -599,10 +610,13 @@ class ShardReplica:
         self._end_engine()
         return False
 
-    def _replace_engine(self) -> None:
+    def restart_engine(self) -> None:
         assert self.engine is not None
         self._end_engine()
         self._host.call_later(REBOOT_BACKOFF_US, self.engine.boot)
+
+    def _replace_engine(self) -> None:
+        self.restart_engine()
         if self._leader_term is not None:
             self._hand_over(None)
 

@@ -29,7 +29,13 @@ from azimuth.cluster.shard import snapshot_store as store
 from azimuth.cluster.shard.engine_series import UNKNOWN, can_apply, series_of, series_text
 from azimuth.cluster.shard.snapshot import DATA_SUFFIX, Snapshot, StreamPoint
 from azimuth.cluster.shard.snapshot_store import SnapshotFiles
-from azimuth.cluster.shard.stream import HEADER_BYTES, CommittedStream, StreamDiverged, series_in
+from azimuth.cluster.shard.stream import (
+    HEADER_BYTES,
+    CommittedStream,
+    StreamDiverged,
+    check_passable,
+    series_in,
+)
 from azimuth.cluster.types import Index, Log, Offset
 
 SLICE_BYTES = 256 << 10
@@ -221,6 +227,7 @@ class SnapshotJob(EngineEvents):
             low = Index(self._stream.index + 1)
             high = Index(min(self.target.index, self._stream.index + SLICE_ENTRIES_MAX))
             for entry in self._read(low, high, SLICE_BYTES):
+                check_passable(entry)
                 if entry.kind is EntryKind.EFFECTS:
                     series = series_in(entry.payload)
                     if not can_apply(self._series, series):

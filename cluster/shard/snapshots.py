@@ -26,7 +26,7 @@
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
@@ -47,6 +47,7 @@ from azimuth.cluster.shard.peer import (
     SnapshotOffer,
 )
 from azimuth.cluster.shard.replica import ShardReplica
+from azimuth.cluster.shard.slots import parse_slot_range
 from azimuth.cluster.shard.snapshot import Snapshot, StreamPoint
 from azimuth.cluster.shard.snapshot_job import Origin, Phase, SnapshotJob
 from azimuth.cluster.shard.snapshot_store import SnapshotFiles
@@ -232,11 +233,12 @@ class ShardSnapshots:
 
     def _begin(self) -> None:
         stream, newest = self._replica.stream, self.newest
+        index = stream.whole_index
         self._joining, self._wanted = self._wanted, []
-        if newest is not None and newest.index >= stream.index:
+        if newest is not None and newest.index >= index:
             self._tell(newest, "")
             return
-        if stream.index == 0:
+        if index == 0:
             self._tell(None, "nothing has been committed yet")
             return
         if (0 if newest is None else newest.index) < self._raft.first_index - 1:
@@ -246,23 +248,34 @@ class ShardSnapshots:
             self._not_before_us = self._host.now_us() + self._policy.retry_us
             self._tell(None, reason)
             return
-        term = Term(self._raft.term_at(stream.index))
+        term = Term(self._raft.term_at(index))
         self.job = SnapshotJob(
             make_engine=self._host.make_snapshot_engine,
             base=newest,
-            target=StreamPoint(stream.index, term, stream.offset, stream.crc),
+            target=StreamPoint(index, term, stream.offset, stream.crc),
             origin=self.origin,
             read=self._raft.entries,
             files=self._files,
             call_later=self._host.call_later,
             wall_ms=self._host.wall_ms,
             access=lambda: self._host.access_record,
-            members=self._members_at(stream.index),
+            members=self._members_at(index),
             has_room=self.has_room,
             log=self._log,
             on_done=self._on_made,
         )
         self.job.start()
+
+    def adopt(self, manifest: Snapshot) -> Snapshot:
+        """Of a file from elsewhere, as one of ours at what is committed now. ValueError if it cannot be."""
+        origin = self.origin
+        if [*map(parse_slot_range, manifest.slots)] != [*map(parse_slot_range, origin.slots)]:
+            raise ValueError("the shard has other slots")
+        members, since = self._members_at(self._replica.stream.index)
+        return replace(
+            manifest, cluster_id=origin.cluster_id, shard=origin.shard, slots=origin.slots,
+            moves=origin.moves, access=self._host.access_record, members=members, members_index=since,
+        )  # fmt: skip
 
     def _members_at(self, index: Index) -> tuple[str, int]:
         since, membership = self._raft.membership_at(index)
@@ -271,6 +284,11 @@ class ShardSnapshots:
     def has_room(self, size: int = 0) -> bool:
         """Rule 8: for so many bytes more."""
         return self._host.free_bytes() - size >= self._policy.reserve_bytes
+
+    @property
+    def load_bytes_max(self) -> int:
+        """Of a file that comes through the log (bulk_load.py), and so is here twice."""
+        return max(0, self._host.free_bytes() - self._policy.reserve_bytes) // 2
 
     def _tell(self, snapshot: Snapshot | None, reason: str) -> None:
         joining, self._joining = self._joining, []

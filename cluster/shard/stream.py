@@ -19,6 +19,8 @@ from bisect import bisect_right
 
 import google_crc32c
 
+from azimuth.cluster.errors import WalFailed
+from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.engine_series import SERIES_BYTES, UNKNOWN
 from azimuth.cluster.shard.snapshot import StreamPoint
 from azimuth.cluster.types import Index, Offset
@@ -58,16 +60,22 @@ def decode_header(payload: bytes) -> tuple[Offset, int, Offset]:
     return Offset(start), crc, Offset(start + len(payload) - HEADER_BYTES)
 
 
+def check_passable(entry: Entry) -> None:
+    """For whoever feeds an engine: rule 5 of bulk_load.py."""
+    if entry.kind is EntryKind.LOAD:
+        raise WalFailed(f"the snapshot of the restore at entry {entry.index} is gone: start the node again")
+
+
 class CommittedStream:
     """The committed prefix of the stream: its length, its checksum, and which entry holds which offset.
 
     Begins behind a snapshot, or with nothing. Invariants: ends are strictly increasing; `offset` is the last
     end (that of the snapshot before the first entry); `index` is the last committed log index, whatever its
-    kind.
+    kind, and `whole_index` the last that is no piece of a file.
     """
 
     def __init__(self, start: StreamPoint | None = None) -> None:
-        self.index = Index(0) if start is None else start.index
+        self.index = self.whole_index = Index(0) if start is None else start.index
         self.offset = Offset(0) if start is None else start.offset
         self.crc = 0 if start is None else start.crc
         self._start = (self.offset, self.index)
@@ -83,14 +91,16 @@ class CommittedStream:
             )
         self.crc = extend_crc(crc, payload[HEADER_BYTES:])
         self.offset = end
-        self.index = index
+        self.index = self.whole_index = index
         self._entry_indexes.append(index)
         self._entry_ends.append(end)
         return end
 
-    def skip(self, index: Index) -> None:
+    def skip(self, index: Index, *, is_piece: bool = False) -> None:
         """One more committed entry that carries no effects."""
         self.index = index
+        if not is_piece:
+            self.whole_index = index
 
     def offset_at(self, index: Index) -> Offset:
         """Where the effects of the committed entries up to this one end; the beginning if that is no longer

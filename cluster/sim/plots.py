@@ -15,6 +15,7 @@ from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.types import Az
 
 SHARE = 0.5
+LOADING_SHARE = 0.06  # of all runs; drawn apart, so that no seed of another plot changes
 BOTH_WAYS, DEAF = 0.5, 0.500001  # amounts of an `isolate` that leaves clients alone
 Plot = Callable[[random.Random, SimConfig], SimConfig]
 
@@ -22,7 +23,10 @@ Plot = Callable[[random.Random, SimConfig], SimConfig]
 def thicken(config: SimConfig) -> SimConfig:
     """The run with its plot, if its seed has one."""
     rng = random.Random(f"plot {config.seed}")
-    if rng.random() >= SHARE:
+    chance = rng.random()
+    if chance >= 1 - LOADING_SHARE:
+        return replace(_load_files(rng, config), plot="loaded files")
+    if chance >= SHARE:
         return config
     name = rng.choice(sorted(PLOTS))
     return replace(PLOTS[name](rng, config), plot=name)
@@ -248,6 +252,17 @@ def _deposed(rng: random.Random, config: SimConfig) -> SimConfig:
         gather_bytes=1,
     )  # fmt: skip
     return _with(config, faults)
+
+
+def _load_files(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Whatever else happens, an operator gives shards a data file again and again. Clients pause for some of
+    that, and snapshots are made and lost meanwhile."""
+    faults = []
+    for at_us in range(rng.randrange(300_000), config.duration_us, 700_000):
+        faults.append(PlannedFault(at_us, "lull", 0, rng.randint(20_000, 200_000)))
+        faults += [PlannedFault(at_us + 20_000 * n, "load", rng.random(), 0, rng.random()) for n in (1, 2, 4)]
+    config = replace(config, snapshot_bytes=rng.choice((1, 400, 4_000)), chunk_bytes=rng.choice((50, 500)))
+    return _add(rng, _with(config, faults), "lose_snapshots", 2)
 
 
 PLOTS: dict[str, Plot] = {

@@ -43,6 +43,7 @@ from azimuth.cluster.raft import Quorum, RaftNode, Role, invariants
 from azimuth.cluster.raft.journal import Written
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState, Membership, TimeoutNow, VoteResponse
 from azimuth.cluster.raft.storage import SnapshotMark
+from azimuth.cluster.shard.bulk_load import decode_load
 from azimuth.cluster.shard.install import GIVE_UP_US
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot_store import KEPT
@@ -330,6 +331,7 @@ class Safety(Watcher):
         replica = process.node.replica  # type: ignore[union-attr]
         view = self._views[process.id]
         view.term = self._disks[process.id].hard_state.term  # a restart forgets what was not durable
+        view.commit_index = min(view.commit_index, raft.commit_index)  # one in place, too
         shard = self.shards[process.spec.shard]
         last_index, stable_index, commit_index = NO_INDEX, NO_INDEX, NO_INDEX
         events = 0
@@ -437,6 +439,8 @@ class Safety(Watcher):
                     )
                     shard.effects_bytes += len(entry.payload) - HEADER_BYTES
                     shard.values.update(VALUE.findall(entry.payload))
+                elif entry.kind is EntryKind.LOAD:
+                    shard.effects_bytes += decode_load(entry.payload)[1].size
                 elif entry.kind is EntryKind.SLOTS:
                     self._owners.on_committed(process.spec.shard, entry.payload)
                 newest = index

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from azimuth.cluster.raft import RaftConfig
-from azimuth.cluster.sim import moments, plots, resharding
+from azimuth.cluster.sim import loading, moments, plots, resharding
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig, is_native
 from azimuth.cluster.sim.faults import Undo, nothing
@@ -364,6 +364,7 @@ DRAWN = tuple(sorted(FAULTS))
 FAULTS |= {
     "upgrade": (_az_or_one, _upgrade),
     "replace": (_all, _replace),
+    "load": (_leader, loading.load),
     "move_slots": (_leader, resharding.move_some),
     "empty_shard": (_leader, resharding.empty_shard),
     "delay_acks": (

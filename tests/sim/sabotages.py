@@ -15,6 +15,7 @@ STREAM, SHARD_MAP = "cluster/shard/stream.py", "cluster/shard/shard_map.py"
 SLOT_MOVES, SLOT_EXPORT = "cluster/shard/slot_moves.py", "cluster/shard/slot_export.py"
 SLOT_IMPORT, SLOT_LEDGER = "cluster/shard/slot_import.py", "cluster/shard/slot_ledger.py"
 SEALING, STATE = "cluster/raft/sealing.py", "cluster/raft/state.py"
+BULK_LOAD = "cluster/shard/bulk_load.py"
 SESSION, LANES = "cluster/front/session.py", "cluster/node/lanes.py"
 
 
@@ -673,5 +674,44 @@ MUTANTS: tuple[Mutant, ...] = (
         "        if can_apply(self._series, series):",
         "        if True:",
         "an older engine is fed what a newer one wrote",
+    ),
+    Mutant(
+        42,
+        BULK_LOAD,
+        "        if replica.stream.offset != seen:",
+        "        if False:",
+        "a file replaces data that its sender has not seen",
+        sweep=False,
+        reason="the operator of a run begins as soon as it has looked",
+    ),
+    Mutant(
+        42,
+        BULK_LOAD,
+        "        if raft.last_index != self._last:",
+        "        if False:",
+        "a file replaces what was written while it came",
+    ),
+    Mutant(
+        42,
+        BULK_LOAD,
+        "        self._replica.restart_engine()  # rule 2\n",
+        "",
+        "a primary goes on with the data that a file replaces",
+    ),
+    Mutant(
+        42,
+        STREAM,
+        "        if not is_piece:",
+        "        if True:",
+        "a snapshot ends among the pieces of a file",
+        sweep=False,
+        reason="it takes two snapshots during one upload, which is over in a moment",
+    ),
+    Mutant(
+        42,
+        STREAM,
+        "    if entry.kind is EntryKind.LOAD:",
+        "    if False:",
+        "an engine is fed past a file",
     ),
 )

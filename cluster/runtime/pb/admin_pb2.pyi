@@ -292,3 +292,23 @@ class KeysReply(_message.Message):
     provider: str
     trouble: str
     def __init__(self, provider: _Optional[str] = ..., trouble: _Optional[str] = ...) -> None: ...
+
+class LoadRequest(_message.Message):
+    __slots__ = ("manifest", "piece", "finish", "offset")
+    MANIFEST_FIELD_NUMBER: _ClassVar[int]
+    PIECE_FIELD_NUMBER: _ClassVar[int]
+    FINISH_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    manifest: bytes
+    piece: bytes
+    finish: bool
+    offset: int
+    def __init__(self, manifest: _Optional[bytes] = ..., piece: _Optional[bytes] = ..., finish: _Optional[bool] = ..., offset: _Optional[int] = ...) -> None: ...
+
+class LoadReply(_message.Message):
+    __slots__ = ("accepted", "reason")
+    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    accepted: bool
+    reason: str
+    def __init__(self, accepted: _Optional[bool] = ..., reason: _Optional[str] = ...) -> None: ...

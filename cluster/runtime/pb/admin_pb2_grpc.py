@@ -64,6 +64,11 @@ class AdminStub:
                 request_serializer=admin__pb2.SnapshotRequest.SerializeToString,
                 response_deserializer=admin__pb2.SnapshotReply.FromString,
                 _registered_method=True)
+        self.Load = channel.unary_unary(
+                '/azimuth.admin.Admin/Load',
+                request_serializer=admin__pb2.LoadRequest.SerializeToString,
+                response_deserializer=admin__pb2.LoadReply.FromString,
+                _registered_method=True)
         self.Access = channel.unary_unary(
                 '/azimuth.admin.Admin/Access',
                 request_serializer=admin__pb2.AccessRequest.SerializeToString,
@@ -140,6 +145,12 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Snapshot(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Load(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -225,6 +236,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Snapshot,
                     request_deserializer=admin__pb2.SnapshotRequest.FromString,
                     response_serializer=admin__pb2.SnapshotReply.SerializeToString,
+            ),
+            'Load': grpc.unary_unary_rpc_method_handler(
+                    servicer.Load,
+                    request_deserializer=admin__pb2.LoadRequest.FromString,
+                    response_serializer=admin__pb2.LoadReply.SerializeToString,
             ),
             'Access': grpc.unary_unary_rpc_method_handler(
                     servicer.Access,
@@ -429,6 +445,33 @@ class Admin:
             '/azimuth.admin.Admin/Snapshot',
             admin__pb2.SnapshotRequest.SerializeToString,
             admin__pb2.SnapshotReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Load(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/azimuth.admin.Admin/Load',
+            admin__pb2.LoadRequest.SerializeToString,
+            admin__pb2.LoadReply.FromString,
             options,
             channel_credentials,
             insecure,

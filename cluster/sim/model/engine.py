@@ -550,6 +550,18 @@ class ModelEngine:
         self._db.select(0)
         return list(self._db.data)
 
+    def dump_with(self, key: bytes) -> bytes:
+        """A snapshot with that key besides, for simulators."""
+        self._db.select(0)
+        self._db.data[key] = b"loaded"
+        data = model_snapshot.dump(self._db, newer=self._is_newer)
+        del self._db.data[key]
+        return data
+
+    @property
+    def offset(self) -> Offset:
+        return self._offset
+
     @property
     def is_running(self) -> bool:
         return self._state is not _State.STOPPED

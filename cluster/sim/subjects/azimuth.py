@@ -154,7 +154,7 @@ class AzimuthNode:
         if self.inner.snapshots is None:
             return False
         receiver = self.inner.snapshots.receiver
-        return receiver.busy or receiver._refused_until_us > self._now_us()
+        return self.inner.installing or receiver.busy or receiver._refused_until_us > self._now_us()
 
     @property
     def outdated(self) -> bool:

@@ -12,6 +12,7 @@
 | slots | 35 to 37 | whole nodes of two shards |
 | sealing | 38 | the encrypted journal on a disk in memory |
 | returning | 40 | whole nodes |
+| loads | 42 | whole nodes |
 
 Each has at least one *mutant* in `tests/sim/sabotages.py`: a line of ours sabotaged, which must turn it red.
 """
@@ -19,6 +20,7 @@ Each has at least one *mutant* in `tests/sim/sabotages.py`: a line of ours sabot
 from tests.sim.regressions import (
     disk,
     engine,
+    loads,
     members,
     operations,
     raft,
@@ -46,6 +48,7 @@ REGRESSIONS: dict[int, Regression] = {
             *slots.REGRESSIONS,
             *sealing.REGRESSIONS,
             *returning.REGRESSIONS,
+            *loads.REGRESSIONS,
         ),
         key=lambda regression: regression.number,
     )

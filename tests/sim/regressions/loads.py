@@ -1,0 +1,135 @@
+"""A data file takes the place of a running shard's data (cluster/shard/bulk_load.py)."""
+
+from azimuth.cluster.shard.snapshot import DATA_SUFFIX
+from azimuth.cluster.sim.loading import Loading
+from azimuth.cluster.sim.process import Machine
+from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
+from tests.sim.regressions.table import Regression
+
+
+def _stage(snapshot_bytes: int = 1 << 20, **settings: object) -> Stage:
+    return Stage("list", snapshot_bytes=snapshot_bytes, chunk_bytes=20, **settings)
+
+
+def _begin(stage: Stage, *, but_steps: int = 0) -> tuple[Machine, Loading]:
+    stage.acked(stage.rpush())
+    stage.settle()
+    primary = stage.primary()
+    loading = Loading(stage.sim, primary)
+    _go_on(loading, but_steps=but_steps)
+    return primary, loading
+
+
+def _go_on(loading: Loading, *, but_steps: int = 0) -> None:
+    while len(loading.steps) > but_steps:
+        loading.step()
+
+
+def _expect(stage: Stage, loading: Loading, *, is_loaded: bool) -> None:
+    stage.go(SECOND)
+    stage.settle()
+    for machine in stage.others():
+        engine = stage.node(machine).engine
+        has = is_loaded if engine is None else loading.key in engine.keys()  # noqa: SIM118
+        stage.expect(has == is_loaded, f"{machine.id} {'has' if has else 'lacks'} the file's key")
+    stage.acked(stage.rpush())
+
+
+def _all_or_nothing() -> list[str]:
+    """The power fails everywhere, at one moment after the other. From some moment on the file is there."""
+    lines, outcomes = list[str](), list[bool]()
+
+    @played_on(lambda: _stage(replicas=1))
+    def play(stage: Stage, after_us: int) -> None:
+        stage.spoil_disks()
+        _, loading = _begin(stage)
+        stage.go(after_us)
+        stage.kill(*stage.others(), power=True)
+        stage.start(*stage.others())
+        engine = stage.node(stage.primary()).engine
+        outcomes.append(engine is not None and loading.key in engine.keys())  # noqa: SIM118
+        _expect(stage, loading, is_loaded=outcomes[-1])
+
+    for after_us in (0, *(300 << doubled for doubled in range(11))):
+        lines += play(after_us)
+    if outcomes != sorted(outcomes) or outcomes[0] or not outcomes[-1]:
+        lines.append(f"the file is there: {outcomes}")
+    return lines
+
+
+@played_on(_stage)
+def _written_before(stage: Stage) -> None:
+    _, loading = _begin(stage, but_steps=1 << 20)
+    stage.acked(stage.rpush())
+    _go_on(loading)
+    _expect(stage, loading, is_loaded=False)
+
+
+@played_on(_stage)
+def _written_between(stage: Stage) -> None:
+    _, loading = _begin(stage, but_steps=1)
+    stage.acked(stage.rpush())
+    _go_on(loading)
+    _expect(stage, loading, is_loaded=False)
+
+
+@played_on(lambda: _stage(sync_min_us=20 * MS, sync_max_us=20 * MS))
+def _written_behind(stage: Stage) -> None:
+    primary, loading = _begin(stage)
+    stage.done(stage.rpush(primary))
+    _expect(stage, loading, is_loaded=True)
+
+
+@played_on(_stage)
+def _snapshot_among_pieces(stage: Stage) -> None:
+    """A member that is given one there would lack the pieces before it."""
+    primary, loading = _begin(stage, but_steps=1)
+    stage.settle()
+    snapshots, made = stage.node(primary).inner.snapshots, list[int]()
+    assert snapshots is not None and primary.process is not None
+    primary.process.guarded(lambda: snapshots.take(lambda one, _: made.append(one.index if one else 0)))
+    stage.until(lambda: bool(made), "a snapshot")
+    kind = stage.raft(primary).entries(made[0], made[0], 1)[0].kind
+    stage.expect(kind.name == "EFFECTS", f"a snapshot ends at an entry of kind {kind.name}")
+    _go_on(loading)
+    _expect(stage, loading, is_loaded=True)
+
+
+@played_on(_stage)
+def _snapshot_rots(stage: Stage) -> None:
+    """The log is there from its beginning, so an engine could be filled from that."""
+    _, loading = _begin(stage)
+    stage.go(SECOND)
+    stage.settle()
+    victim = stage.others(stage.primary())[0]
+    victim.disk.rot_file(next(name for name in victim.disk.names if name.endswith(DATA_SUFFIX)))
+    stage.sim.faults.kill_engine(victim)
+    stage.go(2 * SECOND)
+    _expect(stage, loading, is_loaded=True)
+
+
+@played_on(_stage)
+def _one_is_away(stage: Stage) -> None:
+    late = stage.others(stage.primary())[0]
+    _, loading = _begin(stage, but_steps=1 << 20)
+    stage.kill(late)
+    _go_on(loading)
+    stage.go(SECOND)
+    stage.acked(stage.rpush())
+    stage.start(late)
+    _expect(stage, loading, is_loaded=True)
+
+
+def scenario_42_bulk_load() -> list[str]:
+    plays = (_written_before, _written_between, _written_behind, _snapshot_among_pieces, _snapshot_rots)
+    return [line for play in (*plays, _one_is_away, _all_or_nothing) for line in play()]
+
+
+REGRESSIONS = (
+    Regression(
+        42,
+        "bulk-load",
+        "A data file replaces a running shard's data on all members or on none, and takes no write away.",
+        scenario_42_bulk_load,
+    ),
+)
