@@ -1,8 +1,8 @@
 """What an operator's commands cost, on real nodes. It needs a quiet machine.
 
-    python benchmarks/operations.py gaps [ROUNDS [SHARDS]]   write gaps of planned steps
-    python benchmarks/operations.py restore [KEYS [KIND]]    restores beside pipelined writes of their keys:
-                                                             strings, expiring or hashes
+    python benchmarks/operations.py gaps [ROUNDS [SHARDS]]           write gaps of planned steps
+    python benchmarks/operations.py restore [KEYS [KIND [ROUNDS]]]   restores beside pipelined writes of their
+                                                                     keys: strings, expiring or hashes
 
 The gap of a step is the longest time between two acknowledgements, from the command's start to its end, for a
 client that writes one key without a pause. All nodes share one disk here, so a stall of that disk is a gap as
@@ -35,6 +35,7 @@ from azimuth.cluster.shard.slots import key_slot
 
 CONNECTIONS, PIPELINE, VALUE_BYTES = 17, 16, 100  # to each of three shards: the load of P4
 SYNC_EVERY_S, LONG_MS = 0.01, 50
+WRITES = "pipelined writes"
 KINDS = {  # a write's words before and behind its key, and its reply; b"" is a value
     "strings": (b"SET", [b""], b"+OK\r\n"),
     "expiring": (b"SET", [b"", b"EX", b"86400"], b"+OK\r\n"),
@@ -130,30 +131,39 @@ def fill_s(ours: OurCluster, keys: int, kind: str) -> float:
     return time.monotonic() - begin
 
 
-def restore(keys: int = 1_000_000, kind: str = "strings") -> None:
-    def say(what: str, seconds: float) -> None:
-        print(f"{kind}, {what + ':':30} {keys / seconds:9,.0f} keys a second, {seconds:.1f} s", flush=True)
-
+def restore_round(keys: int, kind: str) -> dict[str, float]:
+    """Seconds, by what was done."""
     with TemporaryDirectory() as store:
         words, new = ("snapshot", "restore", "all", "--store", store), Path(store) / "new"
         with our_cluster(3) as ours:
-            say("pipelined writes", fill_s(ours, keys, kind))
+            took = {WRITES: fill_s(ours, keys, kind)}
             azimuth(ours.launcher.directory, "snapshot", "create", "all", "--store", store)
         for shards in (3, 2):
             port = free_base_port(shards, DEFAULT_REPLICAS, DEFAULT_AZS)
             done = azimuth(new, *words, "--shards", str(shards), "--port", str(port))
             down(Launcher(new), wipe=True)
-            say(f"restore into {shards} new shards", done["seconds"])
-        with our_cluster(3) as ours:
-            say("restore into running shards", azimuth(ours.launcher.directory, *words)["seconds"])
+            took[f"restore into {shards} new shards"] = done["seconds"]
+            with our_cluster(shards) as ours:
+                done = azimuth(ours.launcher.directory, *words)
+            took[f"restore into {shards} running shards"] = done["seconds"]
+    return took
+
+
+def restore(keys: int = 1_000_000, kind: str = "strings", rounds: int = 3) -> None:
+    took = [restore_round(keys, kind) for _ in range(rounds)]
+    print(f"{kind}, {WRITES + ':':32} {median(one[WRITES] for one in took):5.1f} s")
+    for what in list(took[0])[1:]:
+        seconds, ratios = median(one[what] for one in took), [one[WRITES] / one[what] for one in took]
+        spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
+        print(f"{kind}, {what + ':':32} {seconds:5.1f} s, {median(ratios):.2f} times the writes ({spread})")
 
 
 if __name__ == "__main__":
     match sys.argv[1:]:
         case ["gaps", *numbers]:
             gaps(*map(int, numbers))
-        case ["restore", number, kind] if kind in KINDS:
-            restore(int(number), kind)
+        case ["restore", number, kind, *numbers] if kind in KINDS and len(numbers) < 2:
+            restore(int(number), kind, *map(int, numbers))
         case ["restore", *numbers] if len(numbers) < 2:
             restore(*map(int, numbers))
         case _:

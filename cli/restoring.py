@@ -104,8 +104,8 @@ def restore(
     The new shards are compared with the snapshot before they start. If anything fails, the new cluster is
     deleted. Without --shards it has as many shards as the old one.
 
-    If there is an empty cluster in --dir, every key is written to that one and read back. It may run on
-    several hosts. Users are not in a snapshot.
+    If there is an empty cluster in --dir, that one is filled: fastest while no client is connected to it. It
+    may run on several hosts. Users are not in a snapshot.
 
     \b
     Examples:

@@ -14,7 +14,7 @@ from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.repository import DirectoryRepository
 from azimuth.cluster.control.snapshots.restore import file_source, import_file, restore_set
 from azimuth.cluster.control.snapshots.scratch import loaded
-from azimuth.cluster.control.snapshots.seeding import Seeding, Source
+from azimuth.cluster.control.snapshots.seeding import ShardFile, Source
 from azimuth.cluster.control.snapshots.sets import fetched, no_report
 from azimuth.cluster.control.snapshots.target import RestoreFailed
 from azimuth.cluster.control.up import DEFAULT_AZS, UpOptions, check_provider, free_base_port, plan
@@ -31,13 +31,12 @@ def options(shards: int) -> UpOptions:
     return UpOptions(shards=shards, port=free_base_port(shards, 2, DEFAULT_AZS))
 
 
-def seed(launcher: Launcher, wanted: UpOptions, *sources: Source) -> Seeding:
+def seed(launcher: Launcher, wanted: UpOptions, *sources: Source) -> list[ShardFile]:
     config = plan(wanted)
     check_provider(config.encryption)
     launcher.create(config)
-    seeded = Seeding(launcher, lambda scratch, label, functions: None)
-    seeded.run(sources, no_report)
-    return seeded
+    files, _ = seeding.seed(launcher, sources, lambda scratch, label, functions: None, no_report)
+    return list(files.values())
 
 
 def stock_server(launcher: Launcher, shard: str, valkey: MakeValkey) -> Valkey:
@@ -95,7 +94,7 @@ def test_databases_and_times_to_live_come_along_also_when_they_are_over(
     server.client.set("", "an empty name")
     client.save()
     assert (
-        seed(launcher, replace(options(1), plain=True), file_source(server.directory / "dump.rdb")).expired
+        seed(launcher, replace(options(1), plain=True), file_source(server.directory / "dump.rdb"))[0].expired
         == 1
     )
     restored = stock_server(launcher, "0001", valkey)
@@ -107,7 +106,7 @@ def test_databases_and_times_to_live_come_along_also_when_they_are_over(
 def test_no_file_of_an_encrypted_cluster_shows_the_data(rdb: Path, tmp_path: Path) -> None:
     launcher = Launcher(tmp_path / "new")
     seeded = seed(launcher, replace(options(2), encrypt=f"file:{tmp_path / 'master.keys'}"), file_source(rdb))
-    assert list(seeded.counts.values()) == [(1, 0)], "and the other shard is empty"
+    assert sorted((file.counts for file in seeded), key=len) == [{}, {0: (1, 0)}]
     files = list(launcher.directory.glob("nodes/*/snapshots/*"))
     assert len(files) == 12 and not any(b"secret" in file.read_bytes() for file in files)
 

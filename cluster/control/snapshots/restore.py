@@ -1,6 +1,7 @@
 """From data files into a cluster: every key to the owner of its slot, then everything read back.
 
-A new cluster is seeded instead, where its engine allows that (seeding.py).
+Where that can be done, shards get files instead: those of a new cluster (seeding.py), or of one that runs
+(loading.py).
 
 Each file is loaded into a short-lived engine, several side by side if memory allows. Its keys go to their
 slots' primaries in large batches of ordinary writes (batches.py), which are committed like any others. So the
@@ -32,10 +33,11 @@ from azimuth.cluster.control.processes import uninterrupted
 from azimuth.cluster.control.snapshots.batches import Reading, in_turn
 from azimuth.cluster.control.snapshots.data_files import DataFile, open_key
 from azimuth.cluster.control.snapshots.large import parts
+from azimuth.cluster.control.snapshots.loading import Loading, plan
 from azimuth.cluster.control.snapshots.repository import SnapshotRepository
 from azimuth.cluster.control.snapshots.room import memory_bytes
 from azimuth.cluster.control.snapshots.scratch import Scratch, loaded
-from azimuth.cluster.control.snapshots.seeding import AT_ONCE, Seeding, Source, can_seed
+from azimuth.cluster.control.snapshots.seeding import AT_ONCE, ShardFile, Source, can_seed, seed
 from azimuth.cluster.control.snapshots.sets import (
     Report,
     check_digest,
@@ -55,6 +57,7 @@ from azimuth.cluster.control.up import Seed, UpOptions, removed_on_error, up
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.valkey_binary import find_engine
+from azimuth.cluster.types import ShardId
 
 MEMORY_FACTOR: Final = 32  # an engine may take ten times its file, and nodes on this machine need theirs
 
@@ -120,7 +123,8 @@ def side_by_side(sources: Sequence[Source], free_bytes: int) -> Iterator[list[So
             yield some
             some = []
         some.append(source)
-    yield some
+    if some:
+        yield some
 
 
 def copy_data(
@@ -200,13 +204,13 @@ def check_up(launcher: Launcher) -> None:
 
 @contextmanager
 def new_cluster(
-    launcher: Launcher, options: UpOptions, report: Report, seed: Seed = lambda: None
+    launcher: Launcher, options: UpOptions, report: Report, begin: Seed = lambda: None
 ) -> Iterator[None]:
     """A cluster of its own, which disappears again unless the block ends well. Until then it is marked as one
     that lacks data, in case that we are killed."""
     check_vacant(launcher)
     made_directory = not launcher.directory.exists()
-    up(launcher, options, lambda text: report(f"starting: {text}", 0, 0), seed=seed)
+    up(launcher, options, lambda text: report(f"starting: {text}", 0, 0), seed=begin)
     with removed_on_error(launcher, made_directory=made_directory):
         yield
         (launcher.directory / RESTORING_NAME).unlink()
@@ -266,9 +270,10 @@ def _restore(
 ) -> Restored:
     done = Restored()
     if options is None:
+        primaries = plan(launcher, sum(source.size for source in sources))
         with Target(launcher, login) as target:
             target.learn_owners(launcher)
-            fill(target, sources, done, report)
+            fill(target, sources, done, report, Loading(launcher, target, primaries) if primaries else None)
     else:
         _restore_anew(sources, launcher, options, done, report)
     nodes = [node for node in launcher.topology.nodes if not node.journal_only]
@@ -280,41 +285,62 @@ def _restore(
 def _restore_anew(
     sources: Sequence[Source], launcher: Launcher, options: UpOptions, done: Restored, report: Report
 ) -> None:
-    seeding: Seeding | None = None
+    files, functions = dict[ShardId, ShardFile](), dict[str, bytes]()
 
-    def seed() -> None:
-        nonlocal seeding
+    def begin() -> None:
+        nonlocal files, functions
         if can_seed(launcher):
-            seeding = _seed(sources, launcher, done, report)
+            files, functions = _seed(sources, launcher, done, report)
 
-    with new_cluster(launcher, options, report, seed), Target(launcher, undoes=False) as target:
-        if seeding is None:
+    with new_cluster(launcher, options, report, begin), Target(launcher, undoes=False) as target:
+        if not files:
             fill(target, sources, done, report)
             return
-        for (database, shard), (keys, expiring) in seeding.counts.items():
-            target.expect(database, shard, keys, expiring)
-        _finish(target, seeding.functions, done)
+        _expect(target, files)
+        _finish(target, functions, done)
 
 
-def _seed(sources: Sequence[Source], launcher: Launcher, done: Restored, report: Report) -> Seeding:
+def _seed(
+    sources: Sequence[Source], launcher: Launcher, done: Restored, report: Report
+) -> tuple[dict[ShardId, ShardFile], dict[str, bytes]]:
     begin = time.monotonic()
     try:
-        seeding = Seeding(launcher, partial(_inspect, plain=launcher.config.plain))
-        seeding.run(sources, report)
+        files, functions = seed(launcher, sources, partial(_inspect, plain=launcher.config.plain), report)
     except OSError as error:
         raise RestoreFailed(f"{error.filename or launcher.directory}: {error.strerror}") from None
-    done.copy_s = time.monotonic() - begin
-    done.keys = sum(keys for keys, _ in seeding.counts.values()) - seeding.expired
-    done.bytes, done.expired = seeding.size, seeding.expired
-    return seeding
+    _count(files, done, begin)
+    return files, functions
 
 
-def fill(target: Target, sources: Sequence[Source], done: Restored, report: Report) -> None:
-    """An empty cluster that runs."""
+def _count(files: dict[ShardId, ShardFile], done: Restored, begin: float) -> None:
+    done.copy_s += time.monotonic() - begin
+    for file in files.values():
+        done.keys += sum(keys for keys, _ in file.counts.values()) - file.expired
+        done.bytes += file.manifest.size
+        done.expired += file.expired
+
+
+def _expect(target: Target, files: dict[ShardId, ShardFile]) -> None:
+    for shard, file in files.items():
+        for database, (keys, expiring) in file.counts.items():
+            target.expect(database, shard, keys, expiring)
+
+
+def fill(
+    target: Target, sources: Sequence[Source], done: Restored, report: Report, loading: Loading | None = None
+) -> None:
+    """An empty cluster that runs: with writes, but for what `loading` takes."""
+    begin = time.monotonic()
     target.room.check(sum(source.size for source in sources))
     target.check_empty()
     functions: dict[str, bytes] = {}
-    with _undone_on_error(target, functions):
+    with _undone_on_error(target, functions), ExitStack() as files:
+        if loading is not None:
+            inspect = partial(_inspect, plain=target.config.plain)
+            files.enter_context(loading.run(sources, inspect, functions, report))
+            _count(loading.taken, done, begin)
+            _expect(target, loading.taken)
+            sources = loading.left
         for some in side_by_side(sources, memory_bytes()):
             copy_files(some, target, functions, done, report)
         _finish(target, functions, done)

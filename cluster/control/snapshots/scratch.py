@@ -58,8 +58,14 @@ class Scratch:
 
     def batch_keys(self) -> int:
         """So many keys of average size make a batch."""
-        size = int(self.client.info("memory")["used_memory"])
-        return max(1, min(BATCH_KEYS, sum(self.keys_of_databases().values()) * BATCH_BYTES // size))
+        keys = sum(self.keys_of_databases().values())
+        return max(1, min(BATCH_KEYS, keys * BATCH_BYTES // self.memory_bytes()))
+
+    def memory_bytes(self) -> int:
+        return int(self.client.info("memory")["used_memory"])
+
+    def keys(self) -> list[bytes]:
+        return list(self.client.scan_iter(count=BATCH_KEYS))
 
     def expiries(self, keys: Sequence[bytes]) -> list[int]:
         """In ms since 1970; below 0: never."""

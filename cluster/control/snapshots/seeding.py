@@ -4,8 +4,9 @@ No key passes through a log, so this is faster than any writes. All members get 
 index 1, so it is committed by construction, and they start from it as after any restart.
 
 1. A data file that has just the slots of a new shard is taken as it is.
-2. Of any other, an engine dumps every key. A dump is a record of an RDB file but for key and expiry, so the
-   records are put together to a file for each shard, without a look into any value.
+2. Any other is cut into its records (records.py), which are put together to a file for each shard. Where that
+   cannot be done, and of a file from elsewhere, an engine dumps every key: a dump is a record but for key and
+   expiry.
 3. An engine loads each shard's file. Its digest must be that of the source; for files that were put together,
    the digests of all of them together must be those of all their sources.
 4. Keys that have expired come along, or digests would differ. The primaries delete them.
@@ -17,7 +18,7 @@ import struct
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_EXCEPTION, CancelledError, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, ExitStack, closing
 from functools import partial
@@ -25,9 +26,9 @@ from typing import Final, NamedTuple
 
 import google_crc32c
 
-from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.snapshots.data_files import DataFile, writer
+from azimuth.cluster.control.snapshots.data_files import PIECE_BYTES, DataFile, writer
+from azimuth.cluster.control.snapshots.records import Reader, Records, Unknown
 from azimuth.cluster.control.snapshots.repository import open_new
 from azimuth.cluster.control.snapshots.room import Room
 from azimuth.cluster.control.snapshots.scratch import Scratch, loaded
@@ -44,17 +45,17 @@ from azimuth.cluster.runtime.valkey_snapshot import RDB_END
 from azimuth.cluster.shard.shard_map import ShardMap
 from azimuth.cluster.shard.slots import key_slots
 from azimuth.cluster.shard.snapshot import Snapshot
-from azimuth.cluster.shard.snapshot_store import publish, temporary_name
+from azimuth.cluster.shard.snapshot_store import TEMPORARY_SUFFIX, publish, temporary_name
 from azimuth.cluster.types import NodeId, ShardId
 
 ENGINES: Final = "Valkey 9."  # they show expired keys, and rdb_version.py knows their files
 AT_ONCE: Final = 8  # engines; together they hold no more than the new cluster will
 REPORT_S: Final = 0.1
-RECORDS_NAME: Final = "records.tmp"
 DUMP_TRAILER_BYTES: Final = 10  # version and checksum
 # Of an RDB file. A length of 32 bits follows 0x80.
 _SELECT: Final = partial(struct.Struct(">BBI").pack, 0xFE, 0x80)
 _FUNCTION: Final = partial(struct.Struct(">BBI").pack, 0xF5, 0x80)
+_END: Final = RDB_END + bytes(CHECKSUM_BYTES)  # no checksum: a manifest has two
 _RESIZE: Final = struct.Struct(">BBIB").pack
 _EXPIRES: Final = partial(struct.Struct("<Bq").pack, 0xFC)
 _TYPE_AND_LENGTH: Final = struct.Struct(">BBI").pack
@@ -71,63 +72,78 @@ class Source(NamedTuple):
     manifest: Snapshot | None = None
 
 
+class ShardFile(NamedTuple):
+    """One that an engine has loaded."""
+
+    label: str
+    file: DataFile
+    manifest: Snapshot
+    counts: dict[int, tuple[int, int]]  # as `Scratch.key_counts`
+    expired: int
+    memory: int  # that the engine took
+
+
+Inspect = Callable[[Scratch, str, dict[str, bytes]], None]  # sees each file and its label; adds its libraries
+
+
 def can_seed(launcher: Launcher) -> bool:
     config = launcher.config
     return config.durability != "async" and check_engine(find_engine(config.engine_path)).startswith(ENGINES)
 
 
 class Seeding:
-    """Of a cluster that is described and has never run. After an error it is of no use."""
+    """Makes a data file for each shard. After an error it is of no use."""
 
-    def __init__(self, launcher: Launcher, inspect: Callable[[Scratch, str, dict[str, bytes]], None]) -> None:
-        """`inspect` is shown each source, with its label, and adds its libraries to `functions`."""
+    def __init__(
+        self,
+        launcher: Launcher,
+        owners: ShardMap,
+        places: Mapping[ShardId, Sequence[DataFile]],
+        inspect: Inspect,
+    ) -> None:
+        """`places`: where the copies of each shard's file are to be."""
         self.functions: dict[str, bytes] = {}
-        self.counts: dict[tuple[int, ShardId], tuple[int, int]] = {}  # as `Scratch.key_counts`, by shard
-        self.expired = 0
-        self.size = 0
         self._launcher = launcher
         self._inspect = inspect
         self._binary = find_engine(launcher.config.engine_path)
         self._engine_version = check_engine(self._binary)
-        self._shard_of = shards_of_slots(ShardMap(launcher.topology))
-        self._files = {node: self._file_of(node) for node in launcher.node_ids()}
+        self._shard_of = shards_of_slots(owners)
+        self._slots = {shard: tuple(map(str, owners.slots_of(shard))) for shard in places}
+        self._places = places
         self._stopped = threading.Event()
         self._lock = threading.Lock()  # for all that threads change
-        self._append: dict[ShardId, Callable[[bytes], None]] = {}
-        self._appended: Counter[tuple[int, ShardId]] = Counter()
+        self._made: dict[ShardId, ShardFile] = {}
+        self._dealt: dict[ShardId, dict[int, int]] = {shard: {} for shard in places}  # keys, by source
         self._head = COMMON_HEAD
         self._difference = 0  # of the digests of what was taken apart, and of what was put together
 
-    def _file_of(self, node: NodeId) -> DataFile:
-        data = self._launcher.node_directory(node)
-        make_directories(data / SNAPSHOTS_NAME)
-        keys = open_keys(data, self._launcher.config.encryption, needed=False)
-        if keys is not None:
-            leave_no_core()
-        return DataFile(data / SNAPSHOTS_NAME / temporary_name(1), None if keys is None else keys.files)
+    def run(self, sources: Sequence[Source], report: Report) -> dict[ShardId, ShardFile]:
+        """Raises AzimuthError."""
+        try:
+            self._make(sources, report)
+        except OSError as error:
+            raise RestoreFailed(f"{error.filename or self._launcher.directory}: {error.strerror}") from None
+        return dict(sorted(self._made.items()))
 
-    def run(self, sources: Sequence[Source], report: Report) -> None:
-        """Raises AzimuthError, OSError."""
+    def _make(self, sources: Sequence[Source], report: Report) -> None:
         Room(self._launcher).check(sum(source.size for source in sources))
-        left = {tuple(map(str, shard.slots)): shard for shard in self._launcher.topology.shards}
+        left = list(self._places)
         jobs: list[Callable[[Report], None]] = []
-        for source in sources:
-            same = left.pop(source.manifest.slots, None) if source.manifest else None
-            jobs.append(partial(self._split, source) if same is None else partial(self._take, source, same))
-        with ExitStack() as files:
-            for shard in left.values():
-                records = self._records(shard)
-                self._append[shard.id] = writer(files.enter_context(open_new(records.path)), records.keys)
-            self._side_by_side("reading the data", jobs, report)
-        self._side_by_side("verifying", [partial(self._join, shard) for shard in left.values()], report)
+        for number, source in enumerate(sources):
+            slots = source.manifest.slots if source.manifest else None
+            if same := next((shard for shard in left if self._slots[shard] == slots), None):
+                jobs.append(partial(self._take, source, same))
+                left.remove(same)
+            else:
+                jobs.append(partial(self._split, source, number))
+        self._side_by_side("reading the data", jobs, report)
+        self._side_by_side("verifying", [partial(self._join, shard) for shard in left], report)
         if self._difference:
             for source in sources:  # only now it is worth the time to find out which one it is
                 if source.manifest is not None:
                     with source.open(report) as file, loaded(self._binary, file, source.label) as scratch:
                         check_digest(source.label, source.manifest, scratch.digest())
-            raise RestoreFailed(
-                "the new shards have another digest than their source: start an empty cluster, and fill that"
-            )
+            raise RestoreFailed("the files for the shards have another digest than their source")
 
     def _side_by_side(self, what: str, jobs: Sequence[Callable[[Report], None]], report: Report) -> None:
         """After an error or Ctrl-C, a job ends when it next says how far it is."""
@@ -152,81 +168,150 @@ class Seeding:
         finally:
             threads.shutdown(cancel_futures=True)
 
-    def _take(self, source: Source, shard: ShardSpec, report: Report) -> None:
+    def _take(self, source: Source, shard: ShardId, report: Report) -> None:
         """Rule 1."""
         assert source.manifest is not None
         with source.open(_part(report, 0, 10)) as file:
             digest = self._seed(shard, file.pieces(), source.label, report)
         check_digest(source.label, source.manifest, digest)
 
-    def _split(self, source: Source, report: Report) -> None:
+    def _split(self, source: Source, number: int, report: Report) -> None:
         """Rule 2."""
-        room, report_dumped = Room(self._launcher), _part(report, 30, 100)
-        with (
-            source.open(_part(report, 0, 5)) as file,
-            loaded(self._binary, file, source.label, _part(report, 5, 30)) as scratch,
-        ):
-            digest = source.manifest.digest if source.manifest else scratch.digest()
-            with self._lock:
-                self._inspect(scratch, source.label, self.functions)
-                self._difference ^= _of_keys(digest)
-                if scratch.has_expiring_fields():
-                    self._head = NEW_HEADS[-1]
-            done, total = 0, sum(scratch.keys_of_databases().values())
-            for database, keys, expiries, dumps in scratch.everything():
-                records: defaultdict[ShardId, list[bytes]] = defaultdict(list)
-                for slot, record in zip(key_slots(keys), map(_record, keys, expiries, dumps), strict=True):
-                    records[self._shard_of[slot]].append(record)
-                room.check(0)
-                with self._lock:
-                    for shard, some in records.items():
-                        self._append[shard](_SELECT(database) + b"".join(some))
-                        self._appended[database, shard] += len(some)
-                done += len(keys)
-                report_dumped("", done, total)
-
-    def _records(self, shard: ShardSpec) -> DataFile:
-        beside = self._files[shard.nodes[0].id]
-        return DataFile(beside.path.with_name(RECORDS_NAME), beside.keys)
-
-    def _join(self, shard: ShardSpec, report: Report) -> None:
-        def pieces() -> Iterator[bytes]:
-            yield self._head
-            yield from (_FUNCTION(len(code)) + code for code in self.functions.values())
-            yield _SELECT(0) + _RESIZE(0xFB, 0x80, self._appended[0, shard.id], 0)
-            yield from records.pieces()
-            yield RDB_END + bytes(CHECKSUM_BYTES)  # none: the manifest has two
-            records.path.unlink()
-
-        records = self._records(shard)
-        digest = self._seed(shard, pieces(), f"the data for shard {shard.id}", report)
+        with source.open(_part(report, 0, 5)) as file:
+            digest = "" if source.manifest is None else source.manifest.digest
+            if not digest or not self._cut(source, file, number, report):
+                digest = self._dump(source, file, number, report)
         with self._lock:
             self._difference ^= _of_keys(digest)
 
-    def _seed(self, shard: ShardSpec, pieces: Iterable[bytes], label: str, report: Report) -> str:
-        """Every member gets this file as its snapshot. Returns the digest of an engine that has loaded it."""
-        files = [self._files[node.id] for node in shard.nodes]
+    def _cut(self, source: Source, file: DataFile, number: int, report: Report) -> bool:
+        """False if that takes an engine."""
+
+        def pieces() -> Iterator[bytes]:
+            for count, piece in enumerate(file.pieces()):
+                _part(report, 5, 100)("", count * PIECE_BYTES, max(source.size, count * PIECE_BYTES))
+                yield piece
+
+        reader = Reader()
+        try:
+            self._deal(reader.read(pieces()), number)
+        except Unknown:
+            return False
+        if reader.head != COMMON_HEAD:
+            self._head = reader.head
+        if reader.functions:
+            libraries = self._beside(next(iter(self._places)), f"functions-{number}")
+            _write([reader.head, *reader.functions, _END], [libraries], Room(self._launcher))
+            with loaded(self._binary, libraries, source.label) as scratch, self._lock:
+                self._inspect(scratch, source.label, self.functions)
+            libraries.path.unlink()
+        return True
+
+    def _dump(self, source: Source, file: DataFile, number: int, report: Report) -> str:
+        """Returns the file's digest."""
+
+        def dumped(scratch: Scratch) -> Iterator[Records]:
+            done, total = 0, sum(scratch.keys_of_databases().values())
+            for database, keys, expiries, dumps in scratch.everything():
+                yield Records(database, keys, list(map(_record, keys, expiries, dumps)))
+                done += len(keys)
+                _part(report, 30, 100)("", done, total)
+
+        with loaded(self._binary, file, source.label, _part(report, 5, 30)) as scratch:
+            digest = source.manifest.digest if source.manifest else scratch.digest()
+            with self._lock:
+                self._inspect(scratch, source.label, self.functions)
+            if scratch.has_expiring_fields():
+                self._head = NEW_HEADS[-1]
+            self._deal(dumped(scratch), number)
+        return digest
+
+    def _deal(self, batches: Iterable[Records], number: int) -> None:
+        """A source's records to their shards, in place of what an earlier try has left."""
+        room, shard_of = Room(self._launcher), self._shard_of
+        writers, counts = dict[ShardId, Callable[[bytes], None]](), Counter[ShardId]()
+        for shard in self._places:
+            self._beside(shard, number).path.unlink(missing_ok=True)
+        with ExitStack() as files:
+            for database, keys, records in batches:
+                dealt: defaultdict[ShardId, list[bytes]] = defaultdict(list)
+                for slot, record in zip(key_slots(keys), records, strict=True):
+                    dealt[shard_of[slot]].append(record)
+                room.check(0)
+                for shard, some in dealt.items():
+                    if shard not in writers:
+                        file = self._beside(shard, number)
+                        writers[shard] = writer(files.enter_context(open_new(file.path)), file.keys)
+                    writers[shard](_SELECT(database) + b"".join(some))
+                    counts[shard] += 0 if database else len(some)
+        for shard, count in counts.items():
+            self._dealt[shard][number] = count
+
+    def _beside(self, shard: ShardId, name: object) -> DataFile:
+        """One that is needed for a while."""
+        place = self._places[shard][0]
+        return DataFile(place.path.with_suffix(f".{name}{TEMPORARY_SUFFIX}"), place.keys)
+
+    def _join(self, shard: ShardId, report: Report) -> None:
+        def pieces() -> Iterator[bytes]:
+            yield self._head
+            yield from (_FUNCTION(len(code)) + code for code in self.functions.values())
+            yield _SELECT(0) + _RESIZE(0xFB, 0x80, sum(self._dealt[shard].values()), 0)
+            for number in sorted(self._dealt[shard]):
+                records = self._beside(shard, number)
+                yield from records.pieces()
+                records.path.unlink()
+            yield _END
+
+        digest = self._seed(shard, pieces(), f"the data for shard {shard}", report)
+        with self._lock:
+            self._difference ^= _of_keys(digest)
+
+    def _seed(self, shard: ShardId, pieces: Iterable[bytes], label: str, report: Report) -> str:
+        """This is its file. Returns the digest of an engine that has loaded it."""
+        files = self._places[shard]
         size, sha256, crc = _write(pieces, files, Room(self._launcher))
         with loaded(self._binary, files[0], label, _part(report, 10, 50)) as scratch:
-            counts, expired = scratch.key_counts(), scratch.expired_count()
+            counts, expired, memory = scratch.key_counts(), scratch.expired_count(), scratch.memory_bytes()
             with self._lock:
                 self._inspect(scratch, label, self.functions)
-                self.counts |= {(database, shard.id): count for database, count in counts.items()}
-                self.expired += expired
-                self.size += size
             digest = scratch.digest()
         # As if the file had been the beginning of the shard's stream of effects.
         manifest = Snapshot(
-            cluster_id=self._launcher.topology.cluster_id, shard=shard.id, slots=tuple(map(str, shard.slots)),
+            cluster_id=self._launcher.topology.cluster_id, shard=shard, slots=self._slots[shard],
             index=1, term=1, offset=size, stream_crc32c=crc, digest=digest,
             engine_version=self._engine_version, size=size, sha256=sha256, crc32c=crc,
             created_ms=int(time.time() * 1000),
         )  # fmt: skip
-        for file in files:
-            with closing(RealDirectory(file.path.parent)) as plain:
-                publish(SealedDirectory(plain, file.keys) if file.keys else plain, file.path.name, manifest)
+        self._made[shard] = ShardFile(label, files[0], manifest, counts, expired, memory)
         report(label, 1, 1)
         return digest
+
+
+def seed(
+    launcher: Launcher, sources: Sequence[Source], inspect: Inspect, report: Report
+) -> tuple[dict[ShardId, ShardFile], dict[str, bytes]]:
+    """A cluster that is described and has never run. Returns the libraries of functions, too. Raises
+    AzimuthError, OSError."""
+    topology = launcher.topology
+    places = {shard.id: [_place_of(launcher, node.id) for node in shard.nodes] for shard in topology.shards}
+    seeding = Seeding(launcher, ShardMap(topology), places, inspect)
+    made = seeding.run(sources, report)
+    for shard, files in places.items():
+        for file in files:
+            with closing(RealDirectory(file.path.parent)) as plain:
+                directory = SealedDirectory(plain, file.keys) if file.keys else plain
+                publish(directory, file.path.name, made[shard].manifest)
+    return made, seeding.functions
+
+
+def _place_of(launcher: Launcher, node: NodeId) -> DataFile:
+    data = launcher.node_directory(node)
+    make_directories(data / SNAPSHOTS_NAME)
+    keys = open_keys(data, launcher.config.encryption, needed=False)
+    if keys is not None:
+        leave_no_core()
+    return DataFile(data / SNAPSHOTS_NAME / temporary_name(1), None if keys is None else keys.files)
 
 
 def _write(pieces: Iterable[bytes], files: Sequence[DataFile], room: Room) -> tuple[int, str, int]:

@@ -123,6 +123,11 @@ class Target:
                     "only an empty one is filled"
                 )
 
+    def has_memory(self, shard: ShardId, size: int) -> bool:
+        """Would `maxmemory` let it take so many bytes?"""
+        (said,) = self._ask(shard, [("INFO", "memory")])
+        return not said.get("maxmemory") or size <= int(said["maxmemory"])
+
     def load_functions(self, functions: dict[str, bytes]) -> None:
         """To every shard."""
         commands: list[Words] = [
@@ -286,6 +291,10 @@ class Target:
         """It has begun with so many."""
         given = self._given.setdefault(database, Given())
         given.permanent[shard], given.passing[shard] = keys - expiring, expiring
+
+    def note_written(self, database: int, shard: ShardId, keys: Sequence[bytes]) -> None:
+        """They have come in another way, and are ours to take back."""
+        self._given.setdefault(database, Given()).written[shard] += keys
 
     def check_counts(self) -> None:
         """RestoreFailed unless each shard holds as many keys as it was given, but for those that expire."""

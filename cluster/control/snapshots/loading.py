@@ -1,0 +1,189 @@
+"""An empty cluster that runs gets a data file for each shard (cluster/shard/bulk_load.py).
+
+That is faster than writes, but its nodes begin anew, as after a restart. So it is for much data, and for a
+cluster that no client is connected to.
+
+1. The files are made and verified as those of a new cluster (seeding.py).
+2. All shards get all pieces before the first is told to use them. Until then nothing has to be undone.
+3. Whatever a primary answers, the offset of the next one tells whether the shard has its file.
+4. A shard that has not, because it failed over or was written to, gets the keys of its file as writes.
+"""
+
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from itertools import zip_longest
+from pathlib import Path
+from typing import Final
+
+from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.processes import uninterrupted
+from azimuth.cluster.control.slot_change import known_owners
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.snapshots.data_files import DataFile
+from azimuth.cluster.control.snapshots.room import Room, memory_bytes
+from azimuth.cluster.control.snapshots.scratch import loaded
+from azimuth.cluster.control.snapshots.seeding import Inspect, Seeding, ShardFile, Source, can_seed
+from azimuth.cluster.control.snapshots.sets import Report, no_report
+from azimuth.cluster.control.snapshots.target import STATUS_TIMEOUT_S, RestoreFailed, Target
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.raft.sealing import KEY_BYTES, FileKeys
+from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
+from azimuth.cluster.runtime.valkey_binary import check_engine, find_engine
+from azimuth.cluster.shard.engine_series import can_apply, series_of
+from azimuth.cluster.types import NodeId, ShardId
+
+LOAD_BYTES_MIN: Final = 16 << 20  # less is written before the nodes would have begun anew
+MEMORY_FACTOR: Final = 10  # times its file, an engine may take
+DISK_FACTOR: Final = 3  # a node's log, its snapshot, and the removal of the keys
+POLL_S: Final = 0.1
+SERVE_S: Final = 60.0  # until a shard serves again …
+SERVE_BYTES_S: Final = 2 << 20  # … and so slowly it may load
+
+
+def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
+    """Each shard's primary, if files of that size together can be loaded; else nothing. Ask before you
+    connect to the cluster, and see that it is empty afterwards."""
+    if size < LOAD_BYTES_MIN or not can_seed(launcher) or not _has_room(launcher, size):
+        return {}
+    ours, nodes = series_of(check_engine(find_engine(launcher.config.engine_path))), launcher.node_ids()
+    with launcher.admin() as admin:
+        answers = admin.statuses(nodes, STATUS_TIMEOUT_S)
+    primaries = {ShardId(status.shard): status for status in answers.values() if status.confirmed}
+    members = {node for status in primaries.values() for node in (*status.voters, *status.learners)}
+    able = {
+        node
+        for node, status in answers.items()
+        if status.counters["load_bytes_max"] >= size
+        and not status.counters["sessions"]
+        and can_apply(series_of(status.engine_version), ours)
+    }
+    return primaries if members <= able and len(primaries) == len(launcher.topology.shards) else {}
+
+
+def _has_room(launcher: Launcher, size: int) -> bool:
+    try:
+        Room(launcher).check(DISK_FACTOR * size)
+    except ConfigError:
+        return False
+    for_files = shutil.disk_usage(tempfile.gettempdir()).free
+    return DISK_FACTOR * size <= for_files and MEMORY_FACTOR * size <= memory_bytes()
+
+
+class Loading:
+    """`taken`: the shards that have their file. `left`: what the others are still to get."""
+
+    def __init__(self, launcher: Launcher, target: Target, primaries: dict[ShardId, StatusReply]) -> None:
+        self.taken: dict[ShardId, ShardFile] = {}
+        self.left: list[Source] = []
+        self._launcher = launcher
+        self._target = target
+        self._primaries = primaries
+        self._files: dict[ShardId, ShardFile] = {}
+        self._in_doubt: list[ShardId] = []
+
+    @contextmanager
+    def run(
+        self, sources: Sequence[Source], inspect: Inspect, functions: dict[str, bytes], report: Report
+    ) -> Iterator[None]:
+        """After an error in the block, too, the target knows which keys it has to take back."""
+        with tempfile.TemporaryDirectory(prefix="azimuth-restore-") as name, self._launcher.admin() as admin:
+            self._make_files(Path(name), sources, inspect, functions, report)
+            try:
+                fits = all(self._target.has_memory(shard, made.memory) for shard, made in self._files.items())
+                if fits and self._upload(admin, report):
+                    self._finish(admin)
+                self._learn_outcome(admin, report)
+                self.left = [_source(made) for shard, made in self._files.items() if shard not in self.taken]
+                yield
+            except BaseException:
+                with uninterrupted():
+                    with suppress(RestoreFailed):
+                        self._learn_outcome(admin, no_report)
+                    self._note_keys()
+                raise
+
+    def _make_files(
+        self,
+        directory: Path,
+        sources: Sequence[Source],
+        inspect: Inspect,
+        functions: dict[str, bytes],
+        report: Report,
+    ) -> None:
+        keys = FileKeys(os.urandom(KEY_BYTES), os.urandom) if self._launcher.config.encryption else None
+        places = {shard: [DataFile(directory / shard, keys)] for shard in self._primaries}
+        seeding = Seeding(self._launcher, known_owners(self._launcher), places, inspect)
+        self._files = seeding.run(sources, report)
+        functions |= seeding.functions
+
+    def _upload(self, admin: AdminClient, report: Report) -> bool:
+        """To all shards in turn, so that they work at the same time. False if one does not take its file."""
+        done, total = 0, sum(made.manifest.size for made in self._files.values())
+        for shard, made in self._files.items():
+            seen = self._primaries[shard].commit_offset
+            if not self._step(admin, shard, manifest=made.manifest.encode(), offset=seen):
+                return False
+        for pieces in zip_longest(*(made.file.pieces() for made in self._files.values()), fillvalue=b""):
+            for shard, piece in zip(self._files, pieces, strict=True):
+                if piece and not self._step(admin, shard, piece=piece):
+                    return False
+                done += len(piece)
+            report("sending the data", done, total)
+        return True
+
+    def _finish(self, admin: AdminClient) -> None:
+        with uninterrupted():  # or the call might arrive after we have looked at its outcome
+            for shard in self._files:
+                self._in_doubt.append(shard)
+                self._step(admin, shard, finish=True)
+
+    def _step(self, admin: AdminClient, shard: ShardId, **step: bytes | int) -> bool:
+        return admin.load(NodeId(self._primaries[shard].node), step)
+
+    def _learn_outcome(self, admin: AdminClient, report: Report) -> None:
+        """Rule 3. It waits for replicas as well, but they may fail to come. RestoreFailed."""
+        nodes, size = self._launcher.node_ids(), sum(made.manifest.size for made in self._files.values())
+        deadline = time.monotonic() + (SERVE_S + size / SERVE_BYTES_S) * slowness()
+        while self._in_doubt:
+            answers = admin.statuses(nodes, STATUS_TIMEOUT_S).values()
+            report("the nodes load the data", sum(map(self._is_ready, answers)), len(nodes))
+            is_late = time.monotonic() > deadline
+            for primary in (one for one in answers if one.confirmed and one.shard in self._in_doubt):
+                members = [one for one in answers if one.shard == primary.shard]
+                if not self._has_file(primary) or is_late or all(map(self._is_ready, members)):
+                    self._settle(ShardId(primary.shard), has_file=self._has_file(primary))
+            if is_late and self._in_doubt:
+                silent, self._in_doubt = self._in_doubt[0], []
+                raise RestoreFailed(
+                    f"shard {silent} does not serve again, and may have its data: see `azimuth status`"
+                )
+            time.sleep(POLL_S if self._in_doubt else 0)
+
+    def _has_file(self, status: StatusReply) -> bool:
+        shard = ShardId(status.shard)
+        return status.commit_offset >= self._primaries[shard].commit_offset + self._files[shard].manifest.size
+
+    def _is_ready(self, status: StatusReply) -> bool:
+        return self._has_file(status) and status.serving in ("primary", "replica", "journal")
+
+    def _settle(self, shard: ShardId, *, has_file: bool) -> None:
+        if has_file:
+            self.taken[shard] = self._files[shard]
+        self._in_doubt.remove(shard)
+
+    def _note_keys(self) -> None:
+        binary = find_engine(self._launcher.config.engine_path)
+        for shard, made in self.taken.items():
+            with loaded(binary, made.file, made.label) as scratch:
+                for database in made.counts:
+                    scratch.select(database)
+                    self._target.note_written(database, shard, scratch.keys())
+
+
+def _source(made: ShardFile) -> Source:
+    return Source(made.label, made.manifest.size, lambda report: nullcontext(made.file), made.manifest)

@@ -1,0 +1,184 @@
+"""A cluster that runs gets data files instead of writes. Real nodes; small files count as large."""
+
+import re
+import tarfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.snapshots import loading, restore
+from azimuth.cluster.control.snapshots.repository import DirectoryRepository
+from azimuth.cluster.control.snapshots.restore import import_file, restore_set
+from azimuth.cluster.control.snapshots.sets import Report, no_report
+from azimuth.cluster.control.snapshots.target import RestoreFailed
+from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.types import NodeId
+from tests.e2e.conftest import RunningCluster, make_cluster, wait_until
+from tests.snapshots.conftest import Valkey, connect
+from tests.snapshots.test_story import KEYS, azimuth, check_holds, cluster_client, foreign
+
+__all__ = ["foreign", "make_cluster"]
+pytestmark = pytest.mark.e2e
+MakeCluster = Callable[..., RunningCluster]
+
+
+@pytest.fixture(autouse=True)
+def small_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loading, "LOAD_BYTES_MIN", 0)
+    monkeypatch.setattr("azimuth.cluster.control.snapshots.data_files.PIECE_BYTES", 4096)
+
+
+def loads(launcher: Launcher) -> dict[str, int]:
+    """How many files each shard has taken; its members must agree."""
+    found: dict[str, int] = {}
+    for node in launcher.topology.nodes:
+        count = (launcher.node_directory(node.id) / "node.log").read_text().count('"loading_file"')
+        assert found.setdefault(node.shard, count) == count
+    return found
+
+
+def fill(cluster: RunningCluster, foreign: Valkey, report: Report = no_report) -> restore.Restored:
+    wait_until(lambda: bool(loading.plan(cluster.launcher, 1)), "all shards serve, and no client is left")
+    return import_file(foreign.directory / "dump.rdb", cluster.launcher, None, report)
+
+
+def once_at(step: str, act: Callable[[], object]) -> Report:
+    left = [act]
+
+    def report(what: str, done: int, total: int) -> None:
+        if what == step and left:
+            left.pop()()
+
+    return report
+
+
+def size_of(cluster: RunningCluster) -> int:
+    with cluster_client(cluster.launcher) as client:
+        assert not any(client.function_list().values())
+        return int(client.dbsize(target_nodes="primaries"))
+
+
+def test_the_shards_take_files_and_keep_them_when_all_nodes_are_killed(
+    foreign: Valkey, make_cluster: MakeCluster
+) -> None:
+    cluster = make_cluster(shards=2, replicas=1)
+    assert fill(cluster, foreign).keys == KEYS
+    assert loads(cluster.launcher) == {"0001": 1, "0002": 1}
+    check_holds(cluster.launcher, foreign.client)
+    cluster.try_until_acked(cluster.client(), "SET", "key:1", "value 1")
+    for az in cluster.launcher.topology.azs:
+        cluster.kill_az(az)
+    cluster.again()
+    check_holds(cluster.launcher, foreign.client)
+    azimuth("create", "after", "--dir", cluster.launcher.directory)
+    azimuth("verify", "after", "--dir", cluster.launcher.directory)
+
+
+@pytest.mark.nightly
+def test_a_client_that_is_connected_stays_so(foreign: Valkey, make_cluster: MakeCluster) -> None:
+    cluster = make_cluster()
+    listener = cluster.node_client(cluster.primary()).pubsub()
+    listener.subscribe("news")
+    assert listener.get_message(timeout=30)["type"] == "subscribe"
+    import_file(foreign.directory / "dump.rdb", cluster.launcher, None, no_report)
+    assert loads(cluster.launcher) == {"0001": 0}
+    check_holds(cluster.launcher, foreign.client)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("step", ["verifying", "sending the data"])
+def test_a_write_meanwhile_is_not_lost(step: str, foreign: Valkey, make_cluster: MakeCluster) -> None:
+    cluster = make_cluster()
+    with pytest.raises(RestoreFailed, match="did another client write"):
+        fill(cluster, foreign, once_at(step, lambda: cluster.client().set("mine", 1)))
+    assert cluster.client().keys() == ["mine"]
+
+
+@pytest.mark.nightly
+def test_a_shard_whose_primary_dies_is_written_to(foreign: Valkey, make_cluster: MakeCluster) -> None:
+    cluster = make_cluster()
+    kill = once_at("sending the data", lambda: cluster.kill_az(cluster.az_of(cluster.primary())))
+    assert fill(cluster, foreign, kill).keys == KEYS
+    assert cluster.client().dbsize() == KEYS
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("is_done", [True, False], ids=["answer lost", "call lost"])
+def test_the_last_step_for_one_shard_is_in_doubt(
+    is_done: bool, foreign: Valkey, make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster, step = make_cluster(shards=2), loading.Loading._step
+
+    def unsure(self: Any, admin: Any, shard: Any, **what: Any) -> bool:
+        is_lost = shard == "0002" and "finish" in what
+        return ((is_done or not is_lost) and step(self, admin, shard, **what)) and not is_lost
+
+    monkeypatch.setattr(loading.Loading, "_step", unsure)
+    assert fill(cluster, foreign).keys == KEYS
+    assert loads(cluster.launcher) == {"0001": 1, "0002": int(is_done)}
+    check_holds(cluster.launcher, foreign.client)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("step", ["sending the data", "the nodes load the data"])
+def test_an_interruption_leaves_it_empty(step: str, foreign: Valkey, make_cluster: MakeCluster) -> None:
+    def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    cluster = make_cluster(shards=2)
+    with pytest.raises(KeyboardInterrupt):
+        fill(cluster, foreign, once_at(step, interrupt))
+    assert size_of(cluster) == 0
+    assert fill(cluster, foreign).keys == KEYS
+    check_holds(cluster.launcher, foreign.client)
+
+
+@pytest.mark.nightly
+def test_an_encrypted_plain_cluster_with_tls_takes_several_databases(
+    foreign: Valkey, make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    connect(unix_socket_path=str(foreign.door), db=3).set("secret key", "secret value")
+    foreign.client.save()
+    cluster = make_cluster(plain=True, tls=True, encrypt=f"file:{tmp_path / 'master.keys'}")
+    launcher = cluster.launcher
+    assert fill(cluster, foreign).keys == KEYS + 1
+    assert loads(launcher) == {"0001": 1}
+    host, port = cluster.address(NodeId("0001-002"))
+    authority = launcher.config.tls_in(launcher.directory) / "ca.crt"
+    client = connect(host, port, db=3, ssl=True, ssl_ca_certs=str(authority))
+    assert client.getset("secret key", "secret again") == b"secret value"
+    cluster.assert_replicas_agree()
+    files = [path for path in launcher.directory.glob("nodes/**/*") if path.is_file()]
+    assert not any(b"secret" in path.read_bytes() for path in files)
+
+
+@pytest.mark.nightly
+def test_a_cluster_of_format_1_opens_and_its_log_takes_a_file(tmp_path: Path) -> None:
+    """The archive has the files of a cluster that version 0.1 ran, with a snapshot between its writes."""
+    directory, port = tmp_path / "old", free_base_port(1, 2, DEFAULT_AZS)
+    with tarfile.open(Path(__file__).with_name("format-1.tar.gz")) as archive:
+        archive.extractall(directory, filter="data")
+    config = directory / "cluster.toml"
+    config.write_text(
+        re.sub(r"\b1?740\d$", lambda old: str(int(old[0]) - 7401 + port), config.read_text(), flags=re.M)
+    )
+    cluster = RunningCluster(Launcher(directory))
+    try:
+        cluster.again()
+        with cluster.client() as client:
+            assert client.mget_nonatomic("before", "after") == ["snapshot"] * 2
+            assert client.expiretime("hash") == 35184372088
+            client.flushall()
+        wait_until(lambda: bool(loading.plan(cluster.launcher, 1)), "no client is left")
+        restore_set(DirectoryRepository(directory / "snapshots"), "old", cluster.launcher, None, no_report)
+        assert loads(cluster.launcher) == {"0001": 1}
+        for az in cluster.launcher.topology.azs:
+            cluster.kill_az(az)
+        cluster.again()
+        assert sorted(cluster.client().keys()) == ["before", "hash", "list"]
+        assert cluster.client().lrange("list", 0, -1) == ["x", "y", "z"]
+    finally:
+        cluster.close()
