@@ -325,11 +325,10 @@ class Node(NodeContext):
 
     def _load(self, entry: Entry) -> None:
         """As `install_snapshot`, with one that is in the log."""
-        assert self.snapshots is not None
         self.log.info("loading_file", index=entry.index)
         self.raft.take_back()
         self._stand_still()
-        Download(entry, self.raft, self._shell.files, self._mark_installed).start(self.snapshots.has_room)
+        Download(entry, self.raft, self._shell.files, self._mark_installed).start()
 
     def _stand_still(self) -> None:
         assert self.snapshots is not None
@@ -552,8 +551,10 @@ class Node(NodeContext):
         )
         if step.wanted is not None:
             if new := [node for node in comes if node.id not in raft.membership.members]:
-                # Raises if it contradicts what there is.
-                self.topology.with_nodes(self.shard.id, [*self.shard.nodes, *new])
+                # Raises if it contradicts what there is. A leader that was deposed may have heard of them.
+                heard = {(node.id, node.host, node.port) for node in new}
+                others = [node for node in self.shard.nodes if (node.id, node.host, node.port) not in heard]
+                self.topology.with_nodes(self.shard.id, [*others, *new])
             raft.change_membership(step.wanted)
             self.touch()
         return step.waits_for

@@ -82,7 +82,7 @@ class Upload:
         self._sha256.update(piece)
 
     def finish(self) -> None:
-        """It holds if it is committed: the next primary's offset tells."""
+        """It holds if it is committed: then it is the next primary's snapshot."""
         self._check()
         wanted = self._manifest
         if (self._size, self._sha256.hexdigest(), self._crc) != (wanted.size, wanted.sha256, wanted.crc32c):
@@ -104,9 +104,9 @@ class Download:
         self._files = files
         self._on_done = on_done
 
-    def start(self, has_room: Callable[[int], bool]) -> None:
-        begin = partial(store.begin_part, snapshot=self._snapshot, has_room=has_room(self._snapshot.size))
-        self._files.run(begin, self._go_on)
+    def start(self) -> None:
+        """It may take the room that is kept for the log: without it the node could not go on at all."""
+        self._files.run(partial(store.begin_part, snapshot=self._snapshot), self._go_on)
 
     def _go_on(self, result: object) -> None:
         _check_written(result)

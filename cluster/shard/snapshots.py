@@ -271,6 +271,8 @@ class ShardSnapshots:
         origin = self.origin
         if [*map(parse_slot_range, manifest.slots)] != [*map(parse_slot_range, origin.slots)]:
             raise ValueError("the shard has other slots")
+        if manifest.size > self.load_bytes_max:
+            raise ValueError("the disk has no room for it")
         members, since = self._members_at(self._replica.stream.index)
         return replace(
             manifest, cluster_id=origin.cluster_id, shard=origin.shard, slots=origin.slots,

@@ -122,7 +122,8 @@ def crowd(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> 
 
         def is_over() -> bool:
             leads = machine.process is process and machine.node is not None and machine.node.leads
-            return not leads or disk.full or log_bytes() != before
+            loads = leads and machine.node is not None and machine.node.installing  # that may take it
+            return not leads or loads or disk.full or log_bytes() != before
 
         def look() -> None:
             if is_over() or not sim.accepting:

@@ -259,9 +259,10 @@ def _load_files(rng: random.Random, config: SimConfig) -> SimConfig:
     that, and snapshots are made and lost meanwhile."""
     faults = []
     for at_us in range(rng.randrange(300_000), config.duration_us, 700_000):
-        faults.append(PlannedFault(at_us, "lull", 0, rng.randint(20_000, 200_000)))
+        faults.append(PlannedFault(at_us, "lull", 0, rng.choice((21_000, 41_000, 200_000))))
         faults += [PlannedFault(at_us + 20_000 * n, "load", rng.random(), 0, rng.random()) for n in (1, 2, 4)]
     config = replace(config, snapshot_bytes=rng.choice((1, 400, 4_000)), chunk_bytes=rng.choice((50, 500)))
+    config = replace(config, sync_max_us=rng.choice((400, 20_000)))
     return _add(rng, _with(config, faults), "lose_snapshots", 2)
 
 

@@ -55,6 +55,10 @@ def once_at(step: str, act: Callable[[], object]) -> Report:
     return report
 
 
+def interrupt() -> None:
+    raise KeyboardInterrupt
+
+
 def size_of(cluster: RunningCluster) -> int:
     with cluster_client(cluster.launcher) as client:
         assert not any(client.function_list().values())
@@ -125,15 +129,55 @@ def test_the_last_step_for_one_shard_is_in_doubt(
 @pytest.mark.nightly
 @pytest.mark.parametrize("step", ["sending the data", "the nodes load the data"])
 def test_an_interruption_leaves_it_empty(step: str, foreign: Valkey, make_cluster: MakeCluster) -> None:
-    def interrupt() -> None:
-        raise KeyboardInterrupt
-
     cluster = make_cluster(shards=2)
     with pytest.raises(KeyboardInterrupt):
         fill(cluster, foreign, once_at(step, interrupt))
     assert size_of(cluster) == 0
     assert fill(cluster, foreign).keys == KEYS
     check_holds(cluster.launcher, foreign.client)
+
+
+@pytest.mark.nightly
+def test_an_interruption_takes_back_both_files_and_writes(
+    foreign: Valkey, make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster, step = make_cluster(shards=2), loading.Loading._step
+
+    def only_the_first(self: Any, admin: Any, shard: Any, **what: Any) -> bool:
+        return (shard == "0001" or "finish" not in what) and step(self, admin, shard, **what)
+
+    monkeypatch.setattr(loading.Loading, "_step", only_the_first)
+    with pytest.raises(KeyboardInterrupt):
+        fill(cluster, foreign, once_at("writing the data for shard 0002", interrupt))
+    assert loads(cluster.launcher) == {"0001": 1, "0002": 0}
+    assert size_of(cluster) == 0
+
+
+@pytest.mark.nightly
+def test_a_write_as_long_as_the_file_is_not_taken_for_it(
+    valkey: Callable[..., Valkey], make_cluster: MakeCluster
+) -> None:
+    server, cluster = valkey(), make_cluster()
+    for key in "ab":
+        server.client.set(key, 1, ex=10_000)
+    server.client.save()
+    write = once_at("sending the data", lambda: cluster.client().set("a", "x" * 1000))
+    with pytest.raises(RestoreFailed, match="'a' is there already"):
+        fill(cluster, server, write)
+    assert cluster.client().keys() == ["a"]
+
+
+@pytest.mark.nightly
+def test_a_hash_may_end_with_its_last_field(valkey: Callable[..., Valkey], make_cluster: MakeCluster) -> None:
+    server, cluster = valkey(), make_cluster()
+    server.client.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 0)
+    server.client.set("stays", 1)
+    server.client.hset("goes", "field", 1)
+    server.client.hpexpire("goes", 20, "field")
+    server.client.save()
+    fill(cluster, server)
+    assert loads(cluster.launcher) == {"0001": 1}
+    wait_until(lambda: cluster.client().keys() == ["stays"], "the hash is gone")
 
 
 @pytest.mark.nightly

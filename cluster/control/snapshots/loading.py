@@ -5,7 +5,7 @@ cluster that no client is connected to.
 
 1. The files are made and verified as those of a new cluster (seeding.py).
 2. All shards get all pieces before the first is told to use them. Until then nothing has to be undone.
-3. Whatever a primary answers, the offset of the next one tells whether the shard has its file.
+3. Whatever was answered, a shard has its file if that is a member's snapshot by the time a primary serves.
 4. A shard that has not, because it failed over or was written to, gets the keys of its file as writes.
 """
 
@@ -14,7 +14,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import nullcontext
 from itertools import zip_longest
 from pathlib import Path
 from typing import Final
@@ -77,49 +77,35 @@ def _has_room(launcher: Launcher, size: int) -> bool:
 class Loading:
     """`taken`: the shards that have their file. `left`: what the others are still to get."""
 
-    def __init__(self, launcher: Launcher, target: Target, primaries: dict[ShardId, StatusReply]) -> None:
+    def __init__(
+        self, launcher: Launcher, target: Target, primaries: dict[ShardId, StatusReply], directory: Path
+    ) -> None:
+        """`directory`: for the files, as long as anything may have to be taken back."""
         self.taken: dict[ShardId, ShardFile] = {}
         self.left: list[Source] = []
         self._launcher = launcher
         self._target = target
         self._primaries = primaries
+        self._directory = directory
         self._files: dict[ShardId, ShardFile] = {}
-        self._in_doubt: list[ShardId] = []
+        self._awaited: list[ShardId] = []  # were told to use their file, and do not serve again yet
 
-    @contextmanager
     def run(
         self, sources: Sequence[Source], inspect: Inspect, functions: dict[str, bytes], report: Report
-    ) -> Iterator[None]:
-        """After an error in the block, too, the target knows which keys it has to take back."""
-        with tempfile.TemporaryDirectory(prefix="azimuth-restore-") as name, self._launcher.admin() as admin:
-            self._make_files(Path(name), sources, inspect, functions, report)
-            try:
-                fits = all(self._target.has_memory(shard, made.memory) for shard, made in self._files.items())
-                if fits and self._upload(admin, report):
-                    self._finish(admin)
-                self._learn_outcome(admin, report)
-                self.left = [_source(made) for shard, made in self._files.items() if shard not in self.taken]
-                yield
-            except BaseException:
-                with uninterrupted():
-                    with suppress(RestoreFailed):
-                        self._learn_outcome(admin, no_report)
-                    self._note_keys()
-                raise
-
-    def _make_files(
-        self,
-        directory: Path,
-        sources: Sequence[Source],
-        inspect: Inspect,
-        functions: dict[str, bytes],
-        report: Report,
     ) -> None:
+        """Raises AzimuthError."""
         keys = FileKeys(os.urandom(KEY_BYTES), os.urandom) if self._launcher.config.encryption else None
-        places = {shard: [DataFile(directory / shard, keys)] for shard in self._primaries}
+        places = {shard: [DataFile(self._directory / shard, keys)] for shard in self._primaries}
         seeding = Seeding(self._launcher, known_owners(self._launcher), places, inspect)
         self._files = seeding.run(sources, report)
         functions |= seeding.functions
+        self._target.came_otherwise = self._keys_taken
+        fits = all(self._target.has_memory(shard, made.memory) for shard, made in self._files.items())
+        with self._launcher.admin() as admin:
+            if fits and self._upload(admin, report) and self._nodes_have_room(admin):
+                self._finish(admin)
+            self._await(admin, report)
+        self.left = [_source(made) for shard, made in self._files.items() if shard not in self.taken]
 
     def _upload(self, admin: AdminClient, report: Report) -> bool:
         """To all shards in turn, so that they work at the same time. False if one does not take its file."""
@@ -136,53 +122,68 @@ class Loading:
             report("sending the data", done, total)
         return True
 
+    def _nodes_have_room(self, admin: AdminClient) -> bool:
+        """Still: a node that has none for the snapshot ends. They count with its copy in the log, too."""
+        answers = admin.statuses(self._launcher.node_ids(), STATUS_TIMEOUT_S).values()
+        sizes = {shard: made.manifest.size for shard, made in self._files.items()}
+        return all(2 * one.counters["load_bytes_max"] >= sizes[ShardId(one.shard)] for one in answers)
+
     def _finish(self, admin: AdminClient) -> None:
         with uninterrupted():  # or the call might arrive after we have looked at its outcome
             for shard in self._files:
-                self._in_doubt.append(shard)
+                self._awaited.append(shard)
                 self._step(admin, shard, finish=True)
 
     def _step(self, admin: AdminClient, shard: ShardId, **step: bytes | int) -> bool:
         return admin.load(NodeId(self._primaries[shard].node), step)
 
-    def _learn_outcome(self, admin: AdminClient, report: Report) -> None:
+    def _await(self, admin: AdminClient, report: Report) -> None:
         """Rule 3. It waits for replicas as well, but they may fail to come. RestoreFailed."""
         nodes, size = self._launcher.node_ids(), sum(made.manifest.size for made in self._files.values())
         deadline = time.monotonic() + (SERVE_S + size / SERVE_BYTES_S) * slowness()
-        while self._in_doubt:
-            answers = admin.statuses(nodes, STATUS_TIMEOUT_S).values()
+        while self._awaited:
+            answers = list(admin.statuses(nodes, STATUS_TIMEOUT_S).values())
+            self.taken |= {
+                shard: self._files[shard] for shard in self._awaited if self._shown(shard, answers)
+            }
             report("the nodes load the data", sum(map(self._is_ready, answers)), len(nodes))
             is_late = time.monotonic() > deadline
-            for primary in (one for one in answers if one.confirmed and one.shard in self._in_doubt):
-                members = [one for one in answers if one.shard == primary.shard]
-                if not self._has_file(primary) or is_late or all(map(self._is_ready, members)):
-                    self._settle(ShardId(primary.shard), has_file=self._has_file(primary))
-            if is_late and self._in_doubt:
-                silent, self._in_doubt = self._in_doubt[0], []
+            for shard in list(self._awaited):
+                members = [one for one in answers if one.shard == shard]
+                is_done = shard not in self.taken or is_late or all(map(self._is_ready, members))
+                if is_done and any(one.confirmed for one in members):
+                    self._awaited.remove(shard)
+            if is_late and self._awaited:
+                silent, self._awaited = self._awaited[0], []
                 raise RestoreFailed(
                     f"shard {silent} does not serve again, and may have its data: see `azimuth status`"
                 )
-            time.sleep(POLL_S if self._in_doubt else 0)
+            time.sleep(POLL_S if self._awaited else 0)
 
-    def _has_file(self, status: StatusReply) -> bool:
-        shard = ShardId(status.shard)
-        return status.commit_offset >= self._primaries[shard].commit_offset + self._files[shard].manifest.size
+    def _end_of(self, shard: ShardId) -> int:
+        """The offset of its stream behind the file."""
+        return self._primaries[shard].commit_offset + self._files[shard].manifest.size
+
+    def _shown(self, shard: ShardId, answers: Sequence[StatusReply]) -> bool:
+        wanted = shard, self._end_of(shard), self._files[shard].manifest.size
+        return any(
+            (one.shard, one.counters["snapshot_offset"], one.counters["snapshot_bytes"]) == wanted
+            for one in answers
+        )
 
     def _is_ready(self, status: StatusReply) -> bool:
-        return self._has_file(status) and status.serving in ("primary", "replica", "journal")
+        serves = status.serving in ("primary", "replica", "journal")
+        return serves and status.commit_offset >= self._end_of(ShardId(status.shard))
 
-    def _settle(self, shard: ShardId, *, has_file: bool) -> None:
-        if has_file:
-            self.taken[shard] = self._files[shard]
-        self._in_doubt.remove(shard)
-
-    def _note_keys(self) -> None:
+    def _keys_taken(self) -> Iterator[tuple[int, ShardId, list[bytes]]]:
+        with self._launcher.admin() as admin:
+            self._await(admin, no_report)
         binary = find_engine(self._launcher.config.engine_path)
         for shard, made in self.taken.items():
             with loaded(binary, made.file, made.label) as scratch:
                 for database in made.counts:
                     scratch.select(database)
-                    self._target.note_written(database, shard, scratch.keys())
+                    yield database, shard, scratch.keys()
 
 
 def _source(made: ShardFile) -> Source:

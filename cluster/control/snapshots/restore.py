@@ -22,6 +22,7 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 import redis
@@ -103,7 +104,7 @@ def copy_files(
             _inspect(scratch, source.label, functions, plain=target.config.plain)
             readings.append(read(scratch))
         target.scratch = scratches[0]
-        with _undone_on_error(target, {}):  # as long as there is an engine that can tell what is ours
+        with _undone_on_error(target, functions):  # as long as there is an engine that can tell what is ours
             target.select(0)
             copy_data(readings, target, label, done, report)
             for scratch in scratches:
@@ -271,9 +272,13 @@ def _restore(
     done = Restored()
     if options is None:
         primaries = plan(launcher, sum(source.size for source in sources))
-        with Target(launcher, login) as target:
+        with Target(launcher, login) as target, ExitStack() as files:
             target.learn_owners(launcher)
-            fill(target, sources, done, report, Loading(launcher, target, primaries) if primaries else None)
+            loading = None
+            if primaries:
+                directory = files.enter_context(TemporaryDirectory(prefix="azimuth-restore-"))
+                loading = Loading(launcher, target, primaries, Path(directory))
+            fill(target, sources, done, report, loading)
     else:
         _restore_anew(sources, launcher, options, done, report)
     nodes = [node for node in launcher.topology.nodes if not node.journal_only]
@@ -334,10 +339,9 @@ def fill(
     target.room.check(sum(source.size for source in sources))
     target.check_empty()
     functions: dict[str, bytes] = {}
-    with _undone_on_error(target, functions), ExitStack() as files:
+    with _undone_on_error(target, functions):
         if loading is not None:
-            inspect = partial(_inspect, plain=target.config.plain)
-            files.enter_context(loading.run(sources, inspect, functions, report))
+            loading.run(sources, partial(_inspect, plain=target.config.plain), functions, report)
             _count(loading.taken, done, begin)
             _expect(target, loading.taken)
             sources = loading.left

@@ -135,9 +135,14 @@ class Scratch:
         return {database: keys for database, (keys, _) in self.key_counts().items()}
 
     def key_counts(self) -> dict[int, tuple[int, int]]:
-        """By database: all its keys, and those of them that expire."""
-        about = self.client.info("keyspace")
-        return {int(name.removeprefix("db")): (said["keys"], said["expires"]) for name, said in about.items()}
+        """By database: all its keys, and how many of them may expire, also with their last field."""
+        return {
+            int(name.removeprefix("db")): (
+                said["keys"],
+                min(said["keys"], said["expires"] + said.get("keys_with_volatile_items", 0)),
+            )
+            for name, said in self.client.info("keyspace").items()
+        }
 
     def expired_count(self) -> int:
         """In all databases. A replica keeps such keys, and hides them."""

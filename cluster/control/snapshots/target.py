@@ -5,7 +5,7 @@ import secrets
 import threading
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import TracebackType
 from typing import Any, Final
@@ -80,6 +80,8 @@ class Target:
         self.database = 0  # that is written to
         self._given = {self.database: Given()}
         self.scratch: Scratch | None = None  # compares payloads
+        # Keys of ours that were no writes, with their database and shard. Asked for only to take them back.
+        self.came_otherwise: Callable[[], Iterable[tuple[int, ShardId, list[bytes]]]] = list
 
     def __enter__(self) -> "Target":
         return self
@@ -264,6 +266,8 @@ class Target:
             for batch in pending:
                 batch.cancel()  # or a shard that is silent is waited for once for each
             pending.clear()
+        for database, shard, keys in self.came_otherwise():
+            self._given.setdefault(database, Given()).written[shard] += keys
         for database in sorted(self._given):
             self.select(database)
             for shard in self._links:
@@ -291,10 +295,6 @@ class Target:
         """It has begun with so many."""
         given = self._given.setdefault(database, Given())
         given.permanent[shard], given.passing[shard] = keys - expiring, expiring
-
-    def note_written(self, database: int, shard: ShardId, keys: Sequence[bytes]) -> None:
-        """They have come in another way, and are ours to take back."""
-        self._given.setdefault(database, Given()).written[shard] += keys
 
     def check_counts(self) -> None:
         """RestoreFailed unless each shard holds as many keys as it was given, but for those that expire."""

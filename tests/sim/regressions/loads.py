@@ -1,6 +1,7 @@
 """A data file takes the place of a running shard's data (cluster/shard/bulk_load.py)."""
 
 from azimuth.cluster.shard.snapshot import DATA_SUFFIX
+from azimuth.cluster.sim.disk import PLENTY_BYTES
 from azimuth.cluster.sim.loading import Loading
 from azimuth.cluster.sim.process import Machine
 from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
@@ -84,7 +85,7 @@ def _written_behind(stage: Stage) -> None:
 def _snapshot_among_pieces(stage: Stage) -> None:
     """A member that is given one there would lack the pieces before it."""
     primary, loading = _begin(stage, but_steps=1)
-    stage.settle()
+    stage.go(50 * MS)
     snapshots, made = stage.node(primary).inner.snapshots, list[int]()
     assert snapshots is not None and primary.process is not None
     primary.process.guarded(lambda: snapshots.take(lambda one, _: made.append(one.index if one else 0)))
@@ -120,9 +121,22 @@ def _one_is_away(stage: Stage) -> None:
     _expect(stage, loading, is_loaded=True)
 
 
+@played_on(_stage)
+def _short_of_room(stage: Stage) -> None:
+    """Of what is kept for the log. Before the file comes, that is a refusal; afterwards it must not be."""
+    for but_steps in (1 << 20, 1):
+        _, loading = _begin(stage, but_steps=but_steps)
+        for machine in stage.others():
+            machine.disk.capacity_bytes = machine.disk.bytes_used + 2 * stage.sim.config.segment_bytes
+        _go_on(loading)
+        _expect(stage, loading, is_loaded=but_steps == 1)
+        for machine in stage.others():
+            machine.disk.capacity_bytes = PLENTY_BYTES
+
+
 def scenario_42_bulk_load() -> list[str]:
     plays = (_written_before, _written_between, _written_behind, _snapshot_among_pieces, _snapshot_rots)
-    return [line for play in (*plays, _one_is_away, _all_or_nothing) for line in play()]
+    return [line for play in (*plays, _one_is_away, _short_of_room, _all_or_nothing) for line in play()]
 
 
 REGRESSIONS = (
