@@ -216,7 +216,7 @@ def say_restored(what: str, launcher: Launcher, done: Any, as_json: bool) -> Non
         return
     click.echo(
         f"{what}: {counted(done.keys, 'key')}, {size_text(done.bytes)}, in {done.seconds:.1f} s; "
-        "every key was read back and is equal"
+        "all is verified"
     )
     if done.expired:
         click.echo(f"{counted(done.expired, 'key')} had expired")

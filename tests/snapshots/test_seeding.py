@@ -112,14 +112,13 @@ def test_no_file_of_an_encrypted_cluster_shows_the_data(rdb: Path, tmp_path: Pat
 
 
 @pytest.mark.parametrize("shards", [2, 3])
-def test_data_that_are_not_the_manifests_make_no_cluster(
+def test_data_that_another_engine_saw_otherwise_make_no_cluster(
     shards: int, store: DirectoryRepository, valkey: MakeValkey, tmp_path: Path
 ) -> None:
     made = make_set(store, "it", valkey(), tmp_path, fill=lambda client: client.mset({"a": 1, "b": 2}))
     first, second = made.pieces
-    rewritten(
-        store, made, pieces=(first, replace(second, snapshot=replace(second.snapshot, digest="1" * 40)))
-    )
+    other = replace(second.snapshot, digest="1" * 40, engine_version="Valkey 8.1.0")
+    rewritten(store, made, pieces=(first, replace(second, snapshot=other)))
     with pytest.raises(SnapshotInvalid, match="shard 0002 loads, but its digest is"):
         restore_set(store, "it", Launcher(tmp_path / "new"), options(shards), no_report)
     assert not (tmp_path / "new").exists()

@@ -40,7 +40,7 @@ from azimuth.cluster.types import NodeId, ShardId
 LOAD_BYTES_MIN: Final = 16 << 20  # less is written before the nodes would have begun anew
 MEMORY_FACTOR: Final = 10  # times its file, an engine may take
 DISK_FACTOR: Final = 3  # a node's log, its snapshot, and the removal of the keys
-POLL_S: Final = 0.1
+POLL_S: Final = 0.2  # answering costs nodes that load
 SERVE_S: Final = 60.0  # until a shard serves again …
 SERVE_BYTES_S: Final = 2 << 20  # … and so slowly it may load
 

@@ -8,7 +8,8 @@ index 1, so it is committed by construction, and they start from it as after any
    cannot be done, and of a file from elsewhere, an engine dumps every key: a dump is a record but for key and
    expiry.
 3. An engine loads each shard's file. Its digest must be that of the source; for files that were put together,
-   the digests of all of them together must be those of all their sources.
+   the digests of all of them together must be those of all their sources. A digest takes longer than all the
+   rest, so it is not taken again of the same bytes with the engine that rehearsed them (snapshot_job.py).
 4. Keys that have expired come along, or digests would differ. The primaries delete them.
 """
 
@@ -170,10 +171,12 @@ class Seeding:
 
     def _take(self, source: Source, shard: ShardId, report: Report) -> None:
         """Rule 1."""
-        assert source.manifest is not None
+        manifest = source.manifest
+        assert manifest is not None
+        known = manifest if manifest.engine_version == self._engine_version else None
         with source.open(_part(report, 0, 10)) as file:
-            digest = self._seed(shard, file.pieces(), source.label, report)
-        check_digest(source.label, source.manifest, digest)
+            digest = self._seed(shard, file.pieces(), source.label, report, known)
+        check_digest(source.label, manifest, digest)
 
     def _split(self, source: Source, number: int, report: Report) -> None:
         """Rule 2."""
@@ -267,15 +270,22 @@ class Seeding:
         with self._lock:
             self._difference ^= _of_keys(digest)
 
-    def _seed(self, shard: ShardId, pieces: Iterable[bytes], label: str, report: Report) -> str:
-        """This is its file. Returns the digest of an engine that has loaded it."""
+    def _seed(
+        self,
+        shard: ShardId,
+        pieces: Iterable[bytes],
+        label: str,
+        report: Report,
+        known: Snapshot | None = None,
+    ) -> str:
+        """This is its file. Returns the digest of an engine that has loaded it. `known`: by this engine."""
         files = self._places[shard]
         size, sha256, crc = _write(pieces, files, Room(self._launcher))
         with loaded(self._binary, files[0], label, _part(report, 10, 50)) as scratch:
             counts, expired, memory = scratch.key_counts(), scratch.expired_count(), scratch.memory_bytes()
             with self._lock:
                 self._inspect(scratch, label, self.functions)
-            digest = scratch.digest()
+            digest = known.digest if known is not None and known.sha256 == sha256 else scratch.digest()
         # As if the file had been the beginning of the shard's stream of effects.
         manifest = Snapshot(
             cluster_id=self._launcher.topology.cluster_id, shard=shard, slots=self._slots[shard],
