@@ -17,6 +17,8 @@ from azimuth.cluster.shard.snapshot import Snapshot
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.config import PlannedFault
 from azimuth.cluster.sim.faults import Undo, nothing
+from azimuth.cluster.sim.model import snapshot as model_snapshot
+from azimuth.cluster.sim.model.keyspace import Keyspace
 from azimuth.cluster.sim.process import Machine
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 
@@ -26,6 +28,14 @@ STEP_US_MAX = 30_000
 def load(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     Loading(sim, machines[0]).go_on(int(fault.amount**3 * STEP_US_MAX))
     return nothing
+
+
+def _with_key(file: bytes, key: bytes) -> bytes:
+    newer, db = file.startswith(model_snapshot.NEWER_MAGIC), Keyspace(lambda members, count: members[:count])
+    model_snapshot.load(db, file, newer=newer)
+    db.select(0)
+    db.data[key] = b"loaded"
+    return model_snapshot.dump(db, newer=newer)
 
 
 class Loading:
@@ -40,9 +50,10 @@ class Loading:
         if not (isinstance(node, AzimuthNode) and node.serves and node.engine is not None):
             return
         self._seen = node.replica.commit_offset
-        if sim.owner(key_slot(self.key)) != primary.shard or node.engine.offset != self._seen:
+        is_committed = node.engine.role() == [b"master", self._seen, []]
+        if not is_committed or sim.owner(key_slot(self.key)) != primary.shard:
             return
-        data, size = node.engine.dump_with(self.key), sim.config.chunk_bytes
+        data, size = _with_key(node.engine.snapshot(), self.key), sim.config.chunk_bytes
         manifest = Snapshot(
             cluster_id="", shard="", slots=tuple(node.inner.moves.owned()), index=0, term=0, offset=0,
             stream_crc32c=0, digest="0" * 40, engine_version=node.replica.engine_version, size=len(data),

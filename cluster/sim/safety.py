@@ -91,6 +91,7 @@ class _Shard:
     quorum: Quorum  # by which the newest entry was committed
     nodes: list[NodeId]  # past, present and future voters
     leaders: dict[int, NodeId] = field(default_factory=dict)
+    loads: set[int] = field(default_factory=set)  # indexes of committed LOAD entries
     term_max: int = 0  # highest term that had a leader
     elected_us: dict[int, int] = field(
         default_factory=dict
@@ -331,8 +332,9 @@ class Safety(Watcher):
         replica = process.node.replica  # type: ignore[union-attr]
         view = self._views[process.id]
         view.term = self._disks[process.id].hard_state.term  # a restart forgets what was not durable
-        view.commit_index = min(view.commit_index, raft.commit_index)  # one in place, too
         shard = self.shards[process.spec.shard]
+        if raft.commit_index in shard.loads:  # it began anew there, and is handed what follows again
+            view.commit_index = min(view.commit_index, raft.commit_index)
         last_index, stable_index, commit_index = NO_INDEX, NO_INDEX, NO_INDEX
         events = 0
 
@@ -440,6 +442,7 @@ class Safety(Watcher):
                     shard.effects_bytes += len(entry.payload) - HEADER_BYTES
                     shard.values.update(VALUE.findall(entry.payload))
                 elif entry.kind is EntryKind.LOAD:
+                    shard.loads.add(index)
                     shard.effects_bytes += decode_load(entry.payload)[1].size
                 elif entry.kind is EntryKind.SLOTS:
                     self._owners.on_committed(process.spec.shard, entry.payload)

@@ -550,18 +550,6 @@ class ModelEngine:
         self._db.select(0)
         return list(self._db.data)
 
-    def dump_with(self, key: bytes) -> bytes:
-        """A snapshot with that key besides, for simulators."""
-        self._db.select(0)
-        self._db.data[key] = b"loaded"
-        data = model_snapshot.dump(self._db, newer=self._is_newer)
-        del self._db.data[key]
-        return data
-
-    @property
-    def offset(self) -> Offset:
-        return self._offset
-
     @property
     def is_running(self) -> bool:
         return self._state is not _State.STOPPED
@@ -596,13 +584,14 @@ class ModelEngine:
         self._checked(name)
         self._when_standing(lambda: on_dumped(self._dump(name)))
 
+    def snapshot(self) -> bytes:
+        return model_snapshot.dump(self._db, stream_database=self._stream_database or 0, newer=self._is_newer)
+
     def _dump(self, name: str) -> str:
         """Why it could not be written, or ""."""
         assert self._files is not None
         try:
-            database = self._stream_database or 0
-            data = model_snapshot.dump(self._db, stream_database=database, newer=self._is_newer)
-            self._files.write(name, data)
+            self._files.write(name, self.snapshot())
         except OSError as error:
             return f"snapshot {name}: {error}"
         return ""
