@@ -281,7 +281,7 @@ class Target:
         for batch in self.given.unsettled[shard]:
             written += self._held(batch)
         for begin in range(0, len(written), BATCH_KEYS):
-            for reply in link.run([("UNLINK", key) for key in written[begin : begin + BATCH_KEYS]]):
+            for reply in link.run([("UNLINK", key) for key in written[begin : begin + BATCH_KEYS]], raw=True):
                 if isinstance(reply, redis.exceptions.ResponseError):
                     raise RestoreFailed(f"shard {shard} refused UNLINK: {reply}")
 
