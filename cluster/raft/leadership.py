@@ -323,12 +323,14 @@ class Leadership:
     # ── possible successors ─────────────────────────────────────────────────────────────────────────────────
 
     def answers(self, peer: NodeId) -> bool:
-        """It has, within a promise."""
-        progress = self.progress.get(peer)
-        return (
-            progress is not None
-            and progress.heard_ticked_us + self._clock.promise_us >= self._clock.ticked_before_us
-        )
+        """It has, within a promise. What the log's borrower heard during a rest bears the tick before that
+        rest, so the time of the round counts as well."""
+        progress, clock = self.progress.get(peer), self._clock
+        if progress is None:
+            return False
+        round_, sent_us = self.lease.last_answer(peer)
+        is_recent = round_ > 0 and sent_us + clock.promise_us >= clock.now_us
+        return is_recent or progress.heard_ticked_us + clock.promise_us >= clock.ticked_before_us
 
     def has_caught_up(self, peer: NodeId) -> bool:
         """It answers, and all that it lacks is on its way to it (4.2.1)."""

@@ -1,0 +1,40 @@
+"""What a leader believes of the other members."""
+
+from dataclasses import replace
+
+from azimuth.cluster.shard.gossip import MembersRecord
+from azimuth.cluster.shard.members import members_of
+from azimuth.cluster.types import Az
+from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
+
+
+def test_a_newcomer_that_it_has_heard_of_is_no_contradiction() -> None:
+    """One that was deposed may hear by gossip what its successor has committed."""
+    stage = Stage("list", snapshot_bytes=1 << 20, spare_azs=(Az("az-c"),))
+    stage.sim._boot()
+    stage.acked(stage.rpush())
+    node, comes = stage.node(stage.primary()).inner, stage.sim.spares[0].spec
+    goes = next(member for member in node.shard.nodes if member.az == comes.az)
+    heard = members_of([*node.shard.nodes, replace(comes, joining=True)])
+    node.hear_members(MembersRecord(SHARD, 99, heard.encode()))
+    assert comes.id in {member.id for member in node.shard.nodes}
+    assert node.change_members([comes], [goes.id])
+    assert comes.id in node.raft.membership.learners
+
+
+def test_an_idle_one_can_hand_over_at_any_moment_but_not_to_the_dead() -> None:
+    stage = Stage("list", native=True)
+    stage.sim._boot()
+    stage.acked(stage.rpush())
+    stage.go(2 * SECOND)
+    primary = stage.primary()
+    node, (first, second) = stage.node(primary).inner, stage.others(primary)
+    assert primary.process is not None
+    for step in range(2_000):
+        stage.go(2 * MS)
+        if step % 333 == 0:
+            primary.process.guarded(node.end_rest)
+        assert sorted(node.raft.successors()) == [first.id, second.id], step
+    stage.kill(first)
+    stage.go(2 * SECOND)
+    assert node.raft.successors() == [second.id]
