@@ -328,8 +328,7 @@ class Leadership:
         progress, clock = self.progress.get(peer), self._clock
         if progress is None:
             return False
-        round_, sent_us = self.lease.last_answer(peer)
-        is_recent = round_ > 0 and sent_us + clock.promise_us >= clock.now_us
+        is_recent = self.lease.last_answer(peer)[1] + clock.promise_us >= clock.now_us
         return is_recent or progress.heard_ticked_us + clock.promise_us >= clock.ticked_before_us
 
     def has_caught_up(self, peer: NodeId) -> bool:

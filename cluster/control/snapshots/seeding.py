@@ -1,7 +1,8 @@
-"""A new cluster begins with its data: before its first start, every node gets a snapshot of its shard.
+"""A data file for each shard of a cluster, from files with any slots.
 
-No key passes through a log, so this is faster than any writes. All members get the same snapshot, at
-index 1, so it is committed by construction, and they start from it as after any restart.
+A new cluster begins with them (`seed`): all members of a shard get the same snapshot, at index 1, so it is
+committed by construction, and they start from it as after any restart. One that runs is sent them
+(loading.py).
 
 1. A data file that has just the slots of a new shard is taken as it is.
 2. Any other is cut into its records (records.py), which are put together to a file for each shard. Where that
