@@ -41,7 +41,7 @@ from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.access import Access
 from azimuth.cluster.shard.access import decode as decode_access
-from azimuth.cluster.shard.bulk_load import Download, Upload
+from azimuth.cluster.shard.bulk_load import Assembly, Upload
 from azimuth.cluster.shard.functions import ClusterFunctions
 from azimuth.cluster.shard.gossip import (
     AccessRecord,
@@ -328,7 +328,7 @@ class Node(NodeContext):
         self.log.info("loading_file", index=entry.index)
         self.raft.take_back()
         self._stand_still()
-        Download(entry, self.raft, self._shell.files, self._mark_installed).start()
+        Assembly(entry, self.raft, self._shell.files, self._mark_installed).start()
 
     def _stand_still(self) -> None:
         assert self.snapshots is not None

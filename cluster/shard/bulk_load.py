@@ -9,7 +9,7 @@ The file goes through the log, so it is as durable as any write, and a shard has
 2. The primary ends its engine when it proposes the LOAD: what that one did next would be behind the LOAD in
    the log, and not in the data.
 3. A member that is handed a committed LOAD takes no entry behind it. It writes the pieces to a file, which is
-   its snapshot at that entry, and begins anew from there (`Node.install_snapshot`).
+   its snapshot at that entry, and begins anew from there (`Node._load`).
 4. No snapshot ends among pieces (`CommittedStream.whole_index`): those before it could be cut away.
 5. No engine is fed past a LOAD. Only a node that has lost that snapshot would try, and its next life makes it
    again.
@@ -92,7 +92,7 @@ class Upload:
         self._replica.restart_engine()  # rule 2
 
 
-class Download:
+class Assembly:
     """Rule 3: from a member's own log to its snapshots. If the disk refuses, WalFailed ends the node."""
 
     def __init__(
