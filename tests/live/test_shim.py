@@ -201,8 +201,8 @@ def test_a_jump_moves_boot_clock_and_wall_clock_at_once_and_nothing_else(shim: S
         lambda: time.time_ns() / 1e9,
         lambda: time.clock_gettime(time.CLOCK_REALTIME),
     ]
+    monotonic = time.monotonic()  # first, so that it spans all readings
     before = [clock() for clock in clocks]
-    monotonic = time.monotonic()
     shim.control.clock_jump(HOUR_MS)
     after = [clock() for clock in clocks]
     passed = time.monotonic() - monotonic
