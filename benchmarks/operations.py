@@ -7,6 +7,8 @@
 The gap of a step is the longest time between two acknowledgements, from the command's start to its end, for a
 client that writes one key without a pause. All nodes share one disk here, so a stall of that disk is a gap as
 well. To tell the two apart, a thread syncs a file of its own meanwhile. No step is left out for that.
+
+A cluster that runs has a client that reads while it is restored.
 """
 
 import json
@@ -18,11 +20,18 @@ import sys
 import threading
 import time
 from collections import defaultdict
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from itertools import count
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import Any
+
+from redis import RedisCluster
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.up import DEFAULT_AZS, DEFAULT_REPLICAS, down, free_base_port
@@ -34,7 +43,7 @@ from azimuth.cluster.shard.shard_map import ShardMap
 from azimuth.cluster.shard.slots import key_slot
 
 CONNECTIONS, PIPELINE, VALUE_BYTES = 17, 16, 100  # to each of three shards: the load of P4
-SYNC_EVERY_S, LONG_MS = 0.01, 50
+SYNC_EVERY_S, READ_EVERY_S, LONG_MS = 0.01, 0.01, 50
 WRITES = "pipelined writes"
 KINDS = {  # a write's words before and behind its key, and its reply; b"" is a value
     "strings": (b"SET", [b""], b"+OK\r\n"),
@@ -131,6 +140,30 @@ def fill_s(ours: OurCluster, keys: int, kind: str) -> float:
     return time.monotonic() - begin
 
 
+@contextmanager
+def read_from(ours: OurCluster) -> Iterator[None]:
+    """By a stock client that never tries again: an error ends the benchmark."""
+    node, ended = ours.launcher.topology.nodes[0], threading.Event()
+
+    def longest_wait_s() -> float:
+        longest_s = 0.0
+        for key in map(key_name, count()):
+            if ended.wait(READ_EVERY_S):
+                break
+            begin = time.monotonic()
+            client.exists(key)
+            longest_s = max(longest_s, time.monotonic() - begin)
+        return longest_s
+
+    with RedisCluster(node.host, node.port, retry=Retry(NoBackoff(), 0), socket_timeout=None) as client:
+        reading = ThreadPoolExecutor(1).submit(longest_wait_s)
+        try:
+            yield
+        finally:
+            ended.set()
+        print(f"a client of {len(ours.launcher.topology.shards)} shards waited {reading.result():.1f} s")
+
+
 def restore_round(keys: int, kind: str) -> dict[str, float]:
     """Seconds, by what was done."""
     with TemporaryDirectory() as store:
@@ -143,7 +176,7 @@ def restore_round(keys: int, kind: str) -> dict[str, float]:
             done = azimuth(new, *words, "--shards", str(shards), "--port", str(port))
             down(Launcher(new), wipe=True)
             took[f"restore into {shards} new shards"] = done["seconds"]
-            with our_cluster(shards) as ours:
+            with our_cluster(shards) as ours, read_from(ours):
                 done = azimuth(ours.launcher.directory, *words)
             took[f"restore into {shards} running shards"] = done["seconds"]
     return took

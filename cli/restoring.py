@@ -62,13 +62,15 @@ def new_cluster_options(command: Command) -> Command:
 dry_run_option = click.option("--dry-run", is_flag=True, help="Only say what would be written, and where.")
 
 
-def login_options(command: Command) -> Command:
-    """For a cluster that is there already."""
+def running_cluster_options(command: Command) -> Command:
     user = click.option("--user", help="If the cluster has users: a user with all rights.")
     password = click.option(
         "--password-file", type=GivenFile("r"), help="This user's password; - reads the standard input."
     )
-    return user(password(command))
+    no_pause = click.option(
+        "--no-pause", is_flag=True, help="Write key by key: slower, but a running cluster serves throughout."
+    )
+    return user(password(no_pause(command)))
 
 
 @click.command()
@@ -85,7 +87,7 @@ def login_options(command: Command) -> Command:
     envvar="AZIMUTH_STORE",
     help="Where the snapshot is.  [default: snapshots in AZIMUTH_DIR or .azimuth]",
 )
-@login_options
+@running_cluster_options
 @new_cluster_options
 @dry_run_option
 @json_option
@@ -95,6 +97,7 @@ def restore(
     store: str | None,
     user: str | None,
     password_file: Any,
+    no_pause: bool,
     dry_run: bool,
     as_json: bool,
     **options: Any,
@@ -104,8 +107,8 @@ def restore(
     The new shards are compared with the snapshot before they start. If anything fails, the new cluster is
     deleted. Without --shards it has as many shards as the old one.
 
-    If there is an empty cluster in --dir, that one is filled: fastest while no client is connected to it. It
-    may run on several hosts. Users are not in a snapshot.
+    If there is an empty cluster in --dir, that one is filled; its clients wait while its shards load their
+    data. It may run on several hosts. Users are not in a snapshot.
 
     \b
     Examples:
@@ -129,7 +132,7 @@ def restore(
         return
     login = read_login(user, password_file)
     with bar() as report:
-        done = restore_set(source, name, launcher, wanted, report, login)
+        done = restore_set(source, name, launcher, wanted, report, login, may_pause=not no_pause)
     say_restored(f"restored {name}", launcher, done, as_json)
 
 
@@ -155,7 +158,7 @@ def read_login(user: str | None, password_file: Any) -> "Login | None":
 @click.command("import")
 @click.argument("rdb", metavar="FILE.rdb")
 @dir_option
-@login_options
+@running_cluster_options
 @new_cluster_options
 @dry_run_option
 @json_option
@@ -164,6 +167,7 @@ def import_command(
     directory: Path,
     user: str | None,
     password_file: Any,
+    no_pause: bool,
     dry_run: bool,
     as_json: bool,
     **options: Any,
@@ -189,7 +193,7 @@ def import_command(
             check_file(path)
             say_would_write(path.name, path.stat().st_size, launcher, wanted, as_json)
             return
-        done = import_file(path, launcher, wanted, report, login)
+        done = import_file(path, launcher, wanted, report, login, may_pause=not no_pause)
     say_restored(f"imported {path.name}", launcher, done, as_json)
 
 

@@ -494,10 +494,9 @@ class Connection(Client):
 
     def _wait(self, command: Command) -> None:
         """Hold the command until the shard has a primary; give up, definitely, when that takes too long."""
-        now_us = self._host.now_us()
-        if self._wait_until_us is None or self._host.is_paused:
-            self._wait_until_us = self._host.wait_deadline_us()
-        elif now_us >= self._wait_until_us:
+        so_far_us = self._wait_until_us
+        self._wait_until_us = self._host.wait_deadline_us(so_far_us)
+        if so_far_us == self._wait_until_us <= self._host.now_us():
             self._give_up(command)
             # Programs that know no cluster know this word: the command was not executed, come again.
             error = ClusterDown if self._host.cluster_enabled else Loading

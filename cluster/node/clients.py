@@ -30,6 +30,7 @@ from azimuth.cluster.front.turns import COMMAND_WORK, Turns
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.node.facts import Facts
+from azimuth.cluster.node.held import HeldClients
 from azimuth.cluster.node.lanes import Lanes
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.passing import Passing
@@ -93,8 +94,8 @@ class Clients:
         self.info = Facts(context, self.sessions, self._pause, self.commands_seen, plain=connect is not None)
         self.totals, self.errors, self.answered = self.info.totals, self.info.errors, self.info.answered
         self.facts, self.reset_statistics = self.info.now, self.info.reset
-        self._waiting: list[Client] = []
-        self._waits_under: object = None  # their `_conditions`; None: not all under the same
+        self._waiting = HeldClients(self._conditions)
+        self.retry_waiting = self._waiting.retry
         self._unsubscribed: dict[int, Client] = {}  # the engine has forgotten their subscriptions
         scripts = Scripts(self.info.place, lambda: self.table, self.info.slots, plain=connect is not None)
         self.library_editor = scripts.library_editor
@@ -323,7 +324,7 @@ class Clients:
         if not write and (slot is None or readonly):
             if replica.serving is Serving.REPLICA:
                 return Route.REPLICA if knows_users else Route.WAIT
-            if readonly and replica.loads:
+            if readonly and replica.loads and not context.awaits_file:
                 raise Loading("this replica is being rebuilt from the log")
         leader = context.raft.leader
         if leader is None or leader == self.node_id:
@@ -396,21 +397,14 @@ class Clients:
 
     # -- waiting ---------------------------------------------------------------------------------------
 
-    def wait_deadline_us(self) -> int:
+    def wait_deadline_us(self, so_far_us: int | None) -> int:
+        if so_far_us is not None and not self.is_paused and not self._context.awaits_file:
+            return so_far_us
         return max(self.now_us(), self._pause.until_us) + self._context.settings.unavailable_wait_us
 
     def add_waiting(self, session: Client) -> None:
-        conditions = self._conditions()
-        if self._waiting and conditions != self._waits_under:
-            conditions = None
-        self._waits_under = conditions
-        self._waiting.append(session)
+        self._waiting.add(session)
         self._context.end_rest()
-
-    def retry_waiting(self) -> None:
-        waiting, self._waiting = self._waiting, []
-        for session in waiting:
-            session.retry()  # one that must wait on adds itself again
 
     def retry_soon(self) -> None:
         self._context.host.call_soon(self.retry_waiting)
@@ -419,19 +413,6 @@ class Clients:
         """A client may have waited for a shard or a leader that we did not know."""
         if self._waiting:
             self.retry_soon()
-
-    def _retry_due(self, now_us: int) -> None:
-        """Thousands may wait, and to find out for each that nothing has changed is no work for a node without
-        a primary."""
-        if self._waits_under != self._conditions():
-            self.retry_waiting()
-            return
-        waiting, self._waiting = self._waiting, []
-        for session in waiting:
-            if session.wait_is_over(now_us):
-                session.retry()
-            else:
-                self._waiting.append(session)
 
     @property
     def awaits_tick(self) -> bool:
@@ -443,7 +424,7 @@ class Clients:
         if self._unsubscribed:
             self._renew_subscriptions()
         if self._waiting:
-            self._retry_due(now_us)
+            self._waiting.retry_due(now_us)
         if self._replicas.are_awaited:
             self._replicas.look()
         if self.passing is not None:

@@ -44,6 +44,7 @@ class NodeContext(ABC):
         self.shard_map = ShardMap(topology)
         self.roster = Roster(topology, node_id, log)
         self.installing = False  # a snapshot, in place of log and data: nothing is handled meanwhile
+        self.file_due_us = 0  # see `awaits_file`
         self._generation = 0  # how often one was: tells timers of what was before
         self.lender: Lender | None = None
         self.end_rest: Callable[[], None] = lambda: None  # ticks are needed again (cluster/ticks.py)
@@ -62,6 +63,11 @@ class NodeContext(ABC):
     @property
     def is_primary(self) -> bool:
         return self.replica.serving is Serving.PRIMARY
+
+    @property
+    def awaits_file(self) -> bool:
+        """The shard loads one, and commands wait for that (bulk_load.py, rule 6)."""
+        return self.host.now_us() < self.file_due_us
 
     def served_term(self) -> Term | None:
         """The term in which we are our shard's primary; None if we aren't, or hand over."""

@@ -41,7 +41,7 @@ from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.access import Access
 from azimuth.cluster.shard.access import decode as decode_access
-from azimuth.cluster.shard.bulk_load import Assembly, Upload
+from azimuth.cluster.shard.bulk_load import Assembly, Upload, decode_load, patience_us
 from azimuth.cluster.shard.functions import ClusterFunctions
 from azimuth.cluster.shard.gossip import (
     AccessRecord,
@@ -327,6 +327,9 @@ class Node(NodeContext):
         """As `install_snapshot`, with one that is in the log."""
         self.log.info("loading_file", index=entry.index)
         self.raft.take_back()
+        for to, message in self.raft.last_words():
+            self.host.send(to, message)
+        self.file_due_us = self.host.now_us() + patience_us(decode_load(entry.payload)[1].size)
         self._stand_still()
         Assembly(entry, self.raft, self._shell.files, self._mark_installed).start()
 
@@ -647,6 +650,10 @@ class Node(NodeContext):
         """Except for the start of service every change takes the lanes away."""
         if serving is Serving.BOOTING:
             self.users.forget_engine()
+        elif self.replica.draining_to == self.node_id:  # until the LOAD is committed
+            self.file_due_us = self.host.now_us() + patience_us(0)
+        elif serving in (Serving.PRIMARY, Serving.REPLICA):  # one serves or is about to, here or elsewhere
+            self.file_due_us = min(self.file_due_us, self.host.now_us() + self.settings.unavailable_wait_us)
         if serving is not Serving.PRIMARY:
             self.clients.lose_lanes()
         elif self.replica.draining_to is not None:

@@ -81,6 +81,8 @@ class Passing:
         return bool(self._left) or self._leader != self._context.raft.leader
 
     def on_tick(self, now_us: int) -> None:
+        if self._context.awaits_file:
+            return  # no node serves: the one that has a client's command keeps it
         leader = self._context.raft.leader
         if leader != self._leader:
             self._leader, self._changed_us = leader, now_us

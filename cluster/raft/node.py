@@ -386,6 +386,16 @@ class RaftNode(RaftState):
             commit_index=self.log.commit_index,
         )
 
+    def last_words(self) -> list[tuple[NodeId, Message]]:
+        """Of a leader that is not driven any more: or its followers would hear of its last commit only from
+        the next one."""
+        if self._leadership is None:
+            return []
+        for progress in self._leadership.progress.values():
+            progress.heartbeat_due = True
+        self._leadership.send_appends()
+        return self.messages
+
     def take_back(self) -> None:
         """The log is needed here."""
         if self.recall is not None:

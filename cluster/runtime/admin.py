@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     Context = grpc.aio.ServicerContext[Any, Any]
 
 CHUNK_BYTES: Final = 1 << 20  # of a data file; gRPC's own limit for a message is 4 MB
-PIECES_AHEAD: Final = 4  # of the commit, so that a large file does not wait in memory
 PROGRESS_S: Final = 0.2
 CONFIRMED_S: Final = 0.5
 INFO_S: Final = 1.0
@@ -228,9 +227,12 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         except (AzimuthError, ValueError) as error:
             return admin_pb2.LoadReply(reason=str(error))
         node.touch()
-        while step == "piece" and self._upload.uncommitted > PIECES_AHEAD:
+        upload = self._upload
+        while node.replica.draining_to == node.node_id if step == "finish" else upload.is_ahead:
             await asyncio.sleep(CHANGE_POLL_S)
             node.refresh()
+        if step == "finish" and not upload.is_proposed:
+            return admin_pb2.LoadReply(reason="a client's command wrote, or did not end")
         return admin_pb2.LoadReply(accepted=True)
 
     async def Events(self, request: admin_pb2.EventsRequest, context: Context) -> admin_pb2.EventsReply:

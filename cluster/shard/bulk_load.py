@@ -7,12 +7,13 @@ The file goes through the log, so it is as durable as any write, and a shard has
 1. It replaces only what the caller has seen: the primary takes it while the stream stands at the offset that
    the caller names, and as long as no other entry comes between. Pieces without a LOAD mean nothing.
 2. The primary ends its engine when it proposes the LOAD: what that one did next would be behind the LOAD in
-   the log, and not in the data.
+   the log, and not in the data. It drains first, as for a planned failover, so no reply is in doubt.
 3. A member that is handed a committed LOAD takes no entry behind it. It writes the pieces to a file, which is
    its snapshot at that entry, and begins anew from there (`Node._load`).
 4. No snapshot ends among pieces (`CommittedStream.whole_index`): those before it could be cut away.
 5. No engine is fed past a LOAD. Only a node that has lost that snapshot would try, and its next life makes it
    again.
+6. Commands wait for the engines, however short their usual wait is; but not for ever (`patience_us`).
 """
 
 import hashlib
@@ -29,9 +30,17 @@ from azimuth.cluster.shard import snapshot_store as store
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot import Snapshot, decode
-from azimuth.cluster.types import Index, Offset
+from azimuth.cluster.types import Index, NodeId, Offset
 
 _INDEX_BYTES = 8
+_PIECES_AHEAD = 4  # of the commit, so that a large file does not wait in memory
+_ANEW_US = 30_000_000  # for a new engine and an election …
+_LOADED_BYTES_US = 2  # … and so slowly a file may be written and loaded
+
+
+def patience_us(size: int) -> int:
+    """After which a shard that has taken a file of that size should serve again."""
+    return _ANEW_US + size // _LOADED_BYTES_US
 
 
 def decode_load(payload: bytes) -> tuple[Index, Snapshot]:
@@ -46,6 +55,7 @@ class Upload:
     def __init__(self, raft: RaftNode, replica: ShardReplica, manifest: Snapshot, seen: Offset) -> None:
         """`manifest` gets its place in log and stream here."""
         raft.take_back()
+        self.is_proposed = False  # the LOAD
         self._raft = raft
         self._replica = replica
         self._term = raft.term
@@ -57,21 +67,22 @@ class Upload:
         if replica.stream.offset != seen:
             raise ValueError("a client has written to the shard")
 
-    def _check(self) -> None:
+    def _check(self, draining_to: NodeId | None = None) -> None:
         """Rule 1."""
         raft, replica = self._raft, self._replica
         raft.take_back()
-        serves = replica.serving is Serving.PRIMARY and replica.draining_to is None
+        serves = replica.serving is Serving.PRIMARY and replica.draining_to == draining_to
         if not (serves and raft.is_leader and raft.term == self._term and raft.transferring_to is None):
             raise ValueError("this node is not the shard's primary, or is handing over")
         if raft.last_index != self._last:
             raise ValueError("something else has been written to the shard's log")
 
     @property
-    def uncommitted(self) -> int:
-        """Pieces. None, once they are no longer ours to commit."""
+    def is_ahead(self) -> bool:
+        """Of the commit, so far that the next step should wait. Clients would, for the last pieces."""
         leads = self._raft.is_leader and self._raft.term == self._term
-        return self._last - self._raft.commit_index if leads else 0
+        allowed = _PIECES_AHEAD if self._size < self._manifest.size else 0
+        return leads and self._last - self._raft.commit_index > allowed
 
     def add(self, piece: bytes) -> None:
         self._check()
@@ -82,14 +93,24 @@ class Upload:
         self._sha256.update(piece)
 
     def finish(self) -> None:
-        """It holds if it is committed: then it is the next primary's snapshot."""
+        """When the drain is over, see `is_proposed`. It holds if it is committed: then it is the next
+        primary's snapshot."""
         self._check()
         wanted = self._manifest
         if (self._size, self._sha256.hexdigest(), self._crc) != (wanted.size, wanted.sha256, wanted.crc32c):
             raise ValueError("the file is not that of its manifest")
-        manifest = replace(wanted, index=self._last + 1, term=self._term)
+        self._replica.drain(self._raft.node_id, self._propose_load)
+
+    def _propose_load(self) -> bool:
+        try:
+            self._check(self._raft.node_id)
+        except ValueError:
+            return False
+        manifest = replace(self._manifest, index=self._last + 1, term=self._term)
         self._raft.propose(EntryKind.LOAD, self._first.to_bytes(_INDEX_BYTES, "little") + manifest.encode())
         self._replica.restart_engine()  # rule 2
+        self.is_proposed = True
+        return False
 
 
 class Assembly:

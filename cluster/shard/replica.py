@@ -32,6 +32,7 @@ be seen together.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import assert_never
 
 from azimuth.cluster.engine.protocol import Engine
@@ -96,7 +97,8 @@ class ShardReplica:
         self.outdated = ""  # rule 5, and why: there is no engine any more
         self.command_table: object = None
         self.applied_offset = Offset(0)  # what the engine is known to hold
-        self.draining_to: NodeId | None = None
+        self.draining_to: NodeId | None = None  # the node that is to serve next; it may be this one
+        self._when_drained: Callable[[], bool] = lambda: False
         self._series = UNKNOWN  # of the engine
         self._has_databases = has_databases
         self._host = host
@@ -317,8 +319,13 @@ class ShardReplica:
         if self.draining_to is not None:
             raise ValueError("a failover is under way already")
         self._log.info("failover_started", to=to)
+        self.drain(to, partial(self._hand_over, to))
+
+    def drain(self, to: NodeId, then: Callable[[], bool]) -> None:
+        """Of a primary that does not drain yet. `then` is called once no command is under way, if that is
+        soon. It says whether a transfer has begun."""
         self.raft.take_back()
-        self.draining_to = to
+        self.draining_to, self._when_drained = to, then
         self._drain_deadline_us = self._clock.now_us() + DRAIN_LIMIT_US
         self._host.on_serving_changed(self.serving)
         self._follow_drain()
@@ -335,7 +342,7 @@ class ShardReplica:
             return
         if self.raft.commit_index != self.raft.last_index or self._transferring:
             return
-        self._transferring = self._hand_over(self.draining_to)
+        self._transferring = self._when_drained()
         if not self._transferring:
             self._end_drain()
 

@@ -23,6 +23,7 @@ from azimuth.cluster.types import Index, Offset, Term
 FORMAT_VERSION = 1
 MANIFEST_BYTES_MAX = 1 << 20
 CHECKSUM = "manifest_sha256"
+NO_DIGEST = "f" * 40  # of a file that a restore has put together; such a snapshot stays within its shard
 DATA_SUFFIX, MANIFEST_SUFFIX = ".rdb", ".json"
 _HEX40, _HEX64 = re.compile(r"[0-9a-f]{40}"), re.compile(r"[0-9a-f]{64}")
 _HEX = re.compile(r"([0-9a-f]{2})*")

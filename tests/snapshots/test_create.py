@@ -23,7 +23,7 @@ from azimuth.cluster.control.snapshots.sets import delete_set, list_sets, load_s
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig, SnapshotSettings, save
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.shard.snapshot import Snapshot
+from azimuth.cluster.shard.snapshot import NO_DIGEST, Snapshot
 from azimuth.cluster.types import Az, NodeId
 
 NOW = datetime(2026, 11, 29, 12, 0, tzinfo=UTC)
@@ -163,6 +163,16 @@ def test_a_snapshot_of_before_what_is_committed_is_not_taken(
         create_set(store, "two", launcher, nodes, no_report, NOW)
     assert [each.name for each in list_sets(store).sets] == ["one"]
     assert list_sets(store).unfinished == []
+
+
+def test_a_restored_file_without_a_digest_is_not_taken(
+    launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository
+) -> None:
+    undigested = changed(digest=NO_DIGEST)
+    nodes.change = lambda node, replies: undigested(node, replies) if node == "0002-002" else replies
+    made = create_set(store, "one", launcher, nodes, no_report, NOW)
+    assert nodes.asked[1:] == ["0002-002", "0002-003"]
+    assert made.pieces[1].snapshot.digest != NO_DIGEST
 
 
 def test_a_shard_that_is_silent_is_one_line(

@@ -1,20 +1,29 @@
 """A cluster that runs gets data files instead of writes. Real nodes; small files count as large."""
 
+import random
 import re
 import tarfile
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots import loading, restore
 from azimuth.cluster.control.snapshots.repository import DirectoryRepository
 from azimuth.cluster.control.snapshots.restore import import_file, restore_set
 from azimuth.cluster.control.snapshots.sets import Report, no_report
 from azimuth.cluster.control.snapshots.target import RestoreFailed
 from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.runtime.valkey_binary import find_engine
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import RunningCluster, make_cluster, wait_until
 from tests.snapshots.conftest import Valkey, connect
@@ -41,7 +50,7 @@ def loads(launcher: Launcher) -> dict[str, int]:
 
 
 def fill(cluster: RunningCluster, foreign: Valkey, report: Report = no_report) -> restore.Restored:
-    wait_until(lambda: bool(loading.plan(cluster.launcher, 1)), "all shards serve, and no client is left")
+    wait_until(lambda: bool(loading.plan(cluster.launcher, 1)), "all shards serve")
     return import_file(foreign.directory / "dump.rdb", cluster.launcher, None, report)
 
 
@@ -81,15 +90,65 @@ def test_the_shards_take_files_and_keep_them_when_all_nodes_are_killed(
     azimuth("verify", "after", "--dir", cluster.launcher.directory)
 
 
+def slow_engine(directory: Path) -> tuple[Path, Path]:
+    """A program, and the file that makes it start later than commands usually wait."""
+    engine, flag = directory / "valkey-server", directory / "slow"
+    engine.write_text(
+        f'#!/bin/sh\n[ -e "{flag}" ] && sleep {1.5 * slowness()}\nexec "{find_engine(None)}" "$@"\n'
+    )
+    engine.chmod(0o755)
+    return engine, flag
+
+
 @pytest.mark.nightly
-def test_a_client_that_is_connected_stays_so(foreign: Valkey, make_cluster: MakeCluster) -> None:
-    cluster = make_cluster()
-    listener = cluster.node_client(cluster.primary()).pubsub()
-    listener.subscribe("news")
-    assert listener.get_message(timeout=30)["type"] == "subscribe"
-    import_file(foreign.directory / "dump.rdb", cluster.launcher, None, no_report)
-    assert loads(cluster.launcher) == {"0001": 0}
-    check_holds(cluster.launcher, foreign.client)
+@pytest.mark.parametrize("plain", [False, True], ids=["cluster", "plain"])
+def test_clients_wait_while_the_shards_load_and_get_no_error(
+    plain: bool, foreign: Valkey, make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    """None of them tries again. The worker takes its job from the restored data at once."""
+    foreign.client.rpush("jobs", "restored")
+    foreign.client.save()
+    engine, flag = slow_engine(tmp_path)
+    cluster = make_cluster(engine=str(engine), **({"plain": True} if plain else {"shards": 2}))
+    addresses = [cluster.address(node.id) for node in cluster.launcher.topology.nodes]
+    kind = redis.Redis if plain else redis.RedisCluster
+    clients = [kind(*address, retry=Retry(NoBackoff(), 0), socket_timeout=None) for address in addresses[:3]]
+    listeners = [connect(*address).pubsub() for address in addresses]
+    for listener in listeners:
+        listener.subscribe("news")
+        assert listener.get_message(timeout=30)["type"] == "subscribe"
+
+    def read(client: Any) -> bytes:
+        while (value := client.get("key:1")) is None:
+            time.sleep(0.005)
+        return bytes(value)
+
+    with ThreadPoolExecutor(4) as threads:
+        job = threads.submit(clients[1].blpop, ["jobs"])
+        reads = [threads.submit(read, client) for client in clients]
+        try:
+            assert fill(cluster, foreign, once_at("sending the data", flag.touch)).keys == KEYS + 1
+            assert set(loads(cluster.launcher).values()) == {1}
+            assert job.result(60) == (b"jobs", b"restored")
+            assert {one.result(60) for one in reads} == {foreign.client.get("key:1")}
+            for listener in listeners:
+                heard = partial(listener.get_message, timeout=0.2)
+                wait_until(lambda: clients[0].publish("news", "back") >= 0 and heard(), "a message")  # noqa: B023
+        finally:
+            cluster.close()  # and with it the threads
+
+
+@pytest.mark.nightly
+def test_without_a_pause_all_is_written(foreign: Valkey, make_cluster: MakeCluster) -> None:
+    cluster, rng = make_cluster(), random.Random(1)
+    foreign.client.mset({f"large:{number}": rng.randbytes(1 << 20) for number in range(17)})
+    foreign.client.save()
+    for words, count in ((["--no-pause"], 0), ([], 1)):
+        cluster.client().flushall()
+        azimuth("import", foreign.directory / "dump.rdb", "--dir", cluster.launcher.directory, *words)
+        assert loads(cluster.launcher) == {"0001": count}
+        assert cluster.client().dbsize() == KEYS + 17
+        cluster.client().function_flush()
 
 
 @pytest.mark.nightly
@@ -216,7 +275,7 @@ def test_a_cluster_of_format_1_opens_and_its_log_takes_a_file(tmp_path: Path) ->
             assert client.mget_nonatomic("before", "after") == ["snapshot"] * 2
             assert client.expiretime("hash") == 35184372088
             client.flushall()
-        wait_until(lambda: bool(loading.plan(cluster.launcher, 1)), "no client is left")
+        wait_until(lambda: bool(loading.plan(cluster.launcher, 1)), "the shard serves")
         restore_set(DirectoryRepository(directory / "snapshots"), "old", cluster.launcher, None, no_report)
         assert loads(cluster.launcher) == {"0001": 1}
         for az in cluster.launcher.topology.azs:

@@ -1,7 +1,9 @@
 """Files of a real engine, cut into their records."""
 
 import random
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -9,13 +11,19 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.snapshots import records
+from azimuth.cluster.control.snapshots import records, seeding
+from azimuth.cluster.control.snapshots.data_files import writer
 from azimuth.cluster.control.snapshots.records import Reader, Unknown
 from azimuth.cluster.control.snapshots.repository import DirectoryRepository
+from azimuth.cluster.control.snapshots.restore import file_source
 from azimuth.cluster.control.snapshots.seeding import Source
-from azimuth.cluster.control.snapshots.sets import fetched
-from tests.snapshots.conftest import Valkey, connect, fill_with_everything, make_set
+from azimuth.cluster.control.snapshots.sets import Piece, fetched
+from azimuth.cluster.control.snapshots.target import RestoreFailed
+from azimuth.cluster.runtime.valkey_binary import check_engine, find_engine
+from azimuth.cluster.shard.snapshot import NO_DIGEST
+from tests.snapshots.conftest import Valkey, connect, fill_with_everything, make_set, write_piece
 from tests.snapshots.test_seeding import options, seed
+from tests.waiting import wait_until
 
 AT_MS = 1 << 45
 
@@ -63,10 +71,10 @@ def test_every_key_is_found_with_its_value_wherever_the_file_is_cut(
     assert found.keys() == {(0, key) for key in keys} | {(3, b"text")}
     for key in keys:
         assert found[0, key].endswith(server.client.dump(key)[1:-10]), key
-    assert len(reader.functions) == 1
+    assert len(reader.functions) == 1 and reader.counts == {0: len(keys), 3: 1}
     for size in (1, 7, 1000):
         again, same = read(data, size)
-        assert same == found and again.functions == reader.functions
+        assert same == found and (again.functions, again.counts) == (reader.functions, reader.counts)
 
 
 @pytest.mark.parametrize(
@@ -84,6 +92,14 @@ def test_what_it_does_not_know_is_left_to_an_engine(data: bytes) -> None:
         read(data, 3)
 
 
+def sources_of(store: DirectoryRepository, pieces: Sequence[Piece], engine: str = "") -> list[Source]:
+    version = engine or check_engine(find_engine(None))
+    return [
+        Source("it", 0, partial(fetched, store, "it", piece), replace(piece.snapshot, engine_version=version))
+        for piece in pieces
+    ]
+
+
 @pytest.mark.parametrize("knows_streams", [True, False])
 def test_shards_are_made_of_records_or_of_dumps_if_the_reader_gives_up_halfway(
     knows_streams: bool,
@@ -92,7 +108,7 @@ def test_shards_are_made_of_records_or_of_dumps_if_the_reader_gives_up_halfway(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Seeding fails unless the digests are equal."""
+    """Seeding fails unless the digests are equal: it takes them, as another engine has made the snapshot."""
     server, counts = valkey(), list[int]()
 
     def make_data(client: Any) -> None:
@@ -105,7 +121,54 @@ def test_shards_are_made_of_records_or_of_dumps_if_the_reader_gives_up_halfway(
         monkeypatch.delattr("azimuth.cluster.control.snapshots.scratch.Scratch.everything")
     else:
         monkeypatch.delitem(records._VALUES, 21)
-    sources = [Source("it", 0, partial(fetched, store, "it", piece), piece.snapshot) for piece in pieces]
-    files = seed(Launcher(tmp_path / "new"), options(3), *sources)
+    files = seed(Launcher(tmp_path / "new"), options(3), *sources_of(store, pieces, "Valkey 9.0.0"))
+    assert NO_DIGEST not in {file.manifest.digest for file in files}
     assert [sum(file.counts[0][0] for file in files)] == counts
     assert not list((tmp_path / "new").rglob("*.tmp"))
+
+
+def test_records_that_this_engine_has_rehearsed_need_no_digest(
+    valkey: Callable[..., Valkey], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """What has expired is counted on both sides."""
+    server, path = valkey(), tmp_path / "it.rdb"
+    client = server.client
+    client.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 0)
+    client.mset({"a": 1, "b": 2})
+    client.pipeline().set("over", 1, px=20).hset("fields", "a", 1).hpexpire("fields", 20, "a").execute()
+    over = time.time() + 0.02
+    wait_until(lambda: time.time() > over, "their time is over")
+    manifest = write_piece(server, path, "0001", ("0-16383",))
+    manifest = replace(manifest, engine_version=check_engine(find_engine(None)))
+    monkeypatch.delattr("azimuth.cluster.control.snapshots.scratch.Scratch.digest")
+    files = seed(Launcher(tmp_path / "new"), options(3), file_source(path)._replace(manifest=manifest))
+    assert sum(keys for file in files for keys, _ in file.counts.values()) == 4
+
+
+@pytest.fixture
+def seed_letters(store: DirectoryRepository, valkey: Callable[..., Valkey], tmp_path: Path) -> Any:
+    data = dict.fromkeys("abcd", "value")
+    pieces = make_set(store, "it", valkey(), tmp_path, fill=lambda client: client.mset(data)).pieces
+    return partial(seed, Launcher(tmp_path / "new"), options(3), *sources_of(store, pieces))
+
+
+def test_a_lost_record_is_missed_without_a_digest(seed_letters: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    keys = records._keys
+
+    def all_but_one(data: bytes, begin: int, found: records.Records) -> int:
+        end = keys(data, begin, found)
+        del found.keys[-1:], found.records[-1:]
+        return end
+
+    monkeypatch.setattr(records, "_keys", all_but_one)
+    with pytest.raises(RestoreFailed, match="another number of keys than their source"):
+        seed_letters()
+
+
+def test_a_changed_value_is_seen_without_a_digest(seed_letters: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def spoiling(*where: Any) -> Callable[[bytes], None]:
+        return lambda data: writer(*where)(data.replace(b"value", b"Value"))
+
+    monkeypatch.setattr(seeding, "writer", spoiling)
+    with pytest.raises(RestoreFailed, match="does not hold what was written to it"):
+        seed_letters()

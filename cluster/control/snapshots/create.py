@@ -57,7 +57,7 @@ from azimuth.cluster.raft.sealing import FileKeys
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.slot_record import SlotRecord, decode_record
-from azimuth.cluster.shard.snapshot import Snapshot, decode
+from azimuth.cluster.shard.snapshot import NO_DIGEST, Snapshot, decode
 from azimuth.cluster.types import NodeId
 
 STATUS_TIMEOUT_S: Final = 3.0
@@ -149,7 +149,8 @@ def _received(
         for node in order:
             try:
                 snapshot = _receive(config, shard, node, keys, admin, path, report)
-                if snapshot.offset < committed:
+                # A restored file is the newest snapshot of a node that has not heard of a primary since.
+                if snapshot.offset < committed or snapshot.digest == NO_DIGEST:
                     raise Unreachable(
                         f"node {node} has not yet applied all that shard {shard.id} has committed"
                     )

@@ -1,12 +1,12 @@
 """An empty cluster that runs gets a data file for each shard (cluster/shard/bulk_load.py).
 
-That is faster than writes, but its nodes begin anew, as after a restart. So it is for much data, and for a
-cluster that no client is connected to.
+That is faster than writes, but its nodes begin anew, and its clients wait meanwhile. So it is for much data.
 
 1. The files are made and verified as those of a new cluster (seeding.py).
 2. All shards get all pieces before the first is told to use them. Until then nothing has to be undone.
 3. Whatever was answered, a shard has its file if that is a member's snapshot by the time a primary serves.
 4. A shard that has not, because it failed over or was written to, gets the keys of its file as writes.
+5. A shard that has its file is restored. What clients do there next is theirs: its keys are not counted.
 """
 
 import os
@@ -34,6 +34,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.sealing import KEY_BYTES, FileKeys
 from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
 from azimuth.cluster.runtime.valkey_binary import check_engine, find_engine
+from azimuth.cluster.shard.bulk_load import patience_us
 from azimuth.cluster.shard.engine_series import can_apply, series_of
 from azimuth.cluster.types import NodeId, ShardId
 
@@ -41,13 +42,11 @@ LOAD_BYTES_MIN: Final = 16 << 20  # less is written before the nodes would have 
 MEMORY_FACTOR: Final = 10  # times its file, an engine may take
 DISK_FACTOR: Final = 3  # a node's log, its snapshot, and the removal of the keys
 POLL_S: Final = 0.2  # answering costs nodes that load
-SERVE_S: Final = 60.0  # until a shard serves again …
-SERVE_BYTES_S: Final = 2 << 20  # … and so slowly it may load
 
 
 def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
-    """Each shard's primary, if files of that size together can be loaded; else nothing. Ask before you
-    connect to the cluster, and see that it is empty afterwards."""
+    """Each shard's primary, if files of that size together can be loaded; else nothing. See that the
+    cluster is empty afterwards."""
     if size < LOAD_BYTES_MIN or not can_seed(launcher) or not _has_room(launcher, size):
         return {}
     ours, nodes = series_of(check_engine(find_engine(launcher.config.engine_path))), launcher.node_ids()
@@ -58,9 +57,7 @@ def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
     able = {
         node
         for node, status in answers.items()
-        if status.counters["load_bytes_max"] >= size
-        and not status.counters["sessions"]
-        and can_apply(series_of(status.engine_version), ours)
+        if status.counters["load_bytes_max"] >= size and can_apply(series_of(status.engine_version), ours)
     }
     return primaries if members <= able and len(primaries) == len(launcher.topology.shards) else {}
 
@@ -140,7 +137,7 @@ class Loading:
     def _await(self, admin: AdminClient, report: Report) -> None:
         """Rule 3. It waits for replicas as well, but they may fail to come. RestoreFailed."""
         nodes, size = self._launcher.node_ids(), sum(made.manifest.size for made in self._files.values())
-        deadline = time.monotonic() + (SERVE_S + size / SERVE_BYTES_S) * slowness()
+        deadline = time.monotonic() + 2 * patience_us(size) / 1e6 * slowness()
         while self._awaited:
             answers = list(admin.statuses(nodes, STATUS_TIMEOUT_S).values())
             self.taken |= {
@@ -151,7 +148,7 @@ class Loading:
             for shard in list(self._awaited):
                 members = [one for one in answers if one.shard == shard]
                 is_done = shard not in self.taken or is_late or all(map(self._is_ready, members))
-                if is_done and any(one.confirmed for one in members):
+                if is_done and any(one.confirmed and not one.counters["handing_over"] for one in members):
                     self._awaited.remove(shard)
             if is_late and self._awaited:
                 silent, self._awaited = self._awaited[0], []

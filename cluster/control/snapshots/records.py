@@ -2,9 +2,10 @@
 
 That is several times faster than having an engine load the file and dump every key. It knows what Valkey 7.2
 to 9.1 write, and is for files whose checksum is proven. What is put together from the records is compared
-with the file by its digest (seeding.py).
+with the file (seeding.py).
 """
 
+from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from itertools import chain
@@ -32,11 +33,12 @@ class Records(NamedTuple):
 
 
 class Reader:
-    """`head` and `functions`, which are records too, are complete once all has been read."""
+    """Its attributes are complete once all has been read."""
 
     def __init__(self) -> None:
         self.head = b""
-        self.functions: list[bytes] = []
+        self.functions: list[bytes] = []  # records, too
+        self.counts: Counter[int] = Counter()  # of keys by database, as the engine that wrote it says
         self._database = 0
         self._is_over = False
 
@@ -80,7 +82,9 @@ class Reader:
         if kind == _SELECT:
             self._database, end = _length(data, at + 1)
         elif kind == _RESIZE:
-            end = _lengths(data, at + 1, 2)
+            count, end = _length(data, at + 1)
+            end = _lengths(data, end, 1)
+            self.counts[self._database] += count
         elif kind == _AUX:
             end = _within(data, _string(data, _string(data, at + 1)))
         elif kind == _FUNCTION:

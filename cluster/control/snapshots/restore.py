@@ -16,7 +16,7 @@ functions go to every shard.
 """
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -224,16 +224,20 @@ def restore_set(
     options: UpOptions | None,
     report: Report,
     login: Login | None = None,
+    *,
+    may_pause: bool = True,
 ) -> Restored:
-    """What the snapshot holds, in a new cluster, or without `options` in the empty one of `launcher`. Raises
-    AzimuthError; then there is no new cluster, and the old one is empty again."""
+    """What the snapshot holds, in a new cluster, or without `options` in the empty one of `launcher`.
+    `may_pause`: its clients. Raises AzimuthError; then there is no new cluster, and the old one is empty
+    again."""
     begin = time.monotonic()
     if options is None:
         check_up(launcher)
     else:
         check_vacant(launcher)
     trusted = launcher.config.encryption if options is None else options.encrypt
-    return _restore(_sources_of(store, name, trusted or "", report), launcher, options, report, login, begin)
+    sources = _sources_of(store, name, trusted or "", report)
+    return _restore(sources, launcher, options, report, login, begin, may_pause=may_pause)
 
 
 def seed_set(store: SnapshotRepository, name: str, launcher: Launcher, report: Report) -> Restored:
@@ -268,10 +272,12 @@ def _restore(
     report: Report,
     login: Login | None,
     begin: float,
+    *,
+    may_pause: bool,
 ) -> Restored:
     done = Restored()
     if options is None:
-        primaries = plan(launcher, sum(source.size for source in sources))
+        primaries = plan(launcher, sum(source.size for source in sources)) if may_pause else {}
         with Target(launcher, login) as target, ExitStack() as files:
             target.learn_owners(launcher)
             loading = None
@@ -301,7 +307,9 @@ def _restore_anew(
         if not files:
             fill(target, sources, done, report)
             return
-        _expect(target, files)
+        for shard, file in files.items():
+            for database, (keys, expiring) in file.counts.items():
+                target.expect(database, shard, keys, expiring)
         _finish(target, functions, done)
 
 
@@ -325,12 +333,6 @@ def _count(files: dict[ShardId, ShardFile], done: Restored, begin: float) -> Non
         done.expired += file.expired
 
 
-def _expect(target: Target, files: dict[ShardId, ShardFile]) -> None:
-    for shard, file in files.items():
-        for database, (keys, expiring) in file.counts.items():
-            target.expect(database, shard, keys, expiring)
-
-
 def fill(
     target: Target, sources: Sequence[Source], done: Restored, report: Report, loading: Loading | None = None
 ) -> None:
@@ -343,20 +345,21 @@ def fill(
         if loading is not None:
             loading.run(sources, partial(_inspect, plain=target.config.plain), functions, report)
             _count(loading.taken, done, begin)
-            _expect(target, loading.taken)
             sources = loading.left
         for some in side_by_side(sources, memory_bytes()):
             copy_files(some, target, functions, done, report)
-        _finish(target, functions, done)
+        _finish(target, functions, done, loading.taken if loading else ())
 
 
-def _finish(target: Target, functions: dict[str, bytes], done: Restored) -> None:
+def _finish(
+    target: Target, functions: dict[str, bytes], done: Restored, uncounted: Container[ShardId] = ()
+) -> None:
     begin = time.monotonic()
     if functions:
         target.load_functions(functions)
         target.check_functions(functions)
     done.functions = len(functions)
-    target.check_counts()
+    target.check_counts(but=uncounted)
     done.verify_s += time.monotonic() - begin
 
 
@@ -376,7 +379,13 @@ def check_file(rdb: Path) -> None:
 
 
 def import_file(
-    rdb: Path, launcher: Launcher, options: UpOptions | None, report: Report, login: Login | None = None
+    rdb: Path,
+    launcher: Launcher,
+    options: UpOptions | None,
+    report: Report,
+    login: Login | None = None,
+    *,
+    may_pause: bool = True,
 ) -> Restored:
     """The data of any RDB file that the engine loads, into the empty cluster of `launcher`; with `options`
     into a new one. Raises AzimuthError; then nothing was written, or the new cluster is gone. What happens to
@@ -388,7 +397,7 @@ def import_file(
         check_up(launcher)
     else:
         check_vacant(launcher)
-    return _restore([file_source(rdb)], launcher, options, report, login, begin)
+    return _restore([file_source(rdb)], launcher, options, report, login, begin, may_pause=may_pause)
 
 
 def file_source(rdb: Path) -> Source:

@@ -9,9 +9,11 @@ committed by construction, and they start from it as after any restart. One that
    cannot be done, and of a file from elsewhere, an engine dumps every key: a dump is a record but for key and
    expiry.
 3. An engine loads each shard's file. Its digest must be that of the source; for files that were put together,
-   the digests of all of them together must be those of all their sources. A digest takes longer than all the
-   rest, so it is not taken again of the same bytes with the engine that rehearsed them (snapshot_job.py).
-4. Keys that have expired come along, or digests would differ. The primaries delete them.
+   the digests of all of them together must be those of all their sources.
+4. A digest takes longer than all the rest, so it is not taken again of the same records with the engine that
+   rehearsed them (snapshot_job.py). Checksums say that they are the same, and the engines must find as many
+   keys as the sources name.
+5. Keys that have expired come along, or digests would differ. The primaries delete them.
 """
 
 import hashlib
@@ -46,7 +48,7 @@ from azimuth.cluster.runtime.valkey_binary import check_engine, find_engine
 from azimuth.cluster.runtime.valkey_snapshot import RDB_END
 from azimuth.cluster.shard.shard_map import ShardMap
 from azimuth.cluster.shard.slots import key_slots
-from azimuth.cluster.shard.snapshot import Snapshot
+from azimuth.cluster.shard.snapshot import NO_DIGEST, Snapshot
 from azimuth.cluster.shard.snapshot_store import TEMPORARY_SUFFIX, publish, temporary_name
 from azimuth.cluster.types import NodeId, ShardId
 
@@ -85,6 +87,13 @@ class ShardFile(NamedTuple):
     memory: int  # that the engine took
 
 
+class _Share(NamedTuple):
+    """What a shard gets of one source."""
+
+    keys: int = 0  # in database 0
+    crc: int = 0
+
+
 Inspect = Callable[[Scratch, str, dict[str, bytes]], None]  # sees each file and its label; adds its libraries
 
 
@@ -115,9 +124,11 @@ class Seeding:
         self._stopped = threading.Event()
         self._lock = threading.Lock()  # for all that threads change
         self._made: dict[ShardId, ShardFile] = {}
-        self._dealt: dict[ShardId, dict[int, int]] = {shard: {} for shard in places}  # keys, by source
+        self._dealt: dict[ShardId, dict[int, _Share]] = {shard: {} for shard in places}  # by source
         self._head = COMMON_HEAD
-        self._difference = 0  # of the digests of what was taken apart, and of what was put together
+        # What was taken apart, less what was put together:
+        self._difference = 0  # by its digests
+        self._counts: Counter[int] | None = Counter()  # or, by rule 4, by its keys in each database
 
     def run(self, sources: Sequence[Source], report: Report) -> dict[ShardId, ShardFile]:
         """Raises AzimuthError."""
@@ -140,7 +151,9 @@ class Seeding:
                 jobs.append(partial(self._split, source, number))
         self._side_by_side("reading the data", jobs, report)
         self._side_by_side("verifying", [partial(self._join, shard) for shard in left], report)
-        if self._difference:
+        if self._counts is not None and any(self._counts.values()):
+            raise RestoreFailed("the files for the shards have another number of keys than their source")
+        if self._counts is None and self._difference:
             for source in sources:  # only now it is worth the time to find out which one it is
                 if source.manifest is not None:
                     with source.open(report) as file, loaded(self._binary, file, source.label) as scratch:
@@ -174,22 +187,32 @@ class Seeding:
         """Rule 1."""
         manifest = source.manifest
         assert manifest is not None
-        known = manifest if manifest.engine_version == self._engine_version else None
+        known = manifest.digest if self._has_rehearsed(source) else ""
         with source.open(_part(report, 0, 10)) as file:
-            digest = self._seed(shard, file.pieces(), source.label, report, known)
-        check_digest(source.label, manifest, digest)
+            made = self._seed(shard, file.pieces(), source.label, report, known).manifest
+        if made.sha256 != manifest.sha256:
+            raise RestoreFailed(f"{source.label}: it changed while it was read")
+        check_digest(source.label, manifest, made.digest)
+
+    def _has_rehearsed(self, source: Source) -> bool:
+        return source.manifest is not None and source.manifest.engine_version == self._engine_version
 
     def _split(self, source: Source, number: int, report: Report) -> None:
         """Rule 2."""
         with source.open(_part(report, 0, 5)) as file:
             digest = "" if source.manifest is None else source.manifest.digest
-            if not digest or not self._cut(source, file, number, report):
+            counts = self._cut(source, file, number, report) if digest else None
+            if counts is None:
                 digest = self._dump(source, file, number, report)
         with self._lock:
             self._difference ^= _of_keys(digest)
+            if self._counts is not None and counts is not None and self._has_rehearsed(source):
+                self._counts += counts
+            else:
+                self._counts = None
 
-    def _cut(self, source: Source, file: DataFile, number: int, report: Report) -> bool:
-        """False if that takes an engine."""
+    def _cut(self, source: Source, file: DataFile, number: int, report: Report) -> Counter[int] | None:
+        """Returns `Reader.counts`; None if it takes an engine."""
 
         def pieces() -> Iterator[bytes]:
             for count, piece in enumerate(file.pieces()):
@@ -200,7 +223,7 @@ class Seeding:
         try:
             self._deal(reader.read(pieces()), number)
         except Unknown:
-            return False
+            return None
         if reader.head != COMMON_HEAD:
             self._head = reader.head
         if reader.functions:
@@ -209,7 +232,7 @@ class Seeding:
             with loaded(self._binary, libraries, source.label) as scratch, self._lock:
                 self._inspect(scratch, source.label, self.functions)
             libraries.path.unlink()
-        return True
+        return reader.counts
 
     def _dump(self, source: Source, file: DataFile, number: int, report: Report) -> str:
         """Returns the file's digest."""
@@ -233,7 +256,7 @@ class Seeding:
     def _deal(self, batches: Iterable[Records], number: int) -> None:
         """A source's records to their shards, in place of what an earlier try has left."""
         room, shard_of = Room(self._launcher), self._shard_of
-        writers, counts = dict[ShardId, Callable[[bytes], None]](), Counter[ShardId]()
+        writers, shares = dict[ShardId, Callable[[bytes], None]](), defaultdict[ShardId, _Share](_Share)
         for shard in self._places:
             self._beside(shard, number).path.unlink(missing_ok=True)
         with ExitStack() as files:
@@ -246,10 +269,12 @@ class Seeding:
                     if shard not in writers:
                         file = self._beside(shard, number)
                         writers[shard] = writer(files.enter_context(open_new(file.path)), file.keys)
-                    writers[shard](_SELECT(database) + b"".join(some))
-                    counts[shard] += 0 if database else len(some)
-        for shard, count in counts.items():
-            self._dealt[shard][number] = count
+                    data, (count, crc) = b"".join([_SELECT(database), *some]), shares[shard]
+                    writers[shard](data)
+                    count += 0 if database else len(some)
+                    shares[shard] = _Share(count, google_crc32c.extend(crc, data))
+        for shard, share in shares.items():
+            self._dealt[shard][number] = share
 
     def _beside(self, shard: ShardId, name: object) -> DataFile:
         """One that is needed for a while."""
@@ -260,33 +285,29 @@ class Seeding:
         def pieces() -> Iterator[bytes]:
             yield self._head
             yield from (_FUNCTION(len(code)) + code for code in self.functions.values())
-            yield _SELECT(0) + _RESIZE(0xFB, 0x80, sum(self._dealt[shard].values()), 0)
-            for number in sorted(self._dealt[shard]):
-                records = self._beside(shard, number)
-                yield from records.pieces()
-                records.path.unlink()
+            yield _SELECT(0) + _RESIZE(0xFB, 0x80, sum(one.keys for one in self._dealt[shard].values()), 0)
+            for number, share in sorted(self._dealt[shard].items()):
+                yield from _used_up(self._beside(shard, number), share.crc)
             yield _END
 
-        digest = self._seed(shard, pieces(), f"the data for shard {shard}", report)
+        known = "" if self._counts is None else NO_DIGEST
+        made = self._seed(shard, pieces(), f"the data for shard {shard}", report, known)
         with self._lock:
-            self._difference ^= _of_keys(digest)
+            self._difference ^= _of_keys(made.manifest.digest)
+            if self._counts is not None:
+                self._counts.subtract({database: keys for database, (keys, _) in made.counts.items()})
 
     def _seed(
-        self,
-        shard: ShardId,
-        pieces: Iterable[bytes],
-        label: str,
-        report: Report,
-        known: Snapshot | None = None,
-    ) -> str:
-        """This is its file. Returns the digest of an engine that has loaded it. `known`: by this engine."""
+        self, shard: ShardId, pieces: Iterable[bytes], label: str, report: Report, digest: str
+    ) -> ShardFile:
+        """This is its file. An engine loads it, and takes its digest unless there is one."""
         files = self._places[shard]
         size, sha256, crc = _write(pieces, files, Room(self._launcher))
         with loaded(self._binary, files[0], label, _part(report, 10, 50)) as scratch:
             counts, expired, memory = scratch.key_counts(), scratch.expired_count(), scratch.memory_bytes()
             with self._lock:
                 self._inspect(scratch, label, self.functions)
-            digest = known.digest if known is not None and known.sha256 == sha256 else scratch.digest()
+            digest = digest or scratch.digest()
         # As if the file had been the beginning of the shard's stream of effects.
         manifest = Snapshot(
             cluster_id=self._launcher.topology.cluster_id, shard=shard, slots=self._slots[shard],
@@ -296,7 +317,7 @@ class Seeding:
         )  # fmt: skip
         self._made[shard] = ShardFile(label, files[0], manifest, counts, expired, memory)
         report(label, 1, 1)
-        return digest
+        return self._made[shard]
 
 
 def seed(
@@ -340,6 +361,16 @@ def _write(pieces: Iterable[bytes], files: Sequence[DataFile], room: Room) -> tu
         for descriptor in descriptors:
             os.fsync(descriptor)
     return size, sha256.hexdigest(), crc
+
+
+def _used_up(file: DataFile, crc: int) -> Iterator[bytes]:
+    found = 0
+    for piece in file.pieces():
+        found = google_crc32c.extend(found, piece)
+        yield piece
+    if found != crc:
+        raise RestoreFailed(f"{file.path}: does not hold what was written to it; is the disk sound?")
+    file.path.unlink()
 
 
 def _record(key: bytes, expire_ms: int, dump: bytes) -> bytes:

@@ -5,7 +5,7 @@ import secrets
 import threading
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import TracebackType
 from typing import Any, Final
@@ -296,14 +296,14 @@ class Target:
         given = self._given.setdefault(database, Given())
         given.permanent[shard], given.passing[shard] = keys - expiring, expiring
 
-    def check_counts(self) -> None:
+    def check_counts(self, but: Container[ShardId] = ()) -> None:
         """RestoreFailed unless each shard holds as many keys as it was given, but for those that expire."""
         for database in sorted(self._given):
             self.select(database)
-            self._check_count()
+            self._check_count([shard for shard in self._links if shard not in but])
 
-    def _check_count(self) -> None:
-        for shard in self._links:
+    def _check_count(self, shards: Iterable[ShardId]) -> None:
+        for shard in shards:
             (count,) = self._ask(shard, [("DBSIZE",)])
             least = self.given.permanent[shard]
             most = least + self.given.passing[shard]

@@ -105,8 +105,8 @@ class AsyncFront:
     def may(self, user: str, spec: CommandSpec) -> bool:
         return True
 
-    def wait_deadline_us(self) -> int:
-        return self.now_us() + self._process.sim.config.unavailable_wait_us
+    def wait_deadline_us(self, so_far_us: int | None) -> int:
+        return so_far_us or self.now_us() + self._process.sim.config.unavailable_wait_us
 
     def add_waiting(self, session: Client) -> None:
         self._waiting.append(session)

@@ -134,9 +134,48 @@ def _short_of_room(stage: Stage) -> None:
             machine.disk.capacity_bytes = PLENTY_BYTES
 
 
+def _slow_engines() -> Stage:
+    return _stage(engine_boot_us=600 * MS, unavailable_wait_us=100 * MS)
+
+
+@played_on(_slow_engines)
+def _clients_wait(stage: Stage) -> None:
+    """One that is blocked, and at each node one that reads."""
+    primary, loading = _begin(stage, but_steps=2)
+    key, blocked = loading.key.decode(), stage.wire(primary)
+    blocked.send("BLPOP", f"{key}:jobs", "0")
+    readers = [stage.wire(machine) for machine in stage.others()]
+    for reader in readers:
+        reader.send("READONLY")
+    stage.go(50 * MS)
+    _go_on(loading)
+    stage.go(50 * MS)
+    for reader in readers:
+        reader.take()
+        reader.send("GET", key)
+    stage.until(lambda: all(reader.raw for reader in readers), "all readers have a reply")
+    for reply in (reader.take() for reader in readers):
+        stage.expect(reply.startswith((b"$6\r\nloaded", b"-MOVED")), f"a reader hears {reply!r}")
+    _expect(stage, loading, is_loaded=True)
+    stage.expect(blocked.raw[:6] in (b"", b"-MOVED"), f"the blocked client hears {blocked.raw!r}")
+
+
+@played_on(_slow_engines)
+def _clients_wait_in_vain(stage: Stage) -> None:
+    primary, loading = _begin(stage)
+    stage.go(50 * MS)
+    stage.kill(*stage.others(primary))
+    reader = stage.wire(primary)
+    reader.send("GET", loading.key.decode())
+    stage.until(lambda: reader.raw.startswith(b"-CLUSTERDOWN"), "the reader is refused", 40 * SECOND)
+
+
 def scenario_42_bulk_load() -> list[str]:
-    plays = (_written_before, _written_between, _written_behind, _snapshot_among_pieces, _snapshot_rots)
-    return [line for play in (*plays, _one_is_away, _short_of_room, _all_or_nothing) for line in play()]
+    plays = (
+        _written_before, _written_between, _written_behind, _snapshot_among_pieces, _snapshot_rots,
+        _one_is_away, _short_of_room, _all_or_nothing, _clients_wait, _clients_wait_in_vain,
+    )  # fmt: skip
+    return [line for play in plays for line in play()]
 
 
 REGRESSIONS = (
