@@ -122,9 +122,9 @@ class Session(EngineClient):
         return "".join(flag for flag, held in holds.items() if held) or "N"
 
     @property
-    def only_listens(self) -> bool:
-        """It need not say anything for what it wants."""
-        return bool({"P", "b"} & set(self.flags))
+    def is_owed_something(self) -> bool:
+        """It need not say anything for what it wants: it listens, is blocked, or waits for a primary."""
+        return bool({"P", "b"} & set(self.flags)) or self._stall is Stall.UNAVAILABLE
 
     @property
     def is_plain(self) -> bool:

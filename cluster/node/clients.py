@@ -152,7 +152,7 @@ class Clients:
             session.sweep()
             if session.login_ends_us and self.now_us() > session.login_ends_us:
                 session.disconnect()
-            if timeout_s and session.usage().seconds_idle > timeout_s and not session.only_listens:
+            if timeout_s and session.usage().seconds_idle > timeout_s and not session.is_owed_something:
                 session.disconnect()
         self._follow_scripts()
         if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):

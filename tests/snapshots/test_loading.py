@@ -6,6 +6,7 @@ import tarfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,7 +27,7 @@ from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.runtime.valkey_binary import find_engine
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import RunningCluster, make_cluster, wait_until
-from tests.snapshots.conftest import Valkey, connect
+from tests.snapshots.conftest import Valkey, connect, make_set
 from tests.snapshots.test_story import KEYS, azimuth, check_holds, cluster_client, foreign
 
 __all__ = ["foreign", "make_cluster"]
@@ -210,6 +211,67 @@ def test_an_interruption_takes_back_both_files_and_writes(
         fill(cluster, foreign, once_at("writing the data for shard 0002", interrupt))
     assert loads(cluster.launcher) == {"0001": 1, "0002": 0}
     assert size_of(cluster) == 0
+
+
+@pytest.mark.nightly
+def test_a_snapshot_that_was_cut_is_written_if_a_client_publishes(
+    store: DirectoryRepository, valkey: Callable[..., Valkey], make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    make_set(store, "it", valkey(), tmp_path, fill=lambda client: client.mset(dict.fromkeys("abcd", 1)))
+    cluster = make_cluster()
+    wait_until(lambda: bool(loading.plan(cluster.launcher, 1)), "the shard serves")
+    publish = once_at("verifying", lambda: cluster.client().publish("news", "early"))
+    restore_set(store, "it", cluster.launcher, None, publish)
+    assert loads(cluster.launcher) == {"0001": 0}
+    assert sorted(cluster.client().keys()) == list("abcd")
+
+
+def after_the_load(monkeypatch: pytest.MonkeyPatch, act: Callable[[], None]) -> None:
+    run = loading.Loading.run
+
+    def run_and_act(*arguments: Any) -> None:
+        run(*arguments)
+        act()
+
+    monkeypatch.setattr(loading.Loading, "run", run_and_act)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("is_undone", [False, True], ids=["finished", "undone"])
+def test_what_clients_write_to_a_loaded_shard_stays(
+    is_undone: bool, valkey: Callable[..., Valkey], make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def library(name: str, version: int) -> str:
+        return f"#!lua name={name}\nredis.register_function('{name}', function() return {version} end)"
+
+    server, cluster, large = valkey(), make_cluster(shards=2), random.Random(1).randbytes(9 << 20)
+    server.client.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 0)
+    server.client.mset({"text": "old", "other": "old", "large": large, "other large": large})
+    server.client.hset("hash", mapping={"stays": 1, "goes": 2})
+    server.client.hpexpire("hash", 20, "goes")
+    server.client.sadd("set", *(f"member {number}" for number in range(1000)))
+    for name in ("replaced", "untouched"):
+        server.client.function_load(library(name, 1))
+    server.client.save()
+    client = cluster.client()
+
+    def work() -> None:
+        client.set("text", "new")
+        client.delete("large")
+        client.rpush("large", "new")
+        for name in ("replaced", "own"):
+            cluster.try_until_acked(client, "FUNCTION LOAD", "REPLACE", library(name, 2))
+        if is_undone:
+            interrupt()
+
+    after_the_load(monkeypatch, work)
+    with pytest.raises(KeyboardInterrupt) if is_undone else nullcontext():
+        fill(cluster, server)
+    restored = set() if is_undone else {"other", "other large", "hash", "set"}
+    assert set(client.keys(target_nodes="primaries")) == {"text", "large", *restored}
+    assert (client.get("text"), client.lrange("large", 0, -1)) == ("new", ["new"])
+    assert [client.fcall(name, 1, "text") for name in ("replaced", "own")] == [2, 2]
+    assert ("untouched" in str(client.function_list())) != is_undone
 
 
 @pytest.mark.nightly

@@ -6,7 +6,8 @@ That is faster than writes, but its nodes begin anew, and its clients wait meanw
 2. All shards get all pieces before the first is told to use them. Until then nothing has to be undone.
 3. Whatever was answered, a shard has its file if that is a member's snapshot by the time a primary serves.
 4. A shard that has not, because it failed over or was written to, gets the keys of its file as writes.
-5. A shard that has its file is restored. What clients do there next is theirs: its keys are not counted.
+5. A shard that has its file is restored. What clients do there next is theirs: its keys are not counted,
+   and an undo leaves those that have another value.
 """
 
 import os
@@ -14,7 +15,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from itertools import zip_longest
 from pathlib import Path
 from typing import Final
@@ -26,8 +27,15 @@ from azimuth.cluster.control.slot_change import known_owners
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.room import Room, memory_bytes
-from azimuth.cluster.control.snapshots.scratch import loaded
-from azimuth.cluster.control.snapshots.seeding import Inspect, Seeding, ShardFile, Source, can_seed
+from azimuth.cluster.control.snapshots.scratch import Scratch, loaded
+from azimuth.cluster.control.snapshots.seeding import (
+    Inspect,
+    Seeding,
+    ShardFile,
+    Source,
+    can_seed,
+    checked_pieces,
+)
 from azimuth.cluster.control.snapshots.sets import Report, no_report
 from azimuth.cluster.control.snapshots.target import STATUS_TIMEOUT_S, RestoreFailed, Target
 from azimuth.cluster.errors import ConfigError
@@ -96,7 +104,7 @@ class Loading:
         seeding = Seeding(self._launcher, known_owners(self._launcher), places, inspect)
         self._files = seeding.run(sources, report)
         functions |= seeding.functions
-        self._target.came_otherwise = self._keys_taken
+        self._target.loaded_files = self._files_taken
         fits = all(self._target.has_memory(shard, made.memory) for shard, made in self._files.items())
         with self._launcher.admin() as admin:
             if fits and self._upload(admin, report) and self._nodes_have_room(admin):
@@ -172,16 +180,21 @@ class Loading:
         serves = status.serving in ("primary", "replica", "journal")
         return serves and status.commit_offset >= self._end_of(ShardId(status.shard))
 
-    def _keys_taken(self) -> Iterator[tuple[int, ShardId, list[bytes]]]:
+    def _files_taken(self) -> Iterator[Scratch]:
         with self._launcher.admin() as admin:
             self._await(admin, no_report)
         binary = find_engine(self._launcher.config.engine_path)
-        for shard, made in self.taken.items():
+        for made in self.taken.values():
             with loaded(binary, made.file, made.label) as scratch:
-                for database in made.counts:
-                    scratch.select(database)
-                    yield database, shard, scratch.keys()
+                yield scratch
 
 
 def _source(made: ShardFile) -> Source:
-    return Source(made.label, made.manifest.size, lambda report: nullcontext(made.file), made.manifest)
+    """It was verified when it was made: its checksum says that it still is that file."""
+
+    def opened(report: Report) -> AbstractContextManager[DataFile]:
+        for _ in checked_pieces(made.file, made.manifest.crc32c):
+            pass
+        return nullcontext(made.file)
+
+    return Source(made.label, made.manifest.size, opened)

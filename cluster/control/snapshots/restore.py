@@ -16,7 +16,7 @@ functions go to every shard.
 """
 
 import time
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -33,7 +33,6 @@ from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.processes import uninterrupted
 from azimuth.cluster.control.snapshots.batches import Reading, in_turn
 from azimuth.cluster.control.snapshots.data_files import DataFile, open_key
-from azimuth.cluster.control.snapshots.large import parts
 from azimuth.cluster.control.snapshots.loading import Loading, plan
 from azimuth.cluster.control.snapshots.repository import SnapshotRepository
 from azimuth.cluster.control.snapshots.room import memory_bytes
@@ -170,17 +169,9 @@ def check_databases(scratch: Scratch, label: str, *, plain: bool) -> None:
 
 def verify_large(reading: Reading, target: Target, label: str, report: Report) -> None:
     """RestoreFailed unless every key that went in parts, and has not expired, is there with its value."""
-    scratch = reading.scratch
     for count, (key, expire_ms) in enumerate(sorted(reading.large.items()), start=1):
-        for part in parts(scratch.client, key, b""):
-            # The second time, if a field of a hash has expired between the two.
-            same = any(
-                [scratch.client.execute_command(*words) for words in part.reads]
-                == target.read(key, part.reads)
-                for _ in range(2)
-            )
-            if not same and not 0 < expire_ms <= time.time() * 1000:
-                raise RestoreFailed(f"after the restore key {printable(key)} has another value")
+        if not target.holds_large(reading.scratch.client, key) and not 0 < expire_ms <= time.time() * 1000:
+            raise RestoreFailed(f"after the restore key {printable(key)} has another value")
         report(f"verifying {label}", count, len(reading.large))
 
 
@@ -352,14 +343,15 @@ def fill(
 
 
 def _finish(
-    target: Target, functions: dict[str, bytes], done: Restored, uncounted: Container[ShardId] = ()
+    target: Target, functions: dict[str, bytes], done: Restored, serving: Collection[ShardId] = ()
 ) -> None:
+    """`serving`: shards that have had all their data for a while. Clients may have changed them."""
     begin = time.monotonic()
-    if functions:
-        target.load_functions(functions)
-        target.check_functions(functions)
+    if wanted := target.lacking_functions(functions) if functions and serving else functions:
+        target.load_functions(wanted)
+        target.check_functions(wanted)
     done.functions = len(functions)
-    target.check_counts(but=uncounted)
+    target.check_counts(but=serving)
     done.verify_s += time.monotonic() - begin
 
 
@@ -414,7 +406,7 @@ def _undone_on_error(target: Target, functions: dict[str, bytes]) -> Iterator[No
             if target.undoes:
                 with uninterrupted():
                     target.take_back()
-                    target.drop_functions(sorted(functions))
+                    target.drop_functions(functions)
         except (AzimuthError, redis.exceptions.RedisError) as error:
             raise RestoreFailed(f"{why}; and what was written could not be removed again: {error}") from None
         raise

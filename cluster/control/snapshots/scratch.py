@@ -64,9 +64,6 @@ class Scratch:
     def memory_bytes(self) -> int:
         return int(self.client.info("memory")["used_memory"])
 
-    def keys(self) -> list[bytes]:
-        return list(self.client.scan_iter(count=BATCH_KEYS))
-
     def expiries(self, keys: Sequence[bytes]) -> list[int]:
         """In ms since 1970; below 0: never."""
         return _each(self._raw_client(), b"PEXPIRETIME", keys)

@@ -287,7 +287,9 @@ class Seeding:
             yield from (_FUNCTION(len(code)) + code for code in self.functions.values())
             yield _SELECT(0) + _RESIZE(0xFB, 0x80, sum(one.keys for one in self._dealt[shard].values()), 0)
             for number, share in sorted(self._dealt[shard].items()):
-                yield from _used_up(self._beside(shard, number), share.crc)
+                records = self._beside(shard, number)
+                yield from checked_pieces(records, share.crc)
+                records.path.unlink()
             yield _END
 
         known = "" if self._counts is None else NO_DIGEST
@@ -363,14 +365,14 @@ def _write(pieces: Iterable[bytes], files: Sequence[DataFile], room: Room) -> tu
     return size, sha256.hexdigest(), crc
 
 
-def _used_up(file: DataFile, crc: int) -> Iterator[bytes]:
+def checked_pieces(file: DataFile, crc: int) -> Iterator[bytes]:
+    """Of one that we wrote. RestoreFailed behind the last."""
     found = 0
     for piece in file.pieces():
         found = google_crc32c.extend(found, piece)
         yield piece
     if found != crc:
         raise RestoreFailed(f"{file.path}: does not hold what was written to it; is the disk sound?")
-    file.path.unlink()
 
 
 def _record(key: bytes, expire_ms: int, dump: bytes) -> bytes:

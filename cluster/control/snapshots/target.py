@@ -14,7 +14,7 @@ import redis
 
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.slot_change import known_owners
-from azimuth.cluster.control.snapshots.batches import Batch
+from azimuth.cluster.control.snapshots.batches import Batch, Reading
 from azimuth.cluster.control.snapshots.large import parts
 from azimuth.cluster.control.snapshots.room import Room
 from azimuth.cluster.control.snapshots.scratch import BATCH_KEYS, Scratch
@@ -80,8 +80,8 @@ class Target:
         self.database = 0  # that is written to
         self._given = {self.database: Given()}
         self.scratch: Scratch | None = None  # compares payloads
-        # Keys of ours that were no writes, with their database and shard. Asked for only to take them back.
-        self.came_otherwise: Callable[[], Iterable[tuple[int, ShardId, list[bytes]]]] = list
+        # An engine with each file that a shard has taken whole. Asked for only to take them back.
+        self.loaded_files: Callable[[], Iterable[Scratch]] = list
 
     def __enter__(self) -> "Target":
         return self
@@ -138,20 +138,28 @@ class Target:
         for shard in self._links:
             self._ask(shard, commands)
 
-    def drop_functions(self, libraries: Sequence[str]) -> None:
+    def drop_functions(self, functions: dict[str, bytes]) -> None:
+        """Those that no client has replaced."""
         for shard in self._links:
-            self._threads[shard].submit(
-                self._links[shard].run, [("FUNCTION", "DELETE", library) for library in libraries]
-            ).result()
+            ours = sorted(self._functions(shard).items() & functions.items())
+            commands = [("FUNCTION", "DELETE", library) for library, _ in ours]
+            self._threads[shard].submit(self._links[shard].run, commands).result()
+
+    def lacking_functions(self, functions: dict[str, bytes]) -> dict[str, bytes]:
+        """Those of which some shard has no version."""
+        everywhere = set(functions).intersection(*map(self._functions, self._links))
+        return {library: code for library, code in functions.items() if library not in everywhere}
 
     def check_functions(self, functions: dict[str, bytes]) -> None:
         for shard in self._links:
-            (there,) = self._ask(shard, [("FUNCTION", "LIST", "WITHCODE")])
-            found = {bytes(each[b"library_code"]) for each in map(_pairs, there)}
-            if found != set(functions.values()):
+            if not functions.items() <= self._functions(shard).items():
                 raise RestoreFailed(
                     f"shard {shard} does not hold the libraries of functions that it was given"
                 )
+
+    def _functions(self, shard: ShardId) -> dict[str, bytes]:
+        (there,) = self._ask(shard, [("FUNCTION", "LIST", "WITHCODE")])
+        return {each[b"library_name"].decode(): bytes(each[b"library_code"]) for each in map(_pairs, there)}
 
     def write(self, batch: Batch) -> None:
         """And read back, when it is committed. Raises RestoreFailed, ShardSilent: perhaps of an earlier call.
@@ -256,8 +264,16 @@ class Target:
     def expire(self, key: bytes, at_ms: int) -> None:
         self._ask(self.owner(key), [("PEXPIREAT", key, at_ms)])
 
-    def read(self, key: bytes, commands: Sequence[Words]) -> list[Any]:
-        return self._ask(self.owner(key), commands)
+    def holds_large(self, client: Any, key: bytes) -> bool:
+        """With the value that this engine has."""
+        link, thread = self._links[self.owner(key)], self._threads[self.owner(key)]
+
+        def is_same(reads: Sequence[Words]) -> bool:
+            ours = [client.execute_command(*words) for words in reads]
+            return ours == list(thread.submit(link.run, reads).result())
+
+        # The second time, if a field of a hash has expired between the two.
+        return all(is_same(part.reads) or is_same(part.reads) for part in parts(client, key, b""))
 
     def take_back(self) -> None:
         """Remove what we have written, and nothing that another client has. May raise ShardSilent."""
@@ -266,12 +282,27 @@ class Target:
             for batch in pending:
                 batch.cancel()  # or a shard that is silent is waited for once for each
             pending.clear()
-        for database, shard, keys in self.came_otherwise():
-            self._given.setdefault(database, Given()).written[shard] += keys
         for database in sorted(self._given):
             self.select(database)
             for shard in self._links:
                 self._threads[shard].submit(self._take_back, shard).result()  # behind whatever is under way
+        for scratch in self.loaded_files():
+            self.scratch = scratch
+            for database in scratch.keys_of_databases():
+                scratch.select(database)
+                self.select(database)
+                self._take_back_file(Reading(scratch, self.shard_of, self.config.limits.command_bytes_max))
+
+    def _take_back_file(self, reading: Reading) -> None:
+        """Its shard has served since: a key that a client has changed stays."""
+        for batch in reading.batches:
+            self._threads[batch.shard].submit(self._unlink_held, batch).result()
+        for key in reading.large:
+            if self.holds_large(reading.scratch.client, key):
+                self._ask(self.owner(key), [("UNLINK", key)])
+
+    def _unlink_held(self, batch: Batch) -> None:
+        self._unlink(batch.shard, self._held(batch))
 
     def _take_back(self, shard: ShardId) -> None:
         link, written = self._links[shard], self.given.written[shard]
@@ -280,8 +311,12 @@ class Target:
                 written.append(key)
         for batch in self.given.unsettled[shard]:
             written += self._held(batch)
-        for begin in range(0, len(written), BATCH_KEYS):
-            for reply in link.run([("UNLINK", key) for key in written[begin : begin + BATCH_KEYS]], raw=True):
+        self._unlink(shard, written)
+
+    def _unlink(self, shard: ShardId, keys: Sequence[bytes]) -> None:
+        link = self._links[shard]
+        for begin in range(0, len(keys), BATCH_KEYS):
+            for reply in link.run([("UNLINK", key) for key in keys[begin : begin + BATCH_KEYS]], raw=True):
                 if isinstance(reply, redis.exceptions.ResponseError):
                     raise RestoreFailed(f"shard {shard} refused UNLINK: {reply}")
 

@@ -162,9 +162,11 @@ def _clients_wait(stage: Stage) -> None:
 
 @played_on(_slow_engines)
 def _clients_wait_in_vain(stage: Stage) -> None:
+    """Meanwhile they do not count as idle."""
     primary, loading = _begin(stage)
     stage.go(50 * MS)
     stage.kill(*stage.others(primary))
+    stage.node(primary).inner.clients.parameters.values["timeout"] = "2"
     reader = stage.wire(primary)
     reader.send("GET", loading.key.decode())
     stage.until(lambda: reader.raw.startswith(b"-CLUSTERDOWN"), "the reader is refused", 40 * SECOND)
