@@ -54,6 +54,7 @@ from azimuth.cluster.shard.snapshot_store import SnapshotFiles
 from azimuth.cluster.types import Index, Log, NodeId, Term
 
 OFFER_US = 200_000
+APPLIED_POLL_US = 1_000
 ROOM_RETRY_US = 1_000_000
 SENDING_US = 30_000_000  # a follower that asks for nothing for so long has given up
 SENDING_FACTOR = 8  # times the log that makes one due: so much of it stays for a follower that is fetching
@@ -454,10 +455,12 @@ class ShardSnapshots:
         self._host.send(to, message)
 
     def on_received(self, snapshot: Snapshot) -> None:
-        if snapshot.index <= self._raft.commit_index:
-            self._keep(snapshot)  # the log caught up meanwhile
-        else:
+        if snapshot.index > self._raft.commit_index:
             self._host.install_snapshot(snapshot)
+        elif snapshot.index <= self._replica.stream.index:
+            self._keep(snapshot)  # the log caught up meanwhile
+        else:  # its mark would reach the disk before the entries, and make the log begin anew
+            self._host.call_later(APPLIED_POLL_US, partial(self.on_received, snapshot))
 
 
 def _remove(snapshot: Snapshot, directory: Directory) -> None:

@@ -7,7 +7,7 @@
 17. **No keys come to a slot that is being emptied**: they would be deleted with its leftovers.
 """
 
-from azimuth.cluster.shard.slot_record import Change, Ownership, decode_record
+from azimuth.cluster.shard.slot_record import Change, MoveId, Ownership, decode_record
 from azimuth.cluster.shard.slots import key_slot
 from azimuth.cluster.sim.environment import Environment
 from azimuth.cluster.sim.process import Machine
@@ -18,6 +18,7 @@ class SlotOwners:
     def __init__(self, sim: Environment) -> None:
         self._sim = sim
         self._truth = Ownership()
+        self._moves: set[MoveId] = set()
         self._changes: list[tuple[int, Change]] = []  # and when, ascending
 
     def owner(self, slot: Slot) -> ShardId:
@@ -27,7 +28,9 @@ class SlotOwners:
     def on_committed(self, shard: ShardId, payload: bytes) -> None:
         """This shard's log has a new record of slots."""
         record = decode_record(payload)
-        if record.incoming is not None:
+        # While a move lasts, slots that it has brought may be given away again.
+        if record.incoming is not None and record.incoming.move not in self._moves:
+            self._moves.add(record.incoming.move)
             both = record.incoming.slots & record.leftovers
             assert not both, f"{shard} takes slot {min(both)}, whose leftovers are still to be deleted (17)"
         ownership = record.ownership

@@ -284,9 +284,18 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         19,
         SNAPSHOTS,
-        "        if snapshot.index <= self._raft.commit_index:\n            self._keep(snapshot)",
-        "        if False:\n            self._keep(snapshot)",
+        "        if snapshot.index > self._raft.commit_index:",
+        "        if True:",
         "a snapshot that the log has overtaken takes the place of what is newer",
+    ),
+    Mutant(
+        19,
+        SNAPSHOTS,
+        "        elif snapshot.index <= self._replica.stream.index:",
+        "        elif True:",
+        "a snapshot is marked in the log before the entries that have overtaken it are written",
+        sweep=False,
+        reason="both must come in one turn: one seed in thousands",
     ),
     Mutant(
         19,

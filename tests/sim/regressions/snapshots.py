@@ -347,10 +347,39 @@ def overtaken() -> list[str]:
     return stage.play(script)
 
 
+@played_on(make_stage)
+def overtaken_in_the_same_turn(stage: Stage) -> None:
+    """The follower has just heard of the entries, and has not given them to its disk yet."""
+    stage.acked(stage.rpush())
+    stage.settle()
+    leader = stage.primary()
+    victim = stage.others(leader)[0]
+    raft, snapshots, received = stage.raft(victim), snapshots_of(stage, victim), list[Snapshot]()
+    step, on_received = raft.step, snapshots.on_received
+
+    def step_then_receive(sender: Any, message: Any, now_us: int) -> None:
+        if received:  # until then the log stays behind
+            step(sender, message, now_us)
+        if len(received) == 1 and raft.commit_index >= received[0].index:
+            received.append(received[0])
+            snapshots.on_received = on_received
+            on_received(received[0])
+
+    raft.step, snapshots.on_received = step_then_receive, received.append
+    stage.acked(stage.rpush(leader))
+    newest = _take(stage, leader)
+    stage.sim._deliver(leader.id, victim.id, SnapshotOffer(raft.term, newest.encode()))
+    stage.until(lambda: len(received) == 2, "the follower has snapshot and log")
+    stage.acked(stage.rpush())
+    stage.settle()
+    stage.expect(newest in snapshots_of(stage, victim).kept, "the snapshot is not kept")
+
+
 def scenario_19_snapshot_races() -> list[str]:
     found = killed_at_each_step(power=False) + killed_at_each_step(power=True)
     found += damaged_on_the_way(on_disk=False) + damaged_on_the_way(on_disk=True)
-    return found + conflicting_entry() + two_at_once() + newer_and_newer() + overtaken()
+    found += overtaken() + overtaken_in_the_same_turn()
+    return found + conflicting_entry() + two_at_once() + newer_and_newer()
 
 
 # -- 10: a snapshot must not fill the disk -----------------------------------------------------------------
