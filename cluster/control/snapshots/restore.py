@@ -18,7 +18,7 @@ functions go to every shard.
 import time
 from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -103,7 +103,7 @@ def copy_files(
             _inspect(scratch, source.label, functions, plain=target.config.plain)
             readings.append(read(scratch))
         target.scratch = scratches[0]
-        with _undone_on_error(target, functions):  # as long as there is an engine that can tell what is ours
+        with _undone_on_error(target, functions, report):  # while an engine can still tell what is ours
             target.select(0)
             copy_data(readings, target, label, done, report)
             for scratch in scratches:
@@ -332,7 +332,7 @@ def fill(
     target.room.check(sum(source.size for source in sources))
     target.check_empty()
     functions: dict[str, bytes] = {}
-    with _undone_on_error(target, functions):
+    with _undone_on_error(target, functions, report):
         if loading is not None:
             loading.run(sources, partial(_inspect, plain=target.config.plain), functions, report)
             _count(loading.taken, done, begin)
@@ -397,15 +397,20 @@ def file_source(rdb: Path) -> Source:
 
 
 @contextmanager
-def _undone_on_error(target: Target, functions: dict[str, bytes]) -> Iterator[None]:
+def _undone_on_error(target: Target, functions: dict[str, bytes], report: Report) -> Iterator[None]:
     """RestoreFailed if that does not succeed either."""
+
+    def report_if_possible(what: str, done: int, total: int) -> None:
+        with suppress(BaseException):  # it may be what has failed: a terminal is gone, a task is cancelled
+            report(what, done, total)
+
     try:
         yield
     except BaseException as why:
         try:
             if target.undoes:
                 with uninterrupted():
-                    target.take_back()
+                    target.take_back(report_if_possible)
                     target.drop_functions(functions)
         except (AzimuthError, redis.exceptions.RedisError) as error:
             raise RestoreFailed(f"{why}; and what was written could not be removed again: {error}") from None

@@ -18,6 +18,7 @@ from azimuth.cluster.control.snapshots.batches import Batch, Reading
 from azimuth.cluster.control.snapshots.large import parts
 from azimuth.cluster.control.snapshots.room import Room
 from azimuth.cluster.control.snapshots.scratch import BATCH_KEYS, Scratch
+from azimuth.cluster.control.snapshots.sets import Report
 from azimuth.cluster.control.snapshots.shard_link import Login, ShardLink, ShardSilent, Words
 from azimuth.cluster.control.up import counted
 from azimuth.cluster.errors import AzimuthError, ConfigError
@@ -27,6 +28,7 @@ from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 
 STATUS_TIMEOUT_S: Final = 3.0
 IN_FLIGHT: Final = 4  # batches a shard
+UNDOING: Final = "removing the restored keys"
 TAKEN: Final = frozenset({b"OK", 1})  # replies to a write
 
 
@@ -275,7 +277,7 @@ class Target:
         # The second time, if a field of a hash has expired between the two.
         return all(is_same(part.reads) or is_same(part.reads) for part in parts(client, key, b""))
 
-    def take_back(self) -> None:
+    def take_back(self, report: Report) -> None:
         """Remove what we have written, and nothing that another client has. May raise ShardSilent."""
         self.undoes = False  # it is tried once
         for pending in self._pending.values():
@@ -284,21 +286,25 @@ class Target:
             pending.clear()
         for database in sorted(self._given):
             self.select(database)
-            for shard in self._links:
+            for done, shard in enumerate(self._links):
+                report(UNDOING, done, len(self._links))
                 self._threads[shard].submit(self._take_back, shard).result()  # behind whatever is under way
         for scratch in self.loaded_files():
             self.scratch = scratch
             for database in scratch.keys_of_databases():
                 scratch.select(database)
                 self.select(database)
-                self._take_back_file(Reading(scratch, self.shard_of, self.config.limits.command_bytes_max))
+                self._take_back_file(scratch, report)
 
-    def _take_back_file(self, reading: Reading) -> None:
+    def _take_back_file(self, scratch: Scratch, report: Report) -> None:
         """Its shard has served since: a key that a client has changed stays."""
+        reading, done = Reading(scratch, self.shard_of, self.config.limits.command_bytes_max), 0
         for batch in reading.batches:
+            report(f"{UNDOING} of shard {batch.shard}", done, reading.total)
+            done += len(batch.keys)
             self._threads[batch.shard].submit(self._unlink_held, batch).result()
         for key in reading.large:
-            if self.holds_large(reading.scratch.client, key):
+            if self.holds_large(scratch.client, key):
                 self._ask(self.owner(key), [("UNLINK", key)])
 
     def _unlink_held(self, batch: Batch) -> None:
