@@ -6,6 +6,7 @@ hold nothing, and go with them where a whole shard is emptied.
 
 from collections import deque
 from collections.abc import Iterable, Sequence
+from functools import partial
 from itertools import islice
 
 from azimuth.cluster.shard.slot_moves import SLOTS_MAX
@@ -76,9 +77,10 @@ class Resharding:
             return
         source = sim.owner(left[0])
         machine = sim.primary_of(source)
-        if machine is not None and machine.node is not None:
+        process = None if machine is None else machine.process
+        if process is not None and process.node is not None and not process.paused:
             mine = [slot for slot in islice(left, SLOTS_MAX) if sim.owner(slot) == source]
-            machine.node.move_slots(mine, self._to)  # type: ignore[attr-defined]  # Azimuth's
+            process.guarded(partial(process.node.move_slots, mine, self._to))  # type: ignore[attr-defined]
         sim.world.after(POLL_US, self._work)
 
 
