@@ -23,6 +23,7 @@ from azimuth.cluster.sim.process import Machine
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 
 STEP_US_MAX = 30_000
+DATABASE = 0  # of the key: that of all clients, or a move of slots would leave it behind
 
 
 def load(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
@@ -33,7 +34,7 @@ def load(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> U
 def _with_key(file: bytes, key: bytes) -> bytes:
     newer, db = file.startswith(model_snapshot.NEWER_MAGIC), Keyspace(lambda members, count: members[:count])
     model_snapshot.load(db, file, newer=newer)
-    db.select(0)
+    db.select(DATABASE)
     db.data[key] = b"loaded"
     return model_snapshot.dump(db, newer=newer)
 

@@ -29,6 +29,7 @@ def test_writes_stay_in_their_database(seed: int, monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(ClientLane, "__init__", in_another_database)
     monkeypatch.setattr(ShardReplica, "__init__", with_databases)
+    monkeypatch.setattr("azimuth.cluster.sim.loading.DATABASE", 3)
     outcome = Simulation(replace(swarm.draw_config(seed), native=False)).run()  # it has database 0 only
     assert outcome.violations == []
     assert outcome.acked > 0, "or it shows nothing"
