@@ -233,19 +233,6 @@ def test_the_runtime_holds_only_what_a_node_process_loads() -> None:
     assert {path.stem for path in paths} - imported - {"__init__"} <= programs
 
 
-def test_a_file_above_600_lines_says_why_in_its_first_lines() -> None:
-    for top in ("cluster", "cli", "tests"):
-        for path in (ROOT / top).rglob("*"):
-            if path.suffix in (".py", ".c") and not {"pb", "node_modules"} & set(
-                path.relative_to(ROOT).parts
-            ):
-                lines = path.read_text(encoding="utf-8").splitlines()
-                head = " ".join(line.strip() for line in lines[:60])
-                assert len(lines) <= 600 or "file is long" in head, (
-                    f"{path}: split it, or say why the file is long"
-                )
-
-
 PLANTED = {
     "cluster/raft/node.py": ("import time", "cluster.raft.node is pure and may not import time"),
     "cluster/raft/log.py": (

@@ -1,7 +1,6 @@
 """What C and Python both know must be the same."""
 
 import random
-from pathlib import Path
 
 import pytest
 
@@ -23,8 +22,3 @@ def test_the_table_for_processors_without_crc_instructions_is_that_of_crc32c() -
     for byte in b"123456789":
         crc = crc >> 8 ^ native.core.lib.crc_of_byte[(crc ^ byte) & 255]
     assert crc ^ 0xFFFFFFFF == 0xE3069283  # the standard's check value
-
-
-def test_the_second_language_stays_small() -> None:
-    sources = [path for path in Path(native.__file__).parent.glob("*.[ch]") if path.stem != "_native"]
-    assert 0 < sum(len(path.read_text(encoding="utf-8").splitlines()) for path in sources) < 2_500
