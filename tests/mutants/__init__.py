@@ -1,0 +1,46 @@
+"""Mutants that a named pytest test must catch, for rules that the simulator does not reach.
+
+Each module of this folder holds the mutants of one area in a tuple `MUTANTS`, and is found automatically:
+
+    from tests.mutants import Mutant
+
+    MUTANTS = (
+        Mutant(
+            why="a transient error is cached as a denial",
+            file="cluster/front/users.py",
+            old="if is_transient(reply):",
+            new="if False:",
+            test="tests/front/test_users.py::test_busy_is_not_cached",
+        ),
+    )
+
+`python -m tests.mutants` runs them. tests/test_mutant_quotes.py checks quickly that the quotes are current.
+The mutants that the simulator must catch are in tests/sim/sabotages.py.
+"""
+
+import importlib
+import pkgutil
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Mutant:
+    """A small change of the product that breaks one rule, and the test that must then fail."""
+
+    why: str  # the bug that the change introduces
+    file: str  # Python or C, relative to the repository
+    old: str  # occurs exactly once in the file
+    new: str
+    test: str  # a pytest node id; one failing case of a parametrized test is enough
+
+    def apply(self, source: str) -> str:
+        """Returns the changed source. Raises ValueError unless `old` occurs exactly once."""
+        if (count := source.count(self.old)) != 1:
+            raise ValueError(f"{self.file} contains the quote {count} times, not once: {self.old!r}")
+        return source.replace(self.old, self.new)
+
+
+def mutants_by_area() -> dict[str, tuple[Mutant, ...]]:
+    """Imports every module of this folder and returns its mutants by the module's name."""
+    areas = sorted(module.name for module in pkgutil.iter_modules(__path__) if module.name[0] != "_")
+    return {area: tuple(importlib.import_module(f"{__name__}.{area}").MUTANTS) for area in areas}
