@@ -49,6 +49,7 @@ nightly-pure: $(VENV)/.installed-dev
 	$(BIN)/pytest -n 2 --dist loadgroup -m "nightly and not e2e"
 	AZIMUTH_EXAMPLES=150 $(BIN)/pytest -n 2 --hypothesis-seed=1 tests/sim/test_stateful_raft.py tests/sim/test_stateful_shard.py
 	$(BIN)/python -m tests.sim.mutants --seeds 0
+	$(BIN)/python -m tests.mutants --pure
 
 # Real processes: run it before you call an issue resolved.
 nightly-nodes: $(VENV)/.installed-dev
@@ -85,9 +86,10 @@ soak: $(VENV)/.installed
 	done
 
 # Breaks one rule after another in scratch copies, and shows that its regression script and the random sweep notice.
-# About ten minutes; nightly-pure runs the scripts alone.
+# Then the same for tests/mutants, where a named test must notice. nightly-pure leaves out the sweep and real nodes.
 mutants: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.sim.mutants --jobs 2
+	$(BIN)/python -m tests.mutants
 
 # Every family of commands through four stock clients, a stock Valkey's replies beside ours, and redis-py's own
 # published tests, against real clusters. About six minutes.
