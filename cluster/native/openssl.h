@@ -5,7 +5,12 @@
 
 #include <stdint.h>
 
+/* Called for each new SSL object, if it was registered with CRYPTO_get_ex_new_index. */
+typedef void (*OnCreated)(void *object, void *data, void *all_data, int index, long number, void *argument);
+
 typedef struct {
+    int (*CRYPTO_get_ex_new_index)(int kind, long number, void *argument, OnCreated on_created, void *on_copied,
+                                   void *on_freed);
     void *(*SSL_get_ex_data)(const void *tls, int index);
     void *(*SSL_get_rbio)(const void *tls); /* what comes in */
     void *(*SSL_get_wbio)(const void *tls); /* what goes out */

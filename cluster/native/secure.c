@@ -6,11 +6,29 @@
 enum {
     WANT_READ = 2,   /* SSL_ERROR_… */
     MEMORY_INFO = 3, /* BIO_CTRL_… */
+    KIND_SSL = 0,    /* CRYPTO_EX_INDEX_… */
     RECORD_BYTES = 16 << 10,
     SEND_BYTES_MAX = 1 << 20, /* in a turn */
 };
 
 OpenSsl openssl;
+
+static _Thread_local void *created;
+static _Thread_local size_t created_count;
+
+static void on_created(void *tls, void *data, void *all_data, int index, long number, void *argument) {
+    (void)data, (void)all_data, (void)index, (void)number, (void)argument;
+    created = tls;
+    created_count++;
+}
+
+bool tls_watch_creation(void) { return openssl.CRYPTO_get_ex_new_index(KIND_SSL, 0, NULL, on_created, NULL, NULL) >= 0; }
+
+void *tls_take_created(void) {
+    void *tls = created_count == 1 ? created : NULL;
+    created_count = 0;
+    return tls;
+}
 
 static size_t held_in(void *memory, char **data) {
     long size = openssl.BIO_ctrl(memory, MEMORY_INFO, 0, data);

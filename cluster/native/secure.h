@@ -10,6 +10,12 @@ typedef struct {
     void *tls;  /* an SSL of OpenSSL's that reads and writes in memory; NULL: all is in clear */
 } Wire;
 
+/* Python's `ssl` does not expose its SSL objects, but OpenSSL can report each one that is created. Call
+   tls_watch_creation once; it returns false if OpenSSL refuses. tls_take_created returns the SSL that the calling
+   thread has created since its last call, or NULL if it has created none or several. */
+bool tls_watch_creation(void);
+void *tls_take_created(void);
+
 typedef enum { WIRE_OPEN, WIRE_ENDED, WIRE_BROKEN } WireState;
 
 /* Neither waits. What has come so far is added to `buffer`, up to `size` bytes or somewhat more. */
