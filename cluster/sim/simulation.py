@@ -41,6 +41,7 @@ from azimuth.cluster.types import NodeId, ShardId
 
 CONVERGE_US = 60_000_000
 READ_BACK_US = 30_000_000
+DIGEST_RETRY_US = 20_000
 BOOT_US = 30_000_000
 NEEDLESS_DOUBT = "needless_doubt"
 
@@ -318,9 +319,13 @@ class Simulation(SimCluster):
                 self._fail_liveness(f"{op.key} cannot be read although everything is healed")
 
     def _compare_digests(self) -> None:
-        """All replicas of a shard hold the same; expiries may still run, so try until offsets are equal."""
-        for _ in range(100):
-            if not self.go(20_000_000, self._settled):
+        """Checks that the replicas of each shard hold the same data at the same offset.
+
+        Keys may still expire. The primary's engine is then ahead until the deletion is committed, which takes
+        as long as the disks do. So the comparison is retried until a deadline, not a number of times."""
+        deadline_us = self.world.now + CONVERGE_US
+        while self.world.now < deadline_us:
+            if not self.go(deadline_us - self.world.now, self._settled):
                 break
             found: dict[str, dict[str, tuple[int, str]]] = {shard.id: {} for shard in self.topology.shards}
             wanted = 0
@@ -337,7 +342,7 @@ class Simulation(SimCluster):
                     for violation in check_digests(shard_id, found[shard_id]):
                         self.violate(violation)
                 return
-            self.go(self.config.engine_read_us + self.config.engine_lag_us)  # some engine is still reading
+            self.go(DIGEST_RETRY_US)
         self.violate(Violation(DIVERGED, "", "the engines never reached the same offset"))
 
     def _fail_liveness(self, text: str) -> None:
