@@ -8,7 +8,12 @@ compares it with the real one, entry by entry. `req:` and `resp:` are short for 
 """
 
 _ROWS = """
+acl; -2; ; 0 0 0; @slow; ;
+acl|deluser; -3; admin noscript loading stale; 0 0 0; @admin @slow @dangerous; req:all_nodes,resp:all_ok;
+acl|dryrun; -4; admin noscript loading stale; 0 0 0; @admin @slow @dangerous; ;
+acl|setuser; -3; admin noscript loading stale; 0 0 0; @admin @slow @dangerous; req:all_nodes,resp:all_ok;
 append; 3; write denyoom fast; 1 1 1; @write @string @fast; ; RW insert
+auth; -2; noscript loading stale fast no_auth allow_busy; 0 0 0; @fast @connection; ;
 blpop; -3; write blocking; 1 -2 1; @write @list @slow @blocking; ; RW access delete
 client; -2; ; 0 0 0; @slow; ;
 client|capa; -3; noscript loading stale allow_busy; 0 0 0; @slow @connection; ;

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.sim.model.commands import COMMAND_TABLE
 from azimuth.cluster.sim.model.keyspace import integer
-from azimuth.cluster.sim.model.lane import LaneHost, ModelLane
+from azimuth.cluster.sim.model.lane import LaneHost, ModelLane, full_name
 from azimuth.cluster.sim.model.replies import NULL_ARRAY, OK, Push, Refused, Reply, Status, wrong_arity
 from azimuth.cluster.sim.model.scripts import SCRIPTS
 
@@ -26,14 +26,36 @@ def _select(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     return OK
 
 
+def _auth(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
+    """Logs a connection in. No user of the model has a password."""
+    if len(argv) != 3 or argv[1] not in engine.users:
+        raise Refused("WRONGPASS invalid username-password pair or user is disabled.")
+    lane.user = argv[1]
+    return OK
+
+
+def _acl(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
+    if engine.busy_reply:
+        raise Refused(engine.busy_reply[1:-2].decode())
+    match argv[1].lower():
+        case b"setuser":
+            engine.users.set(argv[2], argv[3:])
+            return OK
+        case b"deluser":
+            return sum(map(engine.users.delete, argv[2:]))
+        case _:
+            if argv[2] not in engine.users:
+                raise Refused(f"ERR User '{argv[2].decode()}' not found")
+            return engine.users.denial(argv[2], full_name(argv[3:])).encode() or OK
+
+
 def _hello(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     if len(argv) > 1:
         version = integer(argv[1], Refused("ERR Protocol version is not an integer or out of range"))
         if version not in (2, 3):
             raise Refused("NOPROTO unsupported protocol version")
         if len(argv) == 5 and argv[2].lower() == b"auth":
-            if argv[3] != b"default":  # the only user; it needs no password
-                raise Refused("WRONGPASS invalid username-password pair or user is disabled.")
+            _auth(engine, lane, argv[2:])
         elif len(argv) > 2:
             raise Refused(f"ERR Syntax error in HELLO option '{argv[2].decode(errors='replace')}'")
         lane.resp3 = version == 3
@@ -157,6 +179,8 @@ def _unsubscribe(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
 MESSAGES = {b"publish": b"message", b"spublish": b"smessage"}
 _Handler = Callable[[LaneHost, ModelLane, list[bytes]], Reply]
 HANDLERS: dict[bytes, _Handler] = {
+    b"acl": _acl,
+    b"auth": _auth,
     b"blpop": _blpop,
     b"eval": _eval,
     b"publish": lambda engine, lane, argv: engine.publish(b"message", argv),

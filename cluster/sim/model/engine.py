@@ -43,6 +43,7 @@ from azimuth.cluster.errors import EngineError
 from azimuth.cluster.sim.model import connection_commands, data
 from azimuth.cluster.sim.model import move as model_move
 from azimuth.cluster.sim.model import snapshot as model_snapshot
+from azimuth.cluster.sim.model.acl import Users
 from azimuth.cluster.sim.model.commands import COMMAND_TABLE
 from azimuth.cluster.sim.model.effects import as_stream
 from azimuth.cluster.sim.model.keyspace import Keyspace
@@ -112,6 +113,7 @@ class ModelEngine:
 
     def _start_over(self) -> None:
         """A new process."""
+        self.users = Users()
         self._feed: Feed | None = None  # the newest connection to the feed
         self._feed_waiting = 0  # bytes handed to `feed` and not applied
         self._feed_was_full = False

@@ -6,6 +6,7 @@ from typing import Protocol
 
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.sim.model import data
+from azimuth.cluster.sim.model.acl import DEFAULT, Users
 from azimuth.cluster.sim.model.reading import CommandReader
 from azimuth.cluster.sim.model.replies import Refused, Reply, encode, wrong_arity
 
@@ -15,6 +16,7 @@ class LaneHost(Protocol):
 
     busy_reply: bytes
     parameters: dict[bytes, bytes]
+    users: Users
 
     @property
     def is_primary(self) -> bool: ...
@@ -48,6 +50,7 @@ class ModelLane:
         self._says_closed: Callable[[], None] | None = None
         self.client_id = client_id
         self.name = b""
+        self.user = DEFAULT
         self.database = 0
         self.resp3 = False
         self.queued: list[list[bytes]] | None = None  # inside MULTI
@@ -141,7 +144,7 @@ class ModelLane:
         """What Valkey refuses before it executes or queues."""
         if name not in data.ARITIES or b"|" in name:
             raise _unknown_command(argv)
-        full = name + b"|" + argv[1].lower() if name in (b"client", b"command") and len(argv) > 1 else name
+        full = full_name(argv)
         if full not in data.ARITIES:
             command = name.decode().upper()
             subcommand = argv[1].decode(errors="replace")
@@ -151,8 +154,17 @@ class ModelLane:
             raise wrong_arity(full)
         if self.queued is not None and b"no_multi" in data.FLAGS[name]:
             raise Refused(f"ERR Command '{name.decode()}' not allowed inside a transaction")
+        if self.user != DEFAULT and (denial := self._engine.users.denial(self.user, full)):
+            raise Refused(f"NOPERM {denial}")
         if b"write" in data.FLAGS[name] and not leads:
             raise Refused("READONLY You can't write against a read only replica.")
+
+
+def full_name(argv: Sequence[bytes]) -> bytes:
+    """Returns the name of a command as the command table has it, such as `client|id`."""
+    name = argv[0].lower()
+    has_subcommand = name in (b"acl", b"client", b"command") and len(argv) > 1
+    return name + b"|" + argv[1].lower() if has_subcommand else name
 
 
 def _unknown_command(argv: list[bytes]) -> Refused:

@@ -1,0 +1,60 @@
+"""Users of the model engine: which commands each may run.
+
+Rules about commands and categories are modelled. Passwords are not, because a node gives its engine none,
+and every user may access all keys and channels.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from azimuth.cluster.sim.model.commands import COMMAND_TABLE
+from azimuth.cluster.sim.model.replies import Refused
+
+DEFAULT = b"default"
+_WITHOUT_EFFECT = (b"on", b"nopass", b"~*", b"&*")
+
+
+def _categories(rows: Iterable[object]) -> Iterator[tuple[bytes, frozenset[bytes]]]:
+    """Yields each command and subcommand with the names by which a rule can refer to it."""
+    for row in rows:
+        match row:
+            case [bytes(name), _, _, _, _, _, list(categories), _, _, list(subcommands)]:
+                yield name, frozenset({b"@all", name, name.partition(b"|")[0], *categories})
+                yield from _categories(subcommands)
+
+
+_NAMES = dict(_categories(COMMAND_TABLE))
+
+
+class Users:
+    """The commands that each user may run. `default` may run all."""
+
+    def __init__(self) -> None:
+        self._allowed: dict[bytes, frozenset[bytes]] = {DEFAULT: frozenset(_NAMES)}
+
+    def __contains__(self, user: bytes) -> bool:
+        return user in self._allowed
+
+    def set(self, user: bytes, rules: Sequence[bytes]) -> None:
+        """Applies the rules of ACL SETUSER in order. Raises Refused for a rule that is not modelled."""
+        allowed = self._allowed.get(user, frozenset())
+        for rule in map(bytes.lower, rules):
+            named = {command for command, names in _NAMES.items() if rule[1:] in names}
+            if rule == b"reset":
+                allowed = frozenset()
+            elif rule[:1] == b"+" and named:
+                allowed |= named
+            elif rule[:1] == b"-" and named:
+                allowed -= named
+            elif rule not in _WITHOUT_EFFECT:
+                raise Refused(f"ERR Error in ACL SETUSER modifier '{rule.decode()}': not in the model")
+        self._allowed[user] = allowed
+
+    def delete(self, user: bytes) -> bool:
+        """Deletes a user, and returns whether it existed."""
+        return self._allowed.pop(user, None) is not None
+
+    def denial(self, user: bytes, command: bytes) -> str:
+        """Returns why the user may not run the command, or "" if it may."""
+        if command in self._allowed.get(user, ()) or command in (b"auth", b"hello") or user == DEFAULT:
+            return ""
+        return f"User {user.decode()} has no permissions to run the '{command.decode()}' command"
