@@ -8,7 +8,10 @@ import asyncio
 import socket
 import ssl
 from contextlib import suppress
+from functools import partial
 from typing import Any, cast
+
+from azimuth.cluster import native
 
 READ_BYTES = 256 << 10
 
@@ -18,14 +21,23 @@ class Tls:
 
     def __init__(self, context: ssl.SSLContext, server_name: str | None = None) -> None:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self.object = context.wrap_bio(
-            self._incoming, self._outgoing, server_side=server_name is None, server_hostname=server_name
+        wrap_bio = partial(
+            context.wrap_bio,
+            self._incoming,
+            self._outgoing,
+            server_side=server_name is None,
+            server_hostname=server_name,
         )
-
-    @property
-    def for_core(self) -> object:
-        """What cluster/native reads and writes with."""
-        return self.object._sslobj  # type: ignore[attr-defined]
+        self.object: ssl.SSLObject
+        self.for_core: object  # the argument for the C core, which accepts it if `native.HAS_TLS`
+        if native.core is None:
+            self.object = self.for_core = wrap_bio()
+        elif not hasattr(native.core, "create_tls"):
+            self.object = wrap_bio()
+            self.for_core = self.object._sslobj  # type: ignore[attr-defined]
+        else:
+            connection = native.core.create_tls(wrap_bio)
+            self.object, self.for_core = connection.owner, connection
 
     async def shake_hands(self, connection: socket.socket) -> None:
         """Raises OSError. The caller limits the time."""
