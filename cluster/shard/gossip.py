@@ -33,7 +33,8 @@ class Gossip:
     has an older one sends its own Gossip back, to be told. `slots_digest`: of the moved slots that it knows
     of (slot_record.py). A peer that knows others tells them. `loading`: the sender, `silent`: each node that
     is, in the shard that it leads (health.py). `parameters`: all that clients have set. `grace_us`: for so
-    long the sender may be silent (node/grace.py).
+    long the sender may be silent (node/grace.py). `scripts`: an encoded update of the script cache, between
+    members of one shard (node/script_replication.py).
     """
 
     leaderships: tuple[tuple[ShardId, Term, NodeId], ...]
@@ -44,6 +45,7 @@ class Gossip:
     silent: tuple[NodeId, ...] = ()
     parameters: tuple[Said, ...] = ()
     grace_us: int = 0
+    scripts: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
