@@ -175,7 +175,7 @@ class Express:
         self._host = host
         self._lane: Lane | None = None
         self._passengers: dict[int, Passenger] = {}
-        self._returned: list[tuple[int, bytes]] = []  # clients that are lent, with what was not read of them
+        self._returned: dict[int, bytes] = {}  # unread bytes of clients that the core has handed back
         self._scheduled = False
         self._boundary = 0
         self._held = False
@@ -365,8 +365,8 @@ class Express:
 
     def _pass_bytes(self) -> None:
         self._say()
-        returned, self._returned = self._returned, []
-        for client, unread in returned:
+        returned, self._returned = self._returned, {}
+        for client, unread in returned.items():
             if client in self._passengers:  # an earlier one may have ended it
                 self._passengers[client].take_back(unread)
 
@@ -380,7 +380,7 @@ class Express:
             if replies and client in self._passengers:
                 self._passengers[client].say_express(replies)
             if unread is not None:
-                self._returned.append((client, unread))
+                self._returned[client] = unread
 
     # -- clients -----------------------------------------------------------------------------------------
 
@@ -394,7 +394,14 @@ class Express:
             self.core.close(client)
 
     def receive(self, client: int, data: bytes) -> None:
-        self.core.receive(client, data)
+        """Pass a client's bytes to the core, unless earlier bytes are on their way back to its session.
+
+        The core would take the new bytes for the start of a command.
+        """
+        if client in self._returned:
+            self._returned[client] += data
+        else:
+            self.core.receive(client, data)
         self.wake()
 
     def choke(self, client: int, choked: bool) -> None:

@@ -2,20 +2,14 @@
 own out.
 
 `CommandParser` accepts what stock Valkey 9.1 accepts and refuses the rest in Valkey's words; a differential
-test holds it to that. It is on the path of every command, so it has two ways:
-
-* the **fast way** takes a chunk apart with one `split` on CRLF and believes a command only if every header
-  says exactly the length of the piece behind it. Such a command is strict by construction. From the first
-  value on that contains CRLF or is longer than 4 KB it goes from header to header instead. Anything else (an
-  inline command, half a command, an error) goes
-* the **slow way**, a resumable state machine over a bytearray. It never looks twice at an argument it has
-  taken and never reserves memory for a length that was only claimed.
+test holds it to that. It is one resumable state machine, so its results do not depend on how the bytes are
+split into reads. It never reserves memory for a length that was only claimed.
 
 `Command.raw` is a strict RESP2 array of bulk strings: the bytes as they came, or, for inline commands,
 encoded anew.
 
 Where we differ from stock Valkey, on purpose:
-  - limits are lower (`ParserLimits`); beyond them the error is Valkey's for its own limit;
+  - a command with too many bytes or arguments (`ParserLimits`) is discarded and refused;
   - the first line of an HTTP header (`POST`, `Host:`) gets an error before the connection is closed, where
     Valkey only closes it. The reason is the same: a browser must not be talked into sending commands;
   - inline quoting is that of 9.1 whatever the engine is: the engine only ever sees arrays. A byte 0xFF in an
@@ -23,14 +17,12 @@ Where we differ from stock Valkey, on purpose:
 
 `reply_end` and `ReplySplitter` find where replies end and do not look inside. Streamed RESP3 types (`$?`,
 `*?`) are left out: no engine sends them.
-
-The file is long because both directions share what makes them fast.
 """
 
 import re
-from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Final, NamedTuple, cast
 
 from azimuth.cluster.errors import Err
@@ -49,10 +41,10 @@ class ProtocolError(Err):
 
 
 class CommandTooLarge(Err):
-    """A command was larger than it may be. It was read to its end and thrown away; the connection is well."""
+    """A command that exceeded a limit. It was read to its end and discarded; the connection stays usable."""
 
-    def __init__(self, bytes_max: int) -> None:
-        super().__init__(f"command exceeds {bytes_max} bytes; it was not executed")
+    def __init__(self, limit: int, unit: str) -> None:
+        super().__init__(f"command exceeds {limit} {unit}; it was not executed")
 
 
 class Command(NamedTuple):
@@ -69,399 +61,254 @@ COMMAND_BYTES_MAX: Final = 8 << 20
 
 @dataclass(frozen=True, slots=True)
 class ParserLimits:
-    """How much of one command is believed. Beyond it the connection ends, except for `command_bytes_max`."""
+    """The limits on one command."""
 
-    args_max: int = 1024 * 1024
-    bulk_bytes_max: int = 512 << 20  # one argument, as in Valkey
+    # Beyond these, the input is a protocol error, which ends the connection. The defaults are Valkey's.
+    args_max: int = INT_MAX
+    bulk_bytes_max: int = 512 << 20  # one argument
     inline_bytes_max: int = 64 << 10  # one line: an inline command, or a length
-    query_bytes_max: int = 1 << 30  # one command, all of it, however little of it is kept
-    command_bytes_max: int = COMMAND_BYTES_MAX  # one command that is executed; a larger one is refused
+    query_bytes_max: int = 1 << 30
+    # Beyond these, the command is discarded and refused.
+    command_bytes_max: int = COMMAND_BYTES_MAX
+    command_args_max: int = 1 << 20
 
 
-# Lengths as they may be written, and nothing else: no plus sign, no leading zero, no blank. Longer ones:
-# _integer.
+# Short lengths in their only valid form: no plus sign, no leading zero, no blank. `_integer` reads the rest.
 _HEADERS: Final = [b"$%d" % size for size in range(4096)]
-_SPANS: Final = [
-    len(header) + size + 4 for size, header in enumerate(_HEADERS)
-]  # header and body, both CRLFs
 _SIZES: Final = {b"%d" % size: size for size in range(len(_HEADERS))}
-_COUNTS: Final = {b"*%d" % count: count for count in range(1, 1024)}
-_WINDOW_BYTES: Final = 64 << 10  # that are taken apart at a time: a millisecond or two
-_JOIN_BYTES_MAX: Final = 1024  # half a command of up to so many bytes is read again together with its rest
-_KEEP_BYTES_MAX: Final = 64 << 10  # consumed bytes that may stay in front of the buffer
 _STRICT_INTEGER: Final = re.compile(rb"-?[1-9][0-9]{0,18}|0")
+_STEPS_MAX: Final = 2000  # of the parser in one call, two for each argument: a millisecond or two
+_WINDOW_BYTES: Final = 64 << 10  # of a reply, that are split at a time
 _HUGE_BYTES: Final = 1 << 20
-_MANY: Final = 1000  # arguments, or elements of a reply
+_MANY: Final = 1000  # elements of a reply
 _ASTERISK: Final = ord("*")
 _DOLLAR: Final = ord("$")
-_new_tuple: Final = tuple.__new__  # half the cost of Command(args, raw)
+
+
+class _State(Enum):
+    """What the parser expects next."""
+
+    COMMAND = auto()  # `*count`, or an inline command
+    LENGTH = auto()  # `$length` of an argument
+    ARGUMENT = auto()  # the bytes of an argument, and CRLF
+    FAILED = auto()  # nothing: there was a protocol error
+
+
+_COMMAND, _LENGTH, _ARGUMENT, _FAILED = _State
 
 
 class CommandParser:
-    """Commands out of one client's bytes. `feed` what arrives, take commands with `next` until it says None.
+    """A state machine that turns one client's bytes into commands.
 
-    Nothing is looked at before `next` asks for it, and then no more than `_WINDOW_BYTES` at a time, or one
-    command.
+    Call `feed` with each read, then `next` until it returns None. Only `next` changes the state, and it never
+    reads beyond the command that it returns.
 
-    Invariants: `_ready` comes before `_chunk`, which was fed last and not looked at, or `_buffer`; one of
-    these two is empty. `_buffer[_start:]` begins with the first command that has not been taken; of it
-    `_args` have been read, `_missing` are to come, the next header or body stands at `_position`, and `_bulk`
-    is the length of the body that begins there (-1: a header comes next).
-    `_missing == 0`: nothing of it was read. Once it is known to be too large (`_over`), what was read of it
-    is thrown away and counted in `_dropped`, and `_start` goes along.
+    | state | reads | next state |
+    |---|---|---|
+    | COMMAND | an inline command, an empty line, `*0` | COMMAND |
+    | COMMAND | `*count` | LENGTH |
+    | LENGTH | `$length` | ARGUMENT |
+    | ARGUMENT | an argument | LENGTH, or COMMAND after the last one |
+    | any | anything else | FAILED |
+
+    A command that is too large goes through the same states, but its bytes are discarded as they are read.
     """
 
     __slots__ = (
         "_args",
+        "_args_left",
+        "_argument_bytes_left",
         "_buffer",
-        "_bulk",
-        "_chunk",
-        "_dropped",
-        "_failure",
-        "_fast",
+        "_discarded_bytes",
+        "_error",
         "_in_steps",
         "_limits",
-        "_missing",
-        "_over",
         "_position",
-        "_ready",
-        "_ready_bytes",
-        "_start",
+        "_state",
         "has_more",
     )
 
     def __init__(self, limits: ParserLimits | None = None, *, in_steps: bool = False) -> None:
-        """`in_steps`: `next` may say None in the middle of a wide command. If `has_more` is true then, it is
-        to be called again, also without more bytes."""
-        self._in_steps = in_steps
+        """With `in_steps`, `next` pauses after a bounded amount of work: it returns None and sets `has_more`.
+        The caller must then call it again, even if no more bytes arrive."""
         self.has_more = False
-        self._ready: deque[Command] = deque()
-        self._ready_bytes = 0
-        self._chunk = b""
-        self._buffer = bytearray()
-        self._start = 0
-        self._position = 0
+        self._in_steps = in_steps
+        self._limits = limits or ParserLimits()
+        self._buffer = bytearray()  # starts with the current command, less what was discarded of it
+        self._state = _COMMAND
+        self._position = 0  # of the first unread byte in the buffer
         self._args: list[bytes] = []
-        self._missing = 0
-        self._bulk = -1
-        self._over = False
-        self._dropped = 0
-        self._failure: ProtocolError | None = None
-        self.limit(limits or ParserLimits())
+        self._args_left = 0
+        self._argument_bytes_left = 0
+        self._discarded_bytes = 0
+        self._error: CommandTooLarge | ProtocolError | None = None  # raised in place of the current command
 
     def limit(self, limits: ParserLimits) -> None:
-        """What holds for the commands that have not been read yet."""
+        """Set the limits for everything that has not been read yet."""
         self._limits = limits
-        # The fast way asks for no limit, so it is only taken where no limit can be met on it.
-        self._fast = (
-            limits.args_max >= len(_COUNTS)
-            and limits.bulk_bytes_max >= len(_HEADERS)
-            and min(limits.query_bytes_max, limits.command_bytes_max) >= _WINDOW_BYTES
-        )
-        if self._chunk and not self._fast:
-            self._buffer += self._chunk
-            self._chunk = b""
 
     @property
     def buffered(self) -> int:
-        """Bytes that were fed and not taken yet."""
-        return self._ready_bytes + len(self._chunk) + len(self._buffer) - self._start
+        """Count the bytes that are held for commands which `next` has not returned yet.
+
+        The count is zero only between two commands, also while a command is being discarded. Callers rely on
+        that: only there may another parser take over the connection.
+        """
+        return len(self._buffer) or int(self._state is not _COMMAND)
 
     def feed(self, data: bytes) -> None:
-        """Add what the client sent. Never fails; after a ProtocolError it is ignored."""
-        if self._chunk:
-            self._buffer += self._chunk
-            self._chunk = b""
-        if self._buffer:
-            if self._failure is not None:
-                return
-            if not self._fast or self._ready or len(self._buffer) - self._start > _JOIN_BYTES_MAX:
-                self._buffer += data
-                return
-            data = bytes(self._buffer[self._start :]) + data
-            self._restart(self._buffer, 0)
-            self._buffer.clear()
-        if not self._fast or len(data) > _WINDOW_BYTES:
+        """Add bytes from the client. They are ignored after a protocol error."""
+        if self._state is not _FAILED:
             self._buffer += data
-        else:
-            self._chunk = data
 
     def next(self) -> Command | None:
-        """The next command, or None until more is fed. Raises CommandTooLarge in its place, and
-        ProtocolError, then for ever the same one."""
+        """Return the next command, or None if it is incomplete.
+
+        Raises CommandTooLarge in place of a command that exceeds a limit. Raises ProtocolError for invalid
+        input, and again on every later call.
+        """
         self.has_more = False
-        if self._ready:
-            command = self._ready.popleft()
-            self._ready_bytes -= len(command[1])
-            return command
-        if self._chunk:
-            data, self._chunk = self._chunk, b""
-            tokens = data.split(CRLF)
-            # One whole GET or SET, by far the most frequent chunk. IndexError: an argument longer than the
-            # table.
-            try:
-                if len(tokens) == 8:
-                    count, h1, a, h2, b, h3, c, end = tokens
-                    if (
-                        count == b"*3"
-                        and not end
-                        and _HEADERS[len(b)] == h2
-                        and _HEADERS[len(c)] == h3
-                        and _HEADERS[len(a)] == h1
-                    ):
-                        return _new_tuple(Command, ([a, b, c], data))
-                elif len(tokens) == 6:
-                    count, h1, a, h2, b, end = tokens
-                    if count == b"*2" and not end and _HEADERS[len(b)] == h2 and _HEADERS[len(a)] == h1:
-                        return _new_tuple(Command, ([a, b], data))
-            except IndexError:
-                pass
-            taken = self._take_whole(data, tokens)
-            if taken < len(data):
-                self._buffer += memoryview(data)[taken:]
-        elif (
-            self._fast and not (self._missing or self._failure) and self._buffer.startswith(b"*", self._start)
-        ):
-            data = bytes(self._buffer[self._start : self._start + _WINDOW_BYTES])
-            if taken := self._take_whole(data, data.split(CRLF)):
-                self._restart(self._buffer, self._start + taken)
-        if self._ready:
-            return self.next()
-        return self._next_slowly() if self._buffer else None
-
-    # -- the fast way --------------------------------------------------------------------------------------
-
-    def _take_whole(self, data: bytes, tokens: list[bytes]) -> int:
-        """Take the whole, strict commands at the beginning of `data`; returns how many bytes they are."""
-        last = len(tokens) - 1  # the last piece is what follows the last CRLF: empty, or half a line
-        index = position = 0
-        try:
-            while index < last:
-                count = _COUNTS.get(tokens[index])
-                if count is None:
-                    return position
-                stop = index + 2 * count + 1
-                if stop > last:
-                    return self._take_by_length(data, position)
-                args = tokens[index + 2 : stop : 2]
-                size = len(tokens[index]) + 2
-                for arg in args:
-                    index += 1
-                    length = len(arg)
-                    if _HEADERS[length] != tokens[index]:
-                        return self._take_by_length(data, position)
-                    size += _SPANS[length]
-                    index += 1
-                end = position + size
-                self._ready.append(_new_tuple(Command, (args, data[position:end])))
-                self._ready_bytes += size
-                position = end
-                index = stop
-        except IndexError:
-            return self._take_by_length(data, position)
-        return position
-
-    def _take_by_length(self, data: bytes, position: int) -> int:
-        """The same, from header to header: for arguments that contain CRLF or are longer than the table."""
-        while True:
-            line = data.find(CRLF, position, position + 8)
-            count = _COUNTS.get(data[position:line])
-            if line < 0 or count is None:
-                return position
-            at = line + 2
-            args: list[bytes] = []
-            for _ in range(count):
-                line = data.find(CRLF, at, at + 12)
-                if line < 0 or data[at] != _DOLLAR:
-                    return position
-                size = _SIZES.get(data[at + 1 : line])
-                if size is None:
-                    size = _integer(data[at + 1 : line])
-                    if size is None or not 0 <= size <= self._limits.bulk_bytes_max:
-                        return position
-                end = line + 2 + size
-                if data[end : end + 2] != CRLF:
-                    return position
-                args.append(data[line + 2 : end])
-                at = end + 2
-            self._ready.append(_new_tuple(Command, (args, data[position:at])))
-            self._ready_bytes += at - position
-            position = at
-
-    # -- the slow way --------------------------------------------------------------------------------------
-
-    def _next_slowly(self) -> Command | None:
-        if self._failure is not None:
-            raise self._failure
-        buffer = self._buffer
-        while self._start < len(buffer):
-            if self._missing == 0:
-                if buffer[self._start] != _ASTERISK:
-                    args = self._inline()
-                    if args is None:
-                        break
-                    if args:
-                        return Command(args, encode_command(args))
-                    continue
-                if not self._begin_array():
-                    break
-            if self._missing:
-                if not self._read_args():
-                    break
-                if self._over:
-                    self._restart(buffer, self._position)
-                    raise CommandTooLarge(self._limits.command_bytes_max)
-                command = Command(self._args, bytes(buffer[self._start : self._position]))
-                self._restart(buffer, self._position)
-                return command
-        # Incomplete: forget what was consumed, keep the place.
-        del buffer[: self._start]
-        self._position -= self._start
-        self._start = 0
+        steps = 0
+        while steps < _STEPS_MAX or not self._in_steps:
+            steps += 1
+            state = self._state
+            if state is _LENGTH:
+                if not self._read_length():
+                    return None
+            elif state is _ARGUMENT:
+                if not self._read_argument():
+                    return None
+                if not self._args_left:
+                    return self._finish_command()
+            elif state is _FAILED:
+                assert self._error is not None
+                raise self._error
+            elif not self._buffer:
+                return None
+            elif self._buffer[0] == _ASTERISK:
+                if not self._read_count():
+                    return None
+            elif (words := self._read_inline()) != []:
+                return None if words is None else Command(words, encode_command(words))
+        self.has_more = True
         return None
 
-    def _restart(self, buffer: bytearray, start: int) -> None:
-        """The next command begins at `start`; nothing of it has been read."""
-        self._start = self._position = start
-        self._args = []
-        self._missing = 0
-        self._bulk = -1
-        self._over = False
-        self._dropped = 0
-        if start >= len(buffer):
-            buffer.clear()
-            self._start = self._position = 0
-        elif start > _KEEP_BYTES_MAX:
-            del buffer[:start]
-            self._start = self._position = 0
-
-    def _fail(self, text: str) -> ProtocolError:
-        self._failure = ProtocolError(text)
-        self._args = []
-        return self._failure
-
-    def _line_end(self, too_big: str, expected: int) -> int:
-        """Where the CR of the header line at `_position` stands; -1 while the line is incomplete.
-
-        The order of the checks is Valkey's: whole line, first character, CRLF; the number comes last.
-        """
-        buffer, position = self._buffer, self._position
-        line_max = self._limits.inline_bytes_max
-        end = buffer.find(b"\r", position, position + line_max + 1)
-        if end < 0:
-            if len(buffer) - position > line_max:
-                raise self._fail(too_big)
-            return -1
-        if end + 1 >= len(buffer):
-            return -1
-        if buffer[position] != expected:
-            got = buffer[position : position + 1].decode("utf-8", "surrogateescape")
-            raise self._fail(f"expected '{chr(expected)}', got '{got}'")
-        if buffer[end + 1] != 0x0A:
-            raise self._fail("invalid CRLF in request")
-        return end
-
-    def _begin_array(self) -> bool:
-        """Read `*n`. False while the line is incomplete."""
-        end = self._line_end("too big mbulk count string", _ASTERISK)
-        if end < 0:
+    def _read_count(self) -> bool:
+        """Read the `*count` line that starts a command. Returns False if the line is incomplete."""
+        count = self._read_number(_ASTERISK, "too big mbulk count string", "invalid multibulk length")
+        if count is None:
             return False
-        count = _integer(self._buffer[self._position + 1 : end])
-        if count is None or count > min(self._limits.args_max, INT_MAX):
+        if count > self._limits.args_max:
             raise self._fail("invalid multibulk length")
-        if count <= 0:  # `*0` and `*-1` are nothing, as is an empty line
-            self._restart(self._buffer, end + 2)
+        if count <= 0:  # Valkey ignores `*0` and `*-1`
+            self._consume()
             return True
-        self._missing = count
-        self._position = end + 2
+        if count > self._limits.command_args_max:
+            self._error = CommandTooLarge(self._limits.command_args_max, "arguments")
+        self._args_left = count
+        self._state = _LENGTH
         return True
 
-    def _read_args(self) -> bool:
-        """Read arguments until the command is complete. False while more has to come."""
-        buffer, limits = self._buffer, self._limits
-        tries_many = True
-        while self._missing:
-            if self._bulk < 0:
-                if tries_many and self._missing >= _MANY and not self._over:
-                    tries_many = self._read_many()
-                    if tries_many and self._in_steps and len(buffer) - self._position >= _WINDOW_BYTES:
-                        self.has_more = True
-                        return False
-                    continue
-                end = self._line_end("too big bulk count string", _DOLLAR)
-                if end < 0:
-                    return False
-                digits = bytes(buffer[self._position + 1 : end])
-                size = _SIZES.get(digits)
-                if size is None:
-                    size = _integer(digits)
-                if size is None or not 0 <= size <= limits.bulk_bytes_max:
-                    raise self._fail("invalid bulk length")
-                total = self._dropped + end + 4 + size - self._start
-                if total > limits.query_bytes_max:
-                    raise self._fail(f"command exceeds {limits.query_bytes_max} bytes")
-                if total > limits.command_bytes_max:
-                    self._over = True
-                    self._args = []
-                self._bulk = size
-                self._position = end + 2
-            if self._over:
-                self._drop()
-            end = self._position + self._bulk
-            if len(buffer) < end + 2:
-                return False
-            if buffer[end] != 0x0D or buffer[end + 1] != 0x0A:
-                raise self._fail("invalid CRLF in request")
-            if not self._over:
-                self._args.append(bytes(buffer[self._position : end]))
-            self._position = end + 2
-            self._bulk = -1
-            self._missing -= 1
-        return True
-
-    def _read_many(self) -> bool:
-        """Short arguments by the thousand: one at a time, those of a `DEL` of 100,000 keys take as long as an
-        election. False if there was none, or one among them is long, contains CRLF, or is not what its header
-        says."""
-        args, end = _short_bulks(self._buffer, self._position, self._missing)
-        limits = self._limits
-        if (
-            not args
-            or end - self._start > min(limits.command_bytes_max, limits.query_bytes_max)
-            or max(map(len, args)) > limits.bulk_bytes_max
-        ):
+    def _read_length(self) -> bool:
+        """Read the `$length` line of an argument. Returns False if the line is incomplete."""
+        length = self._read_number(_DOLLAR, "too big bulk count string", "invalid bulk length")
+        if length is None:
             return False
-        self._args += args
-        self._missing -= len(args)
-        self._position = end
+        limits = self._limits
+        if not 0 <= length <= limits.bulk_bytes_max:
+            raise self._fail("invalid bulk length")
+        command_bytes = self._discarded_bytes + self._position + length + 2
+        if command_bytes > limits.query_bytes_max:
+            raise self._fail(f"command exceeds {limits.query_bytes_max} bytes")
+        if command_bytes > limits.command_bytes_max and self._error is None:
+            self._error = CommandTooLarge(limits.command_bytes_max, "bytes")
+            self._args = []
+        self._argument_bytes_left = length
+        self._state = _ARGUMENT
         return True
 
-    def _drop(self) -> None:
-        """Let go of the command up to here, and of what has come of the argument at `_position`."""
-        here = min(self._bulk, len(self._buffer) - self._position)
-        self._bulk -= here
-        self._position += here
-        self._dropped += self._position - self._start
-        self._start = self._position
+    def _read_argument(self) -> bool:
+        """Read an argument and its CRLF. Returns False if they are incomplete."""
+        buffer = self._buffer
+        if self._error is not None:
+            arrived = min(self._argument_bytes_left, len(buffer) - self._position)
+            self._argument_bytes_left -= arrived
+            self._position += arrived
+            self._discarded_bytes += self._position
+            self._consume()
+        end = self._position + self._argument_bytes_left
+        if len(buffer) < end + 2:
+            return False
+        if buffer[end] != 0x0D or buffer[end + 1] != 0x0A:
+            raise self._fail("invalid CRLF in request")
+        if self._error is None:
+            self._args.append(bytes(buffer[self._position : end]))
+        self._position = end + 2
+        self._args_left -= 1
+        self._state = _LENGTH
+        return True
 
-    def _inline(self) -> list[bytes] | None:
-        """Read one line of words; [] for an empty one, None while it is incomplete."""
-        buffer, start = self._buffer, self._start
-        line_max = self._limits.inline_bytes_max
-        end = buffer.find(b"\n", start, start + line_max + 1)
-        # Valkey looks for the line end as C looks through a string: a NUL hides whatever follows it.
-        if end < 0 or buffer.find(b"\0", start, end) >= 0:
-            if len(buffer) - start > line_max:
+    def _finish_command(self) -> Command:
+        """Return the command whose last argument was just read. Raises CommandTooLarge if it was
+        discarded."""
+        command, error = Command(self._args, bytes(self._buffer[: self._position])), self._error
+        self._consume()
+        self._state, self._args, self._discarded_bytes, self._error = _COMMAND, [], 0, None
+        if error is not None:
+            raise error
+        return command
+
+    def _read_inline(self) -> list[bytes] | None:
+        """Read one line and return its words, which may be none. Returns None if the line is incomplete."""
+        buffer, line_max = self._buffer, self._limits.inline_bytes_max
+        end = buffer.find(b"\n", 0, line_max + 1)
+        # Valkey searches the line as a C string: a NUL hides whatever follows it.
+        if end < 0 or buffer.find(b"\0", 0, end) >= 0:
+            if len(buffer) > line_max:
                 raise self._fail("too big inline request")
             return None
-        line = bytes(buffer[start : end - 1 if end > start and buffer[end - 1] == 0x0D else end])
-        args = split_inline(line)
-        if args is None:
+        words = split_inline(bytes(buffer[:end]).removesuffix(b"\r"))
+        if words is None:
             raise self._fail("unbalanced quotes in request")
-        if args and args[0].lower() in (b"post", b"host:"):
+        if words and words[0].lower() in (b"post", b"host:"):
             raise self._fail("this is no HTTP server")
-        self._restart(buffer, end + 1)
-        return args
+        self._position = end + 1
+        self._consume()
+        return words
+
+    def _read_number(self, marker: int, if_too_long: str, if_invalid: str) -> int | None:
+        """Read a line of `marker` and a number. Returns None if the line is incomplete.
+
+        The checks are in Valkey's order, so that the errors are the same.
+        """
+        buffer, start, line_max = self._buffer, self._position, self._limits.inline_bytes_max
+        end = buffer.find(0x0D, start, start + line_max + 1)
+        if end < 0 and len(buffer) - start > line_max:
+            raise self._fail(if_too_long)
+        if end < 0 or end + 1 == len(buffer):
+            return None
+        if buffer[start] != marker:
+            got = buffer[start : start + 1].decode("utf-8", "surrogateescape")
+            raise self._fail(f"expected '{chr(marker)}', got '{got}'")
+        if buffer[end + 1] != 0x0A:
+            raise self._fail("invalid CRLF in request")
+        digits = bytes(buffer[start + 1 : end])
+        number = _SIZES.get(digits)
+        if number is None and (number := _integer(digits)) is None:
+            raise self._fail(if_invalid)
+        self._position = end + 2
+        return number
+
+    def _consume(self) -> None:
+        """Remove the bytes that have been read from the buffer."""
+        del self._buffer[: self._position]  # a bytearray does this without moving the rest
+        self._position = 0
+
+    def _fail(self, text: str) -> ProtocolError:
+        """Enter the state FAILED, and return the error to raise."""
+        self._state, self._args, self._error = _FAILED, [], ProtocolError(text)
+        self._buffer.clear()
+        return self._error
 
 
 def _short_bulks(buffer: bytes | bytearray, position: int, most: int) -> tuple[list[bytes], int]:

@@ -142,6 +142,8 @@ static void execute(Front *front, Client *client, const CommandSpec *spec, const
 void front_take_commands(Front *front, Client *client) {
     Slice args[ARGS_SEEN];
     int count = 0;
+    if (client->input.failed)
+        return; /* bytes are missing, so data could be taken for commands */
     while (client->holder == HERE && client->inflight < INFLIGHT_MAX && !client->choked) {
         const char *data = buffer_start(&client->input);
         size_t size = buffer_size(&client->input);

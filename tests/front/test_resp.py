@@ -110,7 +110,7 @@ def test_what_is_too_large_must_be_well_formed_all_the_same() -> None:
     parser = CommandParser(ParserLimits(command_bytes_max=100))
     parser.feed(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$200\r\n" + bytes(150))
     assert parser.next() is None
-    assert parser.buffered == 0
+    assert parser.buffered == 1, "nothing is kept, but the parser is not between two commands"
     parser.feed(bytes(50) + b"xy")
     with pytest.raises(ProtocolError, match="invalid CRLF"):
         parser.next()
@@ -228,7 +228,6 @@ def test_an_error_can_not_smuggle_a_line_into_its_reply() -> None:
 
 @pytest.mark.parametrize("odd", [b"", b"a\r\nb", b"$1\r\n", b"x" * 5000])
 def test_arguments_by_the_thousand_come_back_whole_however_they_are_cut(odd: bytes) -> None:
-    """They are read many at a time, unless one among them does not fit in."""
     args = [b"DEL", *(b"{tag}%d" % number for number in range(4000))]
     args[2500] = odd
     raw = encode_command(args)

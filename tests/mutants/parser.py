@@ -1,0 +1,35 @@
+"""Bugs that execute the data of a command as commands."""
+
+from tests.mutants import Mutant
+
+MUTANTS = (
+    Mutant(
+        why="the parser forgets a command that it discards when a read ends inside it",
+        file="cluster/front/resp.py",
+        old="            self._buffer += data\n\n    def next(",
+        new="            self._state = self._state if self._buffer else _COMMAND\n"
+        "            self._buffer += data\n\n    def next(",
+        test="tests/front/test_split_reads.py::test_every_split_gives_the_commands_that_were_sent",
+    ),
+    Mutant(
+        why="the C parser takes a connection over in the middle of a discarded command",
+        file="cluster/front/resp.py",
+        old="len(self._buffer) or int(self._state is not _COMMAND)",
+        new="len(self._buffer)",
+        test="tests/node/test_split_reads.py::test_values_are_never_executed_however_the_reads_are_split",
+    ),
+    Mutant(
+        why="new bytes overtake those that the C parser has handed back",
+        file="cluster/front/express.py",
+        old="if client in self._returned:",
+        new="if False:",
+        test="tests/node/test_split_reads.py::test_bytes_that_arrive_during_the_hand_over_to_python_stay_in_order",
+    ),
+    Mutant(
+        why="the C parser does not check that an argument ends where its length says",
+        file="cluster/native/bytes.c",
+        old="if (at[length] != '\\r' || at[length + 1] != '\\n')",
+        new="if (false)",
+        test="tests/native/test_split_reads.py",
+    ),
+)
