@@ -102,7 +102,8 @@ class Uncommitted:
 class TwinFront:
     """`Core` of cluster/front/express.py, but for the log."""
 
-    def __init__(self) -> None:
+    def __init__(self, command_bytes_max: int = COMMON_BYTES_MAX) -> None:
+        self._command_bytes_max = min(command_bytes_max, COMMON_BYTES_MAX)
         self._table: dict[bytes, Spec] = {}
         self._slots = 0
         self._held = False
@@ -232,7 +233,8 @@ class TwinFront:
     def _take_commands(self, client: Client) -> None:
         while client.holder is Holder.HERE and client.inflight < INFLIGHT_MAX and not client.choked:
             length, words = first_value(client.input)
-            may_be_common = client.input[:1] in b"*" and (length or len(client.input)) <= COMMON_BYTES_MAX
+            fits = (length or len(client.input)) <= self._command_bytes_max
+            may_be_common = client.input[:1] in b"*" and fits
             if may_be_common and not length and not client.ended:
                 return
             spec = self._common(words) if may_be_common and words else None
