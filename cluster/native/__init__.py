@@ -34,7 +34,7 @@ def _load() -> ModuleType | None:
 
 
 core: Final = _load()
-HAS_TLS: Final = bool(core and core.HAS_OPENSSL)  # it can go on where Python has shaken hands
+HAS_TLS: Final = bool(core and core.HAS_TLS)  # it can go on where Python has shaken hands
 
 
 def make_core(command_bytes_max: int = COMMON_BYTES_MAX) -> ThreadCore:

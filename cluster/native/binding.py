@@ -15,6 +15,7 @@ from socket import MSG_DONTWAIT, MSG_PEEK
 from azimuth.cluster.native._native import ffi, lib
 from azimuth.cluster.native.calls import (
     HAS_OPENSSL,
+    HAS_TLS,
     Pointer,
     append,
     as_slice,
@@ -22,6 +23,7 @@ from azimuth.cluster.native.calls import (
     begin_seal,
     clear,
     close_wire,
+    create_tls,
     free,
     inject_faults,
     locked,
@@ -30,7 +32,7 @@ from azimuth.cluster.native.calls import (
 )
 from azimuth.cluster.native.log_binding import LAST_US, LentLog
 
-__all__ = ["HAS_OPENSSL", "Front", "ffi", "inject_faults", "lib"]
+__all__ = ["HAS_OPENSSL", "HAS_TLS", "Front", "create_tls", "ffi", "inject_faults", "lib"]
 
 NEWS_MAX = 64  # clients at a time: the event loop has others to serve
 PLACE_BITS = 32  # of a client's id
@@ -56,6 +58,7 @@ class Front(LentLog):
         self._hangups = 0  # of which `take_news` has told
         self._clients: dict[int, Pointer] = {}  # their memory is ours …
         self._departed: deque[Pointer] = deque()  # … and kept while a reply points to it
+        self._client_tls: dict[int, object] = {}  # keeps alive what their wires point to
         self._places: Pointer = ffi.NULL  # `clients` of the front
         self._free_places: list[int] = []
         self._opened = 0
@@ -190,7 +193,7 @@ class Front(LentLog):
             if not room or not lib.thread_watch(self._thread, client):
                 raise MemoryError
         if tls is not None:
-            lib.openssl.SSL_up_ref(client.wire.tls)  # both sides may use it for as long as they want
+            self._client_tls[number] = tls
         self._clients[number] = self._places[self._free_places.pop()] = client
         return number
 
@@ -207,6 +210,7 @@ class Front(LentLog):
         client, place = self._clients.pop(number), number % (1 << PLACE_BITS)
         client.gone = True
         close_wire(client.wire)
+        self._client_tls.pop(number, None)
         free(client.input, client.out, client.greeting)
         self._places[place] = ffi.NULL
         self._free_places.append(place)

@@ -3,10 +3,12 @@
 import _ssl
 import ctypes
 import secrets
+import ssl
 import threading
 from collections.abc import Callable
-from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypeAlias, TypeVar
+from contextlib import suppress
+from functools import partial, wraps
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeAlias, TypeVar
 
 import google_crc32c
 
@@ -33,7 +35,43 @@ def _find_openssl() -> bool:
     return True
 
 
+class TlsConnection(NamedTuple):
+    """A TLS connection that Python and the core use in turns.
+
+    Python shuts the connection down and frees it together with `owner`, so whoever gives `pointer` to C
+    must keep this tuple for as long as C uses it.
+    """
+
+    owner: ssl.SSLObject
+    pointer: Pointer  # OpenSSL's SSL; NULL if OpenSSL did not report it
+
+
+def create_tls(wrap_bio: Callable[[], ssl.SSLObject]) -> TlsConnection:
+    """Calls `wrap_bio`, and returns its result together with the SSL that OpenSSL created for it."""
+    lib.tls_take_created()
+    return TlsConnection(wrap_bio(), lib.tls_take_created())
+
+
+def _can_share_tls() -> bool:
+    """Starts a handshake in memory, and checks that the core sees the same bytes in both directions."""
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    connection = create_tls(partial(context.wrap_bio, incoming, outgoing, server_hostname="localhost"))
+    if not connection.pointer:
+        return False
+    with suppress(ssl.SSLError):  # no server answers
+        connection.owner.do_handshake()
+    incoming.write(b"probe")
+    openssl, scratch = lib.openssl, ffi.new("char[]", 1)
+    for get_bio, memory in ((openssl.SSL_get_rbio, incoming), (openssl.SSL_get_wbio, outgoing)):
+        before = memory.pending
+        if openssl.BIO_read(get_bio(connection.pointer), scratch, 1) != 1 or memory.pending != before - 1:
+            return False
+    return True
+
+
 HAS_OPENSSL = _find_openssl()
+HAS_TLS = HAS_OPENSSL and bool(lib.tls_watch_creation()) and _can_share_tls()
 lib.crc_of_byte = [google_crc32c.extend(ALL_BITS, bytes([byte])) ^ ALL_BITS for byte in range(256)]
 
 
@@ -55,14 +93,12 @@ def inject_faults(
 
 
 def as_wire(socket: int, tls: object) -> tuple[int, Pointer]:
-    """Since Python 3.7 OpenSSL's connection is the second field of the ssl module's object."""
+    """Returns the fields of a `Wire`. The caller keeps `tls` alive for as long as C uses the wire."""
     if tls is None:
         return socket, ffi.NULL
-    if HAS_OPENSSL and type(tls) is vars(_ssl)["_SSLSocket"]:
-        found = ffi.cast("void **", id(tls) + object.__basicsize__)[1]
-        if found and lib.openssl.SSL_get_ex_data(found, 0) == ffi.cast("void *", id(tls)):
-            return socket, found
-    raise TypeError("no object of the ssl module")
+    if not (HAS_TLS and isinstance(tls, TlsConnection) and tls.pointer):
+        raise TypeError("not a TLS connection that the core can use")
+    return socket, tls.pointer
 
 
 def as_slice(data: bytes) -> tuple[Pointer, int]:
@@ -101,23 +137,22 @@ def clear(pointer: Pointer) -> None:
 
 def close_wire(wire: Pointer) -> None:
     lib.wire_end(ffi.addressof(wire))
-    if wire.tls:
-        lib.openssl.SSL_free(wire.tls)
+    wire.tls = ffi.NULL
     if wire.socket >= 0:
         lib.close(wire.socket)  # epoll forgets it by that
 
 
 def begin_seal(seal: Pointer, key: bytes) -> bool:
     """With this key from now on, or with an empty one not at all. False: there is no cipher."""
-    ssl = lib.openssl
+    openssl = lib.openssl
     if seal.cipher:
-        ssl.EVP_CIPHER_CTX_free(seal.cipher)
+        openssl.EVP_CIPHER_CTX_free(seal.cipher)
         seal.cipher = ffi.NULL
     if not HAS_OPENSSL or len(key) != lib.SEAL_KEY_BYTES:
         return not key
-    seal.cipher, seal.salt = ssl.EVP_CIPHER_CTX_new(), secrets.randbits(8 * lib.SEAL_SALT_BYTES)
+    seal.cipher, seal.salt = openssl.EVP_CIPHER_CTX_new(), secrets.randbits(8 * lib.SEAL_SALT_BYTES)
     return bool(seal.cipher) and (
-        ssl.EVP_EncryptInit_ex(seal.cipher, ssl.EVP_aes_256_gcm(), ffi.NULL, key, ffi.NULL) == 1
+        openssl.EVP_EncryptInit_ex(seal.cipher, openssl.EVP_aes_256_gcm(), ffi.NULL, key, ffi.NULL) == 1
     )
 
 

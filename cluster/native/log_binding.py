@@ -38,6 +38,7 @@ class LentLog(Guarded):
             free(peer.input, peer.out)
         free(log.records, log.effects, log.passed)
         clear(log)
+        self._peer_tls: list[object] = []  # keeps alive what the peers' wires point to
         self._thread.tap, self._thread.wanted = -1, NO_OFFSET
 
     def use_key(self, key: bytes, seed: int) -> bool:
@@ -55,6 +56,7 @@ class LentLog(Guarded):
         for number, (socket, tls, *numbers) in enumerate(peers):
             peer = log.peers[number]
             peer.wire = as_wire(socket, tls)
+            self._peer_tls.append(tls)
             peer.stream, peer.session, peer.frames_said, peer.frames_heard = numbers[:4]
             peer.call_window, peer.connection_window, peer.match, peer.round, peer.sent_us = numbers[4:]
         log.runs, log.has_room, log.peers_count = True, bool(disk.seal.cipher), len(peers)
