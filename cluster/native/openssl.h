@@ -11,15 +11,12 @@ typedef void (*OnCreated)(void *object, void *data, void *all_data, int index, l
 typedef struct {
     int (*CRYPTO_get_ex_new_index)(int kind, long number, void *argument, OnCreated on_created, void *on_copied,
                                    void *on_freed);
-    void *(*SSL_get_ex_data)(const void *tls, int index);
     void *(*SSL_get_rbio)(const void *tls); /* what comes in */
     void *(*SSL_get_wbio)(const void *tls); /* what goes out */
     int (*SSL_read)(void *tls, void *data, int size);
     int (*SSL_write)(void *tls, const void *data, int size);
     int (*SSL_get_error)(const void *tls, int result);
     int (*SSL_shutdown)(void *tls);
-    int (*SSL_up_ref)(void *tls);
-    void (*SSL_free)(void *tls);
     int (*BIO_read)(void *memory, void *data, int size);
     int (*BIO_write)(void *memory, const void *data, int size);
     long (*BIO_ctrl)(void *memory, int what, long number, void *answer);

@@ -32,9 +32,6 @@ class Tls:
         self.for_core: object  # the argument for the C core, which accepts it if `native.HAS_TLS`
         if native.core is None:
             self.object = self.for_core = wrap_bio()
-        elif not hasattr(native.core, "create_tls"):
-            self.object = wrap_bio()
-            self.for_core = self.object._sslobj  # type: ignore[attr-defined]
         else:
             connection = native.core.create_tls(wrap_bio)
             self.object, self.for_core = connection.owner, connection
