@@ -14,6 +14,7 @@ class Gossiping:
         self._context = context
         self._parameters = parameters
         parameters.on_said = self.tell_all
+        parameters.memory.send_to_members = self._tell_members
         self._roll = Roll()
         self._loading = False  # as the others were told
         self._silent: tuple[NodeId, ...] = ()
@@ -21,6 +22,7 @@ class Gossiping:
     def tell(self, peer: NodeId, grace_us: int = 0) -> None:
         """Also if we know nothing: the peer says what is newer."""
         context, shard_map = self._context, self._context.shard_map
+        memory = self._parameters.memory.for_gossip() if shard_of(peer) == shard_of(context.node_id) else ()
         gossip = Gossip(
             shard_map.snapshot(),
             context.users.access.version,
@@ -28,7 +30,7 @@ class Gossiping:
             context.roster.versions(),
             self._loading,
             self._silent,
-            self._parameters.said,
+            self._parameters.said + memory,
             grace_us,
         )
         context.host.send(peer, gossip)
@@ -36,6 +38,11 @@ class Gossiping:
     def tell_all(self) -> None:
         for peer in self._context.peers:
             self.tell(peer)
+
+    def _tell_members(self) -> None:
+        for peer in self._context.peers:
+            if shard_of(peer) == shard_of(self._context.node_id):
+                self.tell(peer)
 
     def ask_for_grace(self, grace_us: int) -> None:
         """A leader that has stepped down asks no member: they may still follow it, and would wait."""
@@ -57,6 +64,7 @@ class Gossiping:
         if context.primary_of(shard_of(sender)) == sender:
             shard_map.health.hear_silent(shard_of(sender), gossip.silent)
         self._parameters.hear(gossip.parameters)
+        self._parameters.memory.on_gossip(sender, gossip.parameters)
         context.moves.on_gossip(sender, gossip.slots_digest)
         if gossip.access_version < context.users.access.version:
             context.host.send(sender, AccessRecord(context.users.access.encode()))

@@ -8,6 +8,7 @@ else about the same parameter, or when all nodes have been down, as a restart en
 from collections.abc import Callable, Iterable, Mapping
 
 from azimuth.cluster.front.parameters import TIMEOUT
+from azimuth.cluster.node.shard_memory import ShardMemory
 from azimuth.cluster.shard.gossip import Said
 
 OnChange = Callable[[Mapping[str, str], bool], None]
@@ -19,6 +20,7 @@ class Parameters:
         self.on_said: Callable[[], None] = lambda: None  # the others should hear of it
         self.said: tuple[Said, ...] = ()  # at most one a name, sorted
         self.values: Mapping[str, str] = {}
+        self.memory = ShardMemory()  # for `maxmemory` "auto"
         self._written: Mapping[str, str] = {}
         self._fixed: Mapping[str, str] = {}
 

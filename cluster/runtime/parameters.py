@@ -18,6 +18,7 @@ _POLICIES: Final = tuple(
     f"{keys}-{which}" for keys in ("allkeys", "volatile") for which in ("lru", "lfu", "random")
 )
 _YES_NO: Final = ("yes", "no")
+AUTO: Final = "auto"  # for `maxmemory`: computed by each node (node_memory.py)
 
 
 class Parameter(NamedTuple):

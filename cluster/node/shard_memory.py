@@ -1,0 +1,42 @@
+"""The automatic `maxmemory` of each member of a shard.
+
+Every member must be able to hold all data of the shard, so the smallest value counts. Members send their own
+value in gossip, as a parameter with a reserved name, which releases without this module ignore. A member
+counts from its first message until it leaves the shard.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from azimuth.cluster.front.resp import strict_integer
+from azimuth.cluster.shard.gossip import Said
+from azimuth.cluster.types import NodeId
+
+GOSSIP_NAME: Final = "member-maxmemory"
+
+
+class ShardMemory:
+    """This node's automatic `maxmemory`, and the values that the other members have reported."""
+
+    def __init__(self) -> None:
+        self.own_bytes: int | None = None  # None: this node does not measure its memory
+        self._reported: dict[NodeId, int] = {}
+        self.send_to_members: Callable[[], None] = lambda: None
+
+    def report(self, size: int) -> None:
+        """Sets this node's value and sends it to the members, which ordinary gossip reaches only by chance."""
+        self.own_bytes = size
+        self.send_to_members()
+
+    def for_gossip(self) -> tuple[Said, ...]:
+        return () if self.own_bytes is None else (Said(GOSSIP_NAME, 0, False, str(self.own_bytes)),)
+
+    def on_gossip(self, sender: NodeId, parameters: Iterable[Said]) -> None:
+        for parameter in parameters:
+            if parameter.name == GOSSIP_NAME and (size := strict_integer(parameter.value.encode()) or 0) > 0:
+                self._reported[sender] = size
+
+    def smallest_reported(self, members: Iterable[NodeId]) -> tuple[int, NodeId] | None:
+        """Returns the smallest value among `members` and who reported it, or None if none has reported."""
+        known = ((self._reported[member], member) for member in members if member in self._reported)
+        return min(known, default=None)

@@ -1,0 +1,147 @@
+"""Reads the memory limits of the operating system: the host's memory, cgroups v1 and v2, and rlimits.
+
+A file that is missing or unreadable means that there is no such limit. Swap is not counted. Functions take
+the file system's root as an argument, for tests.
+"""
+
+import os
+import resource
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+from typing import Final, NamedTuple
+
+ROOT: Final = Path("/")
+UNLIMITED_BYTES: Final = 1 << 60  # cgroup v1 writes "no limit" as a number above this
+OOM_SCORE_FIRST: Final = 1000
+
+
+class MemoryPool(NamedTuple):
+    """Memory that several processes share: that of the host, or of a cgroup with a limit."""
+
+    cgroup: str  # its path; "" for the host
+    total_bytes: int
+    available_bytes: int  # free, or file cache that the kernel can reclaim
+
+
+def memory_pools(root: Path = ROOT) -> list[MemoryPool]:
+    """Returns the host's memory, followed by each cgroup that limits this process."""
+    meminfo = _fields(root / "proc/meminfo")
+    total = meminfo.get("MemTotal") or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    pools = [MemoryPool("", total, meminfo.get("MemAvailable", total))]
+    for name, directory in _cgroups(root):
+        stat = _fields(directory / "memory.stat")
+        limits = [
+            _number(directory / file) for file in ("memory.max", "memory.high", "memory.limit_in_bytes")
+        ]
+        limit = min((size for size in limits if size is not None), default=UNLIMITED_BYTES)
+        if limit >= UNLIMITED_BYTES:  # v1 also reports the limit of an ancestor that a container cannot see
+            limit = stat.get("hierarchical_memory_limit", UNLIMITED_BYTES)
+        if limit < UNLIMITED_BYTES:
+            used = _number(directory / "memory.current") or _number(directory / "memory.usage_in_bytes") or 0
+            cache = sum(
+                stat.get(f"total_{kind}", stat.get(kind, 0)) for kind in ("active_file", "inactive_file")
+            )
+            pools.append(MemoryPool(name, limit, max(0, limit - used + cache)))
+    return pools
+
+
+def _cgroups(root: Path) -> Iterator[tuple[str, Path]]:
+    """Yields path and directory of this process's memory cgroup and of its visible ancestors."""
+    own: dict[str, PurePosixPath] = {}  # by the type of the file system
+    for line in _text(root / "proc/self/cgroup").splitlines():
+        controllers, _, path = line.partition(":")[2].partition(":")
+        if not controllers or "memory" in controllers.split(","):
+            own["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
+    for line in _text(root / "proc/self/mountinfo").splitlines():
+        mount, _, source = (part.split() for part in line.partition(" - "))
+        if len(mount) < 5 or len(source) < 3 or source[0] not in own:
+            continue
+        if source[0] == "cgroup" and "memory" not in source[2].split(","):
+            continue
+        top, mount_point, cgroup = PurePosixPath(mount[3]), root / mount[4].lstrip("/"), own[source[0]]
+        below = cgroup.relative_to(top) if cgroup.is_relative_to(top) else PurePosixPath()
+        for level in (below, *below.parents):
+            yield str(top / level), mount_point / level
+
+
+class ProcessMemory(NamedTuple):
+    """The memory of one process. All are 0 if the process is gone, or the system is not Linux."""
+
+    data_bytes: int  # counts against RLIMIT_DATA
+    virtual_bytes: int  # counts against RLIMIT_AS
+    resident_bytes: int
+
+
+def process_memory(pid: int) -> ProcessMemory:
+    status = _fields(ROOT / f"proc/{pid}/status")
+    return ProcessMemory(*(status.get(name, 0) for name in ("VmData", "VmSize", "VmRSS")))
+
+
+def rlimit_room_bytes(pid: int) -> int | None:
+    """Returns how much more a process may allocate under its rlimits, or None if it has no limit."""
+    rooms: list[int] = []
+    if sys.platform == "linux":  # macOS does not enforce these limits
+        used = process_memory(pid)
+        for kind, size in ((resource.RLIMIT_DATA, used.data_bytes), (resource.RLIMIT_AS, used.virtual_bytes)):
+            with suppress(OSError):
+                if (soft := resource.prlimit(pid, kind)[0]) != resource.RLIM_INFINITY:
+                    rooms.append(max(0, soft - size))
+    return min(rooms, default=None)
+
+
+class DataLimit:
+    """The soft RLIMIT_DATA of another process, which can be lowered for a while. Linux only."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._original: tuple[int, int] | None = None  # while it is lowered
+
+    def lower(self, size: int) -> None:
+        """Sets the limit to `size`, or to the original limit if that is smaller."""
+        if sys.platform == "linux":
+            with suppress(OSError):
+                soft, hard = self._original or resource.prlimit(self._pid, resource.RLIMIT_DATA)
+                self._original = soft, hard
+                size = size if soft == resource.RLIM_INFINITY else min(size, soft)
+                resource.prlimit(self._pid, resource.RLIMIT_DATA, (size, hard))
+
+    def restore(self) -> None:
+        original, self._original = self._original, None
+        if sys.platform == "linux" and original is not None:
+            with suppress(OSError):
+                resource.prlimit(self._pid, resource.RLIMIT_DATA, original)
+
+
+def prefer_for_oom_kill(pid: int) -> None:
+    """Tells the kernel to kill this process before others when memory runs out."""
+    with suppress(OSError):
+        (ROOT / f"proc/{pid}/oom_score_adj").write_text(str(OOM_SCORE_FIRST), encoding="utf-8")
+
+
+def oom_kills() -> int:
+    """Returns how many processes the kernel has killed for lack of memory, on the host or in any cgroup."""
+    return _fields(ROOT / "proc/vmstat").get("oom_kill", 0)
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return ""
+
+
+def _number(path: Path) -> int | None:
+    text = _text(path).strip()
+    return int(text) if text.isdecimal() else None
+
+
+def _fields(path: Path) -> dict[str, int]:
+    """Parses lines such as `name 12` and `Name: 12 kB`. Sizes are returned in bytes."""
+    rows = (line.split() for line in _text(path).splitlines())
+    return {
+        words[0].rstrip(":"): int(words[1]) * (1024 if words[-1] == "kB" else 1)
+        for words in rows
+        if len(words) >= 2 and words[1].isdecimal()
+    }
