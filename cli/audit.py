@@ -17,7 +17,7 @@ from azimuth.cluster.runtime.audit import without_secrets
 
 # By full name, or by that of a whole group. `node run` is a node, not a person.
 CHANGE_NOTHING: Final = frozenset(
-    {"bench", "chaos", "compile", "cost", "demo", "events", "example", "logs", "metrics", "node run"}
+    {"bench", "chaos", "check", "compile", "cost", "demo", "events", "example", "logs", "metrics", "node run"}
     | {
         "scenario",
         "serve",

@@ -16,6 +16,7 @@ PLACES: Final = {  # module and name there; the last module that adds something 
     "bench": "bench:bench",
     "certs": "certs:certs",
     "chaos": "live:chaos",
+    "check": "check:check",
     "compile": "compile:compile_",
     "cost": "cost:cost",
     "demo": "demo:demo",

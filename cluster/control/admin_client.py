@@ -228,12 +228,32 @@ class AdminClient:
         ends the call by raising. Raises Unreachable when the node is gone, will not, or says nothing for
         `silent_s` seconds. An exception in the calling thread, such as Ctrl-C, cancels the call.
         """
+        request = admin_pb2.SnapshotRequest()
+        self._stream(node, lambda stub: stub.Snapshot, request, on_reply, silent_s, "makes no snapshot")
+
+    def check(
+        self, node: NodeId, on_reply: Callable[[admin_pb2.CheckReply], None], silent_s: float = 30.0
+    ) -> None:
+        """Let a primary compare its shard's members. Calls `on_reply` and raises as `snapshot` does."""
+        request = admin_pb2.CheckRequest()
+        self._stream(node, lambda stub: stub.Check, request, on_reply, silent_s, "did not finish the check")
+
+    def _stream(
+        self,
+        node: NodeId,
+        method: Callable[[Any], Any],
+        request: object,
+        on_reply: Callable[[Any], None],
+        silent_s: float,
+        failure: str,
+    ) -> None:
+        """Pass each reply of a streaming call to `on_reply`. `failure` begins the text of Unreachable."""
         calls: list[Any] = []
         heard = time.monotonic()
 
         def receive() -> None:
             nonlocal heard
-            calls.append(self._stub(node).Snapshot(admin_pb2.SnapshotRequest(), metadata=metadata()))
+            calls.append(method(self._stub(node))(request, metadata=metadata()))
             try:
                 for reply in calls[0]:
                     heard = time.monotonic()
@@ -245,9 +265,9 @@ class AdminClient:
             self._call_watched(receive, lambda: time.monotonic() - heard < silent_s)
         except grpc.RpcError as error:
             said = error.details() if isinstance(error, grpc.Call) else ""
-            raise Unreachable(f"node {node} makes no snapshot: {said or _why(error)}") from None
+            raise Unreachable(f"node {node} {failure}: {said or _why(error)}") from None
         except TimeoutError:
-            raise Unreachable(f"node {node} makes no snapshot: silent for {silent_s:.0f} s") from None
+            raise Unreachable(f"node {node} {failure}: silent for {silent_s:.0f} s") from None
         finally:
             for call in calls:
                 call.cancel()

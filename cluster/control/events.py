@@ -128,6 +128,13 @@ class _History:
                 say("slots_not_moved", f"Slots stay in shard {shard}: {line['trouble']}", "")
             case "move_over":
                 say("slots_moved", f"Slots moved from shard {shard} to shard {line['to']}", "")
+            case "mismatch_found":
+                where = f"on {' and '.join(line['replicas'])} than on {node}"
+                key = f"Key {line['key']}" if line["key"] else "A key (`azimuth status` names it)"
+                say("mismatch_found", f"{key} has another {line['what']} {where}")
+            case "mismatch_repaired":
+                key = f"Key {line['key']}" if line["key"] else "A key that differed"
+                say("mismatch_repaired", f"{key} is the same on all members of shard {shard} again")
             case "snapshot_taken":
                 say("snapshot_made", f"Node {node} made a snapshot of shard {shard}")
             case "daily_snapshot":

@@ -110,7 +110,10 @@ def _us(*categories: str) -> Value:
 def _among(look: Look, categories: Sequence[str]) -> Iterator[Calls]:
     if not look.calls:
         raise KeyError("commandstats")
-    return (each for each in look.calls if not each.categories.isdisjoint(categories))
+    calls = (
+        each for each in look.calls if each.command != "memory|usage"
+    )  # the consistency check's, per key
+    return (each for each in calls if not each.categories.isdisjoint(categories))
 
 
 def _scripts(look: Look) -> float:

@@ -50,6 +50,10 @@ NODE = (
     Figure("snapshots_failed", "snapshots_failed", "Snapshots that came to nothing."),
     Figure("daily_snapshots_failed", "daily_snapshots_failed", "Daily snapshots that came to nothing."),
     Figure("snapshot_bytes", "snapshot_bytes", "The newest snapshot.", "gauge"),
+    Figure("check_keys", "consistency_keys_compared", "Keys that the node has compared with its replicas."),
+    Figure("check_passes", "consistency_passes", "Passes of the consistency check over all keys."),
+    Figure("check_mismatches", "consistency_mismatches", "Keys that differ between members.", "gauge"),
+    Figure("engine_deaths", "engine_deaths", "How often the node's engine has ended unexpectedly."),
     Figure("key_lost", "master_key_lost", "Whether the node could not start again: no master key.", "gauge"),
     Figure("tls_days_left", "certificate_left_seconds", "Until the certificate ends.", "gauge", DAY_S),
 )

@@ -8,7 +8,7 @@ The form is that of `azimuth status --json`:
             "applied_offset",
              "lag", "engine", "pid", "engine_pid", "engine_trouble", "uptime_ms", "isolated_from",
             "serving_after_ms", "recovering", "snapshot_index", "snapshot_offset", "log_bytes",
-            "installing", "path"}]}]}
+            "installing", "path", "problems", "blocked"}]}]}
 
 `alive` is whether the process lives: we started it, or it answers under its address as this node of this
 cluster (then a supervisor did, and `pid` is null). `state` is running, paused, silent (lives, does not
@@ -18,10 +18,11 @@ says nothing, as are the offsets. `lag` is how many bytes the primary has commit
 applied. `serving_after_ms` is how long after its start the node first served, `installing` the part of a
 snapshot that has come from a peer, from 0 to 1 (null: none is on its way), `recovering` whether it lost its
 disk and may not vote yet. `path` is how it executes clients' plain commands:
-"native" (in C) or "python", with the same answers.
+"native" (in C) or "python", with the same answers. `problems` lists what is broken on a node that answers,
+such as failing snapshots, and `blocked` is whether a script keeps its engine from serving.
 
 `verdict`: `down` is a cluster in which some shard serves no writes, `degraded` one that serves and lacks
-a member, `ok` every other; `reason` says it in words.
+a member or has a problem, `ok` every other; `reason` says it in words.
 """
 
 import time
@@ -104,9 +105,21 @@ def judge(shards: Sequence[Mapping[str, Any]], isolated: Sequence[str]) -> tuple
         f"{node['id']} may not vote yet" for node in nodes if node.get("recovering") and node not in lacking
     ]
     troubles += [f"{az} is isolated" for az in isolated]
-    if not troubles:
+    causes = _node_problems(nodes)
+    is_blocked = any(node.get("blocked") and node["role"] == "primary" for node in nodes)
+    if not troubles and not causes:
         return "ok", f"all serve: {counted(len(nodes), 'node')} in {counted(len(shards), 'shard')}"
-    return "down" if unserved else "degraded", ", ".join(troubles)
+    reason = "; ".join(filter(None, [", ".join(troubles), *causes]))
+    return "down" if unserved or is_blocked else "degraded", reason
+
+
+def _node_problems(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return each problem once, after the names of the nodes that have it."""
+    affected: dict[str, list[str]] = {}
+    for node in nodes:
+        for problem in node.get("problems", ()):
+            affected.setdefault(problem, []).append(node["id"])
+    return [f"{', '.join(names)}: {problem}" for problem, names in affected.items()]
 
 
 def _state_of(nodes: Sequence[Mapping[str, Any]]) -> str:
@@ -209,6 +222,8 @@ def describe_node(
         "snapshot_offset": None,
         "log_bytes": None,
         "installing": None,
+        "problems": [],
+        "blocked": False,
     }
     if answer is not None:
         described |= {
@@ -224,6 +239,8 @@ def describe_node(
             "uptime_ms": answer.uptime_ms,
             "isolated_from": list(answer.isolated_from),
             "path": {1: "native", 0: "python"}.get(answer.counters.get("native", -1)),
+            "problems": list(answer.problems),
+            "blocked": answer.blocked,
             **describe_storage(answer.counters),
         }
     if node.journal_only:

@@ -28,6 +28,7 @@ from azimuth.cluster.front.scripts import without_slots
 LOGS: Final = frozenset(
     f"{log}|{what}" for log in ("commandlog", "slowlog") for what in ("get", "len", "reset")
 )
+CHECK_CLIENT_NAME: Final = b"azimuth-consistency-check"  # of the connection that compares members
 USUAL: Final = b"10"  # entries of SLOWLOG GET, if nothing is said
 NOTED_MAX: Final = 512
 NOTED_BYTES: Final = 64 << 10  # of a longer command its beginning says enough, but it is not read then
@@ -42,6 +43,11 @@ def for_engine(args: list[bytes]) -> bytes:
     if args[1].lower() == b"reset" or count is None or count < -1:
         return encode_command(args)  # the engine says if something is wrong
     return encode_command([args[0], b"GET", b"-1", *args[3:]])
+
+
+def is_from_check(entry: Sequence[Any]) -> bool:
+    """Return whether the consistency check sent the command of this SLOWLOG entry."""
+    return list(entry[5:6]) == [CHECK_CLIENT_NAME]
 
 
 def _is_clients(command: list[bytes]) -> bool:
@@ -84,7 +90,7 @@ class SlowClients:
             self._noted.clear()
         if not isinstance(entries, list):
             return reply
-        entries = [entry for entry in entries if _is_clients(entry[3])]
+        entries = [entry for entry in entries if _is_clients(entry[3]) and not is_from_check(entry)]
         length = LOG_LENGTHS.get(args[-1].lower(), LOG_LENGTHS[b"slow"])
         del entries[int(self._parameters().get(length, len(entries))) :]
         if args[1].lower() == b"len":

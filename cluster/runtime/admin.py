@@ -1,5 +1,5 @@
-"""The Admin service of a node (proto/admin.proto): status, digest, isolation, planned failover, snapshots
-and restores, users, members, slots that move.
+"""The Admin service of a node (proto/admin.proto): status, consistency checks, isolation, planned failover,
+snapshots and restores, users, members, slots that move.
 
 It reads state and passes requests on. In a cluster with TLS only its
 certificates open it.
@@ -12,7 +12,7 @@ import json
 import re
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import closing
+from contextlib import aclosing, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -23,6 +23,9 @@ import grpc
 from azimuth import __version__
 from azimuth.cluster.errors import AzimuthError, ConfigError, NotLeader
 from azimuth.cluster.runtime.audit import Audited
+from azimuth.cluster.runtime.consistency.checker import PassResult, to_messages
+from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed
+from azimuth.cluster.runtime.consistency.members import CheckInterrupted, serve_reads
 from azimuth.cluster.runtime.event_file import read_events
 from azimuth.cluster.runtime.log_reading import labels_of, read_files, slow_lines
 from azimuth.cluster.runtime.node_process import NodeProcess
@@ -99,6 +102,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             voters=sorted(node.raft.membership.voters),
             learners=sorted(node.raft.membership.learners),
             version=__version__,
+            problems=process.problems(),
+            blocked=bool(process.engine_pid and process.engine is not None and process.engine.busy_reply),
         )
 
     async def _is_confirmed(self) -> bool:
@@ -165,6 +170,56 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             await context.abort(grpc.StatusCode.UNAVAILABLE, "the engine did not answer")
             raise AssertionError from None
         return admin_pb2.DigestReply(offset=offset, digest=digest, stream_crc32c=replica.stream.crc)
+
+    async def Check(
+        self, request: admin_pb2.CheckRequest, context: Context
+    ) -> AsyncIterator[admin_pb2.CheckReply]:
+        """Compare the shard's members, and report progress meanwhile. The check ends with the call."""
+        await self._admit(context)
+        checker, result = self._process.checker, PassResult()
+        if checker is None:
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this node has no engine")
+            raise AssertionError
+        running = asyncio.ensure_future(checker.run_now(result))
+        try:
+            while not (await asyncio.wait([running], timeout=PROGRESS_S))[0]:
+                yield admin_pb2.CheckReply(keys=result.keys, keys_total=result.keys_total)
+            running.result()
+        except CheckInterrupted as error:
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
+        finally:
+            running.cancel()
+        yield admin_pb2.CheckReply(
+            keys=result.keys,
+            keys_total=result.keys_total,
+            done=True,
+            mismatches=to_messages(list(result.mismatches.values())),
+            stopped_early=result.stopped_early,
+            compared=result.compared,
+            skipped={str(node): reason for node, reason in result.skipped.items()},
+        )
+
+    async def ReadAtOffset(self, requests: object, context: Context) -> None:
+        """Take part in one read of the primary's consistency check (consistency/members.py)."""
+        await self._admit(context)
+        process = self._process
+
+        async def next_request() -> admin_pb2.ReadAtOffsetRequest:
+            request = await context.read()
+            if not isinstance(request, admin_pb2.ReadAtOffsetRequest):
+                raise ReadFailed("the primary has ended the call")
+            return request
+
+        try:
+            first = await next_request()
+            if process.engine is None or process.checker is None or first.term != process.node.raft.term:
+                raise ReadFailed("it has no engine, or follows another leader")
+            process.checker.adopt(first.mismatches)
+            async with aclosing(serve_reads(process.node, process.engine, next_request)) as replies:
+                async for reply in replies:
+                    await context.write(reply)
+        except (ReadFailed, TimeoutError) as error:
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error) or "it is too far behind")
 
     async def Isolate(self, request: admin_pb2.IsolateRequest, context: Context) -> admin_pb2.IsolateReply:
         await self._admit(context)

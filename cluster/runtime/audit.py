@@ -25,7 +25,9 @@ if TYPE_CHECKING:
 
     Context = grpc.aio.ServicerContext[Any, Any]
 
-READS: Final = frozenset({"Status", "EngineInfo", "Digest", "Slots", "Events", "Logs"})
+READS: Final = frozenset(
+    {"Status", "EngineInfo", "Digest", "Slots", "Events", "Logs", "Check", "ReadAtOffset"}
+)
 CAN_ASK: Final = frozenset({"Access", "Keys"})  # without anything given they change nothing
 BY, ACT = "azimuth-by-bin", "azimuth-act"  # names of a call's metadata
 SYNC_S: Final = 1.0  # a disk that hangs must not keep operators from administering its node

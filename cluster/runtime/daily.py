@@ -48,10 +48,16 @@ class DailySnapshots:
             node,
         ]
         self.failed = 0
+        self._last_failure = ""  # cleared by a success
         self._leads = leads
         self._log = log
         self._done: date | None = None
         self._not_before_s = 0.0
+
+    def problems(self) -> list[str]:
+        """Describe the failure of the last daily snapshot, while this node is the one to retry it."""
+        is_due = self._last_failure and self.settings.retention_days and self._leads()
+        return [f"the daily snapshot failed ({self._last_failure})"] if is_due else []
 
     async def run(self) -> None:
         """Until it is cancelled."""
@@ -82,7 +88,7 @@ class DailySnapshots:
             raise
         last = said.splitlines()[-1] if said else "it said nothing"
         if code == 0:
-            self._done = day
+            self._done, self._last_failure = day, ""
             with suppress(ValueError):  # a warning at the very end, say
                 last = json.loads(last)
             self._log.info("daily_snapshot", **(last if isinstance(last, dict) else {"said": last}))
@@ -91,5 +97,6 @@ class DailySnapshots:
 
     def _failed(self, reason: str) -> None:
         self.failed += 1
+        self._last_failure = reason
         self._not_before_s = time.monotonic() + RETRY_S
         self._log.warning("daily_snapshot_failed", reason=reason)

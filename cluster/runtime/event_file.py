@@ -27,6 +27,8 @@ NOTABLE: Final = frozenset(
         "daily_snapshot_failed",
         "failover_started",
         "members_changed",
+        "mismatch_found",
+        "mismatch_repaired",
         "move_over",
         "node_found",
         "node_lost",

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.front.slow_log import SlowClients
+from azimuth.cluster.front.slow_log import SlowClients, is_from_check
 from azimuth.cluster.runtime.event_file import AUDIT_NAME, REFUSED_NAME
 from azimuth.cluster.runtime.line_file import read_after
 
@@ -75,8 +75,9 @@ def slow_lines(
     known_pid, _, last = after.partition(":")
     newest = int(last) if known_pid == str(pid) else -1
     lines = []
-    for number, at, took_us, args, *_ in sorted(entries):
-        if number > newest:
+    for entry in sorted(entries):
+        number, at, took_us, args = entry[:4]
+        if number > newest and not is_from_check(entry):
             newest = number
             address, name = clients.client_of(args)
             line = {

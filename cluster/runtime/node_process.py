@@ -50,10 +50,12 @@ from azimuth.cluster.runtime.config import (
     SnapshotSettings,
     load,
 )
+from azimuth.cluster.runtime.consistency.checker import ConsistencyChecker
 from azimuth.cluster.runtime.daily import DailySnapshots
 from azimuth.cluster.runtime.door import Door, bind, listen
 from azimuth.cluster.runtime.event_file import History
 from azimuth.cluster.runtime.front_links import FrontLinks
+from azimuth.cluster.runtime.health import CrashLoop, engine_problems, snapshot_problems
 from azimuth.cluster.runtime.iam import verifies
 from azimuth.cluster.runtime.iam_keys import KeyFile
 from azimuth.cluster.runtime.leaving import leave
@@ -124,6 +126,9 @@ class NodeProcess:
         self.exit_code = 0
         self.isolated_from: tuple[str, ...] = ()
         self.engine: ValkeyEngine | None = None
+        self.checker: ConsistencyChecker | None = None  # None without an engine
+        self._crash_loop: CrashLoop | None = None
+        self._checking: asyncio.Task[None] | None = None
         self.data = data
         self._new = new
         self._process_age_us = process_age_us()
@@ -305,6 +310,11 @@ class NodeProcess:
             token, user, self.topology.name, keys.keys(), time.time()
         )
         self.snapshots.follow(self.node)
+        if self.engine is not None:
+            self._crash_loop = CrashLoop(self.engine)
+            self.checker = ConsistencyChecker(
+                self.node, self.engine, self._identity, self.log, logs_keys=self.keys is None
+            )
         self._begun = True
 
     def _crc32c_of(self, snapshot_file: str) -> int:
@@ -364,6 +374,9 @@ class NodeProcess:
         if self.keys is not None:
             self._keys_watched = self.loop.create_task(self.keys.watch(self.log))
             self._keys_watched.add_done_callback(self._on_task_ended)
+        if self.checker is not None:
+            self._checking = self.loop.create_task(self.checker.run_in_background())
+            self._checking.add_done_callback(self._on_task_ended)
         if self._replaces:
             caretaker = Caretaker(self._config_path.parent, lambda: self.node.caretaking.lost, self.log)
             self._care = self.loop.create_task(caretaker.run())
@@ -426,6 +439,8 @@ class NodeProcess:
             self._commands_before, self._commands = self._commands, self.node.clients.commands_seen()
             self.wal.seal()
             self._parameters.look()
+            if self._crash_loop is not None:
+                self._crash_loop.update(self.node.replica.serving, now)
             if not self.history.is_synced:
                 self.loop.run_in_executor(None, self.history.sync)
 
@@ -495,7 +510,7 @@ class NodeProcess:
         self._end_engines()
         if self._door is not None:
             self._door.close()
-        tasks = [task for task in (self._daily_run, self._care, self._keys_watched) if task is not None]
+        tasks = [task for task in (self._daily_run, self._care, self._keys_watched, self._checking) if task]
         for task in tasks:
             task.cancel()
         if tasks:
@@ -520,6 +535,17 @@ class NodeProcess:
             for engine in (self.engine, self.snapshots.engine if self._begun else None):
                 if engine is not None:
                     engine.kill()
+
+    def problems(self) -> list[str]:
+        """Describe what is broken on this node, one phrase for each cause."""
+        found = [*snapshot_problems(self.node), *self._daily.problems()]
+        if self.engine is not None and self._crash_loop is not None:
+            found += engine_problems(self.node, self.engine, self._crash_loop)
+        if self.keys is not None and self.keys.lost:
+            found.append(f"it could not restart, because it cannot get its master key ({self.keys.lost})")
+        if self.checker is not None:
+            found += self.checker.problems()
+        return found
 
     def counters(self) -> dict[str, int]:
         """Numbers that only grow, and a few that tell the present load."""
@@ -549,6 +575,8 @@ class NodeProcess:
             "serving_after_ms": self._serving_after_us // 1000,
             **({} if self.keys is None else {"key_lost": int(bool(self.keys.lost))}),
             **self.snapshots.counters(),
+            **({} if self.engine is None else {"engine_deaths": self.engine.deaths}),
+            **({} if self.checker is None else self.checker.counters()),
         }
 
     # -- failures --------------------------------------------------------------------------------------
@@ -590,6 +618,7 @@ def snapshot_policy(settings: SnapshotSettings) -> SnapshotPolicy:
         log_bytes=settings.log_bytes if settings.enabled else NEVER,
         size_fraction=settings.size_fraction,
         age_us=settings.age_s * 1_000_000 if settings.enabled else NEVER,
+        retries_failed=settings.enabled,
         rate_bytes_s=settings.rate_mb_s << 20,
         reserve_bytes=settings.reserve_bytes,
     )

@@ -24,13 +24,15 @@ boot in the same directory. An engine that spins in a digest, a dump or a load i
 """
 
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from azimuth.cluster.engine.protocol import Lane, checked_name
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.front.lua import PLACE_SETTING
+from azimuth.cluster.runtime.feed_pause import FeedPause
 from azimuth.cluster.runtime.valkey_life import Life
 from azimuth.cluster.runtime.valkey_links import LaneLink, Tap
 from azimuth.cluster.runtime.valkey_state import EngineState
@@ -42,6 +44,8 @@ class ValkeyEngine(EngineState):
 
     _life: Life | None = None
     _last_life: Life | None = None  # for wait_ended
+    _fed = Offset(0)  # the end of what `feed` has been given
+    _pause: FeedPause | None = None
 
     @property
     def pid(self) -> int | None:
@@ -68,16 +72,40 @@ class ValkeyEngine(EngineState):
 
     def feed_full(self, offset: Offset, snapshot: str | None) -> None:
         path = None if snapshot is None else self.snapshot_path(snapshot)
+        self._restart_feed_at(offset)
         if self._life is not None:
             self._life.feed_full(offset, path)
 
     def feed_continue(self, offset: Offset) -> None:
+        self._restart_feed_at(offset)
         if self._life is not None:
             self._life.feed_continue(offset)
 
+    def _restart_feed_at(self, offset: Offset) -> None:
+        self._fed = offset
+        if self._pause is not None:
+            self._pause.discard()
+
     def feed(self, data: bytes) -> None:
-        if self._life is not None:
+        self._fed = Offset(self._fed + len(data))
+        if self._pause is not None and self._pause.is_active:
+            self._pause.feed(data)
+        elif self._life is not None:
             self._life.feed(data)
+
+    @contextmanager
+    def pause_feed(self, timeout_s: float) -> Iterator[FeedPause]:
+        """Hold back what is fed until the block ends, another pause begins, or `timeout_s` has passed."""
+        if self._pause is not None:
+            self._pause.end()
+        life = self._life
+        pause = self._pause = FeedPause(self._fed, (lambda data: None) if life is None else life.feed)
+        timer = self.loop.call_later(timeout_s, pause.end)
+        try:
+            yield pause
+        finally:
+            timer.cancel()
+            pause.end()
 
     def feed_full_up(self) -> bool:
         return self._life is not None and self._life.feed_full_up()
@@ -152,6 +180,7 @@ class ValkeyEngine(EngineState):
         """From a life that ended by itself."""
         if self._life is life:
             self._life = None
-            self.trouble = reason
+            self.trouble = self.last_death = reason
+            self.deaths += 1
             self.deaths_in_a_row += 1
             self.events.on_died(reason)

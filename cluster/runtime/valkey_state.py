@@ -51,6 +51,8 @@ class EngineState:
     busy_reply: bytes = field(default=b"", init=False)
     trouble: str = field(default="", init=False)  # why it last died; "" once it has booted again
     deaths_in_a_row: int = field(default=0, init=False)  # without having booted in between
+    deaths: int = field(default=0, init=False)  # since the node started
+    last_death: str = field(default="", init=False)  # the reason of the last one
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"[0-9a-f]{40}", self.replication_id):

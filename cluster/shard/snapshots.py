@@ -69,6 +69,7 @@ class SnapshotPolicy:
     size_fraction: float = 0.5  # … and this part of its size: reading a log costs about twice a load
     age_us: int = 3_600_000_000  # … or this old, if anything happened since
     retry_us: int = 30_000_000  # after one that failed
+    retries_failed: bool = False  # also if none is due: the node reports the failure until one succeeds
     chunk_bytes: int = 256 << 10
     note_bytes: int = 16 << 20
     rate_bytes_s: int = 200 << 20
@@ -114,6 +115,8 @@ class ShardSnapshots:
         self.kept = list(found)
         self.job: SnapshotJob | None = None
         self.failures = 0
+        self.failures_in_a_row = 0
+        self.last_failure = ""
         self.made = 0
         self._host = host
         self._files = files
@@ -195,6 +198,8 @@ class ShardSnapshots:
         newest, spread = self.newest, 1 + self._spread / 4
         if self._replica.stream.offset <= (0 if newest is None else newest.offset):
             return False
+        if self.failures_in_a_row and self._policy.retries_failed:
+            return True
         wanted = int(self._log_bytes_wanted * spread)
         if self._replica.loads and self.has_room(wanted + (0 if newest is None else newest.size)):
             wanted *= 2
@@ -245,7 +250,7 @@ class ShardSnapshots:
         if (0 if newest is None else newest.index) < self._raft.first_index - 1:
             reason = "the log does not continue any snapshot that is left"
             self._log.error("snapshot_failed", reason=reason)
-            self.failures += 1
+            self._count_failure(reason)
             self._not_before_us = self._host.now_us() + self._policy.retry_us
             self._tell(None, reason)
             return
@@ -308,7 +313,7 @@ class ShardSnapshots:
         self._lacked_room = job.lacked_room or (job.outgrew_room and self.newest is not None)
         self._next_takes = 2 if job.outgrew_room else 1
         if snapshot is None:
-            self.failures += 1
+            self._count_failure(reason)
             self._not_before_us = now_us + (ROOM_RETRY_US if self._lacked_room else self._policy.retry_us)
             if self._lacked_room:
                 self._prune()
@@ -317,9 +322,15 @@ class ShardSnapshots:
             self._tell(None, reason)
             return
         self.made += 1
+        self.failures_in_a_row = 0
         self._last_us = now_us
         self._keep(snapshot)
         self._tell(snapshot, "")
+
+    def _count_failure(self, reason: str) -> None:
+        self.failures += 1
+        self.failures_in_a_row += 1
+        self.last_failure = reason
 
     def _keep(self, snapshot: Snapshot) -> None:
         """It has been published; say so in the log."""

@@ -78,6 +78,20 @@ groups:
           summary: A snapshot of node {{ $labels.node }} failed
           description: "`azimuth events` says why. Without new snapshots the log on its disk grows."
 
+      - alert: AzimuthMembersDiffer
+        expr: azimuth_consistency_mismatches > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The members of shard {{ $labels.shard }} hold different values
+          description: "`azimuth check` names the keys. Write each of them again before a failover."
+
+      - alert: AzimuthEngineCrashes
+        expr: increase(azimuth_engine_deaths_total[10m]) > 2
+        labels: {severity: critical}
+        annotations:
+          summary: The engine of {{ $labels.node }} keeps crashing
+          description: "`azimuth status` and `azimuth logs {{ $labels.node }}` say why."
+
       - alert: AzimuthCertificateEnds
         expr: azimuth_certificate_left_seconds < 14 * 86400
         labels: {severity: critical}

@@ -27,6 +27,7 @@ from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.live.tmpfs import SmallDisk, can_mount
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
+from tests.e2e.sabotage import crash_engine, write_on_replica_only
 from tests.programs import AZIMUTH, free_port, run_azimuth
 
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
@@ -285,6 +286,11 @@ def test_each_alarm_fires_when_its_time_has_come(
     fires("Failover")
     with replica_behind(cluster):
         fires("ReplicaBehind")
+    crash_engine(cluster, a_replica(cluster), times=4)
+    fires("EngineCrashes")
+    cluster.wait_caught_up()
+    write_on_replica_only(cluster, a_replica(cluster), "SET", "key1", "another value")
+    fires("MembersDiffer")
     fill_memory(cluster)
     fires("MemoryNearlyFull")
     end_certificates(cluster)

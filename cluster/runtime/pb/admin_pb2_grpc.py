@@ -49,6 +49,16 @@ class AdminStub:
                 request_serializer=admin__pb2.DigestRequest.SerializeToString,
                 response_deserializer=admin__pb2.DigestReply.FromString,
                 _registered_method=True)
+        self.Check = channel.unary_stream(
+                '/azimuth.admin.Admin/Check',
+                request_serializer=admin__pb2.CheckRequest.SerializeToString,
+                response_deserializer=admin__pb2.CheckReply.FromString,
+                _registered_method=True)
+        self.ReadAtOffset = channel.stream_stream(
+                '/azimuth.admin.Admin/ReadAtOffset',
+                request_serializer=admin__pb2.ReadAtOffsetRequest.SerializeToString,
+                response_deserializer=admin__pb2.ReadAtOffsetReply.FromString,
+                _registered_method=True)
         self.Isolate = channel.unary_unary(
                 '/azimuth.admin.Admin/Isolate',
                 request_serializer=admin__pb2.IsolateRequest.SerializeToString,
@@ -127,6 +137,18 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Digest(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Check(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadAtOffset(self, request_iterator, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -221,6 +243,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Digest,
                     request_deserializer=admin__pb2.DigestRequest.FromString,
                     response_serializer=admin__pb2.DigestReply.SerializeToString,
+            ),
+            'Check': grpc.unary_stream_rpc_method_handler(
+                    servicer.Check,
+                    request_deserializer=admin__pb2.CheckRequest.FromString,
+                    response_serializer=admin__pb2.CheckReply.SerializeToString,
+            ),
+            'ReadAtOffset': grpc.stream_stream_rpc_method_handler(
+                    servicer.ReadAtOffset,
+                    request_deserializer=admin__pb2.ReadAtOffsetRequest.FromString,
+                    response_serializer=admin__pb2.ReadAtOffsetReply.SerializeToString,
             ),
             'Isolate': grpc.unary_unary_rpc_method_handler(
                     servicer.Isolate,
@@ -364,6 +396,60 @@ class Admin:
             '/azimuth.admin.Admin/Digest',
             admin__pb2.DigestRequest.SerializeToString,
             admin__pb2.DigestReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Check(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/azimuth.admin.Admin/Check',
+            admin__pb2.CheckRequest.SerializeToString,
+            admin__pb2.CheckReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadAtOffset(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/azimuth.admin.Admin/ReadAtOffset',
+            admin__pb2.ReadAtOffsetRequest.SerializeToString,
+            admin__pb2.ReadAtOffsetReply.FromString,
             options,
             channel_credentials,
             insecure,

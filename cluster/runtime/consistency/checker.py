@@ -1,0 +1,200 @@
+"""Runs the consistency check of a node's shard, in the background and on demand, and remembers mismatches.
+
+Only the primary checks. It sends the known mismatches to the replicas with every read, so they survive a
+failover. A mismatch is forgotten only when its key has been compared again on the members that it names.
+"""
+
+import asyncio
+import re
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from azimuth.cluster.engine.protocol import DATABASES
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.node import Node
+from azimuth.cluster.runtime.consistency.compare import Comparison, Mismatch
+from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed, connect
+from azimuth.cluster.runtime.consistency.members import CheckInterrupted, ShardMembers
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.tls import Identity
+from azimuth.cluster.runtime.valkey import ValkeyEngine
+from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.types import Log, NodeId
+
+PASS_INTERVAL_S: Final = 10.0
+IDLE_FACTOR: Final = 10  # while nothing is written, rest this many times as long as a pass took
+THROTTLE_FACTOR: Final = 50  # in the background, sleep this many times as long as a read took
+THROTTLE_S_MAX: Final = 2.0
+BACKGROUND_RETRY_S: Final = 1.0
+ON_DEMAND_RETRY_S: Final = 10.0
+MISMATCHES_MAX: Final = 100  # a pass stops when it has found so many
+SHARED_KEY_BYTES_MAX: Final = 4 << 10  # longer keys are not sent along; the next primary finds them again
+
+
+@dataclass(slots=True)
+class PassResult:
+    """The progress of one pass, and its outcome once it has ended."""
+
+    keys: int = 0
+    keys_total: int = 0  # when the pass began
+    mismatches: dict[tuple[int, bytes], Mismatch] = field(default_factory=dict)
+    compared: list[NodeId] = field(default_factory=list)  # replicas that took part in the whole pass
+    skipped: dict[NodeId, str] = field(default_factory=dict)  # the other replicas, with the reason
+    stopped_early: bool = False  # at MISMATCHES_MAX
+
+
+class _EndPass(Exception):
+    """Ends a pass that has nothing more to find: no replica is left, or there are too many mismatches."""
+
+
+class ConsistencyChecker:
+    def __init__(
+        self, node: Node, engine: ValkeyEngine, identity: Identity | None, log: Log, *, logs_keys: bool
+    ) -> None:
+        """`logs_keys` is False in an encrypted cluster, where no key may reach a disk unencrypted."""
+        self.enabled = True  # the background check
+        self._keys_compared = 0
+        self._passes = 0
+        self._node = node
+        self._engine = engine
+        self._identity = identity
+        self._log = log
+        self._logs_keys = logs_keys
+        self._known: dict[tuple[int, bytes], Mismatch] = {}
+        self._lock = asyncio.Lock()
+
+    def _reported(self) -> list[Mismatch]:
+        """Return the known mismatches on the primary. A replica's copy may be out of date."""
+        return list(self._known.values()) if self._node.replica.serving is Serving.PRIMARY else []
+
+    def problems(self) -> list[str]:
+        """Describe the known mismatches for `azimuth status`, by naming the oldest."""
+        known = self._reported()
+        more = f" ({len(known) - 1} more; `azimuth check` lists them)" if len(known) > 1 else ""
+        return [f"{known[0]}{more}"] if known else []
+
+    def counters(self) -> dict[str, int]:
+        return {
+            "check_keys": self._keys_compared,
+            "check_passes": self._passes,
+            "check_mismatches": len(self._reported()),
+        }
+
+    def adopt(self, mismatches: Iterable[admin_pb2.Mismatch]) -> None:
+        """Replace the known mismatches by those that the primary has sent."""
+        self._known = {(each.database, each.key): from_message(each) for each in mismatches}
+
+    async def run_in_background(self) -> None:
+        """Run one throttled pass after another whenever this node is the primary, until cancelled."""
+        checked_offset, idle_until = None, 0.0
+        while True:
+            await asyncio.sleep(PASS_INTERVAL_S)
+            replica = self._node.replica
+            is_idle = replica.commit_offset == checked_offset and time.monotonic() < idle_until
+            if not self.enabled or replica.serving is not Serving.PRIMARY or is_idle:
+                continue
+            result, offset, started = PassResult(), replica.commit_offset, time.monotonic()
+            try:
+                await self._run_pass(result, self._throttle, BACKGROUND_RETRY_S, with_expiry_times=False)
+            except CheckInterrupted:
+                continue
+            if not result.skipped and not self._known:
+                now = time.monotonic()
+                checked_offset, idle_until = offset, now + IDLE_FACTOR * (now - started)
+
+    async def _throttle(self, read_s: float) -> None:
+        await asyncio.sleep(min(THROTTLE_S_MAX, THROTTLE_FACTOR * read_s))
+        if not self.enabled:
+            raise CheckInterrupted("the background check has been switched off")
+
+    async def run_now(self, result: PassResult) -> None:
+        """Run one pass at full speed and keep `result` up to date. Raises CheckInterrupted."""
+        await self._run_pass(
+            result, lambda read_s: asyncio.sleep(0), ON_DEMAND_RETRY_S, with_expiry_times=True
+        )
+
+    async def _run_pass(
+        self,
+        result: PassResult,
+        throttle: Callable[[float], Awaitable[None]],
+        retry_for_s: float,
+        *,
+        with_expiry_times: bool,
+    ) -> None:
+        node = self._node
+        replicas = [spec for spec in node.shard.nodes if spec.id != node.node_id and not spec.journal_only]
+        try:
+            async with connect(self._engine) as reader:
+                members = ShardMembers(
+                    node, reader, replicas, self._identity, lock=self._lock, mismatches=self._shared,
+                    throttle=throttle, retry_for_s=retry_for_s,
+                )  # fmt: skip
+                try:
+                    await self._compare(members, result, with_expiry_times)
+                finally:
+                    await members.close()
+        except (ReadFailed, ConfigError) as error:  # ConfigError: the certificate cannot be read
+            raise CheckInterrupted(f"{node.node_id} cannot run the check: {error}") from None
+        result.compared, result.skipped = members.replicas, members.skipped
+        self._passes += bool(members.replicas)
+
+    async def _compare(self, members: ShardMembers, result: PassResult, with_expiry_times: bool) -> None:
+        def on_key(database: int, key: bytes, mismatch: Mismatch | None) -> None:
+            if not members.replicas:
+                raise _EndPass
+            result.keys += 1
+            self._keys_compared += 1
+            if mismatch is not None:
+                self._remember(mismatch)
+                result.mismatches[database, key] = mismatch
+                if len(result.mismatches) >= MISMATCHES_MAX:
+                    result.stopped_early = True
+                    raise _EndPass
+
+        comparison = Comparison(members, on_key, with_expiry_times=with_expiry_times)
+        (keyspace,) = await members.read_primary(0, [(b"INFO", b"keyspace")])
+        result.keys_total = sum(map(int, re.findall(rb":keys=(\d+)", keyspace)))
+        with suppress(_EndPass):
+            await self._recheck_known(comparison, members, result)
+            await comparison.compare_databases(range(1 if self._node.clients.cluster_enabled else DATABASES))
+
+    async def _recheck_known(self, comparison: Comparison, members: ShardMembers, result: PassResult) -> None:
+        """Compare the keys of the known mismatches again, and forget those that are repaired."""
+        for place, known in list(self._known.items()):
+            mismatch = await comparison.compare_key(*place)
+            if mismatch is not None:
+                self._known[place] = result.mismatches[place] = mismatch
+            elif place in self._known and members.skipped.keys().isdisjoint([known.primary, *known.replicas]):
+                del self._known[place]
+                self._log.info("mismatch_repaired", **self._fields(known))
+
+    def _remember(self, mismatch: Mismatch) -> None:
+        place = (mismatch.database, mismatch.key)
+        if place not in self._known and len(self._known) < MISMATCHES_MAX:
+            self._known[place] = mismatch
+            self._log.error("mismatch_found", **self._fields(mismatch))
+
+    def _fields(self, mismatch: Mismatch) -> dict[str, object]:
+        """Return the fields of a log event about `mismatch`."""
+        key = mismatch.shown_key if self._logs_keys else ""
+        return {"key": key, "replicas": list(mismatch.replicas), "what": mismatch.what}
+
+    def _shared(self) -> list[admin_pb2.Mismatch]:
+        return to_messages([each for each in self._known.values() if len(each.key) <= SHARED_KEY_BYTES_MAX])
+
+
+def to_messages(mismatches: Sequence[Mismatch]) -> list[admin_pb2.Mismatch]:
+    return [
+        admin_pb2.Mismatch(
+            database=each.database, key=each.key, primary=each.primary, replicas=each.replicas, what=each.what
+        )
+        for each in mismatches
+    ]
+
+
+def from_message(message: admin_pb2.Mismatch) -> Mismatch:
+    replicas = tuple(map(NodeId, message.replicas))
+    return Mismatch(message.database, message.key, NodeId(message.primary), replicas, message.what)

@@ -1,0 +1,372 @@
+"""Decides which commands the consistency check runs for a key, and whether the members' replies differ.
+
+No I/O happens here: `Members` runs the commands. Small keys are first compared in batches by the engine's
+digest. A digest also depends on a value's encoding and on the member's clock, so a different digest proves
+nothing. Such keys, large keys and streams (whose digest omits consumer groups) are compared by content, one
+window at a time. Only a window that differs twice in a row is a mismatch.
+
+Each window is read at one offset on all members, but clients write between two windows. So a value that
+changes during the check is never reported by mistake, though a part of it may be skipped in this pass.
+"""
+
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, Protocol
+
+from azimuth.cluster.errors import clipped
+from azimuth.cluster.front.monitors import quoted
+from azimuth.cluster.types import NodeId
+
+Command = Sequence[bytes]
+Replies = list[Any]
+Differs = Callable[[Replies, Replies, int], bool]  # the primary's replies, a replica's, the later clock in ms
+
+VERBATIM_BYTES_MAX: Final = 64  # longer strings in `Readings` are replaced by their hash
+BATCH_KEYS: Final = 200
+BATCH_BYTES: Final = 256 << 10  # of the engine's memory, for one batch of digests or one window
+WINDOW_ELEMENTS_MAX: Final = 1_000
+EXPIRY_MARGIN_MS: Final = 1_000  # a member reads its clock a moment before or after the key
+SHOWN_KEY_CHARS: Final = 200
+HYPERLOGLOG_MAGIC: Final = b"HYLL"
+LENGTH_COMMANDS: Final = {
+    b"string": b"STRLEN", b"list": b"LLEN", b"set": b"SCARD", b"zset": b"ZCARD", b"hash": b"HLEN",
+    b"stream": b"XLEN",
+}  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Mismatch:
+    """A key whose value on some replicas differs from the primary's."""
+
+    database: int
+    key: bytes
+    primary: NodeId
+    replicas: tuple[NodeId, ...]
+    what: str  # the part that differs: "value", "length" …
+
+    @property
+    def shown_key(self) -> str:
+        """The key as redis-cli prints it, shortened."""
+        text = clipped(quoted(self.key[:SHOWN_KEY_CHARS]).decode(), SHOWN_KEY_CHARS)
+        return f"{text} of database {self.database}" if self.database else text
+
+    def __str__(self) -> str:
+        replicas = " and ".join(self.replicas)
+        return f"key {self.shown_key} has another {self.what} on {replicas} than on {self.primary}"
+
+
+@dataclass(frozen=True, slots=True)
+class Readings:
+    """The replies of all members to the same commands at the same offset. Errors are None."""
+
+    primary: Replies
+    replicas: Mapping[NodeId, Replies]
+
+
+class Members(Protocol):
+    """The primary of a shard and the replicas that take part in a check."""
+
+    @property
+    def primary(self) -> NodeId: ...
+
+    @property
+    def has_field_expiry(self) -> bool:
+        """Whether the engine has HPEXPIRETIME."""
+        ...
+
+    async def read_primary(self, database: int, commands: Sequence[Command]) -> Replies:
+        """Run `commands` on the primary only and return the full replies."""
+        ...
+
+    async def read_all(self, database: int, commands: Sequence[Command]) -> Readings:
+        """Run `commands` on all members at one offset. A replica that cannot do so is left out."""
+        ...
+
+    async def scan_replica(self, replica: NodeId, database: int, cursor: bytes) -> tuple[bytes, list[bytes]]:
+        """Run one SCAN on `replica`. Return the next cursor and the keys."""
+        ...
+
+    async def wait_before_recheck(self) -> None:
+        """Wait until the engine has removed hash fields that had just expired."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Window:
+    """A part of a value: the commands that read it, and how their replies are compared."""
+
+    what: str
+    commands: Sequence[Command]
+    differs: Differs = lambda ours, theirs, now_ms: ours != theirs
+
+
+class Comparison:
+    """One pass over a shard's keys. `on_key` is called with each compared key and its mismatch, or None."""
+
+    def __init__(
+        self,
+        members: Members,
+        on_key: Callable[[int, bytes, Mismatch | None], None],
+        *,
+        with_expiry_times: bool,
+    ) -> None:
+        """`with_expiry_times`: compare when small keys expire, not only whether they do. The engine counts
+        each such read in `keyspace_hits`."""
+        self._members = members
+        self._on_key = on_key
+        self._with_expiry_times = with_expiry_times
+
+    async def compare_databases(self, databases: Sequence[int]) -> None:
+        """Compare all keys of these databases, including keys that only a replica has."""
+        for database in databases:
+            suspects: set[NodeId] = set()
+            cursor = None
+            while cursor != b"0":
+                scan = (b"SCAN", cursor or b"0", b"COUNT", b"%d" % BATCH_KEYS)
+                (cursor, keys), (_, streams) = await self._members.read_primary(
+                    database, [scan, (*scan, b"TYPE", b"stream")]
+                )
+                suspects |= await self._compare_batch(database, keys, set(streams))
+            sizes = await self._members.read_all(database, [(b"DBSIZE",)])
+            for replica, size in sizes.replicas.items():
+                # Equal sizes hide an extra key only if the replica lacks another one.
+                if size != sizes.primary or replica in suspects:
+                    await self._compare_extra_keys(database, replica)
+
+    async def _compare_extra_keys(self, database: int, replica: NodeId) -> None:
+        """Compare the keys that `replica` has and the primary lacks."""
+        cursor = None
+        while cursor != b"0":
+            cursor, keys = await self._members.scan_replica(replica, database, cursor or b"0")
+            for key, size in zip(keys, await self._sizes(database, keys), strict=True):
+                if size is None and (mismatch := await self.compare_key(database, key)) is not None:
+                    self._on_key(database, key, mismatch)
+
+    async def _sizes(self, database: int, keys: Sequence[bytes]) -> list[int | None]:
+        """Return the estimated memory of each key on the primary; None for a missing key."""
+        return await self._members.read_primary(database, [(b"MEMORY", b"USAGE", key) for key in keys])
+
+    async def _compare_batch(self, database: int, keys: list[bytes], streams: set[bytes]) -> set[NodeId]:
+        """Compare `keys` and report each to `on_key`. Return the replicas that differ."""
+        by_content: list[bytes] = []
+        batches: list[list[bytes]] = []
+        room = 0
+        for key, size in zip(keys, await self._sizes(database, keys), strict=True):
+            if size is None or size > BATCH_BYTES or key in streams:
+                by_content.append(key)
+                continue
+            if size > room:
+                batches.append([])
+                room = BATCH_BYTES
+            batches[-1].append(key)
+            room -= size
+        for batch in batches:
+            by_content += await self._keys_with_other_digest(database, batch)
+        differing: set[NodeId] = set()
+        for key in by_content:
+            mismatch = await self.compare_key(database, key)
+            differing.update(() if mismatch is None else mismatch.replicas)
+            self._on_key(database, key, mismatch)
+        return differing
+
+    async def _keys_with_other_digest(self, database: int, keys: list[bytes]) -> list[bytes]:
+        """Return the keys whose digest differs on any replica. Report the others to `on_key` as equal."""
+        expiry = [(b"PEXPIRETIME", key) for key in keys] if self._with_expiry_times else []
+        found = await self._members.read_all(database, [(b"DEBUG", b"DIGEST-VALUE", *keys), *expiry])
+        digests, *times = found.primary
+        different = []
+        for at, key in enumerate(keys):
+            if digests is not None and all(
+                theirs[0] is not None
+                and theirs[0][at] == digests[at]
+                and (not times or theirs[at + 1] == times[at])
+                for theirs in found.replicas.values()
+            ):
+                self._on_key(database, key, None)
+            else:
+                different.append(key)
+        return different
+
+    async def compare_key(self, database: int, key: bytes) -> Mismatch | None:
+        """Compare the whole content of `key`. Return the first difference, or None if there is none."""
+        async for window in self._windows(database, key):
+            what, replicas = await self._compare_window(database, key, window)
+            if replicas:
+                await self._members.wait_before_recheck()
+                what, again = await self._compare_window(database, key, window)
+                if confirmed := replicas & again:
+                    return Mismatch(database, key, self._members.primary, tuple(sorted(confirmed)), what)
+        return None
+
+    async def _compare_window(self, database: int, key: bytes, window: _Window) -> tuple[str, set[NodeId]]:
+        """Return what differs in `window` or in the key's type and expiry time, and on which replicas."""
+        head: list[Command] = [(b"TIME",), (b"TYPE", key), (b"PEXPIRETIME", key)]
+        found = await self._members.read_all(database, [*head, *window.commands])
+        clock, kind, expiry_ms, *ours = found.primary
+        what, replicas = window.what, set()
+        for replica, (their_clock, their_kind, their_expiry_ms, *theirs) in found.replicas.items():
+            now_ms = max(_ms(clock), _ms(their_clock))
+            if _is_expiring(now_ms, expiry_ms, their_expiry_ms):
+                continue
+            if kind != their_kind:
+                what = "value" if b"none" in (kind, their_kind) else "type"
+            elif expiry_ms != their_expiry_ms:
+                what = "expiry time"
+            elif not window.differs(ours, theirs, now_ms):
+                continue
+            replicas.add(replica)
+        return what, replicas
+
+    # -- the windows of each type --------------------------------------------------------------------------
+
+    async def _windows(self, database: int, key: bytes) -> AsyncIterator[_Window]:
+        """Yield windows that together cover the value that `key` has on the primary."""
+        read = partial(self._members.read_primary, database)
+        kind, size = await read([(b"TYPE", key), (b"MEMORY", b"USAGE", key)])
+        if kind not in LENGTH_COMMANDS:
+            yield _Window("value", [])
+            return
+        length_command = (LENGTH_COMMANDS[kind], key)
+        (length,) = await read([length_command])
+        length = length if isinstance(length, int) else 0
+        count = max(1, min(WINDOW_ELEMENTS_MAX, BATCH_BYTES * length // (size or 1)))
+        if kind == b"string":
+            windows = self._string_windows(database, key, length)
+        elif kind == b"stream":
+            windows = self._stream_windows(database, key, count)
+        elif kind in (b"set", b"hash"):
+            windows = self._scanned_windows(database, key, kind, count)
+        else:
+            windows = _indexed_windows(key, kind, length, count)
+        async for window in windows:
+            yield window
+        if kind != b"string":
+            yield _Window("length", [length_command])
+
+    async def _string_windows(self, database: int, key: bytes, length: int) -> AsyncIterator[_Window]:
+        header = [(b"GETRANGE", key, b"0", b"15"), (b"STRLEN", key)]
+        for start in range(0, max(1, length), BATCH_BYTES):
+            body = (b"GETRANGE", key, b"%d" % max(16, start), b"%d" % (start + BATCH_BYTES - 1))
+            yield _Window("value", [*header, body], _strings_differ)
+
+    async def _scanned_windows(
+        self, database: int, key: bytes, kind: bytes, count: int
+    ) -> AsyncIterator[_Window]:
+        """Yield windows that look up the primary's members or fields by name: their order differs between
+        engines. The length then shows whether a replica has more."""
+        cursor = None
+        while cursor != b"0":
+            scan = (b"SSCAN" if kind == b"set" else b"HSCAN", key, cursor or b"0", b"COUNT", b"%d" % count)
+            (page,) = await self._members.read_primary(database, [scan])
+            if not isinstance(page, list):
+                return  # a client has replaced the key
+            cursor, names = page[0], page[1] if kind == b"set" else page[1][::2]
+            if not names:
+                continue
+            if kind == b"set":
+                yield _Window("value", [(b"SMISMEMBER", key, *names)])
+            elif self._members.has_field_expiry:
+                expiry = (b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(names), *names)
+                yield _Window("value", [(b"HMGET", key, *names), expiry], _fields_differ)
+            else:
+                yield _Window("value", [(b"HMGET", key, *names)])
+
+    async def _stream_windows(self, database: int, key: bytes, count: int) -> AsyncIterator[_Window]:
+        """Yield windows over the entries that the stream has now, its groups and their pending entries."""
+        state = [(b"XINFO", b"STREAM", key), (b"XINFO", b"GROUPS", key)]
+        info, groups = await self._members.read_primary(database, state)
+        if not isinstance(info, list) or not isinstance(groups, list):
+            return  # a client has replaced the key
+        last_id = _as_dict(info)[b"last-generated-id"]
+        async for words in self._pages(database, (b"XRANGE", key), last_id, (b"COUNT",), count):
+            yield _Window("value", [words])
+        yield _Window("last id or consumer group", state, _stream_states_differ)
+        for group in map(_as_dict, groups):
+            if group[b"pending"]:
+                start = (b"XPENDING", key, group[b"name"])
+                async for words in self._pages(database, start, last_id, (), WINDOW_ELEMENTS_MAX):
+                    yield _Window("list of pending entries", [words], _pending_entries_differ)
+
+    async def _pages(
+        self, database: int, before: Command, last_id: bytes, after: Command, count: int
+    ) -> AsyncIterator[Command]:
+        """Yield the commands `before FIRST last_id after count` that page through stream ids."""
+        first = b"-"
+        while True:
+            words = (*before, first, last_id, *after, b"%d" % count)
+            yield words
+            (page,) = await self._members.read_primary(database, [words])
+            if not isinstance(page, list) or len(page) < count or page[-1][0] == last_id:
+                return
+            first = b"(" + page[-1][0]
+
+
+async def _indexed_windows(key: bytes, kind: bytes, length: int, count: int) -> AsyncIterator[_Window]:
+    """Yield the windows of a list or a sorted set."""
+    for start in range(0, length, count):
+        span = (key, b"%d" % start, b"%d" % (start + count - 1))
+        if kind == b"list":
+            yield _Window("value", [(b"LRANGE", *span)])
+        else:
+            yield _Window("value", [(b"ZRANGE", *span, b"WITHSCORES")], _scores_differ)
+
+
+def _ms(clock: Sequence[bytes]) -> int:
+    """Convert a reply of TIME to milliseconds."""
+    return int(clock[0]) * 1000 + int(clock[1]) // 1000
+
+
+def _is_expiring(now_ms: int, *expiry_times_ms: int) -> bool:
+    """Return whether any of the times is past or near. Each member hides expired data by its own clock."""
+    return any(0 <= at_ms <= now_ms + EXPIRY_MARGIN_MS for at_ms in expiry_times_ms)
+
+
+def _as_dict(pairs: Sequence[Any]) -> dict[bytes, Any]:
+    return dict(zip(pairs[::2], pairs[1::2], strict=True))
+
+
+def _strings_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
+    """Compare (first 16 bytes, length, window), allowing for what engines do to a HyperLogLog on their own.
+
+    PFCOUNT caches its result in bytes 8 to 15, also on a replica. Byte 4 says whether the encoding is sparse
+    or dense, which depends on a parameter of the engine.
+    """
+    if all(replies[0] is not None and replies[0].startswith(HYPERLOGLOG_MAGIC) for replies in (ours, theirs)):
+        return bool(ours[0][:8] == theirs[0][:8] and ours[1:] != theirs[1:])
+    return ours != theirs
+
+
+def _scores_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
+    """Compare (member, score …) with scores as numbers: only one encoding keeps the sign of -0."""
+
+    def scored(items: Sequence[bytes] | None) -> list[tuple[bytes, float]]:
+        return [(member, float(score)) for member, score in _as_dict(items or ()).items()]
+
+    return scored(ours[0]) != scored(theirs[0])
+
+
+def _fields_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
+    """Compare (values, expiry times) of hash fields, except for fields that are expiring."""
+    if None in (*ours, *theirs):
+        return ours != theirs
+    return any(
+        (value, at_ms) != (their_value, their_at_ms) and not _is_expiring(now_ms, at_ms, their_at_ms)
+        for value, at_ms, their_value, their_at_ms in zip(*ours, *theirs, strict=True)
+    )
+
+
+def _stream_states_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
+    """Compare (XINFO STREAM, XINFO GROUPS) without the fields that describe the encoding or are estimates."""
+
+    def state(info: Any, groups: Any) -> object:
+        names = (b"name", b"pending", b"last-delivered-id")
+        positions = [[_as_dict(group)[name] for name in names] for group in groups or ()]
+        return info and _as_dict(info)[b"last-generated-id"], positions
+
+    return state(*ours) != state(*theirs)
+
+
+def _pending_entries_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
+    """Compare id and consumer of pending entries. Idle times depend on each member's clock."""
+    return [entry[:2] for entry in ours[0] or ()] != [entry[:2] for entry in theirs[0] or ()]

@@ -1,0 +1,120 @@
+"""Runs the read commands of the consistency check on the node's own engine, at a known offset."""
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+import hiredis
+
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.front.slow_log import CHECK_CLIENT_NAME
+from azimuth.cluster.runtime.consistency.compare import VERBATIM_BYTES_MAX, Command
+from azimuth.cluster.runtime.valkey import ValkeyEngine
+from azimuth.cluster.runtime.valkey_links import command
+from azimuth.cluster.types import Offset
+
+OFFSET_POLL_S: Final = 0.002
+READ_BYTES: Final = 256 << 10
+# A peer chooses the commands that a replica runs, so they are limited to these.
+ALLOWED: Final = frozenset(
+    b"DBSIZE GETRANGE HLEN HMGET HPEXPIRETIME LLEN LRANGE PEXPIRETIME SCAN SCARD SMISMEMBER STRLEN TIME TYPE "
+    b"XINFO XLEN XPENDING XRANGE ZCARD ZRANGE".split()
+)
+
+
+class ReadFailed(AzimuthError):
+    """A member could not run the commands at the required offset. This says nothing about its data."""
+
+
+def is_allowed(words: Command) -> bool:
+    """Return whether a replica may run this command for a peer."""
+    return bool(words) and (words[0] in ALLOWED or list(words[:2]) == [b"DEBUG", b"DIGEST-VALUE"])
+
+
+def condensed(reply: object) -> Any:
+    """Return `reply` with long strings replaced by their SHA-256, and errors by None."""
+    if isinstance(reply, list):
+        return [condensed(item) for item in reply]
+    if isinstance(reply, bytes) and len(reply) > VERBATIM_BYTES_MAX:
+        return hashlib.sha256(reply).digest()
+    return None if isinstance(reply, hiredis.ReplyError) else reply
+
+
+class EngineReader:
+    """A connection to the engine. Every method raises ReadFailed if the engine is gone or busy."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._parser = hiredis.Reader()
+
+    async def pipeline(self, commands: Sequence[Command]) -> list[Any]:
+        """Run `commands` and return their replies. An error reply is a `hiredis.ReplyError` in the list."""
+        self._writer.write(b"".join(command(*words) for words in commands))
+        replies: list[Any] = []
+        while len(replies) < len(commands):
+            reply = self._parser.gets()
+            if reply is False:
+                self._parser.feed(await self._receive())
+            elif isinstance(reply, hiredis.ReplyError) and str(reply).startswith(("BUSY ", "LOADING ")):
+                raise ReadFailed("its engine runs a long script or loads data")
+            else:
+                replies.append(reply)
+        return replies
+
+    async def _receive(self) -> bytes:
+        try:
+            data = await self._reader.read(READ_BYTES)
+        except OSError:
+            data = b""
+        if not data:
+            raise ReadFailed("its engine has stopped")
+        return data
+
+    async def read(self, database: int, commands: Sequence[Command]) -> list[Any]:
+        """Run `commands` in `database` and return their replies."""
+        return (await self.pipeline([(b"SELECT", b"%d" % database), *commands]))[1:]
+
+    async def read_as_primary(self, database: int, commands: Sequence[Command]) -> tuple[Offset, list[Any]]:
+        """Run `commands` with no write between them. Return the offset at which they ran, and the replies."""
+        replies = await self.read(database, [(b"MULTI",), (b"ROLE",), *commands, (b"EXEC",)])
+        if isinstance(replies[-1], list):
+            role, *results = replies[-1]
+        else:  # An engine at `maxmemory` refuses all transactions. It refuses most writes as well.
+            role, *results, role_after = await self.read(database, [(b"ROLE",), *commands, (b"ROLE",)])
+            if role[:2] != role_after[:2]:
+                raise ReadFailed("its engine is out of memory, and clients keep changing keys")
+        if role[0] != b"master":
+            raise ReadFailed("it is no longer the primary")
+        return Offset(role[1]), results
+
+    async def wait_for_offset(self, offset: Offset, before_poll: Callable[[], None]) -> None:
+        """Wait until the engine, a replica whose feed ends at `offset`, has applied all of it."""
+        while True:
+            before_poll()
+            match (await self.pipeline([(b"ROLE",)]))[0]:
+                case [b"slave", _, _, b"connected", int(applied)] if applied == offset:
+                    return
+                case [b"slave", _, _, b"connected", int(applied)] if applied < offset:
+                    await asyncio.sleep(OFFSET_POLL_S)
+                case _:
+                    raise ReadFailed("its engine is past the offset, or is no longer a replica")
+
+
+@asynccontextmanager
+async def connect(engine: ValkeyEngine) -> AsyncIterator[EngineReader]:
+    """Open a connection whose reads leave the keys' LRU and LFU data alone. Raises ReadFailed."""
+    try:
+        reader, writer = await asyncio.open_unix_connection(sock=engine.connect())
+    except OSError:
+        raise ReadFailed("it has no engine") from None
+    try:
+        connection = EngineReader(reader, writer)
+        await connection.pipeline(
+            [(b"CLIENT", b"SETNAME", CHECK_CLIENT_NAME), (b"CLIENT", b"NO-TOUCH", b"ON")]
+        )
+        yield connection
+    finally:
+        writer.transport.abort()

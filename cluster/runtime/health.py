@@ -1,0 +1,57 @@
+"""Names what is broken on a node that runs and answers, for `azimuth status`."""
+
+from typing import Final
+
+from azimuth.cluster.node import Node
+from azimuth.cluster.runtime.valkey import ValkeyEngine
+from azimuth.cluster.shard.replica_host import Serving
+
+CRASH_LOOP_DEATHS: Final = 3
+STABLE_US: Final = 30_000_000  # an engine that has run and served for so long is no longer in a crash loop
+
+
+class CrashLoop:
+    """Counts the deaths of a node's engine since it was last stable."""
+
+    def __init__(self, engine: ValkeyEngine) -> None:
+        self._engine = engine
+        self._deaths_forgiven = 0
+        self._deaths_seen = 0
+        self._unstable_at_us = 0
+
+    def update(self, serving: Serving, now_us: int) -> None:
+        """Note the node's state. Call this about once a second."""
+        deaths = self._engine.deaths
+        if deaths != self._deaths_seen or serving in (Serving.BOOTING, Serving.REBUILDING):
+            self._deaths_seen, self._unstable_at_us = deaths, now_us
+        elif now_us - self._unstable_at_us >= STABLE_US:
+            self._deaths_forgiven = deaths
+
+    def problem(self) -> str:
+        """Describe the crash loop. Return "" if there is none."""
+        deaths = self._engine.deaths - self._deaths_forgiven
+        if deaths < CRASH_LOOP_DEATHS:
+            return ""
+        return f"its engine keeps crashing ({deaths} times; the last one {self._engine.last_death})"
+
+
+def engine_problems(node: Node, engine: ValkeyEngine, crash_loop: CrashLoop) -> list[str]:
+    """Describe why the engine cannot serve, one phrase for each cause."""
+    found = [crash_loop.problem()]
+    if node.replica.outdated:
+        found.append(f"its engine {node.replica.outdated}")
+    if engine.busy_reply and engine.pid:
+        found.append(
+            "a script blocks its engine (SCRIPT KILL or FUNCTION KILL ends one that has not written)"
+        )
+    return [problem for problem in found if problem]
+
+
+def snapshot_problems(node: Node) -> list[str]:
+    """Describe why the node's own snapshots fail. Without them its log grows until the disk is full."""
+    snapshots = node.snapshots
+    if snapshots is None or not snapshots.failures_in_a_row:
+        return []
+    count = snapshots.failures_in_a_row
+    which = "its last snapshot" if count == 1 else f"its last {count} snapshots"
+    return [f"{which} failed ({snapshots.last_failure})"]

@@ -1,0 +1,30 @@
+"""Faults inside a node that no client can cause."""
+
+import os
+import signal
+
+import redis
+
+from azimuth.cluster.runtime.socket_directory import LINK
+from azimuth.cluster.runtime.valkey_process import SOCKET_NAME
+from tests.waiting import wait_until
+
+
+def write_on_replica_only(cluster, node, *command, database=0):
+    """Run a write directly on a replica's engine, so that its data differ from the log."""
+    directory = cluster.launcher.node_directory(node) / "engine"
+    path = (directory / LINK).resolve() if (directory / LINK).is_symlink() else directory
+    with redis.Redis(unix_socket_path=str(path / SOCKET_NAME), db=database) as engine:
+        engine.config_set("replica-read-only", "no")
+        engine.execute_command(*command)
+        engine.config_set("replica-read-only", "yes")
+
+
+def crash_engine(cluster, node, times):
+    """Kill the node's engine, and each successor as soon as it has a process id."""
+    killed = {0}
+    for _ in range(times):
+        wait_until(lambda: cluster.engine_pid(node) not in killed, f"{node} has a new engine")
+        pid = cluster.engine_pid(node)
+        killed.add(pid)
+        os.kill(pid, signal.SIGKILL)

@@ -1,0 +1,131 @@
+"""The consistency check on real nodes: no false alarm under load, and a real difference is named."""
+
+import json
+import random
+import threading
+from contextlib import contextmanager
+
+import pytest
+import redis
+
+from azimuth.cluster.control.events import read_history
+from tests.e2e.conftest import wait_until
+from tests.e2e.sabotage import write_on_replica_only
+from tests.programs import run_azimuth
+
+pytestmark = pytest.mark.e2e
+
+
+def check(cluster):
+    done = run_azimuth(cluster.launcher.directory, "check", "--json")
+    report = json.loads(done.stdout)
+    assert done.returncode == (0 if report["ok"] else 1), done.stderr
+    return report["shards"][0]
+
+
+def replicas_of(cluster):
+    primary = cluster.primary()
+    return [node for node in cluster.launcher.node_ids() if node != primary]
+
+
+@contextmanager
+def hot_keys(connect):
+    """Change a few keys of every type without pause, with keys and fields that expire meanwhile."""
+    stop, errors, started = threading.Event(), [], threading.Event()
+
+    def write():
+        rng = random.Random(1)
+        with connect() as client:
+            while not stop.is_set():
+                pipeline, name = client.pipeline(transaction=False), rng.randrange(50)
+                pipeline.incr("counter").rpush("queue", name).ltrim("queue", -20, -1)
+                pipeline.zincrby("board", 0.1, name).sadd("set", name).spop("set", rng.randrange(2))
+                pipeline.set(f"short{name}", "v", px=rng.randrange(1, 50)).pfadd("visitors", rng.random())
+                pipeline.xadd("stream", {"f": name}, maxlen=50, approximate=False)
+                pipeline.execute_command("HSETEX", "hash", "PX", 20, "FIELDS", 1, f"f{rng.random()}", "v")
+                errors.extend(r for r in pipeline.execute(raise_on_error=False) if isinstance(r, Exception))
+                started.set()
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        wait_until(started.is_set, "the writer has started")
+        yield
+    finally:
+        stop.set()
+        writer.join()
+    assert errors == []
+
+
+@pytest.mark.story
+def test_check_raises_no_false_alarm_under_load_and_finds_a_difference_in_a_hot_key(make_cluster):
+    cluster = make_cluster(shards=1, plain=True, tls=True)
+    host, port = cluster.address(cluster.primary())
+
+    def connect():
+        return redis.Redis(host=host, port=port, ssl=True, ssl_cert_reqs="none")
+
+    with connect() as client:
+        client.mset({f"key{number}": number for number in range(3000)})
+    cluster.wait_caught_up()
+    with hot_keys(connect):
+        shard = check(cluster)
+        assert shard["complete"] and shard["keys"] > 3000 and shard["mismatches"] == []
+        assert shard["compared"] == replicas_of(cluster)
+
+        victim = replicas_of(cluster)[0]
+        write_on_replica_only(cluster, victim, "INCR", "counter")
+        write_on_replica_only(cluster, victim, "SET", b"extra\xff", "v", database=5)
+        found = [(each["database"], each["key"], each["replicas"]) for each in check(cluster)["mismatches"]]
+    assert found == [(0, "counter", [victim]), (5, "extra\\xff", [victim])]
+
+
+def test_the_background_check_reports_a_mismatch_until_it_is_repaired(make_cluster):
+    cluster = make_cluster(shards=1, plain=True)
+    old, (victim, other) = cluster.primary(), replicas_of(cluster)
+    with cluster.node_client(old) as client:
+        client.set("balance", 100)
+    cluster.wait_caught_up()
+    write_on_replica_only(cluster, victim, "SET", "balance", 99)
+
+    wait_until(lambda: cluster.overview()["verdict"] == "degraded", "the status is degraded")
+    assert f'key "balance" has another value on {victim} than on {old}' in cluster.overview()["reason"]
+    events = [event.message for event in read_history(cluster.launcher) if event.event == "mismatch_found"]
+    assert events == [f'Key "balance" has another value on {victim} than on {old}']
+
+    check(cluster)  # by now the replicas know of the mismatch
+    assert cluster.admin.transfer(old, other).accepted
+    cluster.primary(but=old)
+    assert '"balance"' in cluster.overview()["reason"]
+
+    cluster.launcher.pause([victim])
+    with cluster.node_client(other) as client:
+        client.set("balance", 100)
+    shard = check(cluster)
+    assert not shard["complete"] and list(shard["skipped"]) == [victim]
+    assert '"balance"' in cluster.overview()["reason"], "the repair has not been seen on the replica"
+
+    cluster.launcher.resume([victim])
+    wait_until(lambda: cluster.overview()["verdict"] == "ok", "the status is ok again")
+    assert "mismatch_repaired" in [event.event for event in read_history(cluster.launcher)]
+
+
+def test_an_encrypted_cluster_writes_no_key_of_a_mismatch_to_disk(make_cluster, tmp_path):
+    cluster = make_cluster(shards=1, encrypt=f"file:{tmp_path / 'master.key'}")
+    write_on_replica_only(cluster, replicas_of(cluster)[0], "SET", "patient-4711", "v")
+    assert [each["key"] for each in check(cluster)["mismatches"]] == ["patient-4711"]
+    assert "patient-4711" in cluster.overview()["reason"]
+    assert "mismatch_found" in [event.event for event in read_history(cluster.launcher)]
+    files = [path for path in cluster.launcher.directory.rglob("*") if path.is_file()]
+    assert [path for path in files if b"patient-4711" in path.read_bytes()] == []
+
+
+def test_check_works_while_the_engines_are_out_of_memory(make_cluster):
+    cluster = make_cluster(shards=1, plain=True)
+    with cluster.node_client(cluster.primary()) as client:
+        client.set("key", "value")
+        client.config_set("maxmemory", 1)
+        with pytest.raises(redis.OutOfMemoryError):
+            client.set("other", "value")
+    shard = check(cluster)
+    assert shard["complete"] and shard["keys"] == 1

@@ -1,0 +1,194 @@
+"""What the consistency check reports as a mismatch, on two real engines that are filled separately."""
+
+import asyncio
+import time
+
+import pytest
+
+from azimuth.cluster.runtime.consistency import compare
+from azimuth.cluster.runtime.consistency.compare import Comparison, Mismatch, Readings
+from azimuth.cluster.runtime.consistency.engine_reads import condensed, is_allowed
+from tests.front.engine import stock_engine, valkey_binary
+
+MANY = [f"element{number}" for number in range(300)]
+PAIRS = " ".join(f"{number} {name}" for number, name in enumerate(MANY))
+FAR = 4_102_444_800_000  # the year 2100, in ms
+GROUP = "XADD k 1-1 f v; XADD k 2-1 f v; XGROUP CREATE k g 0"
+BACKLOG = "; ".join(f"XADD k {number}-1 f v" for number in range(1, 300))
+
+
+class TwoEngines:
+    """`Members` over two idle engines, which are therefore at the same offset."""
+
+    primary = "primary"
+    has_field_expiry = True
+
+    def __init__(self, ours, theirs):
+        self.ours, self.theirs = ours, theirs
+        self.commands = []
+        self.before_recheck = lambda: None
+
+    def fill(self, ours, theirs):
+        for connection, script in ((self.ours, ours), (self.theirs, theirs)):
+            for line in filter(str.strip, script.split(";")):
+                reply = connection.call(*line.encode().split())
+                assert not isinstance(reply, Exception), (line, reply)
+
+    def run(self, connection, database, commands):
+        self.commands += commands
+        connection.call(b"SELECT", b"%d" % database)
+        return [connection.call(*words) for words in commands]
+
+    async def read_primary(self, database, commands):
+        return self.run(self.ours, database, commands)
+
+    async def read_all(self, database, commands):
+        assert all(map(is_allowed, commands))
+        ours, theirs = (condensed(self.run(each, database, commands)) for each in (self.ours, self.theirs))
+        return Readings(ours, {"replica": theirs})
+
+    async def scan_replica(self, replica, database, cursor):
+        return self.run(self.theirs, database, [(b"SCAN", cursor)])[0]
+
+    async def wait_before_recheck(self):
+        self.before_recheck()
+
+    def mismatches(self, with_expiry_times=True):
+        found = {}
+
+        def on_key(database, key, mismatch):
+            if mismatch is not None:
+                found[database, key.decode()] = mismatch.what
+
+        asyncio.run(Comparison(self, on_key, with_expiry_times=with_expiry_times).compare_databases([0, 1]))
+        return found
+
+
+@pytest.fixture(scope="module")
+def servers():
+    options = ("--enable-debug-command", "yes")
+    with stock_engine(valkey_binary(), *options) as one, stock_engine(valkey_binary(), *options) as other:
+        yield one, other
+
+
+@pytest.fixture(params=["by digest", "in windows"])
+def engines(servers, request, monkeypatch):
+    if request.param == "in windows":
+        monkeypatch.setattr(compare, "BATCH_BYTES", 512)
+    with servers[0].connect() as ours, servers[1].connect() as theirs:
+        pair = TwoEngines(ours, theirs)
+        pair.fill("FLUSHALL", "FLUSHALL")
+        yield pair
+
+
+@pytest.mark.parametrize(
+    ("both", "replica_only", "what"),
+    [
+        ("SET k v", "SET k w", "value"),
+        ("SET k v", "DEL k", "value"),
+        ("SET other v", "SET k v", "value"),
+        ("SET k v", "DEL k; RPUSH k v", "type"),
+        ("SET k v", f"PEXPIREAT k {FAR}", "expiry time"),
+        (f"SET k v PXAT {FAR}", f"PEXPIREAT k {FAR + 1}", "expiry time"),
+        ("SETRANGE k 5000 end", "SETRANGE k 10 x", "value"),
+        ("SETRANGE k 5000 end", "SETRANGE k 5002 x", "value"),
+        ("SETRANGE k 5000 end", "APPEND k x", "value"),
+        ("PFADD k a b c", "PFADD k d", "value"),
+        (f"RPUSH k {' '.join(MANY)}", "LSET k -1 other", "value"),
+        ("RPUSH k a b", "LMOVE k k LEFT RIGHT", "value"),
+        (f"SADD k {' '.join(MANY)}", "SREM k element250; SADD k other", "value"),
+        (f"SADD k {' '.join(MANY)}", "SADD k other", "length"),
+        (f"ZADD k {PAIRS}", "ZINCRBY k 0.5 element299", "value"),
+        (f"HSET k {PAIRS}", "HSET k 299 other", "value"),
+        (f"HSET k {PAIRS}", "HSET k extra field", "length"),
+        (f"HSET k {PAIRS}", f"HPEXPIREAT k {FAR} FIELDS 1 7", "value"),
+        (BACKLOG, "XDEL k 290-1", "value"),
+        (GROUP, "XSETID k 9-9", "last id or consumer group"),
+        (GROUP, "XGROUP SETID k g 2-1", "last id or consumer group"),
+        (f"{GROUP}; XREADGROUP GROUP g one STREAMS k >", "XCLAIM k g two 0 2-1", "list of pending entries"),
+    ],
+    ids=lambda text: text[:30],
+)
+def test_a_difference_is_found_and_named(engines, both, replica_only, what):
+    engines.fill(both, both)
+    assert engines.mismatches() == {}
+    engines.fill("", replica_only)
+    assert engines.mismatches() == {(0, "k"): what}
+
+
+def test_a_missing_and_an_extra_key_are_both_found_in_any_database(engines):
+    common = "SELECT 1; MSET " + " ".join(f"{name} v" for name in MANY)
+    engines.fill(f"{common}; SET missing v", f"{common}; SET extra v")
+    assert engines.mismatches() == {(1, "missing"): "value", (1, "extra"): "value"}
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs"),
+    [
+        (f"ZADD k {PAIRS} -0 zero; ZREMRANGEBYSCORE k 1 inf", "ZADD k 0 element0 -0 zero"),
+        (f"SADD k {' '.join(MANY)}", f"SADD k {' '.join(reversed(MANY))}"),
+        ("PFADD k a b c", "PFADD k a b c; PFCOUNT k"),
+        ("PFADD k a b c", "PFADD k a b c; PFDEBUG TODENSE k"),
+    ],
+    ids=["negative zero", "order of a set", "cached count", "dense encoding"],
+)
+def test_another_encoding_of_the_same_value_is_no_mismatch(engines, ours, theirs):
+    engines.fill(ours, theirs)
+    assert engines.mismatches() == {}
+
+
+@pytest.mark.parametrize("ours", ["SET k v PXAT {}", "HSET k a 1; HSETEX k PXAT {} FIELDS 1 b 2"])
+def test_data_that_a_member_with_a_faster_clock_hides_is_no_mismatch(engines, ours, monkeypatch):
+    """The replica's clock is an hour ahead, so it treats as expired what the primary still shows."""
+    expires_ms = int(time.time() * 1000) + 1_800_000
+    engines.fill(ours.format(expires_ms), ours.format(expires_ms))
+    read_all = engines.read_all
+
+    async def with_faster_replica(database, commands):
+        found = await read_all(database, commands)
+        replies = found.replicas["replica"]
+        hidden = {b"TYPE": b"none", b"PEXPIRETIME": -2} if ours.startswith("SET") else {}
+        for at, words in enumerate(commands):
+            if words[0] == b"TIME":
+                replies[at][0] = b"%d" % (int(replies[at][0]) + 3600)
+            elif words[0] == b"DEBUG":
+                replies[at] = [b"another digest"]
+            elif words[0] in (b"HMGET", b"HPEXPIRETIME"):
+                replies[at][words.index(b"b") - len(words)] = None if words[0] == b"HMGET" else -2
+            else:
+                replies[at] = hidden.get(words[0], replies[at])
+        return found
+
+    monkeypatch.setattr(engines, "read_all", with_faster_replica)
+    assert engines.mismatches() == {}
+
+
+def test_a_difference_that_is_gone_at_the_second_read_is_not_reported(engines):
+    engines.fill("SET k v", "SET k w")
+    engines.before_recheck = lambda: engines.fill("", "SET k v")
+    assert engines.mismatches() == {}
+
+
+def test_a_large_value_is_never_digested_or_read_in_one_command(engines):
+    many = " ".join(f"element{number}" for number in range(50_000))
+    engines.fill(f"RPUSH k {many}", f"RPUSH k {many}")
+    assert engines.mismatches() == {}
+    assert not [words for words in engines.commands if words[0] == b"DEBUG"]
+    spans = [int(words[3]) - int(words[2]) + 1 for words in engines.commands if words[0] == b"LRANGE"]
+    assert max(spans) <= compare.WINDOW_ELEMENTS_MAX and sum(spans) >= 2 * 50_000
+
+
+def test_the_background_check_of_small_keys_counts_no_keyspace_hits(engines):
+    engines.fill("SET a 1; SADD b 2; CONFIG RESETSTAT", "SET a 1; SADD b 2")
+    assert engines.mismatches(with_expiry_times=False) == {}
+    assert b"keyspace_hits:0\r\nkeyspace_misses:0" in engines.ours.call(b"INFO", b"stats")
+
+
+def test_a_replica_runs_no_write_and_no_other_debug_command_for_a_peer():
+    assert not any(map(is_allowed, [(), (b"DEL", b"k"), (b"DEBUG", b"SLEEP", b"9"), (b"DEBUG",)]))
+
+
+def test_a_key_is_shown_escaped_and_shortened():
+    shown = str(Mismatch(3, b"a\n\x1b\xff" + b"x" * 10_000, "p", ("r1", "r2"), "value"))
+    assert shown.startswith(r'key "a\n\x1b\xffxx') and len(shown) < 300
+    assert shown.endswith("of database 3 has another value on r1 and r2 than on p")
