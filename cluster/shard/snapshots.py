@@ -8,7 +8,8 @@
    starts from the other, and a follower that was away for less than one snapshot's time needs no transfer.
 3. The log is cut only after the log itself says, durably, that a verified snapshot covers what goes. Before
    that, a snapshot is one too many, and replaces none.
-4. A leader offers its newest to every follower whose next entry is gone (install.py).
+4. A leader offers its newest to every follower whose next entry is gone (install.py). If damage has left it
+   none to offer, it transfers leadership to another member.
 5. What a follower is fetching stays, and the log behind it, or on a slow link no transfer would ever be of
    use; but not at any price (`SENDING_FACTOR`). What a job begins from stays with its log, too.
 6. A snapshot that a job could not begin from, that a follower fetched in vain, or with which the node's own
@@ -26,6 +27,7 @@
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
@@ -92,6 +94,7 @@ class SnapshotsHost(Protocol):
     def make_snapshot_engine(self, events: EngineEvents) -> Engine: ...
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None: ...
     def compact(self, up_to: Index) -> None: ...
+    def transfer(self, to: NodeId | None) -> NodeId: ...
     def install_snapshot(self, snapshot: Snapshot) -> None:
         """A snapshot was received: this node's log and engine are to begin from it."""
         ...
@@ -131,6 +134,7 @@ class ShardSnapshots:
         self._lacked_room = False  # the last job
         self._next_takes = 1  # times what the newest snapshot takes, at most
         self._next_offer_us = 0
+        self._next_transfer_us = 0
         self._wanted: list[Callable[[Snapshot | None, str], None]] = []
         self._joining: list[Callable[[Snapshot | None, str], None]] = []
         self._held: dict[str, int] = {}
@@ -420,9 +424,21 @@ class ShardSnapshots:
     def _offer(self) -> None:
         newest = self.newest
         if newest is None or newest.index < self._raft.first_index - 1:
+            self._transfer_if_follower_waits()
             return
         for peer in self._raft.waits_for_snapshot:
             self._host.send(peer, SnapshotOffer(self._raft.term, newest.encode()))
+
+    def _transfer_if_follower_waits(self) -> None:
+        """Transfers leadership if a follower needs a snapshot, which this leader can neither send nor make.
+
+        The interval between attempts limits the failovers if the next leader has no snapshot either."""
+        now_us = self._host.now_us()
+        if self._raft.waits_for_snapshot and now_us >= self._next_transfer_us:
+            with suppress(ValueError):  # no other member can lead at the moment
+                to = self._host.transfer(None)
+                self._next_transfer_us = now_us + self._policy.retry_us
+                self._log.warning("no_snapshot_to_send", to=to)
 
     def on_message(self, sender: NodeId, message: SnapshotMessage) -> None:
         match message:
