@@ -61,6 +61,7 @@ from azimuth.cluster.runtime.iam_keys import KeyFile
 from azimuth.cluster.runtime.leaving import leave
 from azimuth.cluster.runtime.network import Admitted
 from azimuth.cluster.runtime.node_keys import NodeKeys
+from azimuth.cluster.runtime.node_memory import NodeMemory
 from azimuth.cluster.runtime.opening import SNAPSHOTS_NAME, OpenedData, open_data
 from azimuth.cluster.runtime.parameters import ParameterFile, complete, for_engine
 from azimuth.cluster.runtime.process_facts import process_facts
@@ -238,6 +239,7 @@ class NodeProcess:
             self.log.warning("clients_limited", sessions_max=sessions_max, reason="open files (ulimit -Hn)")
 
         parameters = complete(config.engine_parameters)
+        memory = NodeMemory(self.spec, lambda: self.topology)
 
         def make_engine(node: Node) -> ValkeyEngine:
             self.engine = ValkeyEngine(
@@ -251,6 +253,7 @@ class NodeProcess:
                 maxclients=sessions_max + ENGINE_CLIENTS_BESIDE,
                 crc32c_of=self._crc32c_of,
                 parameters=for_engine(parameters),
+                memory=memory,
                 keys=self.file_keys,
             )
             return self.engine
@@ -263,6 +266,8 @@ class NodeProcess:
                     return ThreadExpress(core, host, self.engine.connect, self.loop)
                 except OSError as error:  # no epoll
                     self.log.info("no_client_thread", reason=str(error))
+            else:
+                self.log.warning("no_client_thread", reason="the C core cannot use this Python's OpenSSL")
             return Express(core, host)
 
         self.node = Node(
@@ -305,6 +310,7 @@ class NodeProcess:
         self.node.clients.shard_map.on_slots_moved = self._tell_place
         self.node.clients.take_parameters(parameters)
         self.node.clients.parameters.on_change = self._tell_engine
+        memory.start(self.node.clients.parameters.memory, self.loop)
         keys = KeyFile(self._config_path.parent)
         self.node.users.checks_token = lambda user, token: verifies(
             token, user, self.topology.name, keys.keys(), time.time()

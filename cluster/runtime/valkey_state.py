@@ -9,6 +9,7 @@ from pathlib import Path
 from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.raft.sealing import FileKeys
+from azimuth.cluster.runtime.node_memory import NodeMemory
 from azimuth.cluster.runtime.valkey_binary import BACKLOG, GUARD, MAXCLIENTS
 from azimuth.cluster.types import Log
 
@@ -47,6 +48,7 @@ class EngineState:
     parameters: Mapping[str, str] = field(default_factory=dict)  # as CONFIG SET takes them
     place: str = ""  # what functions read of their node (front/lua.py)
     keys: FileKeys | None = None
+    memory: NodeMemory | None = None  # the source of `maxmemory` "auto"; None: "auto" means no limit
     run_id: str = field(default="", init=False)
     busy_reply: bytes = field(default=b"", init=False)
     trouble: str = field(default="", init=False)  # why it last died; "" once it has booted again
