@@ -97,6 +97,12 @@ class ClusterDown(ReplyError):
     code = "CLUSTERDOWN"
 
 
+class Busy(ReplyError):
+    """A script blocks the engine (-BUSY …)."""
+
+    code = "BUSY"
+
+
 class CrossSlot(ReplyError):
     code = "CROSSSLOT"
 

@@ -10,6 +10,7 @@ When the lanes are lost (step-down, engine death), each waiting command is told 
 INDOUBT for anything that may have written, TRYAGAIN for a read.
 """
 
+from abc import abstractmethod
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
@@ -185,7 +186,6 @@ class EngineClient(Connection):
         self._say_subscriptions_again()
         self._close_own_lane()
         self.leader = None
-        self._watch_lost = self._watching
         self._confirming = None
         subscribes = self._lane is None  # one command, whatever it has to be told
         self._lane = self.asked = None
@@ -198,11 +198,16 @@ class EngineClient(Connection):
         if can_go_on or not hears_errors:
             self._go_on_without(inflight)
             return
+        self._on_replies_lost()
         replies = [lost_reply(mark, why) for mark in inflight][: 1 if subscribes else None]
         self._say(b"".join(replies))
         self._push_late(INFLIGHT_MAX)
         if self._stall is not None:
             self._on_drained()
+
+    @abstractmethod
+    def _on_replies_lost(self) -> None:
+        """Handles that every command in flight is about to get TRYAGAIN or INDOUBT."""
 
     def _go_on_without(self, inflight: list[int | bytes | Command]) -> None:
         """These will not be answered. Reads are said again, to the next leader. For a write in doubt,
@@ -227,7 +232,6 @@ class EngineClient(Connection):
             self.lanes_lost()
         else:
             self._close_own_lane()
-            self._watch_lost = self._watching
 
     def _say_subscriptions_again(self) -> None:
         """On another connection, as soon as there can be one."""
@@ -350,20 +354,24 @@ class EngineClient(Connection):
         def open_relay(session: object, args: list[bytes], on_done: Callable[[bytes], None]) -> None:
             if self._relay is None and self.protocol == 2:
                 self._close_own_lane()  # there will be one on which the engine may speak unasked
-                self._watch_lost = self._watching
             self._end_redirection()
             relay = self._relay = Relay(listener)
 
             def on_number(reply: bytes) -> None:
-                relay.number = int(reply[1:-2])
-                on_done(b"")
+                if reply[:1] == b":":
+                    relay.number = int(reply[1:-2])
+                    on_done(b"")
+                else:
+                    self._end_redirection()
+                    on_done(reply)
 
             relay.lane = self._host.open_relay(route, relay, self._close_own_lane)
             relay.lane.submit(ReplyTo(on_number), _CLIENT_ID)
 
         def say_again(reply: bytes) -> bytes:
-            self._held = command
-            return b""
+            if not reply:
+                self._held = command
+            return reply
 
         self._ask_host(command, open_relay, on_reply=say_again)
         return False
@@ -435,6 +443,7 @@ class EngineClient(Connection):
     def _close_own_lane(self) -> None:
         self._forgotten = False
         if self._own is not None:
+            self._watch_lost = self._watching
             self._own.close()
             self._own = self._own_route = None
             if self._relay is not None:

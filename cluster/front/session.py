@@ -14,7 +14,8 @@ MULTI and EXEC holds nothing.
 
 Replies leave in the order of the commands (connection.py). On one lane the lane's queue keeps it
 (engine_client.py). While a shard is between two primaries a command waits a little instead of failing at
-once; it has not been executed, so the error that ends the wait is definite.
+once; it has not been executed, so the error that ends the wait is definite. If that command would have
+changed the connection's state, the commands behind it do not run in the old state (state_commands.py).
 
 **Users.** Where a login is required, a client may do nothing else first, and has small limits until
 then (`BEFORE_AUTH`). What a user may do the engine decides: every user has lanes of their own (users.py).
@@ -25,13 +26,16 @@ from functools import partial
 from typing import Protocol, assert_never
 
 from azimuth.cluster.errors import (
+    Busy,
     CrossSlot,
     Err,
     ExecAbort,
+    Loading,
     NoAuth,
     NoPermission,
     ReadOnly,
     ReplyError,
+    TryAgain,
 )
 from azimuth.cluster.front import kinds
 from azimuth.cluster.front.commands import CHANGING, CommandSpec, Disposition
@@ -42,6 +46,7 @@ from azimuth.cluster.front.redirecting import redirect_at
 from azimuth.cluster.front.resp import COMMAND_BYTES_MAX, Command, encode_command
 from azimuth.cluster.front.rewriting import ABORTED, Rewrite, Rewritten, is_busy
 from azimuth.cluster.front.session_host import Route, SessionHost, Transport
+from azimuth.cluster.front.state_commands import STATE_COMMANDS, command_name, is_transient
 from azimuth.cluster.front.transaction import QUEUED, Transaction
 from azimuth.cluster.front.translating import at_this_port
 from azimuth.cluster.front.waiting import wanted
@@ -75,6 +80,9 @@ class Session(EngineClient):
         self._transaction: Transaction | None = None
         self.login_ends_us = 0  # of a login by token; 0: never
         self._executing: tuple[Command, Transaction] | None = None  # an EXEC that can be said again
+        self._state_change: Command | None = None  # the last dispatched command, if it changes the state
+        self._failed_change = ""  # the name of one that failed transiently: the connection is closing
+        self._refused_watches: set[bytes] = set()  # keys whose WATCH failed transiently
 
     def connection_lost(self) -> None:
         """The client has gone. What is in flight goes on; its replies are dropped."""
@@ -139,24 +147,29 @@ class Session(EngineClient):
             and not self.knows_doubt  # the common path says nothing of it in a plain cluster
             and not (self._choked or self._ended or self.closed or self._parser.buffered)
             and self.user != ""
+            and not self._failed_change
         )
 
     @property
     def _may_go(self) -> bool:
+        if self._failed_change:
+            return True
         return super()._may_go and self._transaction is None and not self._watching
 
     def _refuse(self, error: ReplyError, command: Command | None = None) -> None:
         self._wait_until_us = None
         if (
             command is not None
-            and type(error) is Err
+            and type(error) in (Err, Busy)
             and error.text != EXEC_ALONE
             and command.args[0].lower() == b"exec"
         ):  # refused before it was looked at: that ends the transaction as well
             self._end_transaction()
-            error = ExecAbort(f"Transaction discarded because of: {error.text}")
+            reason = error.text if type(error) is Err else f"{error.code} {error.text}"
+            error = ExecAbort(f"Transaction discarded because of: {reason}")
         if self._transaction is not None:
             self._transaction.failed = True
+            self._transaction.is_invalid |= not is_transient(error.resp())
         self._host.errors[error.code] += 1
         self.rejected += 1
         table = self._host.table
@@ -168,14 +181,82 @@ class Session(EngineClient):
         if self._transaction is not None and command.args[0].lower() == b"exec":
             self._end_transaction()  # at no earlier command: those behind it are the transaction's
 
+    # -- transient errors of commands that change the connection's state (state_commands.py) ---------------
+
     def _dispatch(self, command: Command) -> None:
+        self._state_change = None
+        if self._failed_change:
+            refusal = TryAgain if self._host.cluster_enabled else Loading
+            raise refusal(f"Not executed, because {self._failed_change} failed before it; connect again")
+        if self._executing is not None and self._executing[0] is command:
+            self._transaction = self._executing[1]  # the EXEC is retried at a new leader
+        transaction = self._transaction
+        try:
+            self._dispatch_by_kind(command)
+        except ReplyError as error:
+            if not (is_transient(error.resp()) and self._recover(command, transaction)):
+                raise
+
+    def _recover(self, command: Command, transaction: Transaction | None) -> bool:
+        """Protects the commands behind one that was refused transiently. Returns True if the command could
+        be answered after all. `transaction` was open when the command was dispatched."""
+        name, is_bare = command_name(command.args), len(command.args) == 1
+        self._wait_until_us = None
+        if name == "multi" and is_bare and transaction is None:
+            self._begin_transaction()
+            return True
+        if is_bare and name == ("unwatch" if transaction is None else "discard"):
+            self._end_transaction()
+            self._reply(OK)
+            return True
+        if transaction is not None and name not in kinds.LEAVING:
+            transaction.changes_state |= name in STATE_COMMANDS
+            if name == "exec" and transaction.changes_state:
+                self._fail_state_change(command)
+        elif name == "watch":
+            self._refused_watches.update(command.args[1:])
+        elif name == "select" and self._state_change is command and not self._inflight:
+            self._reply(self._select_without_engine(command))
+            return True
+        elif name in STATE_COMMANDS:
+            self._fail_state_change(command)
+        return False
+
+    @property
+    def _pending_state_change(self) -> Command | None:
+        """Returns the command that changes the state, if it was sent and its reply is awaited."""
+        return self._state_change if self._stall is Stall.DRAIN and self._held is None else None
+
+    def deliver(self, data: bytes, count: int) -> None:
+        if self._state_change is not None and count == len(self._inflight) == 1 and is_transient(data):
+            command = self._pending_state_change
+            if command is not None and command_name(command.args) == "select":
+                data = self._select_without_engine(command)
+            elif command is not None:
+                self._fail_state_change(command)
+        super().deliver(data, count)
+
+    def _on_replies_lost(self) -> None:
+        if (command := self._pending_state_change) is not None:
+            self._fail_state_change(command)
+
+    def _fail_state_change(self, command: Command) -> None:
+        """Refuses the commands that were received behind this one, and then closes the connection."""
+        self._failed_change = command_name(command.args).replace("|", " ").upper()
+
+    def _select_without_engine(self, command: Command) -> bytes:
+        """Answers a permitted SELECT by closing the session's own lane: the next one opens in the new
+        database. A WATCH then counts as broken."""
+        assert self._host.table is not None, "the permission was checked"
+        self._close_own_lane()
+        return self._own_answer(command, self._host.table.lookup(command.args))
+
+    # -- commands ------------------------------------------------------------------------------------------
+
+    def _dispatch_by_kind(self, command: Command) -> None:
         table = self._host.table
         if table is None:  # the engine has not told yet which commands there are
-            if self._transaction is None and [word.lower() for word in command.args] == [b"multi"]:
-                # Refused, it would let the commands behind it in the pipeline be executed one by one.
-                self._begin_transaction()
-            else:
-                self._wait(command)
+            self._wait(command)
             return
         spec = table.lookup(command.args)
         if not self.user and "no_auth" not in spec.flags:
@@ -195,8 +276,11 @@ class Session(EngineClient):
                 map(self._host.by_token, map(_text, command.args[1:-1]))
             ):
                 raise Err("tokens are not taken inside MULTI")
+            transaction.changes_state |= spec.full_name in STATE_COMMANDS
             self._queue(command, spec, transaction)
             return
+        if spec.full_name in STATE_COMMANDS and spec.name != "select":
+            self._state_change = command
         if (
             self.is_subscriber
             and transaction is None
@@ -270,7 +354,7 @@ class Session(EngineClient):
 
     def _may(self, command: Command, spec: CommandSpec) -> bool:
         """Before the front acts on a command by itself. False if it has to wait for the engine's word; raises
-        NoPermission."""
+        NoPermission, or Busy if a script keeps the engine from answering."""
         allowed = self._host.may(self.user, spec)
         if allowed is None:
             self._wait(command)
@@ -289,6 +373,7 @@ class Session(EngineClient):
             self._wait_for_replicas(command, spec)
             return
         if self._selects(spec) and self._own is not None:  # that connection goes there as well
+            self._state_change = command
             if self._to_engine(command, spec, own=True):
                 self._stall = Stall.DRAIN
             return
@@ -328,7 +413,6 @@ class Session(EngineClient):
             self._close_own_lane()
             self.protocol = protocol
             self._say_subscriptions_again()
-            self._watch_lost = self._watching
 
     def log_in(self, user: str) -> None:
         """AUTH, HELLO, RESET: later commands are this user's."""
@@ -338,7 +422,6 @@ class Session(EngineClient):
             self._parser.limit(self._limits if user else BEFORE_AUTH)
             self._say_subscriptions_again()  # the new user may hear other channels
             self._close_own_lane()
-            self._watch_lost = self._watching
 
     def reset(self) -> None:
         """RESET: as after connecting."""
@@ -351,6 +434,7 @@ class Session(EngineClient):
         self.database = 0
         self._caching = b""
         self._watching = self._watch_lost = self.readonly = self.no_evict = False
+        self._refused_watches.clear()
         self._silent = self._skips_next = False
         self.name = b""
         self._close_own_lane()
@@ -451,8 +535,8 @@ class Session(EngineClient):
         return True
 
     def _on_transaction_command(self, command: Command, spec: CommandSpec) -> None:
-        # WATCH names keys, of which the engine judges itself.
-        if spec.name != "watch" and not self._may(command, spec):
+        # The engine checks WATCH itself, and every user may run MULTI, EXEC and UNWATCH (users.py, rule 3).
+        if spec.name == "discard" and not self._may(command, spec):
             return
         match spec.name:
             case "multi":
@@ -471,6 +555,7 @@ class Session(EngineClient):
                         self._watched.clear()
                     self._watching = True
                     self._watched.update(spec.keys(command.args))
+                    self._refused_watches.difference_update(command.args[1:])
             case "unwatch":
                 if self._transaction is not None:
                     self._transaction.add(command, spec, None)
@@ -497,22 +582,23 @@ class Session(EngineClient):
         else:
             self._reply(OK)
         self._watching = self._watch_lost = False
+        self._refused_watches.clear()
         if ends_transaction:
             self._transaction = None
 
     def _exec(self, command: Command) -> None:
-        if self._executing is not None and self._executing[0] is command:
-            self._transaction = self._executing[1]
         transaction = self._transaction
         if transaction is None:
             raise Err(EXEC_ALONE)
         if transaction.failed:
-            self._abort(command)
+            self._abort(command, transaction)
             return
+        if transaction.changes_state:
+            self._state_change = command
         if transaction.crossed:
             self._end_transaction()
             raise CrossSlot("Keys in request don't hash to the same slot")
-        if self._watching and self._watch_lost:
+        if self._watch_lost or self._refused_watches:
             self._end_transaction()
             self._reply(b"_\r\n" if self.protocol == 3 else b"*-1\r\n")
             return
@@ -555,14 +641,16 @@ class Session(EngineClient):
         lane.submit_block(receiver, block, len(commands) + 1 + bool(self._caching), queued)
         self._caching = b""
         self._end_transaction(unwatch=False)
-        if transaction.selects:
-            self._stall = Stall.DRAIN  # what comes next is for that database
+        if transaction.changes_state:
+            self._stall = Stall.DRAIN  # what comes next depends on its reply
 
-    def _abort(self, command: Command) -> None:
+    def _abort(self, command: Command, transaction: Transaction) -> None:
         """EXEC, when a command was refused before."""
         if self._host.may_be_busy and self._inflight:
             self._hold(command, Stall.DRAIN)
             return
+        if transaction.changes_state and not transaction.is_invalid:
+            self._fail_state_change(command)
         self._end_transaction()
         error = ExecAbort("Transaction discarded because of previous errors.")
         if not self._host.may_be_busy:
@@ -579,6 +667,7 @@ class Session(EngineClient):
         if unwatch and self._watching and self._own is not None:
             self._own.submit_unheard(_UNWATCH)
         self._watching = self._watch_lost = False
+        self._refused_watches.clear()
 
 
 def _instead(reply: bytes, stand_in: bytes) -> bytes:

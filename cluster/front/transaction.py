@@ -26,9 +26,10 @@ class Transaction:
         self.asked: list[int] = []  # places of those whose replies are found out before EXEC
         self.found: dict[int, bytes] = {}  # these replies, so far
         self.needs_own = False  # the engine is to remember something for this connection
-        self.selects = False  # another database, for what follows as well
+        self.changes_state = False  # of the connection, for the commands after EXEC (state_commands.py)
         self.has_script = False
         self.failed = False  # a command was refused: EXEC will be
+        self.is_invalid = False  # one of the refusals was permanent
 
     def hear(self, failed: bool, reply: bytes) -> bytes:
         """The reply to a command that was added: QUEUED, unless the engine says that a script keeps it busy
@@ -52,5 +53,4 @@ class Transaction:
         self.writes = self.writes or writes
         self.changes_any |= slot is None and spec.name in CHANGES_ANY
         self.needs_own = self.needs_own or spec.full_name in NOTED
-        self.selects = self.selects or spec.name == "select"
         self.has_script = self.has_script or spec.name in SCRIPTS

@@ -2,13 +2,14 @@
 
 All plain sessions of one user share a connection to the engine on which that user is logged in, so the rules
 of an access string are Valkey's own. For what the front answers by itself, the engine is asked once whether
-the user may (`ACL DRYRUN`), and the answer is kept.
+the user may (`ACL DRYRUN`), and the answer is cached. An error such as BUSY is no answer and is never cached.
+The permissions in `PREFETCHED` are fetched together with the users, so that these commands need not wait.
 
 1. The engine's `default` user is the node's. It has every right, and only the node can reach the socket. The
    clients' `default` has another name there.
 2. A user has no password in the engine: the front has checked it before.
-3. Whatever a user may not do, the lane needs a few commands of its own (`LANE_RULES`). No client can use them
-   for more: the front asks before MULTI, and about ROLE it asks for a command of the same categories.
+3. Whatever a user may not do, the lane needs a few commands of its own (`LANE_RULES`). So every user may run
+   MULTI, EXEC and UNWATCH, which access no data. For ROLE the front checks a command of the same categories.
 4. What an engine was told is gone with its process, and unknown when the connection on which it was told is
    lost. Then it is told again; until that is done no user has a lane (`version`).
 5. A user that is deleted, or has rules that this engine does not know, stays there without any rights. A
@@ -18,12 +19,13 @@ the user may (`ACL DRYRUN`), and the answer is kept.
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 import hiredis
 
 from azimuth.cluster.engine.protocol import Engine, Lane
-from azimuth.cluster.errors import TryAgain
+from azimuth.cluster.errors import Busy, TryAgain
 from azimuth.cluster.front.commands import CommandSpec
 from azimuth.cluster.front.resp import (
     ReplySplitter,
@@ -33,12 +35,15 @@ from azimuth.cluster.front.resp import (
     encode_map,
     encode_set,
 )
+from azimuth.cluster.front.state_commands import is_transient
 from azimuth.cluster.shard.access import Access, User
 from azimuth.cluster.types import Log
 
 UNTOLD: Final = -1
 DEFAULT: Final = "default"
 LANE_RULES: Final = ("+role", "+multi", "+exec", "+unwatch", "+hello", "+auth")
+# Commands that change a connection's state, with their arity.
+PREFETCHED: Final = {"discard": 1, "select": 2, "readonly": 1, "readwrite": 1, "client|reply": 3}
 _PROBE: Final = "azimuth.probe"
 OnReply = Callable[[bytes], None]
 
@@ -66,8 +71,11 @@ class EngineUsers:
         self._expected: deque[OnReply] = deque()
         self._questions: list[OnReply] = []  # a client waits for each
         self._known: set[str] = set()  # names that this engine has, as it calls them
-        self._with_role: set[str] = set()  # whose rules name it
-        self._rights: dict[tuple[str, str], bool | None] = {}  # (user, command); None: it has been asked
+        self._confirmed: set[str] = set()  # of them, current users that the engine has certainly created
+        self._rules: dict[str, str] = {}  # the access string of each user
+        # By access string and command. None: the engine is being asked.
+        self._rights: dict[str, dict[str, bool | None]] = {}
+        self._busy = ""  # the engine's BUSY error, only while it is passed on to the clients that wait
         self.refused: set[str] = set()  # users whose rules this engine does not know: an older one, say
 
     def forget(self) -> None:
@@ -75,6 +83,7 @@ class EngineUsers:
         if self._lane is not None:
             self._lane.close()  # or what still comes on it would answer what is asked on the next one
         self._known.clear()
+        self._confirmed = set()
         self._on_closed()
 
     def tell(self, version: int, users: Mapping[str, User]) -> None:
@@ -84,27 +93,41 @@ class EngineUsers:
         refused: set[str] = set()
         busy = False
         names = {engine_name(name) for name in users}
-        self._with_role = {name for name, user in users.items() if "+role" in user.access.lower().split()}
-        for name in sorted(self._known ^ names):
-            self._send(["ACL", "SETUSER", name, "reset", "on", "nopass", *LANE_RULES], lambda reply: None)
+        self._rules = {name: user.access for name, user in users.items()}
+        self._rights = {rules: self._rights.get(rules, {}) for rules in self._rules.values()}
+
+        def answered(name: str | None, reply: bytes) -> None:
+            nonlocal busy
+            if is_transient(reply):
+                busy = True
+            elif reply[:1] == b"-" and name is not None:
+                refused.add(name)
+                self._log.error("user_refused_by_engine", user=name, reason=_text(reply))
+
+        for name in sorted((self._known | names) - (self._confirmed & names)):
+            self._send(
+                ["ACL", "SETUSER", name, "reset", "on", "nopass", *LANE_RULES], partial(answered, None)
+            )
         self._known |= names
+        self._confirmed &= names
         for name, user in users.items():
             rules = ["reset", "on", "nopass", *user.access.split(), *LANE_RULES]
-
-            def answered(reply: bytes, name: str = name) -> None:
-                nonlocal busy
-                if reply.startswith(b"-BUSY"):
-                    busy = True
-                elif reply[:1] == b"-":
-                    refused.add(name)
-                    self._log.error("user_refused_by_engine", user=name, reason=_text(reply))
-
-            self._send(["ACL", "SETUSER", engine_name(name), *rules], answered)
+            self._send(["ACL", "SETUSER", engine_name(name), *rules], partial(answered, name))
 
         def told(reply: bytes) -> None:
-            self._rights = {}
-            self.refused = refused
-            self.version = UNTOLD if busy else version  # then again with the next tick
+            if busy:
+                self.version = UNTOLD  # the next tick sends the users again
+                return
+            self._confirmed, self.refused = names, refused
+            for name in refused:
+                self._rules[name] = f"refused {name}"  # it keeps the rules that it had: share no answers
+            for name in users:
+                for command, arity in PREFETCHED.items():
+                    self._fetch_right(name, command, arity, lambda reply: None)
+            self._send(["PING"], ready)
+
+        def ready(reply: bytes) -> None:
+            self.version = version
             self._on_change()
 
         self._send(["PING"], told)
@@ -119,21 +142,42 @@ class EngineUsers:
         self._send(["ACL", "DELUSER", _PROBE], lambda reply: None)
 
     def may(self, user: str, spec: CommandSpec) -> bool | None:
-        """Has this user the right to a command that the front answers? None: the engine is being asked."""
-        key = (user, spec.full_name)
-        if key not in self._rights:
-            self._rights[key] = None
-            words = spec.full_name.split("|")
-            if words == ["role"] and user not in self._with_role:
-                words = ["lastsave"]
-            words += ["x"] * (abs(spec.arity) - len(words))
+        """Returns whether the user may run a command that the front answers, or None while the engine is
+        being asked. Raises Busy if a script has just kept the engine from answering."""
+        if user not in self._rules:
+            return False
+        allowed = self._rights.get(self._rules[user], {}).get(spec.full_name)
+        if allowed is None and self._busy:
+            raise Busy(self._busy)
+        if allowed is None:
+            self._fetch_right(user, spec.full_name, spec.arity, self._on_right)
+        return allowed
 
-            def answered(reply: bytes) -> None:
-                self._rights[key] = reply == b"+OK\r\n"
-                self._on_change()
+    def _fetch_right(self, user: str, command: str, arity: int, on_reply: OnReply) -> None:
+        """Asks the engine for a permission, unless the answer is cached or on its way."""
+        rules = self._rules[user]
+        rights = self._rights.setdefault(rules, {})
+        if command in rights:
+            return
+        rights[command] = None
+        words = command.split("|")
+        if words == ["role"] and "+role" not in rules.lower().split():
+            words = ["lastsave"]
+        words += ["x"] * (abs(arity) - len(words))
 
-            self._send(["ACL", "DRYRUN", engine_name(user), *words], answered)
-        return self._rights[key]
+        def answered(reply: bytes) -> None:
+            if is_transient(reply):
+                del rights[command]
+            else:
+                rights[command] = reply == b"+OK\r\n"
+            on_reply(reply)
+
+        self._send(["ACL", "DRYRUN", engine_name(user), *words], answered)
+
+    def _on_right(self, reply: bytes) -> None:
+        self._busy = _text(reply).removeprefix("BUSY ") if reply.startswith(b"-BUSY ") else ""
+        self._on_change()
+        self._busy = ""
 
     def ask_whether(self, user: str, words: list[bytes], on_reply: OnReply) -> None:
         """Might this user execute this very command? `+OK`, or why not."""

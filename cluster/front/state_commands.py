@@ -1,0 +1,44 @@
+"""Commands that change how a connection's later commands are interpreted, and which errors are transient.
+
+A client that pipelines has sent the later commands before it sees an error. A permanent error (wrong
+arguments, no permission) is the client's mistake and is handled as in Valkey. After a transient error the
+session must not run the later commands in the old state:
+
+| command | after a transient error |
+|---|---|
+| MULTI, DISCARD, UNWATCH | takes effect anyway, and returns OK |
+| WATCH | the next EXEC returns null, unless the keys were watched again |
+| a queued command | EXEC is aborted |
+| SELECT | is answered without the engine if the user's permission is known; otherwise as below |
+| `STATE_COMMANDS`, or an EXEC with one | the commands behind it are refused, and the connection is closed |
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+STATE_COMMANDS: Final = frozenset({
+    "auth", "client|caching", "client|capa", "client|no-touch", "client|reply", "client|tracking", "hello",
+    "quit", "readonly", "readwrite", "reset", "select",
+})  # fmt: skip
+_TRANSIENT: Final = (
+    b"BUSY ",
+    b"CLUSTERDOWN ",
+    b"INDOUBT ",
+    b"LOADING ",
+    b"MOVED ",
+    b"OOM ",
+    b"TRYAGAIN ",
+    b"ERR max number of clients",
+)
+_ABORTED: Final = b"EXECABORT Transaction discarded because of: "
+
+
+def is_transient(reply: bytes) -> bool:
+    """Returns whether a reply is an error that the same command might not get a moment later."""
+    return reply[:1] == b"-" and reply[1:].removeprefix(_ABORTED).startswith(_TRANSIENT)
+
+
+def command_name(args: Sequence[bytes]) -> str:
+    """Returns the full name of a connection command. Works before the command table is known."""
+    words = args[:2] if args[0].lower() == b"client" else args[:1]
+    return b"|".join(words).lower().decode("utf-8", "replace")

@@ -1,0 +1,44 @@
+"""Mutants of how a session handles transient errors."""
+
+from tests.mutants import Mutant
+
+SESSION = "cluster/front/session.py"
+TESTS = "tests/node/test_state_commands.py::"
+
+MUTANTS = (
+    Mutant(
+        why="MULTI can time out, and the queued commands run one by one",
+        file=SESSION,
+        old='if name == "multi" and is_bare and transaction is None:',
+        new="if False:",
+        test=TESTS + "test_multi_takes_effect_before_the_engine_boots",
+    ),
+    Mutant(
+        why="a transaction runs although its WATCH was refused",
+        file=SESSION,
+        old="if self._watch_lost or self._refused_watches:",
+        new="if self._watch_lost:",
+        test=TESTS + "test_exec_returns_null_after_a_refused_watch",
+    ),
+    Mutant(
+        why="commands behind a refused SELECT run in the old database",
+        file=SESSION,
+        old="        elif name in STATE_COMMANDS:\n",
+        new="        elif False:\n",
+        test=TESTS + "test_commands_behind_a_failed_state_change_are_refused",
+    ),
+    Mutant(
+        why="a follower ignores that the leader refused a SELECT",
+        file=SESSION,
+        old="count == len(self._inflight) == 1 and is_transient(data):",
+        new="False:",
+        test=TESTS + "test_select_takes_effect_when_the_leader_refuses_it",
+    ),
+    Mutant(
+        why="BUSY is cached as a denied permission",
+        file="cluster/front/users.py",
+        old="            if is_transient(reply):\n                del rights[command]",
+        new="            if False:\n                del rights[command]",
+        test=TESTS + "test_busy_is_not_cached_as_a_denied_permission",
+    ),
+)
