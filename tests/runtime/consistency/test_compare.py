@@ -30,7 +30,7 @@ class TwoEngines:
 
     def fill(self, ours, theirs):
         for connection, script in ((self.ours, ours), (self.theirs, theirs)):
-            for line in filter(str.strip, script.split(";")):
+            for line in filter(str.strip, f"SELECT 0; {script}".split(";")):
                 reply = connection.call(*line.encode().split())
                 assert not isinstance(reply, Exception), (line, reply)
 
