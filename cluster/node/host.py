@@ -8,6 +8,7 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.front.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.raft import RaftConfig
+from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.peer import PeerMessage
@@ -75,6 +76,19 @@ class SnapshotShell(Protocol):
         ...
 
 
+class HistoryStore(Protocol):
+    """Where a node records, outside its log, that its shard has formed."""
+
+    @property
+    def history(self) -> ShardHistory:
+        """What was recorded when the node started."""
+        ...
+
+    def record_formed(self, *, as_founder: bool) -> None:
+        """Record that the shard has a leader. `as_founder`: this node has just taken part in forming it."""
+        ...
+
+
 @dataclass(frozen=True, slots=True)
 class Keeping:
     """A node that keeps snapshots: with what, when, and what it found when it started."""
@@ -83,6 +97,7 @@ class Keeping:
     policy: SnapshotPolicy
     found: Opened
     recovering: bool = False  # its disk was lost: cluster/raft/recollection.py
+    history_store: HistoryStore | None = None  # None: the shell has formed the shard itself
 
 
 @dataclass(frozen=True, slots=True)

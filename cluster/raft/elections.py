@@ -116,7 +116,8 @@ class Elections:
     def on_request_pre_vote(self, from_node: NodeId, message: RequestVote) -> None:
         node = self._node
         could_lead = node.log.is_up_to_date(message.last_index, message.last_term)
-        granted = message.term > node.term and not node.recovering and not node.has_promised() and could_lead
+        may_vote = node.may_vote_for(from_node)
+        granted = message.term > node.term and may_vote and not node.has_promised() and could_lead
         if node.config.reluctant and not could_lead and not node.has_promised():
             # It needs our entries first, and only a leader sends them: no use in leaving it to others.
             node.clock.timeout_us = min(node.clock.timeout_us, node.clock.patience_us)
@@ -146,7 +147,7 @@ class Elections:
             self._become_follower(RoleEvent.HIGHER_TERM, message.term, None)
         granted = (
             message.term == node.term
-            and not node.recovering
+            and node.may_vote_for(from_node)
             and node.vote in (None, from_node)
             and node.log.is_up_to_date(message.last_index, message.last_term)
         )

@@ -30,6 +30,16 @@ class EntryKind(IntEnum):
     LOAD = 6  # … that takes the place of the shard's data
 
 
+class BootstrapPhase(IntEnum):
+    """How far a voter without log entries is in forming its group (bootstrap.py)."""
+
+    NONE = 0  # it has entries, is a learner, or runs version 0.2.0
+    EMPTY = 1
+    PREPARED = 2
+    STARTED = 3
+    LOST = 4  # it has no log, and knows that the group had one
+
+
 @dataclass(frozen=True, slots=True)
 class Entry:
     """One log record. Raft never looks into `payload`."""
@@ -118,17 +128,19 @@ class TimeoutNow:
 @dataclass(frozen=True, slots=True)
 class Recall:
     """A member that lost its memory asks what the others know (recollection.py). `life` is drawn anew each
-    time it starts."""
+    time it starts. `remembers`: the sender has lost nothing, and only asks for the `BootstrapPhase`."""
 
     term: Term
     life: int
+    remembers: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class RecallAnswer:
     """`leads_to`: the last index of the answering leader's log; None if it does not lead. `recovering`: it
     has lost its memory as well, and its term says nothing. The rest is the membership it goes by: the voters,
-    the index of the entry that says so, and whether that is committed."""
+    the index of the entry that says so, and whether that is committed. `phase` and `seeded`: see
+    bootstrap.py."""
 
     term: Term
     life: int  # of the one that asked
@@ -138,6 +150,8 @@ class RecallAnswer:
     outgoing: frozenset[NodeId] = frozenset()
     since: Index = _NO_INDEX
     decided: bool = False
+    phase: BootstrapPhase = BootstrapPhase.NONE
+    seeded: bool = False
 
 
 Message = RequestVote | VoteResponse | AppendEntries | AppendResponse | TimeoutNow | Recall | RecallAnswer

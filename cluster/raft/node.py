@@ -15,7 +15,7 @@ Rules worth knowing before reading on
 * **News.** Followers hear of a commit with the next entries; if there are none, with a heartbeat: at once
   after a pause, else with the next tick.
 * **Memory.** A member whose disk was lost is `recovering`: no votes until it has learned what it may have
-  promised (recollection.py).
+  promised (recollection.py). A new member starts the same way, until its group has formed (bootstrap.py).
 * **Membership** is what the log says (membership.py). A leader that is to go does not finish the change: it
   hands over first (`must_hand_over`), so that the leader always votes.
 
@@ -29,6 +29,7 @@ from typing import assert_never
 
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.raft import invariants
+from azimuth.cluster.raft.bootstrap import Bootstrap, ShardHistory
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.raft.election_clock import GRACE_US_MAX
 from azimuth.cluster.raft.elections import Elections
@@ -37,6 +38,7 @@ from azimuth.cluster.raft.membership import MembershipLog, decode_membership
 from azimuth.cluster.raft.messages import (
     AppendEntries,
     AppendResponse,
+    BootstrapPhase,
     Entry,
     EntryKind,
     HardState,
@@ -77,11 +79,13 @@ class RaftNode(RaftState):
         applied: Index = _NO_INDEX,
         membership_index: Index = _NO_INDEX,
         recovering: bool = False,
+        history: ShardHistory | None = None,
     ) -> None:
         """Starts as a follower with what `storage` holds. `applied`: everything up to there is in a snapshot
         and is not handed out again. `membership`: what holds until the log says otherwise behind `applied`;
         `membership_index`: of the entry that said so, as far as that is known. `recovering`: see
-        recollection.py. ValueError if `membership` has no voter."""
+        recollection.py. `history`: see bootstrap.py; without it the caller has formed the group, by starting
+        its members as not recovering. ValueError if `membership` has no voter."""
         memberships = MembershipLog(membership, membership_index)
         super().__init__(node_id, memberships, config, storage, applied, rng, now_us, log)
         self.recall: Callable[[], None] | None = None  # while the log is lent (loan.py): what takes it back …
@@ -93,9 +97,13 @@ class RaftNode(RaftState):
         self._next_recall_ticked_us = 0
         self._listens = not recovering  # False: a sender may have been replaced long ago
         self._recollected: HardState | None = None  # what ends recovering, once it is durable
-        self.remembers = not recovering  # and that is durable: it need not start as recovering again
+        self.remembers = not recovering
+        life = rng.getrandbits(61) + 1 if recovering or history is not None else 0
         if recovering:
-            self.recollection = Recollection(node_id, rng.getrandbits(61) + 1, self.membership)
+            self.recollection = Recollection(node_id, life, self.membership)
+        self.bootstrap: Bootstrap | None = None
+        if history is not None:
+            self.bootstrap = Bootstrap(self, history, life, self._become_founder, self._raise_term)
 
     # ── what callers look at ────────────────────────────────────────────────────────────────────────────────
 
@@ -221,6 +229,10 @@ class RaftNode(RaftState):
             return
         if self.recollection is not None:
             self._recollect(self.recollection)
+        if self.bootstrap is not None:
+            self.bootstrap.tick()
+            if not self.bootstrap.may_campaign:
+                return
         clock.elapsed_us = 0 if clock.grace_us() else clock.elapsed_us + ticked_us
         if clock.elapsed_us >= clock.timeout_us and not clock.has_promised():
             self._elections.on_timeout()
@@ -233,6 +245,8 @@ class RaftNode(RaftState):
         self.clock.see(now_us)
         if not self._listens and not isinstance(message, (Recall, RecallAnswer)):
             return
+        if self.bootstrap is not None and isinstance(message, RequestVote):
+            self.bootstrap.on_request_vote(message)
         match message:
             case AppendEntries():
                 self._on_append_entries(from_node, message)
@@ -252,6 +266,8 @@ class RaftNode(RaftState):
             case Recall():
                 self._on_recall(from_node, message)
             case RecallAnswer():
+                if self.bootstrap is not None:
+                    self.bootstrap.on_answer(from_node, message)
                 if self.recollection is not None:
                     self.recollection.hear(from_node, message)
                     self._maybe_listen(self.recollection)
@@ -524,19 +540,32 @@ class RaftNode(RaftState):
         """Ask again now and then; vote again when the answers suffice."""
         held = min(self.log.commit_index, self.log.stable_index)
         if recollection.suffices(self.term, self.leader, held):
-            self.recollection = None
-            self.vote = self.leader  # in this term we may have voted for any candidate
-            self._recollected = HardState(self.term, self.vote)
+            self._stop_recovering(vote=self.leader)  # in this term we may have voted for any candidate
             self.events.info("recollected", term=self.term, index=held)
         elif self.clock.ticked_us >= self._next_recall_ticked_us:
             self._next_recall_ticked_us = self.clock.ticked_us + self.clock.promise_us
             recall = Recall(self.term, recollection.life)
             self.messages.extend((peer, recall) for peer in recollection.others())
 
+    def _stop_recovering(self, vote: NodeId | None) -> None:
+        """Use up the vote of this term. `remembers` becomes true when that is durable."""
+        self.recollection = None
+        self.vote = vote
+        self._recollected = HardState(self.term, vote)
+        self.handed_hard_state = HardState(self.handed_hard_state.term, None)  # write it even if unchanged
+
+    def _become_founder(self) -> None:
+        """Stop recovering, because the group is new and there is nothing to recover."""
+        self._listens = True
+        self._stop_recovering(vote=self.node_id)
+
+    def _raise_term(self, term: Term) -> None:
+        self._become_follower(RoleEvent.HIGHER_TERM, term, None)
+
     def _maybe_listen(self, recollection: Recollection) -> None:
         """Once we know a term that no deposed leader can have."""
         term = recollection.term_known()
-        if self._listens or term is None:
+        if self._listens or term is None or (self.bootstrap is not None and self.bootstrap.may_be_new):
             return
         self._listens = True
         if term > self.term:
@@ -544,7 +573,7 @@ class RaftNode(RaftState):
         self.events.info("listens", term=self.term)
 
     def _on_recall(self, from_node: NodeId, message: Recall) -> None:
-        if self._leadership is not None:
+        if self._leadership is not None and not message.remembers:
             self._leadership.on_recall(from_node, message.life)
         leads_to = self.log.last_index if self.role is Role.LEADER else None
         since = self.memberships.newest_index
@@ -557,6 +586,8 @@ class RaftNode(RaftState):
             self.membership.outgoing,
             since,
             since <= self.log.commit_index,
+            BootstrapPhase.NONE if self.bootstrap is None else self.bootstrap.phase,
+            self.bootstrap is not None and self.bootstrap.seeded,
         )
         self.messages.append((from_node, answer))
 

@@ -32,6 +32,13 @@ goes by. The newest one that is committed takes the place of what we started wit
 joint, counts besides. No change can have passed us by: a joint membership needs a majority of the old voters,
 and enough of those are asked that one of them knows it.
 
+**A learner** that starts without a log is usually new, and often replaces a voter that is down. It need not
+wait for every voter. If the leader does not list it as a voter, and a majority confirms that leader's term,
+then no vote or acknowledgement of this member has ever counted: ids are not reused (`_never_voted`).
+
+**In a group of two** every majority includes the other voter, so that voter has every committed entry. It
+gets this member's vote; otherwise there would never be a leader to recover from.
+
 Members that are themselves recovering don't count as answers: when a shard's members have forgotten together,
 no member may lead, and that is right, because none knows what was promised. Five voters need all the other
 four: rarer than a quorum, but a majority would not do (rule 1). Compare Chandra et al., "Paxos made live"
@@ -42,7 +49,7 @@ four: rarer than a quorum, but a majority would not do (rule 1). Compare Chandra
 from azimuth.cluster.raft.messages import Membership, RecallAnswer
 from azimuth.cluster.types import Index, NodeId, Term
 
-VOTERS_MIN = 3  # of a shard in which a member can recover: a smaller one has not two others to ask
+VOTERS_MIN = 3  # of a shard in which a member sets a damaged log aside by itself
 
 
 class Recollection:
@@ -55,11 +62,18 @@ class Recollection:
         self._membership = membership
         self._since = Index(0)
         self._answers: dict[NodeId, RecallAnswer] = {}
+        self._joins = node_id not in membership.voters | membership.outgoing
+        self._never_voted = False
 
     def hear(self, from_node: NodeId, answer: RecallAnswer) -> None:
         """The latest word of each counts."""
         if answer.life == self.life and not answer.recovering:
             self._answers[from_node] = answer
+            self._never_voted |= self._joins and any(map(self._proves_learner, self._answers.values()))
+
+    def may_vote_for(self, candidate: NodeId) -> bool:
+        """Return whether `candidate` is the only other voter, and has kept its log."""
+        return self.others() == [candidate] and candidate in self._answers
 
     def learn(self, membership: Membership, since: Index) -> None:
         """A peer says that this one, which is not joint, is committed: the members that we knew may all be
@@ -78,6 +92,10 @@ class Recollection:
 
     def term_known(self) -> Term | None:
         """The highest term in which we can have acknowledged anything; None until enough have answered."""
+        if self._never_voted:
+            return max(answer.term for answer in self._answers.values())
+        if self._joins and not any(map(self._lists_as_voter, self._answers.values())):
+            return None  # or it could be promoted before `_never_voted` is proven, and would need every voter
         for others in self._groups():
             majority = (len(others) + 1) // 2 + 1
             if sum(node in self._answers for node in others) <= len(others) - (majority - 1):
@@ -87,12 +105,28 @@ class Recollection:
     def suffices(self, term: Term, leader: NodeId | None, held: Index) -> bool:
         """May it vote again, in terms above `term`, the present one, whose leader is `leader`? `held`: it has
         everything up to there, committed and durable."""
+        if leader is not None and self._never_voted:
+            return True
         if leader is None or self.missing():
             return False
         said = self._answers.get(leader)
         if said is None or said.leads_to is None or said.term != term or held < said.leads_to:
             return False
         return all(answer.term <= term for answer in self._answers.values())
+
+    def _lists_as_voter(self, answer: RecallAnswer) -> bool:
+        return self._node_id in answer.voters | answer.outgoing
+
+    def _proves_learner(self, answer: RecallAnswer) -> bool:
+        """Return whether `answer` is from a leader that was not deposed, and for which we do not vote."""
+        if answer.leads_to is None or answer.outgoing or not answer.decided or self._lists_as_voter(answer):
+            return False
+        confirming = [
+            voter
+            for voter, other in self._answers.items()
+            if voter in answer.voters and other.term <= answer.term
+        ]
+        return 2 * len(confirming) > len(answer.voters)
 
     def _groups(self) -> list[frozenset[NodeId]]:
         """The sets of voters of which a majority may have decided something with us, without us."""

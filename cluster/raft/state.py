@@ -60,6 +60,7 @@ class RaftState:
         self.messages: list[tuple[NodeId, Message]] = []
         self.after_persist: list[tuple[NodeId, Message]] = []
         self.recollection: Recollection | None = None  # while recovering
+        self.remembers = True  # it is not recovering, and that is durable
 
     @property
     def is_learner(self) -> bool:
@@ -81,6 +82,9 @@ class RaftState:
     def recovering(self) -> bool:
         """It lost its memory: it neither votes nor campaigns (recollection.py)."""
         return self.recollection is not None
+
+    def may_vote_for(self, candidate: NodeId) -> bool:
+        return self.recollection is None or self.recollection.may_vote_for(candidate)
 
     def has_promised(self) -> bool:
         """Votes are refused now. A leader refuses them until check-quorum deposes it."""

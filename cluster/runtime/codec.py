@@ -21,6 +21,7 @@ from azimuth.cluster.raft.membership import decode_membership
 from azimuth.cluster.raft.messages import (
     AppendEntries,
     AppendResponse,
+    BootstrapPhase,
     Entry,
     EntryKind,
     Recall,
@@ -55,6 +56,7 @@ GOSSIP_MAX = 16384  # a shard owns at least one slot
 
 _KINDS = dict(enumerate(EntryKind))
 assert all(number == kind for number, kind in _KINDS.items())
+_PHASES = {phase.value: phase for phase in BootstrapPhase}
 _LARGE_BYTES = 1 << 20
 # By their names in `pb.Message`: messages whose fields are the same here and in protobuf.
 _FLAT: dict[str, type[PeerMessage]] = {
@@ -137,6 +139,8 @@ def encode_message(message: PeerMessage) -> bytes:
                     outgoing=sorted(message.outgoing),
                     since=message.since,
                     decided=message.decided,
+                    phase=message.phase,
+                    seeded=message.seeded,
                 )
             )
         case SnapshotChunk():
@@ -254,6 +258,8 @@ def _message(message: pb.Message) -> PeerMessage:
                 frozenset(NodeId(_name(node, "node")) for node in answer.outgoing),
                 _index(answer.since),
                 answer.decided,
+                _PHASES.get(answer.phase, BootstrapPhase.NONE),
+                answer.seeded,
             )
         case "snapshot_chunk":
             chunk = message.snapshot_chunk

@@ -20,7 +20,6 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.files import expanded, save_atomically
-from azimuth.cluster.runtime.markers import is_new
 from azimuth.cluster.runtime.master_keys import checked_provider
 from azimuth.cluster.runtime.network import checked_network, sorted_networks
 from azimuth.cluster.runtime.parameters import checked
@@ -51,7 +50,7 @@ _TIME_OF_DAY: Final = re.compile(r"([01][0-9]|2[0-3]):[0-5][0-9]")
 # At the top of the file, and written only where they differ from the default.
 _SIMPLE_KEYS: Final = (
     "durability", "plain", "primaries_return_after_s", "auto_replace_after_s", "new_until",
-    "allow_unsafe_placement", "allow_insecure_network",
+    "supervised", "restored", "allow_unsafe_placement", "allow_insecure_network",
 )  # fmt: skip
 _HEADER: Final = "# An Azimuth cluster. Every node reads this file; keep it the same everywhere.\n\n"
 _Settings = TypeVar("_Settings", "Limits", "SnapshotSettings")
@@ -152,13 +151,14 @@ class ClusterConfig:
     network_allow: tuple[str, ...] | None = None  # from where clients may connect (network.py)
     encryption: str = ""  # the key provider (master_keys.py); "": data are not encrypted
     auto_replace_after_s: int = 0  # a node that stays away (control/caretaker.py); 0: never
-    # A time: a node that finds no log before it takes the cluster for new, and no disk for lost.
-    new_until: str = ""
+    new_until: str = ""  # written by `node plan` of version 0.2.0; it now only implies `supervised`
+    supervised: bool = False  # a supervisor runs every node, so no command starts one
+    restored: bool = False  # the first shards start from the data of a snapshot, never empty
 
     def __post_init__(self) -> None:
         if self.auto_replace_after_s and self.auto_replace_after_s < AUTO_REPLACE_AFTER_S_LEAST:
             raise ConfigError(f"auto_replace_after_s: must be 0 or at least {AUTO_REPLACE_AFTER_S_LEAST}")
-        is_new(self.new_until)
+        _check_time(self.new_until)
         if not 0 <= self.primaries_return_after_s <= RETURN_AFTER_S_MAX:
             raise ConfigError(f"primaries_return_after_s: must be between 0 and {RETURN_AFTER_S_MAX}")
         if self.plain and len(self.topology.shards) > 1:
@@ -199,6 +199,16 @@ class ClusterConfig:
             yield_ms=0 if preferred else FIRST_ELECTION_YIELD_MS,
             reluctant=node.journal_only,
         )
+
+
+def _check_time(new_until: str) -> None:
+    try:
+        if new_until and datetime.fromisoformat(new_until).tzinfo is None:
+            raise ValueError("no time zone")
+    except ValueError:
+        raise ConfigError(
+            f'new_until: must be a time like "2030-01-31T12:00:00Z", not {new_until!r}'
+        ) from None
 
 
 def beyond_loopback(topology: Topology) -> list[str]:
@@ -342,6 +352,8 @@ def _read_config(root: Table) -> ClusterConfig:
         encryption=provider,
         auto_replace_after_s=root.take("auto_replace_after_s", int, 0),
         new_until=root.take("new_until", str, ""),
+        supervised=root.take("supervised", bool, False),
+        restored=root.take("restored", bool, False),
     )
 
 

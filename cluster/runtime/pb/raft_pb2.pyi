@@ -83,15 +83,17 @@ class TimeoutNow(_message.Message):
     def __init__(self, term: _Optional[int] = ...) -> None: ...
 
 class Recall(_message.Message):
-    __slots__ = ("term", "life")
+    __slots__ = ("term", "life", "remembers")
     TERM_FIELD_NUMBER: _ClassVar[int]
     LIFE_FIELD_NUMBER: _ClassVar[int]
+    REMEMBERS_FIELD_NUMBER: _ClassVar[int]
     term: int
     life: int
-    def __init__(self, term: _Optional[int] = ..., life: _Optional[int] = ...) -> None: ...
+    remembers: bool
+    def __init__(self, term: _Optional[int] = ..., life: _Optional[int] = ..., remembers: _Optional[bool] = ...) -> None: ...
 
 class RecallAnswer(_message.Message):
-    __slots__ = ("term", "life", "leads", "last_index", "recovering", "voters", "outgoing", "since", "decided")
+    __slots__ = ("term", "life", "leads", "last_index", "recovering", "voters", "outgoing", "since", "decided", "phase", "seeded")
     TERM_FIELD_NUMBER: _ClassVar[int]
     LIFE_FIELD_NUMBER: _ClassVar[int]
     LEADS_FIELD_NUMBER: _ClassVar[int]
@@ -101,6 +103,8 @@ class RecallAnswer(_message.Message):
     OUTGOING_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     DECIDED_FIELD_NUMBER: _ClassVar[int]
+    PHASE_FIELD_NUMBER: _ClassVar[int]
+    SEEDED_FIELD_NUMBER: _ClassVar[int]
     term: int
     life: int
     leads: bool
@@ -110,7 +114,9 @@ class RecallAnswer(_message.Message):
     outgoing: _containers.RepeatedScalarFieldContainer[str]
     since: int
     decided: bool
-    def __init__(self, term: _Optional[int] = ..., life: _Optional[int] = ..., leads: _Optional[bool] = ..., last_index: _Optional[int] = ..., recovering: _Optional[bool] = ..., voters: _Optional[_Iterable[str]] = ..., outgoing: _Optional[_Iterable[str]] = ..., since: _Optional[int] = ..., decided: _Optional[bool] = ...) -> None: ...
+    phase: int
+    seeded: bool
+    def __init__(self, term: _Optional[int] = ..., life: _Optional[int] = ..., leads: _Optional[bool] = ..., last_index: _Optional[int] = ..., recovering: _Optional[bool] = ..., voters: _Optional[_Iterable[str]] = ..., outgoing: _Optional[_Iterable[str]] = ..., since: _Optional[int] = ..., decided: _Optional[bool] = ..., phase: _Optional[int] = ..., seeded: _Optional[bool] = ...) -> None: ...
 
 class SnapshotOffer(_message.Message):
     __slots__ = ("term", "manifest")

@@ -1,0 +1,175 @@
+"""How a new group forms, without a clock and without a flag from the operator.
+
+A member without a log cannot tell a first start from a lost disk, so it starts as recovering
+(recollection.py) and asks the other voters. The group forms in three steps. Each step is durable before it is
+reported, and each needs an answer from **every** other voter:
+
+    EMPTY ──no voter has started──> PREPARED ──all are prepared──> STARTED ──all have started──> may campaign
+
+1. **PREPARED**: the member stops recovering. If it had voted or acknowledged anything on an earlier disk,
+   another voter would have started. Only answers to a question of this process count.
+2. **STARTED**: the member raises its term, and from then on prevents step 1 of the others. They are all past
+   that step, so a crash cannot leave them waiting for each other. A member that loses its disk now recovers
+   from the first leader.
+3. **The first election** waits until all have started. So once the log has an entry, any one surviving disk
+   prevents the group from forming again.
+
+If all disks are lost, the voters alone cannot know. The caller passes other evidence in `ShardHistory`. A
+member with such evidence reports LOST, and the group does not form until the operator accepts the loss.
+
+A **seed** is a snapshot at index 1 and term 1 that a restore gives to new members. It counts as no log. A
+member without the seed votes, but leaves the first election to members that have it.
+
+Learners take no part. Version 0.2.0 reports no phase: a voter of that version in term 0 counts as prepared.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from azimuth.cluster.raft.messages import BootstrapPhase, Recall, RecallAnswer, RequestVote
+from azimuth.cluster.raft.state import RaftState
+from azimuth.cluster.types import NodeId, Term
+
+NOT_STARTED = frozenset({BootstrapPhase.EMPTY, BootstrapPhase.PREPARED, BootstrapPhase.LOST})
+_NO_TERM = Term(0)
+
+
+@dataclass(slots=True)
+class ShardHistory:
+    """What is known about a group's past from outside its logs. The caller may add to it at any time."""
+
+    formed_before: bool = False  # the group has had a leader
+    needs_seed: bool = False  # the group was restored from a snapshot, so it must not start empty
+    complete: bool = True  # False while the caller still collects evidence
+    term: Term = _NO_TERM  # the highest term in which the group is known to have had a leader
+    loss_accepted: bool = False  # the operator allows the group to form again
+
+
+class Bootstrap:
+    """One member's part in forming its group. It does nothing once the member has a log entry."""
+
+    def __init__(
+        self,
+        node: RaftState,
+        history: ShardHistory,
+        life: int,
+        stop_recovering: Callable[[], None],
+        raise_term: Callable[[Term], None],
+    ) -> None:
+        self._node = node
+        self._history = history
+        self._life = life
+        self._stop_recovering, self._raise_term = stop_recovering, raise_term
+        self._answers: dict[NodeId, RecallAnswer] = {}
+        self._all_started = False
+        self._next_question_ticked_us = 0
+        self._logged: tuple[bool, list[NodeId]] | None = None
+        self._logged_loss = False
+        if self.phase is not BootstrapPhase.NONE:
+            node.clock.restart(is_new=True)
+
+    @property
+    def seeded(self) -> bool:
+        log = self._node.log
+        return (log.first_index, log.last_index, log.last_term) == (2, 1, 1)
+
+    @property
+    def phase(self) -> BootstrapPhase:
+        node, history = self._node, self._history
+        if node.is_learner or (node.log.last_index and not self.seeded):
+            return BootstrapPhase.NONE
+        if node.durable_term > node.log.last_term:
+            return BootstrapPhase.STARTED
+        if history.formed_before and not history.loss_accepted:
+            return BootstrapPhase.LOST
+        return BootstrapPhase.PREPARED if node.remembers else BootstrapPhase.EMPTY
+
+    @property
+    def may_campaign(self) -> bool:
+        return self.phase is BootstrapPhase.NONE or (self._all_started and not self.lacks_seed)
+
+    @property
+    def lacks_seed(self) -> bool:
+        """Whether the group is to start from a seed that this member does not have."""
+        history = self._history
+        expected = history.needs_seed and not history.loss_accepted
+        return not self.seeded and (expected or any(answer.seeded for answer in self._answers.values()))
+
+    @property
+    def may_be_new(self) -> bool:
+        """Whether neither this member nor a voter that has answered has started."""
+        return {self.phase, *map(_phase_of, self._answers.values())} <= NOT_STARTED
+
+    def missing(self) -> list[NodeId]:
+        """Return the other voters that have not answered, sorted."""
+        return [voter for voter in self._others() if voter not in self._answers]
+
+    def on_answer(self, from_node: NodeId, answer: RecallAnswer) -> None:
+        if answer.life != self._life or from_node not in self._others():
+            return
+        self._answers[from_node] = answer
+        if _phase_of(answer) is BootstrapPhase.NONE and answer.term and not answer.recovering:
+            self._history.formed_before = True  # still known if that voter loses its disk, too
+            if self._node.recovering and self.phase in NOT_STARTED and not self._logged_loss:
+                self._logged_loss = True
+                self._node.events.error("disk_lost", recovering=True)
+        self._advance()
+
+    def on_request_vote(self, request: RequestVote) -> None:
+        """Learn from a candidate that all voters have started, in case one of them has gone down since."""
+        if request.last_index == self._node.log.last_index:
+            self._all_started = True
+
+    def tick(self) -> None:
+        """Take the next step if possible, and repeat the question as often as a leader sends heartbeats."""
+        node = self._node
+        if self.may_campaign or (node.recovering and not self.may_be_new):
+            return
+        self._advance()
+        if node.clock.ticked_us >= self._next_question_ticked_us:
+            self._next_question_ticked_us = node.clock.ticked_us + node.config.heartbeat_ms * 1000
+            question = Recall(node.term, self._life, remembers=not node.recovering)
+            node.messages.extend((voter, question) for voter in self._others())
+            self._log_progress()
+
+    def _advance(self) -> None:
+        node, phase = self._node, self.phase
+        if phase is BootstrapPhase.NONE:
+            return
+        everyone = {phase, *map(_phase_of, self._answers.values())}
+        all_answered = not self.missing()
+        if node.recovering:
+            is_new = all_answered and everyone <= {BootstrapPhase.EMPTY, BootstrapPhase.PREPARED}
+            if is_new and self._history.complete and node.term == node.log.last_term:
+                node.events.info("bootstrap_prepared")
+                self._stop_recovering()
+        elif phase is not BootstrapPhase.STARTED:
+            all_prepared = all_answered and everyone == {BootstrapPhase.PREPARED}
+            if node.term == node.log.last_term and (all_prepared or BootstrapPhase.STARTED in everyone):
+                terms = (answer.term for answer in self._answers.values())
+                self._raise_term(max(Term(node.term + 1), self._history.term, *terms))
+        elif all_answered and not everyone & NOT_STARTED and not self._all_started:
+            self._all_started = True
+            node.events.info("bootstrap_complete", term=node.term)
+            if node.config.preferred:
+                node.clock.elapsed_us = node.clock.timeout_us
+
+    def _log_progress(self) -> None:
+        phases = {self.phase, *map(_phase_of, self._answers.values())}
+        missing = self.missing()
+        is_lost = not missing and BootstrapPhase.LOST in phases and phases <= NOT_STARTED
+        if (is_lost, missing) == self._logged:
+            return
+        self._logged = is_lost, missing
+        if is_lost:
+            self._node.events.error("all_logs_lost", see="`azimuth shard accept-loss --help`")
+        elif missing:
+            self._node.events.info("bootstrap_waiting", voters=missing)
+
+    def _others(self) -> list[NodeId]:
+        return sorted(self._node.membership.voters - {self._node.node_id})
+
+
+def _phase_of(answer: RecallAnswer) -> BootstrapPhase:
+    is_new_at_0_2 = answer.phase is BootstrapPhase.NONE and answer.term == 0 and not answer.recovering
+    return BootstrapPhase.PREPARED if is_new_at_0_2 else answer.phase
