@@ -168,6 +168,7 @@ def encode_message(message: PeerMessage) -> bytes:
                     loading=message.loading,
                     silent=message.silent,
                     grace_us=message.grace_us,
+                    scripts=message.scripts,
                     parameters=[
                         pb.Said(name=name, version=version, is_over=is_over, value=value)
                         for name, version, is_over, value in message.parameters
@@ -357,6 +358,7 @@ def _gossip(body: pb.Gossip) -> Gossip:
             for one in body.parameters[:GOSSIP_MAX]
         ),
         _number(body.grace_us, "grace_us"),
+        body.scripts,
     )
 
 

@@ -163,7 +163,7 @@ class Leadership(_message.Message):
     def __init__(self, shard: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class Gossip(_message.Message):
-    __slots__ = ("leaderships", "access_version", "members", "slots_digest", "loading", "silent", "parameters", "grace_us")
+    __slots__ = ("leaderships", "access_version", "members", "slots_digest", "loading", "silent", "parameters", "grace_us", "scripts")
     LEADERSHIPS_FIELD_NUMBER: _ClassVar[int]
     ACCESS_VERSION_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -172,6 +172,7 @@ class Gossip(_message.Message):
     SILENT_FIELD_NUMBER: _ClassVar[int]
     PARAMETERS_FIELD_NUMBER: _ClassVar[int]
     GRACE_US_FIELD_NUMBER: _ClassVar[int]
+    SCRIPTS_FIELD_NUMBER: _ClassVar[int]
     leaderships: _containers.RepeatedCompositeFieldContainer[Leadership]
     access_version: int
     members: _containers.RepeatedCompositeFieldContainer[MembersVersion]
@@ -180,7 +181,8 @@ class Gossip(_message.Message):
     silent: _containers.RepeatedScalarFieldContainer[str]
     parameters: _containers.RepeatedCompositeFieldContainer[Said]
     grace_us: int
-    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., parameters: _Optional[_Iterable[_Union[Said, _Mapping]]] = ..., grace_us: _Optional[int] = ...) -> None: ...
+    scripts: bytes
+    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., parameters: _Optional[_Iterable[_Union[Said, _Mapping]]] = ..., grace_us: _Optional[int] = ..., scripts: _Optional[bytes] = ...) -> None: ...
 
 class Said(_message.Message):
     __slots__ = ("name", "version", "is_over", "value")
