@@ -50,7 +50,7 @@ _TIME_OF_DAY: Final = re.compile(r"([01][0-9]|2[0-3]):[0-5][0-9]")
 # At the top of the file, and written only where they differ from the default.
 _SIMPLE_KEYS: Final = (
     "durability", "plain", "primaries_return_after_s", "auto_replace_after_s", "new_until",
-    "supervised", "restored", "allow_unsafe_placement", "allow_insecure_network",
+    "supervised", "restored", "allow_unsafe_placement", "allow_insecure_network", "consistency_check",
 )  # fmt: skip
 _HEADER: Final = "# An Azimuth cluster. Every node reads this file; keep it the same everywhere.\n\n"
 _Settings = TypeVar("_Settings", "Limits", "SnapshotSettings")
@@ -147,6 +147,7 @@ class ClusterConfig:
     allow_insecure_network: bool = False
     engine_parameters: Mapping[str, str] = field(default_factory=dict)  # parameters.py
     plain: bool = False  # clients see one Redis without a cluster, at every node
+    consistency_check: bool = True  # in the background
     primaries_return_after_s: int = RETURN_AFTER_S  # to a zone that was lost; 0: never
     network_allow: tuple[str, ...] | None = None  # from where clients may connect (network.py)
     encryption: str = ""  # the key provider (master_keys.py); "": data are not encrypted
@@ -350,6 +351,7 @@ def _read_config(root: Table) -> ClusterConfig:
         primaries_return_after_s=root.take("primaries_return_after_s", int, RETURN_AFTER_S),
         network_allow=allow,
         encryption=provider,
+        consistency_check=root.take("consistency_check", bool, True),
         auto_replace_after_s=root.take("auto_replace_after_s", int, 0),
         new_until=root.take("new_until", str, ""),
         supervised=root.take("supervised", bool, False),
