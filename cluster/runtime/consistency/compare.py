@@ -111,8 +111,8 @@ class Comparison:
         *,
         with_expiry_times: bool,
     ) -> None:
-        """`with_expiry_times`: compare when small keys expire, not only whether they do. The engine counts
-        each such read in `keyspace_hits`."""
+        """`with_expiry_times`: also compare when small keys and their hash fields expire. The engine
+        counts each such read in `keyspace_hits`."""
         self._members = members
         self._on_key = on_key
         self._with_expiry_times = with_expiry_times
@@ -172,21 +172,36 @@ class Comparison:
 
     async def _keys_with_other_digest(self, database: int, keys: list[bytes]) -> list[bytes]:
         """Return the keys whose digest differs on any replica. Report the others to `on_key` as equal."""
-        expiry = [(b"PEXPIRETIME", key) for key in keys] if self._with_expiry_times else []
+        expiry = await self._expiry_commands(database, keys) if self._with_expiry_times else []
         found = await self._members.read_all(database, [(b"DEBUG", b"DIGEST-VALUE", *keys), *expiry])
-        digests, *times = found.primary
+
+        def by_key(replies: Replies) -> dict[bytes, list[object]]:
+            digests, *times = replies
+            grouped = {key: [digest] for key, digest in zip(keys, digests or (), strict=False)}
+            for words, reply in zip(expiry, times, strict=True):
+                grouped.get(words[1], []).append(reply)
+            return grouped
+
+        ours, theirs = by_key(found.primary), [by_key(replies) for replies in found.replicas.values()]
         different = []
-        for at, key in enumerate(keys):
-            if digests is not None and all(
-                theirs[0] is not None
-                and theirs[0][at] == digests[at]
-                and (not times or theirs[at + 1] == times[at])
-                for theirs in found.replicas.values()
-            ):
+        for key in keys:
+            if key in ours and all(each.get(key) == ours[key] for each in theirs):
                 self._on_key(database, key, None)
             else:
                 different.append(key)
         return different
+
+    async def _expiry_commands(self, database: int, keys: list[bytes]) -> list[Command]:
+        """Return the commands that read when `keys` and their hash fields expire, which digests omit."""
+        commands: list[Command] = [(b"PEXPIRETIME", key) for key in keys]
+        if self._members.has_field_expiry:
+            read = partial(self._members.read_primary, database)
+            kinds = await read([(b"TYPE", key) for key in keys])
+            hashes = [key for key, kind in zip(keys, kinds, strict=True) if kind == b"hash"]
+            for key, names in zip(hashes, await read([(b"HKEYS", key) for key in hashes]), strict=True):
+                if isinstance(names, list) and names:
+                    commands.append((b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(names), *names))
+        return commands
 
     async def compare_key(self, database: int, key: bytes) -> Mismatch | None:
         """Compare the whole content of `key`. Return the first difference, or None if there is none."""
