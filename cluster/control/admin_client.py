@@ -204,6 +204,10 @@ class AdminClient:
         request = admin_pb2.IntroduceRequest(shard=record.shard, version=record.version, members=record.data)
         self._ask(node, lambda stub: stub.Introduce, request, timeout_s)
 
+    def accept_loss(self, node: NodeId, timeout_s: float = 5.0) -> None:
+        """Allow a node without a log to form its shard again. Raises Unreachable."""
+        self._ask(node, lambda stub: stub.AcceptLoss, admin_pb2.AcceptLossRequest(), timeout_s)
+
     def move_slots(
         self, node: NodeId, slots: Sequence[str], to: ShardId, hold_ms: int = 0, timeout_s: float = 5.0
     ) -> admin_pb2.MoveSlotsReply:

@@ -30,6 +30,7 @@ from azimuth.cluster.node.balancing import Balancing
 from azimuth.cluster.node.caretaking import Caretaking
 from azimuth.cluster.node.clients import Clients
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.forming import Forming
 from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.node.host import Host, Keeping, NodeSettings, SnapshotShell
@@ -109,6 +110,7 @@ class Node(NodeContext):
         if keeping is not None:
             self.clients.wall_ms = keeping.shell.wall_ms
         self._gossip = Gossiping(self, self.clients.parameters)
+        self.forming = Forming(self, self._gossip, None if keeping is None else keeping.history_store)
         self.grace = Grace(host.now_us, self._gossip.ask_for_grace)
         self.clients.turns.expect = self.grace.expect
         self._balancing = Balancing(self, rng, self.transfer)
@@ -153,6 +155,7 @@ class Node(NodeContext):
             log=log,
             applied=Index(0 if start is None else start.index),
             recovering=self._recovering,
+            history=self.forming.history,
         )
         self._recall_members()
         self.replica = ShardReplica(
@@ -231,6 +234,7 @@ class Node(NodeContext):
         )
         self.grace.expect(self.replica.waiting_bytes)
         self.raft.tick(now_us, rested_us)
+        self.forming.on_tick(now_us)
         self.replica.on_tick()
         self._maybe_make_way(now_us)
         if self.snapshots is not None:
@@ -368,6 +372,7 @@ class Node(NodeContext):
         for message in messages:
             if isinstance(message, Gossip):
                 self._gossip.hear(sender, message)
+                self.forming.on_gossip(sender, message)
             elif isinstance(message, Publication):
                 self.clients.cross_shard.on_publication(message)
             elif isinstance(message, (FunctionsRequest, FunctionsReply, FunctionsChange, FunctionsChanged)):
@@ -482,6 +487,7 @@ class Node(NodeContext):
         if leader is None:
             self.shard_map.lose(self.shard.id)
             return
+        self.forming.on_leader_known()
         if self.shard_map.learn(self.shard.id, raft.term, leader):
             if leader == self.node_id:
                 self._gossip.tell_all()

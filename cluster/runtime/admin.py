@@ -407,6 +407,13 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self._process.node.hear_members(record)
         return admin_pb2.IntroduceReply()
 
+    async def AcceptLoss(
+        self, request: admin_pb2.AcceptLossRequest, context: Context
+    ) -> admin_pb2.AcceptLossReply:
+        await self._admit(context)
+        self._process.node.forming.accept_loss()
+        return admin_pb2.AcceptLossReply()
+
     async def _change_access(self, action: str, fields: dict[str, Any]) -> users.Access:
         node = self._process.node
         if node.shard.id != node.topology.shards[0].id or not node.is_primary or node.users.engine is None:

@@ -20,7 +20,6 @@ from azimuth.cluster.runtime.config import (
     check_runnable,
     load,
 )
-from azimuth.cluster.runtime.markers import is_new
 from azimuth.cluster.runtime.node_process import NodeProcess
 from azimuth.cluster.runtime.process_setup import Stderr, exit_code_of, keep_memory
 from azimuth.cluster.types import NodeId
@@ -31,8 +30,8 @@ WAY_OUT: Final = "; see 'A lost or damaged disk' in docs/recovery.md"
 SWITCH_INTERVAL_S: Final = 0.0005
 
 
-async def serve(config: ClusterConfig, config_path: Path, node_id: NodeId, data: Path, *, new: bool) -> int:
-    process = NodeProcess(config, config_path, node_id, data, new=new)
+async def serve(config: ClusterConfig, config_path: Path, node_id: NodeId, data: Path) -> int:
+    process = NodeProcess(config, config_path, node_id, data)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         # Also in place of a handler that raises: uvloop does not survive one. `nohup` is obeyed.
@@ -54,17 +53,16 @@ async def serve(config: ClusterConfig, config_path: Path, node_id: NodeId, data:
     return process.exit_code
 
 
-def run(config_path: Path, node_id: str, data: Path | None, *, new: bool = False) -> int:
+def run(config_path: Path, node_id: str, data: Path | None) -> int:
     """Run a node in the foreground until SIGTERM; returns the exit code. Raises AzimuthError of one clear
     line."""
     config = load(config_path)
     check_runnable(config, config_path, node_id)
-    new = new or is_new(config.new_until)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     keep_memory()
     directory = data or config_path.parent / "nodes" / node_id
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(serve(config, config_path, NodeId(node_id), directory, new=new))
+        return runner.run(serve(config, config_path, NodeId(node_id), directory))
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -74,10 +72,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--config", type=Path, required=True)
     parser.add_argument("--node", required=True)
     parser.add_argument("--data", type=Path)
-    parser.add_argument("--new", action="store_true", help="the cluster is new: no log is no loss")
+    parser.add_argument("--new", action="store_true", help="accepted for version 0.2.0, and ignored")
     options = parser.parse_args(argv)
     try:
-        return run(options.config, options.node, options.data, new=options.new)
+        return run(options.config, options.node, options.data)
     except (AzimuthError, grpc.RpcError) as error:
         advice = WAY_OUT if isinstance(error, WalCorrupt) else ""
         Stderr().write(f"azimuth: {error}{advice}\n")

@@ -20,6 +20,7 @@ import socket
 import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 import grpc
@@ -75,6 +76,7 @@ from azimuth.cluster.runtime.process_setup import (
     process_age_us,
     raise_descriptors,
 )
+from azimuth.cluster.runtime.shard_history import HistoryFiles
 from azimuth.cluster.runtime.snapshot_files import SnapshotWorker
 from azimuth.cluster.runtime.snapshot_shell import ProcessSnapshots
 from azimuth.cluster.runtime.tls import Reloaded, caller
@@ -112,10 +114,7 @@ class NodeProcess:
     node which cannot listen leaves no data behind.
     """
 
-    def __init__(
-        self, config: ClusterConfig, config_path: Path, node_id: NodeId, data: Path, *, new: bool = False
-    ) -> None:
-        """`new`: of a new cluster, so that it is no loss if there is no log."""
+    def __init__(self, config: ClusterConfig, config_path: Path, node_id: NodeId, data: Path) -> None:
         self.config = config
         self.topology = config.topology
         self.spec = self.topology.node(node_id)
@@ -131,7 +130,6 @@ class NodeProcess:
         self._crash_loop: CrashLoop | None = None
         self._checking: asyncio.Task[None] | None = None
         self.data = data
-        self._new = new
         self._process_age_us = process_age_us()
         self._serving_after_us = 0  # from the start of the process until it first served
         self._last_tick_us = self.started_us
@@ -187,10 +185,13 @@ class NodeProcess:
             node=self.spec.id,
             shard=self.spec.shard,
             voters=len(self.topology.shard(self.spec.shard).nodes),
-            new=self._new,
             segment_bytes=settings.segment_bytes,
             log=self.log,
             key_provider=self.config.encryption,
+        )
+        in_thread = partial(self.loop.run_in_executor, None)
+        self._history_files = HistoryFiles(
+            self.config, self._config_path.parent, self.spec.shard, self.data, self.log, in_thread
         )
         self.wal: Wal = opened.wal
         self.keys = opened.keys
@@ -289,7 +290,11 @@ class NodeProcess:
             rng=random.Random(f"{node_id}{os.getpid()}{self.started_us}{time.time_ns()}"),
             log=self.log,
             keeping=Keeping(
-                self.snapshots, snapshot_policy(config.snapshots), opened.found, opened.recovering
+                self.snapshots,
+                snapshot_policy(config.snapshots),
+                opened.found,
+                opened.recovering,
+                self._history_files,
             ),
             make_express=None if native.core is None else make_express,
             connect=self._fronts.connect if config.plain else None,
@@ -583,6 +588,8 @@ class NodeProcess:
             **self.snapshots.counters(),
             **({} if self.engine is None else {"engine_deaths": self.engine.deaths}),
             **({} if self.checker is None else self.checker.counters()),
+            **self.node.forming.counters(),
+            **self._history_files.counters(),
         }
 
     # -- failures --------------------------------------------------------------------------------------

@@ -4,18 +4,17 @@
     DATA/wal.bad/       a log that could not be trusted, set aside; the newest one only
     DATA/snapshots/     snapshots of the node's shard (cluster/shard/snapshot_store.py)
     DATA/keys.json      the key of all of these, if they are encrypted (node_keys.py)
-    DATA/new            a node of a new cluster: that there is no log yet is as it should be
-    DATA/recovering     this node has forgotten what it promised (cluster/raft/recollection.py)
+    DATA/recovering     this node may have forgotten what it promised (cluster/raft/recollection.py)
+    DATA/formed         its shard has had a leader (shard_history.py)
 
-1. **No log and no `new`**: the disk was lost. Such a node may have voted and does not know, so it recovers.
+1. **No log**: this is a first start, or the disk was lost. The node cannot tell which, so it starts as
+   recovering, and the other voters settle the question (cluster/raft/bootstrap.py).
 2. **A log that cannot be trusted** (WalCorrupt), or one that begins behind all snapshots there are, is set
    aside, and the node recovers.
 3. `recovering` is durable before anything is made or moved that could be taken for a sound start, and stays
-   until the node says that it remembers. It wins over `new`.
-4. `new` goes when log and snapshots are open, so before the node can promise anything.
-5. A member that cannot ask two others does not recover: a shard of one or two voters starts as it always did,
-   and a corrupt log is the end (WalCorrupt).
-
+   until the node says that it remembers.
+4. The marker `new` of version 0.2.0 has no effect, and is removed.
+5. In a shard of one or two voters a corrupt log is not set aside: the node does not start (WalCorrupt).
 6. Without its key nothing of an encrypted node is looked at, moved or made: it does not start.
 7. A node whose cluster has become an encrypted one first writes its log and its snapshots anew, encrypted,
    and removes the plain ones. `wal.plain` is there only while `wal.new`, which takes its place, is whole.
@@ -43,7 +42,7 @@ from azimuth.cluster.raft.recollection import VOTERS_MIN
 from azimuth.cluster.raft.sealed_files import SealedDirectory, seal_files
 from azimuth.cluster.raft.sealing import FileKeys
 from azimuth.cluster.runtime.files import RealDirectory, make_directories, sync_directory
-from azimuth.cluster.runtime.markers import NEW_NAME, RECOVERING_NAME, is_marked, mark, unmark
+from azimuth.cluster.runtime.markers import FORMED, NEW_NAME, RECOVERING_NAME, is_marked, mark, unmark
 from azimuth.cluster.runtime.node_keys import NodeKeys, open_keys
 from azimuth.cluster.runtime.wal import Wal
 from azimuth.cluster.shard.snapshot_store import Opened, open_store
@@ -72,12 +71,11 @@ def open_data(
     node: str,
     shard: str,
     voters: int,
-    new: bool,
     segment_bytes: int,
     log: Log,
     key_provider: str = "",
 ) -> OpenedData:
-    """`new`: as if the marker were there. `voters` of the shard, this one included. `key_provider`: as in
+    """Open the log and the snapshots. `voters` of the shard, this one included. `key_provider`: as in
     cluster.toml.
 
     Raises ConfigError, WalCorrupt (rule 5), WalFailed. Whatever is raised, all is let go.
@@ -89,7 +87,7 @@ def open_data(
         raise WalFailed(f"{data} cannot be opened: {error}") from error
     opening = _Opening(data, f"{cluster_id}/{node}", segment_bytes, voters >= VOTERS_MIN, log, keys)
     try:
-        return opening.run(cluster_id, shard, new=new)
+        return opening.run(cluster_id, shard)
     except OSError as error:
         opening.let_go()
         raise WalFailed(f"{data} cannot be opened: {error}") from error
@@ -118,10 +116,10 @@ class _Opening:
         self._wal: Wal | None = None
         self._directory: RealDirectory | None = None
 
-    def run(self, cluster_id: str, shard: str, *, new: bool) -> OpenedData:
+    def run(self, cluster_id: str, shard: str) -> OpenedData:
         data = self._data
         finish_sealing(data)
-        self._note_loss(new=new)
+        self._note_missing_log()
         wal = self._open_log()
         self._directory = RealDirectory(data / SNAPSHOTS_NAME, "snapshot directory")
         directory = self._sealed(self._directory)
@@ -146,15 +144,16 @@ class _Opening:
             self._log.info("snapshots_encrypted", names=names)
         return sealed
 
-    def _note_loss(self, *, new: bool) -> None:
-        """Rule 1."""
+    def _note_missing_log(self) -> None:
+        """Mark a node without a log as recovering, before a log is created."""
         data = self._data
-        new = new or is_marked(data, NEW_NAME)
-        if new or is_marked(data, RECOVERING_NAME) or has_log(data):
+        if is_marked(data, RECOVERING_NAME) or has_log(data):
             return
-        if self._may_recover:
-            mark(data, RECOVERING_NAME)
-        self._log.error("disk_lost", recovering=self._may_recover)
+        mark(data, RECOVERING_NAME)
+        if is_marked(data, FORMED):
+            self._log.error("disk_lost", recovering=True)
+        else:
+            self._log.info("no_log_found")
 
     def _remove_leftovers(self) -> None:
         for pattern in _ENGINE_LEFTOVERS:

@@ -11,6 +11,7 @@ import pytest
 from azimuth.cluster.errors import ConfigError, WalCorrupt
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
 from azimuth.cluster.runtime import opening
+from azimuth.cluster.runtime.markers import RECOVERING_NAME, unmark
 from azimuth.cluster.runtime.master_keys import FileProvider, KeyUnavailable, checked_provider, provider_of
 from azimuth.cluster.runtime.node_keys import NAME, open_keys
 from azimuth.cluster.runtime.opening import OpenedData, open_data
@@ -27,14 +28,13 @@ def provider(tmp_path: Path) -> str:
     return f"file:{path}"
 
 
-def opened(data: Path, provider: str = "", *, new: bool = False, log: Log | None = None) -> OpenedData:
+def opened(data: Path, provider: str = "", *, log: Log | None = None) -> OpenedData:
     return open_data(
         data,
         cluster_id="c",
         node="0001-001",
         shard="0001",
         voters=3,
-        new=new,
         segment_bytes=1 << 20,
         log=log or NullLog(),
         key_provider=provider,
@@ -48,11 +48,12 @@ def closed(found: OpenedData) -> None:
 
 def filled(data: Path, provider: str = "") -> None:
     """A node has voted and written something."""
-    found = opened(data, provider, new=True)
+    found = opened(data, provider)
     entry = Entry(Index(1), Term(3), EntryKind.EFFECTS, MARK)
     found.wal._journal.write([(HardState(Term(3), NodeId("0001-002")), [entry])])
     found.wal._journal.seal()
     closed(found)
+    unmark(data, RECOVERING_NAME)
 
 
 def shown(data: Path) -> list[str]:
@@ -291,6 +292,6 @@ def test_a_small_shard_refuses_a_damaged_log_as_ever(tmp_path: Path, provider: s
     segment.write_bytes(raw)
     with pytest.raises(WalCorrupt):
         open_data(
-            data, cluster_id="c", node="0001-001", shard="0001", voters=1, new=False,
+            data, cluster_id="c", node="0001-001", shard="0001", voters=1,
             segment_bytes=1 << 20, log=NullLog(), key_provider=provider,
         )  # fmt: skip

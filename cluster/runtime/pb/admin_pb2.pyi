@@ -257,6 +257,14 @@ class IntroduceReply(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class AcceptLossRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class AcceptLossReply(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class EventsRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

@@ -94,6 +94,11 @@ class AdminStub:
                 request_serializer=admin__pb2.IntroduceRequest.SerializeToString,
                 response_deserializer=admin__pb2.IntroduceReply.FromString,
                 _registered_method=True)
+        self.AcceptLoss = channel.unary_unary(
+                '/azimuth.admin.Admin/AcceptLoss',
+                request_serializer=admin__pb2.AcceptLossRequest.SerializeToString,
+                response_deserializer=admin__pb2.AcceptLossReply.FromString,
+                _registered_method=True)
         self.MoveSlots = channel.unary_unary(
                 '/azimuth.admin.Admin/MoveSlots',
                 request_serializer=admin__pb2.MoveSlotsRequest.SerializeToString,
@@ -196,6 +201,12 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AcceptLoss(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def MoveSlots(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -288,6 +299,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Introduce,
                     request_deserializer=admin__pb2.IntroduceRequest.FromString,
                     response_serializer=admin__pb2.IntroduceReply.SerializeToString,
+            ),
+            'AcceptLoss': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcceptLoss,
+                    request_deserializer=admin__pb2.AcceptLossRequest.FromString,
+                    response_serializer=admin__pb2.AcceptLossReply.SerializeToString,
             ),
             'MoveSlots': grpc.unary_unary_rpc_method_handler(
                     servicer.MoveSlots,
@@ -639,6 +655,33 @@ class Admin:
             '/azimuth.admin.Admin/Introduce',
             admin__pb2.IntroduceRequest.SerializeToString,
             admin__pb2.IntroduceReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcceptLoss(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/azimuth.admin.Admin/AcceptLoss',
+            admin__pb2.AcceptLossRequest.SerializeToString,
+            admin__pb2.AcceptLossReply.FromString,
             options,
             channel_credentials,
             insecure,
