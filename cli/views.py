@@ -52,7 +52,7 @@ def status_table(overview: Mapping[str, Any], columns: Sequence[str]) -> Table:
                 troubles.append(f"the engine of {node['id']} {node['engine_trouble']}")
             if node["serving_after_ms"]:
                 served.append(node["serving_after_ms"])
-            troubles += storage_notes(node)
+            troubles += storage_notes(node) if not shard["problem"] else []
             row = {
                 "shard": left[index] if index < len(left) else "",
                 "node": node["id"],

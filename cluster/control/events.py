@@ -128,6 +128,10 @@ class _History:
                 say("slots_not_moved", f"Slots stay in shard {shard}: {line['trouble']}", "")
             case "move_over":
                 say("slots_moved", f"Slots moved from shard {shard} to shard {line['to']}", "")
+            case "all_logs_lost":
+                say("all_logs_lost", f"Node {node} found that shard {shard} has lost all its disks")
+            case "data_loss_accepted":
+                say("data_loss_accepted", f"Node {node} may start shard {shard} again without its data")
             case "mismatch_found":
                 where = f"on {' and '.join(line['replicas'])} than on {node}"
                 key = f"Key {line['key']}" if line["key"] else "A key (`azimuth status` names it)"

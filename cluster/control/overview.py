@@ -3,7 +3,7 @@
 The form is that of `azimuth status --json`:
 
     {"name", "cluster_id", "verdict": "ok" | "degraded" | "down", "reason", "isolated": [az], "shards": [
-        {"id", "slots": ["0-5460"], "term", "primary": node id or null, "nodes": [
+        {"id", "slots": ["0-5460"], "term", "primary": node id or null, "problem": text or null, "nodes": [
             {"id", "az", "address", "alive", "state", "role", "term", "leader", "commit_offset",
             "applied_offset",
              "lag", "engine", "pid", "engine_pid", "engine_trouble", "uptime_ms", "isolated_from",
@@ -32,6 +32,7 @@ from typing import Any
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.bootstrap import shard_trouble
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.processes import ProcessRef, is_stopped
 from azimuth.cluster.control.up import counted
@@ -77,6 +78,8 @@ def describe(launcher: Launcher, seen: Seen) -> dict[str, Any]:
     """As it stands above."""
     topology = seen.topology
     shards = [describe_shard(shard, seen.running, seen.held, seen.answers) for shard in topology.shards]
+    for spec, shard in zip(topology.shards, shards, strict=True):
+        shard["problem"] = shard_problem(launcher, spec, seen.answers)
     isolated = list(launcher.state().isolated)
     verdict, reason = judge(shards, isolated)
     return {
@@ -91,6 +94,25 @@ def describe(launcher: Launcher, seen: Seen) -> dict[str, Any]:
     }
 
 
+def shard_problem(
+    launcher: Launcher, shard: ShardSpec, answers: Mapping[NodeId, admin_pb2.StatusReply]
+) -> str | None:
+    """Describe why `shard` has not formed, or that too many of its disks are lost. Return None otherwise."""
+    if launcher.config.durability == "async":
+        return None
+    if (trouble := shard_trouble(launcher, shard, answers)) is not None:
+        return trouble.text
+    voters = [node.id for node in shard.nodes if not node.joining]
+    lost = [node for node in voters if node in answers and answers[node].counters.get("recovering")]
+    has_leader = any(answers[node].raft_role == "leader" for node in voters if node in answers)
+    if 2 * len(lost) < len(voters) or has_leader:
+        return None
+    return (
+        f"shard {shard.id} lost a majority of its disks ({', '.join(lost)}) and cannot serve again: "
+        "restore a snapshot into a new cluster (docs/recovery.md)"
+    )
+
+
 def judge(shards: Sequence[Mapping[str, Any]], isolated: Sequence[str]) -> tuple[str, str]:
     """Verdict and reason, of shards as `describe_shard` has them."""
     unserved = [shard["id"] for shard in shards if not shard["primary"]]
@@ -102,10 +124,13 @@ def judge(shards: Sequence[Mapping[str, Any]], isolated: Sequence[str]) -> tuple
     troubles += [f"{az} is {_state_of([node for node in lacking if node['az'] == az])}" for az in lost]
     troubles += [f"{node['id']} is {_state_of([node])}" for node in lacking if node["az"] not in lost]
     troubles += [
-        f"{node['id']} may not vote yet" for node in nodes if node.get("recovering") and node not in lacking
+        f"{node['id']} may not vote yet"
+        for shard in shards
+        for node in shard["nodes"]
+        if node.get("recovering") and node not in lacking and not shard.get("problem")
     ]
     troubles += [f"{az} is isolated" for az in isolated]
-    causes = _node_problems(nodes)
+    causes = [shard["problem"] for shard in shards if shard.get("problem")] + _node_problems(nodes)
     is_blocked = any(node.get("blocked") and node["role"] == "primary" for node in nodes)
     if not troubles and not causes:
         return "ok", f"all serve: {counted(len(nodes), 'node')} in {counted(len(shards), 'shard')}"

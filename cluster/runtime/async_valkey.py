@@ -1,6 +1,7 @@
 """The Valkey of a node of an asynchronous cluster: its command line, its nodes.conf, what it says of itself.
 
-This is stock Valkey Cluster, as ElastiCache configures it: no file holds data (`save ""`, `appendonly no`),
+This is stock Valkey Cluster, as ElastiCache without durability configures it:
+no file holds data (`save ""`, `appendonly no`),
 a reply waits for no replica, and the primaries elect a replica in place of one of theirs. Azimuth's part is
 to start it. The cluster is not put together by CLUSTER MEET: each node finds a nodes.conf that says it all,
 with ids that follow from the description, so all nodes may start at once and in any order. From then on the

@@ -23,8 +23,10 @@ BYTES_MAX: Final = 500_000  # some thousand events
 AUDIT_BYTES_MAX: Final = 8 << 20
 NOTABLE: Final = frozenset(
     {
+        "all_logs_lost",
         "daily_snapshot",
         "daily_snapshot_failed",
+        "data_loss_accepted",
         "failover_started",
         "members_changed",
         "mismatch_found",

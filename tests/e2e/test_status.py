@@ -1,5 +1,6 @@
 """`azimuth status` names the cause while something is broken, and stops naming it afterwards."""
 
+import shutil
 import threading
 from contextlib import suppress
 
@@ -61,3 +62,13 @@ def test_a_failed_snapshot_is_named_until_the_retry_succeeds(make_cluster):
     assert SNAPSHOT_ENGINE_NAME in cluster.overview()["reason"]
     obstacle.unlink()
     wait_for_status(cluster, "ok")
+
+
+def test_the_loss_of_a_majority_of_disks_is_named(make_cluster):
+    cluster = make_cluster(shards=1)
+    launcher, lost = cluster.launcher, ["0001-001", "0001-002"]
+    launcher.kill(lost)
+    for node in lost:
+        shutil.rmtree(launcher.node_directory(node))
+    launcher.start(lost)
+    wait_for_status(cluster, "down", "shard 0001 lost a majority of its disks (0001-001, 0001-002)")
