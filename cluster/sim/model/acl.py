@@ -45,7 +45,7 @@ class Users:
                 allowed |= named
             elif rule[:1] == b"-" and named:
                 allowed -= named
-            elif rule not in _WITHOUT_EFFECT:
+            elif rule not in _WITHOUT_EFFECT and not rule.startswith(b"+eval|"):  # allows one Lua script
                 raise Refused(f"ERR Error in ACL SETUSER modifier '{rule.decode()}': not in the model")
         self._allowed[user] = allowed
 
