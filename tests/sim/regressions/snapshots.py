@@ -60,7 +60,7 @@ def leave_behind(stage: Stage, machine: Machine, last_index: int) -> None:
 
 def scenario_08_with_snapshots() -> list[str]:
     found = rotten_log() + asked_too_early() + replaced_leader()
-    return found + rotten_snapshots(both=False) + rotten_snapshots(both=True)
+    return found + rotten_snapshots(both=False) + rotten_snapshots(both=True) + leader_without_snapshot()
 
 
 @played_on(lambda: make_stage())
@@ -140,6 +140,24 @@ def rotten_snapshots(*, both: bool) -> list[str]:
         stage.until(lambda: not victim.recovering, "the end of its recovery")
 
     return [f"{'both' if both else 'newest'} rotten: {line}" for line in stage.play(script)]
+
+
+@played_on(lambda: make_stage(primaries_return_after_us=0))
+def leader_without_snapshot(stage: Stage) -> None:
+    """Damages all snapshots of a leader whose engine keeps running, while a follower needs one. The follower
+    must still catch up."""
+    stage.acked(stage.rpush())
+    leader = stage.primary()
+    behind = stage.others(leader)[0]
+    last_index = stage.raft(behind).last_index
+    stage.kill(behind)
+    leave_behind(stage, behind, last_index + 1)
+    snapshots = snapshots_of(stage, leader)
+    stage.go(2 * SECOND)
+    rot(stage, leader, *snapshots.kept)
+    stage.start(behind)
+    stage.until(lambda: not snapshots.kept, "the leader quarantines its snapshots")
+    stage.settle()
 
 
 # -- 19: races ---------------------------------------------------------------------------------------------
