@@ -17,15 +17,19 @@ each command before `EXEC` was queued or refused.
 Also for a stock Valkey Cluster. There the words mean the same: `processCommand` answers each of them before
 the command is executed, and inside `MULTI` it marks the transaction as one that `EXEC` will refuse.
 
-Left out: reads from replicas, a map of the slots (a client learns from `MOVED` where each shard is), TLS,
-users.
+A pipeline (`cluster/sim/pipelines.py`) is sent once, often in several pieces, and its answer holds every
+reply that came.
+
+Left out: reads from replicas, and a map of the slots (a client learns from `MOVED` where each shard is).
 """
 
 import random
 import socket
+import ssl
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple, Protocol
 
 import hiredis
@@ -33,6 +37,9 @@ import hiredis
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.sim.history import Result
 from azimuth.cluster.sim.model.reading import pack
+from azimuth.cluster.sim.pipelines import PIPELINE, needs_reconnect, result_of
+from azimuth.cluster.sim.splitting import split_at_random
+from azimuth.cluster.sim.users import PASSWORD, WRITER
 from azimuth.cluster.sim.workload import DEFINITE, REDIRECTS_MAX, RETRY_US, Request
 from azimuth.cluster.sim.workloads import LISTEN, LISTEN_S, MESSAGES
 from azimuth.cluster.types import ShardId
@@ -41,8 +48,25 @@ from azimuth.cluster.types import ShardId
 DEFINITE_LIVE = (*DEFINITE, "NOREPLICAS", "MISCONF", "OOM", "BUSY")
 RECEIVE_BYTES = 1 << 16
 CONNECT_SHARE = 3  # waiting for one connection takes at most this part of an operation's time
+SPLIT_PERCENT = 50  # of the pipelines
+PIECE_PAUSE_S = 0.002  # so that the node reads each piece separately
 
 Address = tuple[str, int]
+
+
+@dataclass(frozen=True)
+class Security:
+    """How a client connects."""
+
+    logs_in: bool = False  # as WRITER
+    authority: str | None = None  # the file of the certificate authority; None: no TLS
+
+    @cached_property
+    def context(self) -> ssl.SSLContext | None:
+        return None if self.authority is None else ssl.create_default_context(cafile=self.authority)
+
+
+OPEN = Security()
 
 
 class Answer(NamedTuple):
@@ -64,15 +88,30 @@ class Caller(Protocol):
 class Lost(AzimuthError):
     """The connection is gone, or too slow, after something was sent on it."""
 
+    replies: Sequence[object] = ()  # that had come before
+
 
 class Connection:
     """One socket to one node, with nothing under way between two calls of `exchange`."""
 
-    def __init__(self, address: Address, timeout_s: float) -> None:
-        """OSError if the node cannot be reached in that time: nothing was sent."""
+    def __init__(self, address: Address, timeout_s: float, security: Security = OPEN) -> None:
+        """Raises OSError if the node cannot be reached in that time, or refuses the login."""
         self._socket = socket.create_connection(address, timeout_s)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._reader = hiredis.Reader()
+        if security.context is not None:
+            self._socket = security.context.wrap_socket(self._socket, server_hostname=address[0])
+        if security.logs_in:
+            self._log_in(time.monotonic() + timeout_s)
+
+    def _log_in(self, deadline: float) -> None:
+        try:
+            (reply,) = self.exchange(pack([b"AUTH", WRITER.encode(), PASSWORD.encode()]), 1, deadline)
+        except Lost as error:
+            reply = error
+        if reply != b"OK":
+            self.close()
+            raise ConnectionError(f"the login failed: {reply}")
 
     def usable(self) -> bool:
         """False if the connection is known to be closed, or has unexpected data."""
@@ -80,8 +119,8 @@ class Connection:
             return False
         self._socket.setblocking(False)  # with a timeout, Python waits before it asks the kernel
         try:
-            self._socket.recv(1, socket.MSG_PEEK)
-        except BlockingIOError:
+            self._socket.recv(1)
+        except (BlockingIOError, ssl.SSLWantReadError):
             return True
         except OSError:
             return False
@@ -89,18 +128,27 @@ class Connection:
 
     def exchange(self, data: bytes, replies: int, deadline: float) -> list[object]:
         """Send, and wait for so many replies. Lost: it may have been executed; the connection is useless."""
+        return self.exchange_in_pieces([data], replies, deadline)
+
+    def exchange_in_pieces(self, pieces: Sequence[bytes], replies: int, deadline: float) -> list[object]:
+        """Does what `exchange` does, with a short pause between the pieces of the data."""
         found: list[object] = []
         try:
             self._socket.settimeout(max(deadline - time.monotonic(), 0.001))
-            self._socket.sendall(data)
+            for number, piece in enumerate(pieces):
+                if number:
+                    time.sleep(PIECE_PAUSE_S)
+                self._socket.sendall(piece)
             while True:
                 while len(found) < replies and (reply := self._reader.gets()) is not False:
                     found.append(reply)
                 if len(found) == replies:
                     return found
                 self._receive(deadline)
-        except (OSError, hiredis.HiredisError) as error:
-            raise Lost(str(error) or type(error).__name__) from None
+        except (OSError, hiredis.HiredisError, Lost) as error:
+            lost = Lost(str(error) or type(error).__name__)
+            lost.replies = found
+            raise lost from None
 
     def gather(self, seconds: float) -> list[bytes]:
         """The messages that come in that time, or until the connection ends."""
@@ -180,8 +228,11 @@ def _redirect(word: str, text: str) -> Answer | Redirect:
 class RawClient:
     """What it believes of the cluster, and one connection to each node that it needed."""
 
-    def __init__(self, addresses: Sequence[Address], timeout_s: float, rng: random.Random) -> None:
+    def __init__(
+        self, addresses: Sequence[Address], timeout_s: float, rng: random.Random, security: Security = OPEN
+    ) -> None:
         assert addresses
+        self._security = security
         self._addresses = list(addresses)
         self._timeout_s = timeout_s
         self._rng = rng
@@ -192,6 +243,8 @@ class RawClient:
         """One operation, from the first attempt to the answer."""
         if request.command == LISTEN:
             return self._listen(request)
+        if request.command == PIPELINE:
+            return self._pipeline(request)
         deadline = time.monotonic() + self._timeout_s
         asked: Address | None = None  # by ASK: for this once
         for hop in range(REDIRECTS_MAX + 1):
@@ -223,12 +276,38 @@ class RawClient:
                 self._believes[request.shard] = target
         return Answer(Result.FAIL)  # each node so far has refused it, or was not reached
 
+    def _pipeline(self, request: Request) -> Answer:
+        """Sends a pipeline once. The answer holds all replies that came, whatever its result."""
+        address = self._believed(request.shard)
+        connection = self._connect(address, self._timeout_s / CONNECT_SHARE)
+        if connection is None:
+            self._avoid(request.shard, address)
+            refusal = hiredis.ReplyError("TRYAGAIN the pipeline was not sent")
+            return Answer(Result.FAIL, [refusal] * request.replies)
+        pieces = split_at_random(request.data, SPLIT_PERCENT, self._rng)
+        replies: Sequence[object]
+        try:
+            replies = connection.exchange_in_pieces(
+                pieces, request.replies, time.monotonic() + self._timeout_s
+            )
+        except Lost as lost:
+            replies = lost.replies
+        if len(replies) < request.replies or needs_reconnect(request.argument, replies):
+            self._connections.pop(address).close()
+        result = result_of(request.replies, replies)
+        if result is not Result.OK:
+            self._avoid(request.shard, address)
+        for reply in replies:
+            if isinstance(reply, hiredis.ReplyError) and isinstance(said := understand([reply]), Redirect):
+                self._believes[request.shard] = said.host or address[0], said.port
+        return Answer(result, list(replies), by=f"{address[0]}:{address[1]}")
+
     def _listen(self, request: Request) -> Answer:
         """As subscriber of any node of the shard, on a connection of its own."""
         for _ in range(REDIRECTS_MAX):
             address = self._believed(request.shard)
             try:
-                connection = Connection(address, self._timeout_s / CONNECT_SHARE)
+                connection = Connection(address, self._timeout_s / CONNECT_SHARE, self._security)
             except OSError:
                 self._avoid(request.shard, address)
                 continue
@@ -273,7 +352,7 @@ class RawClient:
             connection = None
         if connection is None:
             try:
-                connection = self._connections[address] = Connection(address, timeout_s)
+                connection = self._connections[address] = Connection(address, timeout_s, self._security)
             except OSError:
                 return None
         return connection

@@ -33,6 +33,7 @@ STATE_OF: Final = {
     "kill": DEAD,
     "power_cut": DEAD,
     "restart": DEAD,
+    "lose_disk": DEAD,
     "drain": DEAD,
     "pause": PAUSED,
     "isolate": ISOLATED,
@@ -43,11 +44,13 @@ STATE_OF: Final = {
     "disk_stall": IMPAIRED,
     "clock_drift": IMPAIRED,
     "engine_hang": IMPAIRED,
+    "engine_slow": IMPAIRED,
 }
 ENDS: Final = {
     "kill": ("start", "restart"),
     "power_cut": ("start", "restart"),
     "restart": ("start",),
+    "lose_disk": ("start", "restart"),
     "pause": ("resume", "start", "restart"),
     "isolate": ("heal",),
     "cut": ("heal",),

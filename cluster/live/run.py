@@ -30,13 +30,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.launcher import LaunchError
 from azimuth.cluster.control.processes import uninterrupted
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.up import BASE_PORTS
 from azimuth.cluster.live.cluster import FaultTools, LiveCluster, Undo, fault_tools_for
 from azimuth.cluster.live.demo import has_caught_up
+from azimuth.cluster.live.lost_disk import erase_data
 from azimuth.cluster.live.oplog import answered_by, now_us, read_log
 from azimuth.cluster.live.record import Record, StepDone
 from azimuth.cluster.live.temporary import TemporaryClusters
@@ -52,6 +52,7 @@ from azimuth.cluster.types import NodeId, ShardId
 
 LOOK_S = 0.1  # how often conditions and nodes are looked at
 SUPERVISE_S = 0.3
+ENGINE_AWAKE_US = 30_000  # between two stalls of a slow engine
 FIRST_ACK_TIMEOUT_S = 60.0
 SERVE_TIMEOUT_S = 60.0
 DIGEST_TIMEOUT_S = 60.0
@@ -82,7 +83,7 @@ class StatusWatch(threading.Thread):
         self.answers: dict[NodeId, admin_pb2.StatusReply] = {}
 
     def run(self) -> None:
-        with AdminClient(self._cluster.topology.nodes) as admin:
+        with self._cluster.launcher.admin() as admin:
             while not self._over.is_set():
                 self.answers = self._cluster.statuses(admin)
                 self._over.wait(LOOK_S)
@@ -182,12 +183,40 @@ class LiveScene:
             start = self._cluster.kill(nodes, lose_unsynced=False)
             self.after(step.options.down_ms * 1000, self._ending(start))
             return lambda: None
+        if step.action == "lose_disk":
+            return self._ending(self._lose_disks(nodes))
+        if step.action == "engine_slow":
+            return self._ending(self._slow_engines(nodes, step.options.delay_ms * 1000))
         undo = self._ending(self._cluster.act(step, nodes))
         if step.options.stall_ms:
             self._record.steps[-1].until_us = now_us() + step.options.stall_ms * 1000
         elif step.action in ENDS:
             self._end_others(ENDS[step.action], nodes if step.target is not None else None)
         return undo
+
+    def _lose_disks(self, nodes: Sequence[NodeId]) -> Undo:
+        start = self._cluster.kill(nodes, lose_unsynced=False)
+        for node in nodes:
+            erase_data(self._cluster.launcher.node_directory(node))
+        return start
+
+    def _slow_engines(self, nodes: Sequence[NodeId], stall_us_max: int) -> Undo:
+        """Stops and resumes the engines of these nodes in turn, until it is undone or the run ends."""
+        chance = random.Random(self.chance.random())  # the number of stalls must not change other draws
+        is_slow = True
+
+        def stall() -> None:
+            if is_slow and self.is_open:
+                stall_us = chance.randrange(stall_us_max)
+                self.after(stall_us, self._cluster.hang_engines(nodes))
+                self.after(stall_us + ENGINE_AWAKE_US, stall)
+
+        def end() -> None:
+            nonlocal is_slow
+            is_slow = False
+
+        stall()
+        return end
 
     def cut(self, step: Step, senders: Sequence[NodeId], receivers: Sequence[NodeId]) -> Undo:
         return self._ending(self._cluster.cut(senders, receivers))
@@ -214,7 +243,7 @@ class LiveScene:
 
 
 ENDS: dict[str, tuple[str, ...]] = {
-    "start": ("kill", "power_cut"),
+    "start": ("kill", "power_cut", "lose_disk"),
     "resume": ("pause",),
     "heal": ("isolate", "cut", "slow", "lossy"),
     "disk_heal": ("disk_full", "disk_stall"),

@@ -25,8 +25,9 @@ from redis.cluster import RedisCluster
 
 from azimuth.cluster.live.demo_check import Outcome
 from azimuth.cluster.live.demo_client import classify, connect
-from azimuth.cluster.live.raw_client import DEFINITE_LIVE, Answer
+from azimuth.cluster.live.raw_client import DEFINITE_LIVE, OPEN, Answer, Security
 from azimuth.cluster.sim.history import Result
+from azimuth.cluster.sim.users import PASSWORD, WRITER
 from azimuth.cluster.sim.workload import REDIRECTS_MAX, Request
 from azimuth.cluster.sim.workloads import LISTEN, LISTEN_S, MESSAGES
 
@@ -69,9 +70,16 @@ class BareCluster(_Cluster):  # type: ignore[misc]
 class StockClient:
     """One RedisCluster."""
 
-    def __init__(self, addresses: Sequence[tuple[str, int]], timeout_s: float) -> None:
+    def __init__(
+        self, addresses: Sequence[tuple[str, int]], timeout_s: float, security: Security = OPEN
+    ) -> None:
         """Raises redis's RedisClusterException if no address answers."""
-        self._db = connect(addresses, timeout_s, make=BareCluster, decode_responses=False, protocol=2)
+        options: dict[str, Any] = {"decode_responses": False, "protocol": 2}
+        if security.logs_in:
+            options |= {"username": WRITER, "password": PASSWORD}
+        if security.authority is not None:
+            options |= {"ssl": True, "ssl_ca_certs": security.authority}
+        self._db = connect(addresses, timeout_s, make=BareCluster, **options)
 
     def call(self, request: Request) -> Answer:
         """One operation. Its words are sent a second time only if a node said that it didn't execute them."""

@@ -3,7 +3,7 @@
 | key of the job | meaning |
 |---|---|
 | `worker` | its number; no other process that works at the same time has it |
-| `via` | `cluster`: redis-py's RedisCluster; `raw`: plain sockets |
+| `via` | `cluster`: redis-py's RedisCluster, except for pipelines and plain clusters; `raw`: sockets |
 | `addresses` | `[[host, port], …]` of all nodes that clients may ask |
 | `shards` | `{"0001": [[0, 5460]], …}`: slots of each shard |
 | `seed` | what the clients' draws come from |
@@ -12,6 +12,8 @@
 | `op_timeout_ms` | how long an operation waits; 3000 if left out |
 | `mode` | `work` if left out, or `final` |
 | `final_timeout_s` | how long `final` tries; 60 if left out |
+| `setup` | the fields of `Setup` (cluster/sim/workload.py); its defaults if left out |
+| `authority` | the file of the certificate authority, in a cluster with TLS |
 
 *work*: each client draws an operation, waits for its answer, and pauses as the simulator's `Driver` does:
 gaps are exponential, one operation is under way, what falls due meanwhile is not done. It works until stdin
@@ -48,10 +50,11 @@ import redis
 
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.oplog import OpLog
-from azimuth.cluster.live.raw_client import Address, Answer, Caller, RawClient
+from azimuth.cluster.live.raw_client import Address, Answer, Caller, RawClient, Security
 from azimuth.cluster.live.stock_client import StockClient
 from azimuth.cluster.sim.history import Op, Result
-from azimuth.cluster.sim.workload import Request, Workload
+from azimuth.cluster.sim.pipelines import PIPELINE, Pipeline
+from azimuth.cluster.sim.workload import Request, Setup, Workload
 from azimuth.cluster.sim.workloads import KINDS, find_tags
 from azimuth.cluster.types import ShardId, Slot
 
@@ -95,6 +98,8 @@ class Job:
     op_timeout_s: float
     mode: str
     final_timeout_s: float
+    setup: Setup
+    authority: str | None
 
     @classmethod
     def parse(cls, line: bytes) -> "Job":
@@ -125,6 +130,8 @@ class Job:
                 op_timeout_s=float(raw.get("op_timeout_ms", 3000)) / 1000,
                 mode=str(raw.get("mode", "work")),
                 final_timeout_s=float(raw.get("final_timeout_s", 60)),
+                setup=Setup(**raw.get("setup", {})),
+                authority=raw.get("authority"),
             )
         except KeyError as error:
             raise BadJob(f"the job has no {error}") from None
@@ -152,7 +159,10 @@ class Job:
 class Scene:
     """The `Stage` of the workloads: shards by their slots, values that no other process writes."""
 
-    def __init__(self, worker: int, slots: Mapping[ShardId, Sequence[tuple[int, int]]]) -> None:
+    def __init__(
+        self, worker: int, slots: Mapping[ShardId, Sequence[tuple[int, int]]], setup: Setup | None = None
+    ) -> None:
+        self.setup = setup or Setup()
         self.shards = sorted(slots)
         self.tags = find_tags(self.shards, lambda slot: self._shard_of(slots, slot))
         # A worker that is started again began at another time.
@@ -223,12 +233,13 @@ class Client(threading.Thread):
     def _connect(self) -> Caller | None:
         """Connecting is no operation: tried until it works, or the work is over."""
         job = self.shared.job
-        if job.via == "raw":
-            return RawClient(job.addresses, job.op_timeout_s, self.rng)
+        security = Security(job.setup.users, job.authority)
+        if job.via == "raw" or job.setup.plain or isinstance(self.workload, Pipeline):
+            return RawClient(job.addresses, job.op_timeout_s, self.rng, security)
         while not self.over():
             addresses = self.rng.sample(job.addresses, len(job.addresses))
             try:
-                return StockClient(addresses, job.op_timeout_s)
+                return StockClient(addresses, job.op_timeout_s, security)
             except (redis.RedisError, redis.exceptions.RedisClusterException):
                 self.shared.stop.wait(CONNECT_PAUSE_S)
         return None
@@ -239,7 +250,7 @@ class Client(threading.Thread):
         number = log.begin(self.number, self.workload.kind, request, final=final)
         answer = caller.call(request)
         result, reply = answer.result, None
-        if result is Result.OK:
+        if result is Result.OK or request.command == PIPELINE:
             result, reply = self._understand(request, answer)
         log.end(number, result, reply, answer.by)
         if answer.trouble:
@@ -249,7 +260,7 @@ class Client(threading.Thread):
     def _understand(self, request: Request, answer: Answer) -> tuple[Result, object]:
         op = Op(0, self.number, self.workload.kind, request.command, request.key, request.argument, 0)
         try:
-            return Result.OK, self.workload.understand(op, answer.reply)
+            return answer.result, self.workload.understand(op, answer.reply)
         except (ValueError, TypeError, LookupError) as error:
             self.shared.tell(self.number, request.command, request.key, f"{error} in {answer.reply!r:.200}")
             return Result.DOUBT, None
@@ -297,7 +308,7 @@ class Reading(Client):
 
 def make_clients(shared: Shared) -> Sequence[Client]:
     job = shared.job
-    scene = Scene(job.worker, job.shards)
+    scene = Scene(job.worker, job.shards, job.setup)
     if job.mode == "final":
         return _make_readers(shared, scene)
     workloads: dict[tuple[str, int, tuple[ShardId, ...], bool], Workload] = {}

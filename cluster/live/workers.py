@@ -6,6 +6,7 @@ Half of the processes go through redis-py's cluster client, half through sockets
 
 import sys
 from collections.abc import Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.live.client_processes import STOP_TIMEOUT_S, ClientProcesses
 from azimuth.cluster.live.cluster import LiveCluster, shard_ranges
 from azimuth.cluster.live.worker import EXIT_UNREAD
+from azimuth.cluster.runtime.tls import AUTHORITY
 from azimuth.cluster.sim.scenario import Scenario, WorkloadKind
 from azimuth.cluster.types import ShardId
 
@@ -64,6 +66,8 @@ class Workers(ClientProcesses):
     def _begin(self, number: int, clients: list[dict[str, Any]], mode: str) -> None:
         # Each begins with another node, so that no one of them must be alive.
         first = number % len(self._addresses)
+        launcher = self._cluster.launcher
+        certificates = launcher.config.tls_in(launcher.directory)
         job = {
             "worker": number,
             "via": "cluster" if number % 2 else "raw",
@@ -75,6 +79,8 @@ class Workers(ClientProcesses):
             "op_timeout_ms": round(OP_TIMEOUT_MS * slowness()),
             "final_timeout_s": FINAL_TIMEOUT_S * slowness(),
             "mode": mode,
+            "setup": asdict(self._cluster.scenario.setup),
+            "authority": str(certificates / f"{AUTHORITY}.crt") if launcher.config.tls else None,
         }
         self.begin(self._cluster.client_argv(ARGV), job)
 

@@ -10,8 +10,11 @@ once:
 | `INDOUBT`, the connection ends or nothing comes in time | DOUBT |
 | any other error | a violation: nothing in the workloads may cause one |
 
-A connection is TCP: in order, late, and when the node's process dies either reset or silent. The bytes are
-RESP both ways, through the product's own parser and front.
+A pipeline (pipelines.py) is never sent again, and the reply to each of its commands is recorded.
+
+A connection is TCP: in order, late, in pieces, and when the node's process dies either reset or silent. The
+bytes are RESP both ways, through the product's own parser and front. Where there are users, a connection
+begins with AUTH, and the first operation follows without waiting for the reply.
 """
 
 import random
@@ -23,23 +26,41 @@ import hiredis
 
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.history import Op, Result
+from azimuth.cluster.sim.model.reading import pack
+from azimuth.cluster.sim.pipelines import PIPELINE, needs_reconnect, result_of
 from azimuth.cluster.sim.process import Machine, SimProcess
+from azimuth.cluster.sim.splitting import split_at_random
 from azimuth.cluster.sim.subjects import ClientSession
+from azimuth.cluster.sim.users import PASSWORD, WRITER
 from azimuth.cluster.sim.workload import DEFINITE, REDIRECTS_MAX, RETRY_US, Request, Workload
 from azimuth.cluster.sim.workloads import LISTEN, LISTEN_S, MESSAGES
 from azimuth.cluster.types import NodeId, ShardId
+
+LOGIN = pack([b"AUTH", WRITER.encode(), PASSWORD.encode()])
 
 
 class Pending:
     """One operation that waits for its replies on a connection."""
 
-    __slots__ = ("came_us", "data", "done", "moved", "on_done", "op", "redirects", "replies", "sent", "shard")
+    __slots__ = (
+        "came_us",
+        "data",
+        "done",
+        "moved",
+        "op",
+        "received",
+        "redirects",
+        "replies",
+        "sent",
+        "shard",
+    )
 
     def __init__(self, op: Op, shard: ShardId, data: bytes, replies: int) -> None:
         self.op = op
         self.shard = shard
         self.data = data
         self.replies = replies  # how many replies it causes; the last one counts
+        self.received: list[object] = []  # of a pipeline, where every reply counts
         self.redirects = 0
         self.sent = False
         self.came_us = 0  # when the node took it out of its socket
@@ -72,9 +93,12 @@ class Connection:
         self.machine = machine
         self.process: SimProcess | None = machine.process
         self.open = True
+        self.login_failed = False  # the client then closes it after the first operation
         self.dead = False  # something was lost on the way: a stream has no holes, so nothing passes any more
         self.expected: deque[Pending | None] = deque()  # None: a reply that is only counted
         self._session: ClientSession | None = None
+        self._unsent_login = LOGIN if self._sim.setup.users else b""
+        self._awaits_login = self._sim.setup.users
         self._reader = hiredis.Reader()
         self._there = 0  # order towards the node
         self._back = 0  # order towards the client
@@ -104,19 +128,34 @@ class Connection:
 
     def send(self, pending: Pending) -> None:
         for _ in range(pending.replies - 1):
-            self.expected.append(None)
+            self.expected.append(pending if pending.op.command == PIPELINE else None)
         self.expected.append(pending)
         pending.sent = self.process is not None
-        when = max(self._there + 1, self._sim.world.now + self._client.delay())
-        self._there = when
-        if self.process is not None:
-            self.process.at(when, partial(self._arrive, pending))
+        pending.came_us = 0
+        data, self._unsent_login = self._unsent_login + pending.data, b""
+        when = self._sim.world.now
+        for piece in split_at_random(data, self._sim.config.split_percent, self._sim.split_rng):
+            when = self._there = max(self._there + 1, when + self._client.delay())
+            if self.process is not None:
+                self.process.at(when, partial(self._arrive, pending, piece))
 
-    def _arrive(self, pending: Pending) -> None:
+    def _arrive(self, pending: Pending, data: bytes) -> None:
         self.dead = self.dead or self._session is None or self.machine.id in self._sim.client_cut
         if self.open and not self.dead and self._session is not None:
-            pending.came_us = self._sim.world.now
-            self._session.receive(pending.data)
+            pending.came_us = pending.came_us or self._sim.world.now
+            self._session.receive(data)
+
+    def _read_replies(self, data: bytes) -> list[Any]:
+        """Parses what the node wrote, and leaves out the reply to the login."""
+        self._sim.world.note_bytes(data)
+        self._reader.feed(data)
+        replies = []
+        while (reply := self._reader.gets()) is not False:
+            replies.append(reply)
+        if self._awaits_login and replies:
+            self._awaits_login = False
+            self.login_failed = isinstance(replies.pop(0), hiredis.ReplyError)
+        return replies
 
     # -- called by the node ----------------------------------------------------------------------------
 
@@ -127,10 +166,8 @@ class Connection:
             process.point("reply")
         if not self.open:
             return
-        self._sim.world.note_bytes(data)
-        self._reader.feed(data)
         replies: list[tuple[Pending, object]] = []
-        while (reply := self._reader.gets()) is not False:
+        for reply in self._read_replies(data):
             assert self.expected, f"a reply too many: {reply!r}"
             pending = self.expected.popleft()
             if pending is None:
@@ -168,6 +205,16 @@ class Connection:
         if self.open:
             for pending, reply in replies:
                 self._client.on_reply(pending, reply)
+            if any(self._is_spoiled_by(pending) for pending, _ in replies):
+                self._closed()
+
+    def _is_spoiled_by(self, pending: Pending) -> bool:
+        """Returns whether the connection has an unknown user or database now that an operation has ended."""
+        if pending.op.command == PIPELINE:
+            return pending.done and (
+                self.login_failed or needs_reconnect(pending.op.argument, pending.received)
+            )
+        return self.login_failed
 
     def on_process_ended(self, *, reset: bool) -> None:
         """The node's process is gone. Its kernel says so, unless the machine is gone as well."""
@@ -186,12 +233,7 @@ class Connection:
         process, session = self.process, self._session
         self._session = None
         if process is not None and process.alive and session is not None and process.node is not None:
-            process.at(self._sim.world.now, partial(self._close_session, process, session))
-
-    def _close_session(self, process: SimProcess, session: ClientSession) -> None:
-        assert process.node is not None
-        process.sessions = [pair for pair in process.sessions if pair[1] is not session]
-        process.node.close_session(session)
+            process.at(self._sim.world.now, partial(process.disconnect, session))
 
 
 class Listener(Connection):
@@ -205,17 +247,13 @@ class Listener(Connection):
         self._sim.world.after(int(LISTEN_S * 1_000_000), self._closed)
         if self.process is not None:
             self._there += 2  # behind the check whether it was accepted
-            self.process.at(self._there, partial(self._arrive, pending))
+            self.process.at(self._there, partial(self._arrive, pending, self._unsent_login + pending.data))
 
     def write(self, data: bytes) -> None:
-        self._sim.world.note_bytes(data)
-        self._reader.feed(data)
+        replies = self._read_replies(data)
         self.dead = self.dead or self.machine.id in self._sim.client_cut
         if self.dead or not self.open:
             return
-        replies = []
-        while (reply := self._reader.gets()) is not False:
-            replies.append(reply)
         self._back = max(self._back + 1, self._sim.world.now + self._client.delay())
         self._sim.world.at(self._back, partial(self._hear, replies))
 
@@ -287,6 +325,9 @@ class SimClient:
     def on_reply(self, pending: Pending, reply: object) -> None:
         if pending.done:
             return
+        if pending.op.command == PIPELINE:
+            self._on_pipeline_reply(pending, reply)
+            return
         if not isinstance(reply, hiredis.ReplyError):
             self._finish(pending, Result.OK, reply)
             return
@@ -296,12 +337,24 @@ class SimClient:
             self._follow(pending, text)
         elif code == "INDOUBT":
             self._finish(pending, Result.DOUBT)
-        elif code in DEFINITE:
+        elif code in DEFINITE or (code == "NOAUTH" and self.sim.setup.users):
             self._believes[pending.shard] = self._any_node(pending.shard, self._believes.get(pending.shard))
             self._finish(pending, Result.FAIL)
         else:
             self.sim.on_unexpected_error(pending.op, text)
             self._finish(pending, Result.DOUBT)
+
+    def _on_pipeline_reply(self, pending: Pending, reply: object) -> None:
+        pending.received.append(reply)
+        if isinstance(reply, hiredis.ReplyError) and str(reply).startswith("MOVED"):
+            pending.moved = str(reply)
+            if node := self.sim.node_at.get(pending.moved.rsplit(" ", 1)[1]):
+                self._believes[pending.shard] = node
+        if len(pending.received) == pending.replies:
+            result = result_of(pending.replies, pending.received)
+            if result is Result.FAIL and not pending.moved:
+                self._believes.pop(pending.shard, None)
+            self._finish(pending, result, pending.received)
 
     def _follow(self, pending: Pending, text: str) -> None:
         pending.redirects += 1
@@ -316,7 +369,7 @@ class SimClient:
 
     def on_closed(self, connection: Connection) -> None:
         """Whatever was on its way there is in doubt; what was never sent is tried elsewhere."""
-        waiting = [pending for pending in connection.expected if pending is not None and not pending.done]
+        waiting = [each for each in dict.fromkeys(connection.expected) if each is not None and not each.done]
         connection.expected.clear()
         for shard, node in sorted(self._believes.items()):
             if node == connection.machine.id:
@@ -348,12 +401,16 @@ class SimClient:
         if result is Result.OK:
             op.reply = self.sim.workload_of(op).understand(op, reply)
             self.sim.on_acknowledged(op, pending.shard)
+        elif op.command == PIPELINE:
+            op.reply = self.sim.workload_of(op).understand(op, pending.received)
         self.sim.availability.on_finished(op, pending.shard)
 
     def judge_leaving(self, machine: Machine, pending: Pending, reply: object) -> None:
         """At the moment when a reply leaves its node."""
         if isinstance(reply, hiredis.ReplyError):
             return
+        if pending.op.command == PIPELINE and not isinstance(reply, int | list):
+            return  # any node may answer OK or QUEUED
         if machine.id in self.sim.cut_off:
             self.sim.minority_acked += 1
         if self.sim.safety is None:
@@ -362,7 +419,10 @@ class SimClient:
         assert process is not None
         values = self.sim.workload_of(pending.op).values_shown(pending.op, reply)
         key = "" if pending.op.workload == "broadcast" else pending.op.key
-        violation = self.sim.safety.on_reply(process, pending.came_us, values, pending.op.number, key)
+        if self.sim.setup.plain and not (machine.node is not None and machine.node.serves):
+            violation = self.sim.safety.on_shown(machine.shard, machine.id, values, (pending.op.number,))
+        else:
+            violation = self.sim.safety.on_reply(process, pending.came_us, values, pending.op.number, key)
         if violation is not None:
             self.sim.violate(violation)
 

@@ -19,7 +19,7 @@ from azimuth.cluster.sim.process import Machine, Subject, Watcher
 from azimuth.cluster.sim.safety import Safety
 from azimuth.cluster.sim.slot_owners import SlotOwners
 from azimuth.cluster.sim.trace import Sink
-from azimuth.cluster.sim.workload import Request, Workload
+from azimuth.cluster.sim.workload import Request, Setup, Workload
 from azimuth.cluster.sim.workloads import find_tags
 from azimuth.cluster.types import NodeId, ShardId
 
@@ -47,7 +47,14 @@ class SimCluster(Environment):
         self.shards = [shard.id for shard in self.topology.shards]
         self.tags = find_tags(self.shards, lambda slot: self.topology.shard_of_slot(slot).id)
         self.history: list[Op] = []
+        self.setup = Setup(
+            users=config.users and self.is_azimuth,
+            plain=config.plain and self.is_azimuth,
+            command_bytes_max=config.command_bytes_max if self.is_azimuth else 0,
+        )
         self._values = 0
+        self._values_taken = 0
+        self.values_of: list[list[str]] = []  # for each operation, the unique values that were drawn for it
         self.availability = Availability(self, lambda shard: self.primary_of(shard) is not None)
         self.workloads: dict[str, Workload] = {}
         self.first_ack_after: dict[ShardId, int] = {}
@@ -143,6 +150,8 @@ class SimCluster(Environment):
         now = self.world.now
         op = Op(number, client, workload, request.command, request.key, request.argument, now, final=final)
         self.history.append(op)
+        self.values_of.append([f"v{value + 1}" for value in range(self._values_taken, self._values)])
+        self._values_taken = self._values
         return op
 
     def workload_of(self, op: Op) -> Workload:

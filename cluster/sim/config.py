@@ -53,7 +53,11 @@ class SimConfig:
     duration_us: int = 10_000_000  # of the phase in which faults happen
     faults: tuple[PlannedFault, ...] = ()
     ops_max: int | None = None  # stop beginning operations after so many
+    users: bool = False  # the cluster has users, and clients log in
+    plain: bool = False  # a plain cluster: one shard, and followers pass commands on to the leader
+    command_bytes_max: int = 0  # the limit for one command; 0: the product's default
     # the machine room
+    split_percent: float = 0.0  # of the requests, which a node then reads in several pieces
     turn_us: int = 60  # a turn of an event loop takes up to this
     delay_min_us: int = 100
     delay_max_us: int = 1_000
@@ -100,6 +104,8 @@ class SimConfig:
             "azs": len(self.azs),
             "read_mode": self.read_mode,
             "path": "native" if self.native else "Python",
+            "users": self.users,
+            "plain": self.plain,
             "tick_ms": self.raft.tick_ms,
             "workloads": {
                 work.kind: f"{work.clients} clients, {work.ops_per_second:g}/s" for work in self.workloads

@@ -45,6 +45,7 @@ class Environment:
         all_nodes = self.all_specs = (*self.topology.nodes, *self.spare_specs)
         self.fault_rng: random.Random = random.Random(f"faults {config.seed}")
         self.lives_rng: random.Random = random.Random(f"lives {config.seed}")
+        self.split_rng = random.Random(f"splits {config.seed}")
         self.network = Network(
             self.world,
             random.Random(f"network {config.seed}"),

@@ -367,6 +367,15 @@ class Faults:
             machine.process.hang_engine(duration_us)
         return nothing
 
+    def slow_engine(self, machine: Machine, delay_us: int) -> Undo:
+        """Delays each turn of the machine's engines by up to `delay_us`, also after a restart."""
+        machine.engine_slow_us = delay_us
+
+        def restore() -> None:
+            machine.engine_slow_us = 0
+
+        return restore
+
     def break_feed(self, machine: Machine) -> Undo:
         engine = machine.node.engine if machine.node is not None else None
         if engine is not None and engine.is_running:

@@ -50,6 +50,7 @@ class Op:
     | queue | PUSH, TAKE, REST | value; None; None | length: int; a value or None; list of what is left |
     | script | RPUSH, LRANGE | value; None | its number: int; list of all values |
     | message, broadcast | PUBLISH, LISTEN | value; None | how many heard it: int; list of what was heard |
+    | pipeline | PIPELINE | list of (command, argument) | list of the replies that came, also if not OK |
 
     Values are unique in a history, except those of `small`. All values and keys are str, longitudes
     and latitudes float; a list may as well be a tuple.

@@ -16,6 +16,7 @@ from azimuth.cluster.types import Az
 
 SHARE = 0.5
 LOADING_SHARE = 0.06  # of all runs; drawn apart, so that no seed of another plot changes
+PIPELINES_SHARE = 0.16  # likewise
 BOTH_WAYS, DEAF = 0.5, 0.500001  # amounts of an `isolate` that leaves clients alone
 Plot = Callable[[random.Random, SimConfig], SimConfig]
 
@@ -26,6 +27,8 @@ def thicken(config: SimConfig) -> SimConfig:
     chance = rng.random()
     if chance >= 1 - LOADING_SHARE:
         return replace(_load_files(rng, config), plot="loaded files")
+    if chance >= 1 - LOADING_SHARE - PIPELINES_SHARE:
+        return replace(add_pipelines(rng, config), plot="pipelines")
     if chance >= SHARE:
         return config
     name = rng.choice(sorted(PLOTS))
@@ -264,6 +267,36 @@ def _load_files(rng: random.Random, config: SimConfig) -> SimConfig:
     config = replace(config, snapshot_bytes=rng.choice((1, 400, 4_000)), chunk_bytes=rng.choice((50, 500)))
     config = replace(config, sync_max_us=rng.choice((400, 20_000)))
     return _add(rng, _with(config, faults), "lose_snapshots", 2)
+
+
+def add_pipelines(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Adds pipelines, users and a small limit for commands, and makes engines slow and restart often.
+
+    Commands then time out one by one while they wait for an engine, so a node recovers in the middle of a
+    pipeline. Some of these runs have a plain cluster, whose clients also connect to followers."""
+    faults = [
+        PlannedFault(
+            at_us + rng.randrange(200_000),
+            rng.choice(("engine_kill", "engine_kill", "engine_slow", "engine_hang", "kill", "transfer")),
+            rng.random(),
+            rng.randint(50_000, 600_000),
+            rng.uniform(0.1, 1.0),
+        )
+        for at_us in range(0, config.duration_us, rng.choice((300_000, 700_000)))
+    ]
+    config = replace(
+        config,
+        workloads=(*config.workloads, WorkloadConfig("pipeline", clients=6, ops_per_second=90.0, keys=2)),
+        users=rng.random() < 0.75,
+        command_bytes_max=rng.choice((0, 400, 1_000, 64 << 10)),
+        split_percent=rng.choice((0.0, 30.0, 90.0)),
+        unavailable_wait_us=rng.choice((20_000, 100_000)),
+        op_timeout_us=max(config.op_timeout_us, 1_500_000),
+    )
+    if rng.random() < 0.4:
+        kept = tuple(fault for fault in config.faults if fault.kind not in ("move_slots", "empty_shard"))
+        config = replace(config, plain=True, shards=1, faults=kept)
+    return _with(config, faults)
 
 
 PLOTS: dict[str, Plot] = {

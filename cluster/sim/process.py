@@ -101,6 +101,7 @@ class Machine:
         self.kill_at: str | None = None  # a kill point at which its process will die
         self.kill_loses = False
         self.engine_version = MODEL_VERSION
+        self.engine_slow_us = 0  # each turn of its engines is delayed by up to so much
 
     @property
     def alive(self) -> bool:
@@ -455,6 +456,8 @@ class SimProcess:
         tells the node waits in the node's sockets."""
         if not self._engine_queue:
             delay_us = self._engine_delay_us + int(self._turn_us * self.rng.random())
+            if self.machine.engine_slow_us:
+                delay_us += self.rng.randrange(self.machine.engine_slow_us)
             self._engine_delay_us = 0
             self.world.at(max(self.world.now + delay_us, self._engine_hung_until), self._next_engine_turn)
         self._engine_queue.append(callback)
@@ -507,6 +510,12 @@ class SimProcess:
             return None
         self.sessions.append((transport, session))
         return session
+
+    def disconnect(self, session: ClientSession) -> None:
+        """Tells the node that a client's connection has ended."""
+        assert self.node is not None
+        self.sessions = [pair for pair in self.sessions if pair[1] is not session]
+        self.node.close_session(session)
 
 
 class Subject(Protocol):

@@ -27,6 +27,8 @@ Checked after every event of a node, in the order of the Raft paper's figure 3.2
 13. **All or nothing**: a committed entry holds whole commands and whole transactions.
 14. **Once**: an engine that is fed never holds more than was committed.
 15. to 17. are about slots that move: slot_owners.py.
+18. **A definite error is definite**: no committed entry holds a value of an operation that failed. This is
+    checked at the end, and also finds a write that was overwritten before any client read it.
 
 The raft core's own invariants are checked whenever an index, the term or the role has moved, and now and then
 otherwise; its window of entries now and then.
@@ -49,7 +51,7 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot_store import KEPT
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.environment import Environment
-from azimuth.cluster.sim.history import Violation
+from azimuth.cluster.sim.history import Op, Violation
 from azimuth.cluster.sim.model.reading import cut_whole
 from azimuth.cluster.sim.process import Machine, SimProcess, Watcher
 from azimuth.cluster.sim.slot_owners import SlotOwners
@@ -60,6 +62,7 @@ NO_STATE = HardState(NO_TERM, None)
 VALUE = re.compile(rb"v[0-9]+(?![0-9])")
 UNCOMMITTED_REPLY = "uncommitted_reply"
 UNPROVEN_REPLY = "unproven_reply"
+EXECUTED_FAILURE = "executed_failure"
 TWO_OWNERS = "two_owners"
 ROLES_CHECK_EVERY = 16  # events in which no index moved
 WINDOW_CHECK_EVERY = 512
@@ -103,6 +106,7 @@ class _Shard:
     votes: dict[tuple[NodeId, int], NodeId] = field(default_factory=dict)  # (voter, term)
     effects_bytes: int = 0  # of all committed entries
     values: set[bytes] = field(default_factory=set)  # all unique values in committed entries
+    arguments: set[bytes] = field(default_factory=set)  # of committed commands, each up to its first colon
 
 
 class Safety(Watcher):
@@ -441,6 +445,8 @@ class Safety(Watcher):
                     )
                     shard.effects_bytes += len(entry.payload) - HEADER_BYTES
                     shard.values.update(VALUE.findall(entry.payload))
+                    for argv, _ in cut_whole(entry.payload[HEADER_BYTES:]) or ():
+                        shard.arguments.update(word.partition(b":")[0] for word in argv[2:])
                 elif entry.kind is EntryKind.LOAD:
                     shard.loads.add(index)
                     shard.effects_bytes += decode_load(entry.payload)[1].size
@@ -522,6 +528,16 @@ class Safety(Watcher):
         return None
 
     # -- in the end ------------------------------------------------------------------------------------
+
+    def check_not_executed(self, op: Op, values: Sequence[str]) -> list[Violation]:
+        """Returns a violation for each value of a failed operation that was committed (18)."""
+        return [
+            Violation(
+                EXECUTED_FAILURE, op.key, f"{op.command} failed, and {value} is committed", (op.number,)
+            )
+            for value in values
+            if any(value.encode() in shard.arguments for shard in self.shards.values())
+        ]
 
     def needless_transfers(self, machines: Sequence[Machine]) -> str | None:
         """A follower leaves a snapshot that it is fetching for another leader's, or after a long silence. If

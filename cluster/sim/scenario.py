@@ -31,6 +31,7 @@ from typing import Final, Literal, get_args
 
 from azimuth.cluster.az.topology import Topology, plan_topology
 from azimuth.cluster.raft.config import DRIFT_PERCENT_MAX, RaftConfig
+from azimuth.cluster.sim.workload import Setup
 from azimuth.cluster.types import Az
 
 ReadMode = Literal["lease", "quorum"]
@@ -52,6 +53,7 @@ WorkloadKind = Literal[
     "script",
     "message",
     "broadcast",
+    "pipeline",
 ]
 Condition = Literal["serving", "caught_up", "primary_moved", "previous_done"]
 Subject = Literal["azimuth", "async", "pysyncobj"]
@@ -86,10 +88,12 @@ Action = Literal[
     "disk_full",
     "disk_stall",
     "disk_heal",
+    "lose_disk",
     "clock_jump",
     "clock_drift",
     "engine_kill",
     "engine_hang",
+    "engine_slow",
     "transfer",
     "empty",
     "drain",
@@ -182,7 +186,7 @@ class Options:
     clients: bool = False  # isolate: clients do not reach it either
     link_from: Target | None = None  # cut: messages from these … (key `from`); never None there
     link_to: Target | None = None  # cut: … to these are lost (key `to`); never None there
-    delay_ms: int = 0  # slow: one way, on top of what the link takes
+    delay_ms: int = 0  # slow: one way, on top of what the link takes; engine_slow: of one stall
     drop_percent: int = 0  # lossy
     duplicate_percent: int = 0  # lossy
     stall_ms: int = 0  # disk_stall: how long no fsync ends
@@ -254,6 +258,7 @@ class Scenario:
     steps: tuple[Step, ...] = ()
     expect: Expect = Expect()
     subjects: tuple[Subject, ...] = ("azimuth",)
+    setup: Setup = field(default_factory=Setup)  # drawn by `azimuth chaos`; not in files
 
 
 # -- the words it may use ----------------------------------------------------------------------------------
@@ -398,6 +403,11 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
         options={"stall_ms": _ms("for how long")},
     ),
     "disk_heal": ActionSpec("end `disk_full`, and end `disk_stall` early", NODES),
+    "lose_disk": ActionSpec(
+        "`kill`, and the nodes' disks are replaced by empty ones. Keep it to a minority of each shard",
+        NODES - {"all", "majority"},
+        undo="start",
+    ),
     "clock_jump": ActionSpec(
         "the clock jumps ahead",
         NODES,
@@ -419,6 +429,12 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
     ),
     "engine_kill": ActionSpec("SIGKILL only the engine; its node rebuilds it", NODES),
     "engine_hang": ActionSpec("the engine stops answering", NODES, undo="resume the engine"),
+    "engine_slow": ActionSpec(
+        "the engine stalls again and again",
+        NODES,
+        undo="full speed again",
+        options={"delay_ms": _ms("how long one stall lasts at most", most=5_000)},
+    ),
     "transfer": ActionSpec(
         "planned failover: the primary hands the shard to a replica", frozenset({"shard"})
     ),
@@ -464,6 +480,7 @@ WORKLOADS: Final[Mapping[WorkloadKind, str]] = {
     "message": "`SPUBLISH`, and subscribers that listen for a while: no message twice, and none in the wrong "
     "order",
     "broadcast": "`PUBLISH`, and subscribers of any shard: no message twice",
+    "pipeline": "`RPUSH`, transactions and `WATCH`, sent together: nothing that was refused is executed",
 }
 
 

@@ -22,6 +22,7 @@ from azimuth.cluster.sim.trace import Sink
 from azimuth.cluster.types import NodeId, ShardId
 
 POLL_US = 5_000
+SNAPSHOT_BYTES = 20_000  # a node that has lost its disk recovers only where snapshots are made
 
 
 def config_of(scenario: files.Scenario, seed: int) -> SimConfig:
@@ -42,6 +43,10 @@ def config_of(scenario: files.Scenario, seed: int) -> SimConfig:
         ),
         duration_us=scenario.duration_ms * 1_000,
         spare_azs=scenario.cluster.azs[:1] * (SPARES if "replicas" in actions else 0),
+        snapshot_bytes=SNAPSHOT_BYTES if "lose_disk" in actions else 0,
+        users=scenario.setup.users,
+        plain=scenario.setup.plain,
+        command_bytes_max=scenario.setup.command_bytes_max,
         delay_max_us=rng.choice((500, 1_000, 3_000)),
         sync_max_us=rng.choice((200, 400, 2_000)),
         turn_us=rng.choice((20, 60, 300)),
@@ -232,6 +237,21 @@ def _hang(sim: Simulation, machine: Machine, step: files.Step) -> object:
     return sim.faults.hang_engine(machine, 60_000_000)
 
 
+def _each(act: Callable[[Simulation, Machine, files.Step], Undo]) -> "Act":
+    """Turns an action on one machine into an action on all machines of a target."""
+
+    def act_on_all(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Undo:
+        undos = [act(sim, machine, step) for machine in machines]
+
+        def undo_all() -> None:
+            for undo in undos:
+                undo()
+
+        return undo_all
+
+    return act_on_all
+
+
 Act = Callable[[Simulation, Sequence[Machine], files.Step], Undo]
 ACTIONS: dict[str, Act] = {
     "kill": lambda sim, on, step: sim.faults.kill(on, lose_unsynced=step.options.lose_unsynced),
@@ -249,10 +269,14 @@ ACTIONS: dict[str, Act] = {
     "disk_full": lambda sim, on, step: sim.faults.disk_full(on),
     "disk_stall": lambda sim, on, step: sim.faults.disk_stall(on, step.options.stall_ms * 1000),
     "disk_heal": _disk_heal,
+    "lose_disk": _each(lambda sim, machine, step: sim.faults.wipe(machine)),
     "clock_jump": lambda sim, on, step: sim.faults.jump_clock(on, step.options.jump_ms * 1000),
     "clock_drift": lambda sim, on, step: sim.faults.drift_clock(on, step.options.percent),
     "engine_kill": _engines(lambda sim, machine, step: sim.faults.kill_engine(machine)),
     "engine_hang": _engines(_hang),
+    "engine_slow": _each(
+        lambda sim, machine, step: sim.faults.slow_engine(machine, step.options.delay_ms * 1000)
+    ),
     "empty": lambda sim, on, step: resharding.empty(sim, on[0].shard),
     "drain": lambda sim, on, step: maintenance.drain(sim, on),
     "upgrade": lambda sim, on, step: maintenance.upgrade(sim, on),

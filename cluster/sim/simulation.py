@@ -33,8 +33,9 @@ from azimuth.cluster.sim.maintenance import finish_upgrades, upgrade_outdated
 from azimuth.cluster.sim.outcome import Outcome
 from azimuth.cluster.sim.process import Machine, Subject
 from azimuth.cluster.sim.replica_reader import ReplicaReader
-from azimuth.cluster.sim.subjects.azimuth import AzimuthSubject
+from azimuth.cluster.sim.subjects.azimuth import AzimuthNode, AzimuthSubject
 from azimuth.cluster.sim.trace import Sink
+from azimuth.cluster.sim.users import ACCESS
 from azimuth.cluster.sim.workload import Request, Workload
 from azimuth.cluster.sim.workloads import KINDS, LISTEN
 from azimuth.cluster.types import NodeId, ShardId
@@ -43,6 +44,7 @@ CONVERGE_US = 60_000_000
 READ_BACK_US = 30_000_000
 DIGEST_RETRY_US = 20_000
 BOOT_US = 30_000_000
+USERS_RETRY_US = 1_000_000
 NEEDLESS_DOUBT = "needless_doubt"
 
 
@@ -99,6 +101,23 @@ class Simulation(SimCluster):
             self.world.after(self.fault_rng.randrange(100_000), machine.boot)
         if not self.go(BOOT_US, self.all_serve):
             self._fail_liveness("no primary on every shard after starting with nothing broken")
+        if self.setup.users:
+            self._create_users()
+
+    def _create_users(self) -> None:
+        """Proposes the users at the first shard's primary until every node knows them."""
+
+        def all_know() -> bool:
+            nodes = [machine.node for machine in self.machines_in_order]
+            return all(isinstance(node, AzimuthNode) and not node.inner.users.is_open for node in nodes)
+
+        for _ in range(BOOT_US // USERS_RETRY_US):
+            primary = self.primary_of(self.shards[0])
+            if primary is not None and primary.process is not None and isinstance(primary.node, AzimuthNode):
+                primary.process.guarded(partial(primary.node.propose_access, ACCESS))
+            if self.go(USERS_RETRY_US, all_know):
+                return
+        self._fail_liveness("the users did not reach every node although nothing was broken")
 
     def _begin_work(self) -> None:
         self.accepting = True
@@ -156,6 +175,7 @@ class Simulation(SimCluster):
         self.client_cut.clear()
         for machine in self.machines_in_order:
             machine.kill_at = None  # no more kills: the quorum's leader might die just before the deadline
+            machine.engine_slow_us = 0
             if machine.process is not None:
                 machine.process.wake_engine()
         self.acks_from = self.world.now
@@ -227,6 +247,7 @@ class Simulation(SimCluster):
             machine.disk.fail_syncs = 0
             machine.disk.misdirect_next = False
             machine.kill_at = None
+            machine.engine_slow_us = 0
             machine.wanted = True
             if machine.process is not None:
                 machine.process.resume()
@@ -354,6 +375,10 @@ class Simulation(SimCluster):
 
     def _outcome(self) -> Outcome:
         found = check_history(self.history)
+        if self.safety is not None:
+            for op, values in zip(self.history, self.values_of, strict=True):
+                if op.result is Result.FAIL:
+                    found += self.safety.check_not_executed(op, values)
         if self.config.leaves_no_doubt:
             found += [
                 Violation(

@@ -17,7 +17,18 @@ Undo = Callable[[], None]
 
 # After one of these a shard whose primary is among the targets has lost it, as `primary_moved` counts.
 DISTURBING: frozenset[Action] = frozenset(
-    {"kill", "power_cut", "restart", "pause", "isolate", "engine_kill", "engine_hang", "disk_stall", "drain"}
+    {
+        "kill",
+        "power_cut",
+        "restart",
+        "pause",
+        "isolate",
+        "engine_kill",
+        "engine_hang",
+        "disk_stall",
+        "drain",
+        "lose_disk",
+    }
 )
 
 

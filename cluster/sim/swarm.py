@@ -364,6 +364,10 @@ DRAWN = tuple(sorted(FAULTS))
 FAULTS |= {
     "upgrade": (_az_or_one, _upgrade),
     "replace": (_all, _replace),
+    "engine_slow": (
+        _one,
+        lambda sim, machines, fault: sim.faults.slow_engine(machines[0], int(fault.amount * 200_000)),
+    ),
     "load": (_leader, loading.load),
     "move_slots": (_leader, resharding.move_some),
     "empty_shard": (_leader, resharding.empty_shard),

@@ -15,6 +15,17 @@ RETRY_US = 30_000
 DEFINITE = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "EXECABORT", "MASTERDOWN")
 
 
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """What clients must know about a cluster besides its shards."""
+
+    users: bool = False  # it has the users of users.py, and clients must log in
+    tls: bool = False  # on real processes; the simulator has no TLS
+    plain: bool = False  # every node serves every key, and there are several databases
+    command_bytes_max: int = 0  # its limit for one command; 0: the default, which no workload exceeds
+    oversized_share: float = 0.15  # of the writes in pipelines, if there is such a limit
+
+
 class Stage(Protocol):
     """Where a workload plays: a simulation, or a cluster of processes."""
 
@@ -25,6 +36,9 @@ class Stage(Protocol):
     def tags(self) -> Mapping[ShardId, str]:
         """A hash tag of each shard: what stands between braces in its keys (`find_tags`)."""
         ...
+
+    @property
+    def setup(self) -> Setup: ...
 
     def unique(self) -> str:
         """A value that no other operation in the history writes."""

@@ -15,6 +15,7 @@ from typing import Any
 from azimuth.cluster.shard.slots import key_slot
 from azimuth.cluster.sim.history import Op
 from azimuth.cluster.sim.model.scripts import NUMBERED
+from azimuth.cluster.sim.pipelines import Pipeline
 from azimuth.cluster.sim.workload import (
     Request,
     Stage,
@@ -496,6 +497,7 @@ KINDS: dict[str, Callable[[Stage, int, random.Random], Workload]] = {
     "script": Script,
     "message": Message,
     "broadcast": Broadcast,
+    "pipeline": Pipeline,
 }
 
 

@@ -31,7 +31,7 @@ class Mutant:
     file: str  # Python or C, relative to the repository
     old: str  # occurs exactly once in the file
     new: str
-    test: str  # a pytest node id; one failing case of a parametrized test is enough
+    test: str  # a pytest node id or a file; one failing test is enough
 
     def apply(self, source: str) -> str:
         """Returns the changed source. Raises ValueError unless `old` occurs exactly once."""

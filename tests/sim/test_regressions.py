@@ -26,7 +26,7 @@ def test_regression(number: int) -> None:
 
 
 def test_there_is_one_for_each() -> None:
-    assert sorted(REGRESSIONS) == list(range(1, 43))
+    assert sorted(REGRESSIONS) == list(range(1, len(REGRESSIONS) + 1))
 
 
 def test_what_is_held_on_real_processes_is_there() -> None:

@@ -468,7 +468,7 @@ def test_every_file_is_a_scenario_of_some_seconds_under_load(name: str) -> None:
     uses = {"session", "leaderboard", "stream", "geo", "bank"}
     errands = {"queue", "script", "message", "broadcast"}
     expected = {"uses": uses, "errands": errands | {"transaction"}}.get(
-        name.partition("_")[0], set(WORKLOADS) - uses - errands - {"small"}
+        name.partition("_")[0], set(WORKLOADS) - uses - errands - {"small", "pipeline"}
     )
     assert {workload.kind for workload in scenario.workloads} == expected
     assert scenario.steps
@@ -480,7 +480,7 @@ def test_every_file_is_a_scenario_of_some_seconds_under_load(name: str) -> None:
 
 def test_the_files_use_every_action_but_those_that_for_ms_stands_for() -> None:
     used = {step.action for name, text in FILES.items() for step in parse_scenario(text, name).steps}
-    assert set(ACTIONS) - used == {"resume"}
+    assert set(ACTIONS) - used == {"resume", "lose_disk", "engine_slow"}  # chaos draws the last two
 
 
 def test_where_asynchronous_replication_must_lose_a_primary_is_alone_or_all_power_is_gone() -> None:

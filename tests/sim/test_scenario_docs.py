@@ -197,7 +197,7 @@ def as_toml(value: Any) -> str:
 @pytest.mark.parametrize(
     ("kind", "heading", "beside"),
     [
-        (Scenario, "## The file", {"name", "cluster", "raft", "workloads", "steps", "expect"}),
+        (Scenario, "## The file", {"name", "cluster", "raft", "workloads", "steps", "expect", "setup"}),
         (ClusterPart, "`[cluster]` is laid out", set()),
         (Expect, "## Expectations", {"subjects"}),
     ],

@@ -21,7 +21,7 @@ from azimuth.cluster.sim.model.reading import CommandReader
 from azimuth.cluster.sim.scenario import WORKLOADS
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.swarm import KINDS as SWARM_KINDS
-from azimuth.cluster.sim.workload import Request
+from azimuth.cluster.sim.workload import Request, Setup
 from azimuth.cluster.sim.workloads import KINDS, find_tags
 from azimuth.cluster.types import Offset, ShardId
 from tests.topologies import make_topology
@@ -34,6 +34,7 @@ class PlainStage:
     def __init__(self) -> None:
         self.shards = [shard.id for shard in TOPOLOGY.shards]
         self.tags = find_tags(self.shards, lambda slot: TOPOLOGY.shard_of_slot(slot).id)
+        self.setup = Setup()
         self._values = 0
 
     def unique(self) -> str:
@@ -81,7 +82,7 @@ class Server:
         replies = [self._reader.gets() for _ in range(request.replies)]
         assert self._reader.gets() is False
         assert not any(isinstance(reply, hiredis.ReplyError) for reply in replies), (request, replies)
-        return replies[-1]
+        return replies if request.command == "PIPELINE" else replies[-1]
 
 
 def recorded(kind: str, *, count: int, seed: int = 1, step_us: int = 20_000) -> list[Op]:
@@ -110,7 +111,7 @@ def recorded(kind: str, *, count: int, seed: int = 1, step_us: int = 20_000) -> 
 
 def test_every_kind_can_stand_in_a_file_and_the_swarm_draws_those_that_it_always_drew() -> None:
     assert set(KINDS) == set(WORKLOADS)
-    assert set(KINDS) - set(SWARM_KINDS) == {*USES, "queue", "script", "message", "broadcast"}
+    assert set(KINDS) - set(SWARM_KINDS) == {*USES, "queue", "script", "message", "broadcast", "pipeline"}
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -20,14 +20,17 @@ workload is designed so that the reply is the witness, which makes checking a so
 | queue | `queues` | unique values | O(n log n) |
 | script | `lists` | a script that numbers what it appends | as list |
 | message, broadcast | `messages` | unique values | O(n log n) for each subscriber |
+| pipeline | `pipelines` | unique values; the reply to every command | O(n) |
 | effects | `digests` | replicas that stand still | one comparison for each node |
 
 `ladder` (states that climb by one) and `findings` are what they share; `dependencies` and `graphs` (cycles)
 serve `transactions`.
 
 All are sound: what an order explains is accepted. All but `transactions`, `sessions`, `boards`, `places`,
-`queues`, `messages` and `bank` are exact, too: what no order explains is refused. (What those leave out
-stands there.) Only acknowledged reads count. An acknowledged write happened between its begin and its end;
+`queues`, `messages`, `bank` and `pipelines` are exact, too: what no order explains is refused. (Their modules
+say what they leave out.)
+
+Only acknowledged reads count. An acknowledged write happened between its begin and its end;
 one in doubt happened once at any time after its begin, or never, whatever its `reply` and `ended_us` say; a
 failed one never. Times that are equal are concurrent, so a clock that is too coarse hides violations and
 invents none.
@@ -53,6 +56,7 @@ from azimuth.cluster.sim.checkers.findings import malformed
 from azimuth.cluster.sim.checkers.linearizability import check_small
 from azimuth.cluster.sim.checkers.lists import check_list
 from azimuth.cluster.sim.checkers.messages import check_broadcast, check_message
+from azimuth.cluster.sim.checkers.pipelines import check_pipelines
 from azimuth.cluster.sim.checkers.places import check_geo
 from azimuth.cluster.sim.checkers.queues import check_queue
 from azimuth.cluster.sim.checkers.sessions import check_session
@@ -80,6 +84,7 @@ CHECKERS: dict[str, Callable[[str, Sequence[Op]], list[Violation]]] = {
     "script": check_list,
     "message": check_message,
     "broadcast": check_broadcast,
+    "pipeline": check_pipelines,
 }
 WHOLE_HISTORY = "transaction"
 NOT_JUDGED = "effects"  # by its replies; `check_digests` judges what it leaves behind

@@ -5,12 +5,15 @@ from contextlib import suppress
 from functools import partial
 
 from azimuth.cluster import native
-from azimuth.cluster.errors import ReplyError
+from azimuth.cluster.errors import NotLeader, ReplyError
 from azimuth.cluster.front.express import Express, ExpressHost
+from azimuth.cluster.front.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.front.session import Session
 from azimuth.cluster.node import Node, NodeSettings
+from azimuth.cluster.shard.access import Access
 from azimuth.cluster.shard.peer import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.sim.front_links import FrontLink
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.process import SimProcess
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport
@@ -20,12 +23,12 @@ from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Slot
 _SETTLED = frozenset({Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL})
 
 
-def _express(host: ExpressHost) -> Express:
+def _express(command_bytes_max: int, host: ExpressHost) -> Express:
     if native.core is not None:
-        return native.express(host)
+        return Express(native.make_core(command_bytes_max), host)
     from azimuth.cluster.sim.twin import TwinCore
 
-    return Express(TwinCore(), host)
+    return Express(TwinCore(command_bytes_max), host)
 
 
 class _Timer:
@@ -46,6 +49,7 @@ class AzimuthNode:
         self._engine: ModelEngine | None = None
         self._gather_bytes = config.gather_bytes
         self._now_us = process.now_us
+        command_bytes_max = config.command_bytes_max or COMMAND_BYTES_MAX
 
         def make_engine(node: Node) -> ModelEngine:
             self._engine = process.make_engine(node)
@@ -60,6 +64,7 @@ class AzimuthNode:
                 unavailable_wait_us=config.unavailable_wait_us,
                 primaries_return_after_us=config.primaries_return_after_us,
                 auto_replace_after_us=config.auto_replace_after_us,
+                command_bytes_max=command_bytes_max,
             ),
             storage=process.wal,
             make_engine=None if spec.journal_only else make_engine,
@@ -67,7 +72,8 @@ class AzimuthNode:
             rng=process.rng,
             log=process.log,
             keeping=process.keeping,
-            make_express=_express if config.native else None,
+            make_express=partial(_express, command_bytes_max) if config.native else None,
+            connect=partial(FrontLink, process) if config.plain else None,
         )
         self.refresh()
         self.start = self.inner.start
@@ -184,6 +190,11 @@ class AzimuthNode:
         """Begin to give them to another shard, if that is possible now."""
         with suppress(ValueError):
             self.inner.moves.start(slots, to)
+
+    def propose_access(self, access: Access) -> None:
+        """Proposes a record of users. Does nothing if this node cannot propose at the moment."""
+        with suppress(NotLeader):
+            self.inner.propose_access(access)
 
     def transfer(self) -> bool:
         try:

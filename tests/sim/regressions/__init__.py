@@ -13,6 +13,7 @@
 | sealing | 38 | the encrypted journal on a disk in memory |
 | returning | 40 | whole nodes |
 | loads | 42 | whole nodes |
+| pipelines | 43 | whole nodes |
 
 Each has at least one *mutant* in `tests/sim/sabotages.py`: a line of ours sabotaged, which must turn it red.
 """
@@ -23,6 +24,7 @@ from tests.sim.regressions import (
     loads,
     members,
     operations,
+    pipelines,
     raft,
     reads,
     returning,
@@ -49,6 +51,7 @@ REGRESSIONS: dict[int, Regression] = {
             *sealing.REGRESSIONS,
             *returning.REGRESSIONS,
             *loads.REGRESSIONS,
+            *pipelines.REGRESSIONS,
         ),
         key=lambda regression: regression.number,
     )

@@ -1,0 +1,14 @@
+"""The simulator notices a failed write that was committed, even if no client ever reads it."""
+
+from azimuth.cluster.sim.history import Result
+from tests.sim.regressions.stage import Stage
+
+
+def test_failed_write_that_was_committed_and_overwritten_is_reported() -> None:
+    stage = Stage("register")
+
+    def script() -> None:
+        stage.acked(stage.set()).result = Result.FAIL
+        stage.acked(stage.set())
+
+    assert stage.play(script) == ["executed_failure: SET failed, and v1 is committed"]
