@@ -326,6 +326,7 @@ class NodeProcess:
             self.checker = ConsistencyChecker(
                 self.node, self.engine, self._identity, self.log, logs_keys=self.keys is None
             )
+            self.checker.enabled = config.consistency_check
         self._begun = True
 
     def _crc32c_of(self, snapshot_file: str) -> int:
@@ -470,6 +471,8 @@ class NodeProcess:
             self.log.warning("parameters_not_read", reason=str(error))
             return
         self._daily.settings = config.snapshots
+        if self.checker is not None:
+            self.checker.enabled = config.consistency_check
         self._admitted = Admitted(config.network_allow)
         self.node.clients.disconnect_hosts(lambda host: host not in self._admitted)
         self.node.clients.take_parameters(complete(config.engine_parameters))

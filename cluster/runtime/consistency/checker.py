@@ -98,7 +98,7 @@ class ConsistencyChecker:
                 continue
             result, offset, started = PassResult(), replica.commit_offset, time.monotonic()
             try:
-                await self._run_pass(result, self._throttle, BACKGROUND_RETRY_S, with_expiry_times=False)
+                await self._run_pass(result, self._throttle, BACKGROUND_RETRY_S, on_demand=False)
             except CheckInterrupted:
                 continue
             if not result.skipped and not self._known:
@@ -112,9 +112,7 @@ class ConsistencyChecker:
 
     async def run_now(self, result: PassResult) -> None:
         """Run one pass at full speed and keep `result` up to date. Raises CheckInterrupted."""
-        await self._run_pass(
-            result, lambda read_s: asyncio.sleep(0), ON_DEMAND_RETRY_S, with_expiry_times=True
-        )
+        await self._run_pass(result, lambda read_s: asyncio.sleep(0), ON_DEMAND_RETRY_S, on_demand=True)
 
     async def _run_pass(
         self,
@@ -122,7 +120,7 @@ class ConsistencyChecker:
         throttle: Callable[[float], Awaitable[None]],
         retry_for_s: float,
         *,
-        with_expiry_times: bool,
+        on_demand: bool,
     ) -> None:
         node = self._node
         replicas = [spec for spec in node.shard.nodes if spec.id != node.node_id and not spec.journal_only]
@@ -133,7 +131,7 @@ class ConsistencyChecker:
                     throttle=throttle, retry_for_s=retry_for_s,
                 )  # fmt: skip
                 try:
-                    await self._compare(members, result, with_expiry_times)
+                    await self._compare(members, result, on_demand)
                 finally:
                     await members.close()
         except (ReadFailed, ConfigError) as error:  # ConfigError: the certificate cannot be read
@@ -141,7 +139,7 @@ class ConsistencyChecker:
         result.compared, result.skipped = members.replicas, members.skipped
         self._passes += bool(members.replicas)
 
-    async def _compare(self, members: ShardMembers, result: PassResult, with_expiry_times: bool) -> None:
+    async def _compare(self, members: ShardMembers, result: PassResult, on_demand: bool) -> None:
         def on_key(database: int, key: bytes, mismatch: Mismatch | None) -> None:
             if not members.replicas:
                 raise _EndPass
@@ -154,7 +152,7 @@ class ConsistencyChecker:
                     result.stopped_early = True
                     raise _EndPass
 
-        comparison = Comparison(members, on_key, with_expiry_times=with_expiry_times)
+        comparison = Comparison(members, on_key, on_demand=on_demand)
         (keyspace,) = await members.read_primary(0, [(b"INFO", b"keyspace")])
         result.keys_total = sum(map(int, re.findall(rb":keys=(\d+)", keyspace)))
         with suppress(_EndPass):

@@ -24,6 +24,7 @@ Differs = Callable[[Replies, Replies, int], bool]  # the primary's replies, a re
 
 VERBATIM_BYTES_MAX: Final = 64  # longer strings in `Readings` are replaced by their hash
 BATCH_KEYS: Final = 200
+ON_DEMAND_BATCH_KEYS: Final = 1_000
 BATCH_BYTES: Final = 256 << 10  # of the engine's memory, for one batch of digests or one window
 WINDOW_ELEMENTS_MAX: Final = 1_000
 EXPIRY_MARGIN_MS: Final = 1_000  # a member reads its clock a moment before or after the key
@@ -109,13 +110,14 @@ class Comparison:
         members: Members,
         on_key: Callable[[int, bytes, Mismatch | None], None],
         *,
-        with_expiry_times: bool,
+        on_demand: bool,
     ) -> None:
-        """`with_expiry_times`: also compare when small keys and their hash fields expire. The engine
-        counts each such read in `keyspace_hits`."""
+        """`on_demand`: use larger batches, and also compare when small keys and their hash fields expire.
+        The engine counts each such read in `keyspace_hits`."""
         self._members = members
         self._on_key = on_key
-        self._with_expiry_times = with_expiry_times
+        self._with_expiry_times = on_demand
+        self._batch_keys = ON_DEMAND_BATCH_KEYS if on_demand else BATCH_KEYS
 
     async def compare_databases(self, databases: Sequence[int]) -> None:
         """Compare all keys of these databases, including keys that only a replica has."""
@@ -123,7 +125,7 @@ class Comparison:
             suspects: set[NodeId] = set()
             cursor = None
             while cursor != b"0":
-                scan = (b"SCAN", cursor or b"0", b"COUNT", b"%d" % BATCH_KEYS)
+                scan = (b"SCAN", cursor or b"0", b"COUNT", b"%d" % self._batch_keys)
                 (cursor, keys), (_, streams) = await self._members.read_primary(
                     database, [scan, (*scan, b"TYPE", b"stream")]
                 )

@@ -53,14 +53,14 @@ class TwoEngines:
     async def wait_before_recheck(self):
         self.before_recheck()
 
-    def mismatches(self, with_expiry_times=True):
+    def mismatches(self, on_demand=True):
         found = {}
 
         def on_key(database, key, mismatch):
             if mismatch is not None:
                 found[database, key.decode()] = mismatch.what
 
-        asyncio.run(Comparison(self, on_key, with_expiry_times=with_expiry_times).compare_databases([0, 1]))
+        asyncio.run(Comparison(self, on_key, on_demand=on_demand).compare_databases([0, 1]))
         return found
 
 
@@ -180,7 +180,7 @@ def test_a_large_value_is_never_digested_or_read_in_one_command(engines):
 
 def test_the_background_check_of_small_keys_counts_no_keyspace_hits(engines):
     engines.fill("SET a 1; SADD b 2; CONFIG RESETSTAT", "SET a 1; SADD b 2")
-    assert engines.mismatches(with_expiry_times=False) == {}
+    assert engines.mismatches(on_demand=False) == {}
     assert b"keyspace_hits:0\r\nkeyspace_misses:0" in engines.ours.call(b"INFO", b"stats")
 
 
