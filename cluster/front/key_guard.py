@@ -1,8 +1,9 @@
 """What the front does for a command, done for the calls of a script: keys of other shards are refused, which
-our engine would just not find, and cursors are marked (cursors.py).
+our engine would just not find, cursors are marked (cursors.py), and writes that would differ on replicas are
+rewritten (determinism.py).
 
-Where the text does not show that a call needs neither, `redis.call` is wrapped (lua.py). Where it does not
-even show the calls, or is too long to be read, `redis` itself is replaced, and all that leads to it. That
+Where the text does not show that a call needs none of this, `redis.call` is wrapped (lua.py). Where it does
+not even show the calls, or is too long to be read, `redis` itself is replaced, and all that leads to it. That
 costs more, and errors lose their line.
 
 A script is given the shard's slots and the engine's mark as a last argument, which it never sees. FCALL does
@@ -16,7 +17,7 @@ from itertools import islice
 from typing import Final
 
 from azimuth.cluster.az.topology import SlotRange
-from azimuth.cluster.front import cursors, lua
+from azimuth.cluster.front import cursors, determinism, lua
 from azimuth.cluster.front.commands import CommandSpec, CommandTable
 
 TEXT_BYTES_MAX: Final = 256 << 10  # up to 0.1 s, in which the node sends no heartbeat
@@ -26,6 +27,7 @@ _NO_FIELD: Final = rb"(?<![\w:])(?<![^.]\.)"
 _CALLED: Final = re.compile(rb"\s*[(\"]")
 _COMMAND: Final = re.compile(rb"\s*\(\s*\"(\w+)\"\s*(?=[,)])")
 _ELEMENT: Final = re.compile(rb",\s*(\w+)\s*\[[^\[\]]*\]\s*(?=[,)])")
+_SINGLE_VALUES: Final = re.compile(rb"((?:,(?:[^(),{.]|\.(?!\.\.))*+)*+)\)")  # no call and no `...`
 _ASSIGNED: Final = re.compile(rb"(?:\s*,\s*[\w.\[\]]+){0,8}\s*=(?!=)")
 _CALLBACK: Final = rb"(?:register_function\s*\(\s*\"[\w ]*\"\s*,|\bcallback\s*=)\s*"
 _DOORS: Final = b"_G|getfenv|load|loadstring"  # to the real `redis`
@@ -241,19 +243,23 @@ def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bo
     declared = _key_parameters(bare) if library else {b"KEYS"} if _is_only_read(b"KEYS", bare) else set()
     edits: dict[tuple[int, int], bytes] = {}
     shaped: set[str] = set()
+    rewritten: set[str] = set()
     for start, end in _callers(bare, api):
         named = _COMMAND.match(bare, end)
         spec = named and table.specs.get(named[1].lower().decode())
         scans = spec is not None and spec.name in cursors.CURSOR_AT
+        rewrites = bool(named and spec and _may_diverge(spec, table, bare, named.end()))
         if (
             named
-            and not scans
+            and not (scans or rewrites)
             and not (keys and spec and not _takes_declared(spec, bare, named.end(), declared))
         ):
             continue
         one_key = spec is not None and spec.key_at == 1 and not scans
         if not one_key:
             shaped.update([spec.name] if spec else table.specs)
+        if rewrites or not spec:
+            rewritten.update([spec.name] if spec else table.specs)
         edits[start, end] = b"azimuth_keys(%b" + lua.HERE + (b", 1)" if one_key else b")")
     if not edits:
         return text
@@ -266,15 +272,26 @@ def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bo
         at = end
     return (
         head
-        + lua.prelude(_wrappers(shaped, table, library=library, keys=keys))
+        + lua.prelude(_wrappers(shaped, rewritten, table, library=library, keys=keys))
         + b"".join(pieces)
         + code[at:]
     )
 
 
-def _wrappers(commands: set[str], table: CommandTable, *, library: bool, keys: bool) -> bytes:
+def _may_diverge(spec: CommandSpec, table: CommandTable, bare: bytes, at: int) -> bool:
+    """Return whether a call may need determinism.py. `at`: behind the command's name."""
+    arity = determinism.safe_arity(spec.name, table)
+    if arity is None:
+        return False
+    arguments = _SINGLE_VALUES.match(bare, at)
+    return arguments is None or 1 + arguments[1].count(b",") != arity
+
+
+def _wrappers(
+    commands: set[str], rewritten: set[str], table: CommandTable, *, library: bool, keys: bool
+) -> bytes:
     """Only the parts that are needed, since a script defines them each time. `commands`: all that may be
-    called, but for those with just one key."""
+    called, but for those with just one key. `rewritten`: those whose calls may need determinism.py."""
     parts, checks = _BEGIN_LIBRARY if library else _BEGIN_SCRIPT, b""
     if keys:
         shapes = "".join(
@@ -285,13 +302,17 @@ def _wrappers(commands: set[str], table: CommandTable, *, library: bool, keys: b
     if commands & cursors.CURSOR_AT.keys():
         parts += cursors.IN_LUA
         checks += _CHECK_CURSOR
+    if rewrites := determinism.for_scripts(rewritten, table):
+        parts += rewrites
+        checks += determinism.CHECK_IN_SCRIPT
     return _GUARD % (parts, checks)
 
 
 def _replacing(code: bytes, table: CommandTable, *, library: bool, keys: bool) -> bytes:
     for_valkey = b"true" if b".VALKEY_VERSION" in code or b".SERVER_NAME" in code else b"false"
     replace = _REPLACE % (_WHILE_LOADING % for_valkey if library else b"replace()")
-    return lua.prelude(_wrappers(set(table.specs), table, library=library, keys=keys) + replace) + code
+    names = set(table.specs)
+    return lua.prelude(_wrappers(names, names, table, library=library, keys=keys) + replace) + code
 
 
 def _hides_calls(bare: bytes, api: bytes, aliased: set[int]) -> bool:

@@ -45,18 +45,17 @@ def rewrite_elements(reply: bytes, rewrites: Mapping[int, Rewrite]) -> bytes:
 
 
 def change_elements(reply: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
-    """Of an array: `change` gets each element after its place. Other replies stay."""
+    """Of an array: `change` gets each element after its place, and returns b"" to drop it. Other replies
+    stay."""
     if reply[:1] != b"*":
         return reply
     position = reply.index(b"\r\n") + 2
-    pieces = [reply[:position]]
-    place = 0
+    count, pieces = int(reply[1 : position - 2]), list[bytes]()
     while position < len(reply):
         end = reply_end(reply, position)
-        pieces.append(change(place, reply[position:end]))
+        pieces.append(change(len(pieces), reply[position:end]))
         position = end
-        place += 1
-    return b"".join(pieces)
+    return b"*%d\r\n%b" % (count - pieces.count(b""), b"".join(pieces))
 
 
 class Noted:

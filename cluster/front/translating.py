@@ -1,9 +1,10 @@
 """Commands of which the engine knows only its own side: what it is told, and what becomes of its reply."""
 
+from collections.abc import Iterable
 from functools import partial
 
-from azimuth.cluster.front import cursors, info, parameters, slow_log
-from azimuth.cluster.front.commands import CommandSpec
+from azimuth.cluster.front import cursors, determinism, info, parameters, slow_log
+from azimuth.cluster.front.commands import CommandSpec, CommandTable
 from azimuth.cluster.front.connection import OK
 from azimuth.cluster.front.resp import Command, encode_command, strict_integer
 from azimuth.cluster.front.rewriting import Rewrite
@@ -44,7 +45,22 @@ def translated(
         rewrite = partial(host.rewrite_acl_log, args=args, protocol=protocol)
     elif name == "client|unblock" and (number := strict_integer(args[2])) is not None:
         raw = encode_command([*args[:2], b"%d" % host.engine_client(number), *args[3:]])
+    elif spec.is_write and host.table is not None:
+        raw = determinism.as_script(args, spec, host.table) or raw
     return raw, rewrite
+
+
+def add_probes(
+    queued: Iterable[tuple[Command, CommandSpec]],
+    table: CommandTable | None,
+    commands: list[bytes],
+    rewrites: dict[int, Rewrite],
+) -> None:
+    """Append a transaction's probes (determinism.py) to its `commands`, and drop their replies."""
+    for command, spec in queued:
+        if table is not None and (probe := determinism.probe(command.args, spec, table)):
+            rewrites[len(commands)] = lambda reply: b""
+            commands.append(probe)
 
 
 def _info(host: SessionHost, likeness: Likeness, reply: bytes) -> bytes:
