@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from shlex import quote
 
@@ -18,7 +19,6 @@ from azimuth.cluster.control.ports import node_here
 from azimuth.cluster.control.up import DEFAULT_PORT
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig, load, render
-from azimuth.cluster.runtime.markers import NEW_NAME
 from azimuth.cluster.runtime.tls import caller
 from azimuth.cluster.types import Az, NodeId
 
@@ -40,15 +40,13 @@ def hosts_by_zone(places: Iterable[str]) -> dict[Az, list[str]]:
 
 
 def say_how_to_start(launcher: Launcher, node: NodeSpec) -> None:
-    """Of a node that joins. The mark of a new one goes at its first start, so the unit needs no `--new`."""
-    packed, data = pack(launcher.config_path, node.host), f"{DATA}/{node.id}"
-    start = (
-        f"{PREPARE}; install -d -o azimuth -m 700 {DATA} {data} && touch {data}/{NEW_NAME} && "
-        f"systemctl enable --now /etc/azimuth/{unit_name(node.id)}"
-    )
+    """Record a joining node as supervised, pack its files, and print how to start it on its host."""
+    launcher.mark_supervised(node.id)
+    packed = pack(launcher.config_path, node.host)
+    start = f"{PREPARE}; systemctl enable --now /etc/azimuth/{unit_name(node.id)}"
     print(  # not click.echo: a progress bar has taken the place of stderr, and would paint over the lines
-        f"{node.id} is to run on {node.host}. Without systemd, start it once with `azimuth node run "
-        f"--node {node.id} --new`. With systemd, type in another terminal:\n"
+        f"{node.id} is to run on {node.host}. Without systemd, start it with `azimuth node run "
+        f"--node {node.id}`. With systemd, type in another terminal:\n"
         f"    ssh root@{node.host} mkdir -p /etc/azimuth\n"
         f"    scp -r {quote(str(packed))}/* root@{node.host}:/etc/azimuth/\n"
         f"    ssh root@{node.host} {quote(start)}",
@@ -105,11 +103,11 @@ def plan(
 ) -> None:
     """Describe a new cluster over several hosts: every shard gets a node in each zone.
 
-    Without --out it prints only cluster.toml. Start all nodes within an hour: until then they take the
-    cluster for new. Later a node without a log knows that its disk was lost.
+    Without --out it prints only cluster.toml. A shard forms when all its nodes have started, however late
+    that is.
 
     With --restore each host also gets a directory of data. Copy it once, before the first start, and delete
-    it here afterwards. Then there is no limit of an hour.
+    it here afterwards.
 
     \b
     Example:
@@ -161,17 +159,16 @@ def write_restored(config: ClusterConfig, out: Path, name: str, store: str) -> t
     type=GivenPath(),
     help="Where its data are.  [default: nodes/ID beside the config]",
 )
-@click.option("--new", is_flag=True, help="The very first start of a new cluster, which has no log yet.")
+@click.option("--new", is_flag=True, help="Ignored. A new shard forms by itself when all its nodes run.")
 def run_node(config: Path, node_id: str | None, data: Path | None, new: bool) -> None:
     """Run one node in the foreground, under a supervisor. It logs to stderr and ends on SIGTERM, after a
     primary has handed over.
 
-    Give --new only at the very first start, never in a unit file. Without it, a node that finds no log knows
-    that its disk was lost, and recovers from the others. With it, acknowledged writes could be lost.
+    A node that finds no log asks the other nodes of its shard. If none of them ever had a log, they form the
+    shard. Otherwise the node recovers from them before it votes.
 
     \b
-    Examples:
-        azimuth node run --config cluster.toml --node 0001-001 --new       the first time
+    Example:
         azimuth node run --config cluster.toml --node 0001-001
     """
     description = load(config)
@@ -184,9 +181,17 @@ def run_node(config: Path, node_id: str | None, data: Path | None, new: bool) ->
     arguments = ["--config", str(config), "--node", node_id]
     if data is not None:
         arguments += ["--data", str(data)]
-    if new and description.durability != "async":  # which keeps no log
-        arguments.append("--new")
+        _record_supervised(config, NodeId(node_id), data)
     sys.exit(run_main(arguments))
+
+
+def _record_supervised(config: Path, node: NodeId, data: Path) -> None:
+    """Keep other commands from starting this node on the default data directory, which is not its own."""
+    launcher = Launcher(config.parent)
+    if config.name == launcher.config_path.name and data.resolve() != launcher.node_directory(node).resolve():
+        with suppress(OSError):  # no command can start a node in a read-only directory either
+            if launcher.topology.find(node) is not None and not launcher.log_path(node).exists():
+                launcher.mark_supervised(node)
 
 
 @click.command("ready")

@@ -1,4 +1,4 @@
-"""`azimuth shard`: adds and removes shards while clients work."""
+"""`azimuth shard`: adds and removes shards while clients work, and restarts one that lost all its disks."""
 
 from pathlib import Path
 
@@ -6,6 +6,7 @@ import click
 
 from azimuth.cli.options import complete_shard, dir_option, json_option
 from azimuth.cli.output import print_json, progress
+from azimuth.cluster.control.bootstrap import accept_loss
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.scaling import add_shard, remove_shard
 
@@ -65,3 +66,26 @@ def remove(shard: str, directory: Path, as_json: bool) -> None:
         print_json({"shard": shard, "nodes": gone})
     else:
         click.echo(f"shard {shard} is gone, with {', '.join(gone)}")
+
+
+@shard_group.command("accept-loss")
+@click.argument("shard", metavar="SHARD", shell_complete=complete_shard)
+@dir_option
+@json_option
+def accept_loss_command(shard: str, directory: Path, as_json: bool) -> None:
+    """Let a shard that lost all its disks serve again, without its data.
+
+    First check that no volume is merely unmounted: afterwards the old disks must never be used again. The
+    command refuses unless every node of the shard answers and has no log. If the shard has already started
+    again empty, the command only clears the warning of `azimuth status`.
+
+    \b
+    Example:
+        azimuth shard accept-loss 0002
+    """
+    with progress(f"starting shard {shard} empty") as say:
+        formed = accept_loss(Launcher(directory), shard, say)
+    if as_json:
+        print_json({"shard": shard, "formed": formed})
+    else:
+        click.echo(f"shard {shard} serves again, empty" if formed else f"shard {shard}: the loss is accepted")

@@ -4,8 +4,9 @@
     DIR/state.json           which process each node is (pid and birth mark), which AZs are isolated, and what
                              an interrupted command has to know when it is given again
     DIR/lock                 held (flock) by whichever command is changing something
-    DIR/nodes/<id>/          the node's data, and node.log with its JSON lines; `new` (opening.py) marks those
-                             of a new cluster, and is there before cluster.toml is
+    DIR/nodes/<id>/          the node's data, and node.log with its JSON lines
+    DIR/markers/             which shards have formed, and which nodes a supervisor runs (runtime/markers.py)
+    DIR/hosts/               what `azimuth node plan` has packed for each host (hosts.py)
     DIR/audit.jsonl          which commands have changed the cluster (acts.py)
     DIR/events.jsonl         what nodes had seen that were removed since (events.py)
     DIR/logs-sent.json       how far which log has been sent where (cli/logs.py)
@@ -33,9 +34,9 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, TLS_NAME, ClusterConfig, load, save
 from azimuth.cluster.runtime.event_file import AUDIT_NAME, BYTES_MAX, read_events
 from azimuth.cluster.runtime.event_file import NAME as EVENTS_NAME
-from azimuth.cluster.runtime.files import GENTLY_BYTES, give_back, is_ours_alone, make_directories
+from azimuth.cluster.runtime.files import GENTLY_BYTES, give_back, is_ours_alone
 from azimuth.cluster.runtime.line_file import LineFile, old_of
-from azimuth.cluster.runtime.markers import NEW_NAME, mark
+from azimuth.cluster.runtime.markers import FORMED, FOUNDERS, NEW_NAME, SUPERVISED, mark_shared, shared_marker
 from azimuth.cluster.runtime.process_setup import LOG_NAME
 from azimuth.cluster.runtime.tls import ADMIN, AUTHORITY, caller
 from azimuth.cluster.types import Az, NodeId, ShardId
@@ -45,6 +46,7 @@ STATE_NAME = "state.json"
 LOCK_NAME = "lock"
 RESTORING_NAME = "restoring"
 SENT_NAME = "logs-sent.json"
+HOSTS_NAME = "hosts"
 LOG_NAMES = (
     AUDIT_NAME,
     old_of(Path(AUDIT_NAME)).name,
@@ -102,6 +104,10 @@ class State:
             with suppress(OSError):
                 temporary.unlink()
             raise LaunchError(f"{path} cannot be written: {error.strerror}") from error
+
+
+def unit_name(node: NodeId) -> str:
+    return f"azimuth-{node}.service"
 
 
 def ensure_certificates(directory: Path, topology: Topology) -> None:
@@ -215,7 +221,7 @@ class ClusterDirectory:
             raise ConfigError(f"--dir {path}: {error.strerror}") from None
 
     def _only_marked(self) -> bool:
-        """The nodes have no data: a command died between marking them and writing the description."""
+        """Return whether `nodes/` holds no data, only what an interrupted `up` of version 0.2.0 left."""
         return all(path.name == NEW_NAME or path.is_dir() for path in (self.directory / "nodes").rglob("*"))
 
     def node_ids(self) -> list[NodeId]:
@@ -235,6 +241,27 @@ class ClusterDirectory:
             if spec.id == node_id:
                 return spec
         raise ConfigError(f"no node {node_id!r}; this cluster has {', '.join(self.node_ids())}")
+
+    # -- supervised nodes ------------------------------------------------------------------------------------
+
+    def is_supervised(self, node: NodeId) -> bool:
+        """Return whether the directory records that a supervisor runs this node, even if it is down now."""
+        if self.config.supervised or self.config.new_until or os.path.exists(self._marker(node, SUPERVISED)):
+            return True
+        # Version 0.2.0 left only a unit file for restored clusters and for nodes added with --host.
+        spec = self.topology.find(node)
+        packed = (
+            [self.directory] if spec is None else [self.directory, self.directory / HOSTS_NAME / spec.host]
+        )
+        return any((path / unit_name(node)).exists() for path in packed) and not self.log_path(node).exists()
+
+    def mark_supervised(self, node: NodeId) -> None:
+        """Record that a supervisor runs this node. Raises OSError."""
+        if not self.config.supervised:
+            mark_shared(self._marker(node, SUPERVISED))
+
+    def _marker(self, subject: str, kind: str) -> Path:
+        return shared_marker(self.directory, self.topology.cluster_id, subject, kind)
 
     # -- one command at a time -------------------------------------------------------------------------------
 
@@ -311,11 +338,12 @@ class ClusterDirectory:
             kept.add(seen.decode(errors="replace").rstrip("\n"))
             kept.sync()
         remove_gently(self.node_directory(node))
+        self._marker(node, SUPERVISED).unlink(missing_ok=True)
 
     # -- describing ------------------------------------------------------------------------------------------
 
     def create(self, config: ClusterConfig, *, restoring: bool = False) -> bool:
-        """Make the directory and its cluster.toml, and mark its nodes as new. Returns whether the directory
+        """Make the directory and its cluster.toml. Returns whether the directory
         itself was made (for undoing). `restoring`: it is `half_restored` until the mark is removed.
         """
         self.check_usable()
@@ -328,8 +356,6 @@ class ClusterDirectory:
             with self.locked():
                 if self.exists():
                     raise LaunchError(f"another command has just made a cluster in {self.directory}")
-                if config.durability == "journal":
-                    self.mark_new(node.id for node in config.topology.nodes)
                 if config.tls:
                     ensure_certificates(config.tls_in(self.directory), config.topology)
                 marker = self.directory / RESTORING_NAME
@@ -349,16 +375,17 @@ class ClusterDirectory:
     def add(self, node: NodeSpec) -> None:
         """One that has never run joins the cluster's description, with all that it needs to start."""
         nodes = [*self.topology.shard(node.shard).nodes, node]
-        self._describe([node], self.topology.with_nodes(node.shard, nodes))
+        self._describe(self.topology.with_nodes(node.shard, nodes))
 
     def add_shard(self, shard: ShardSpec) -> None:
         """Likewise a whole shard."""
-        self._describe(shard.nodes, replace(self.topology, shards=(*self.topology.shards, shard)))
+        for kind in (FORMED, FOUNDERS):  # of a removed shard that had the same id
+            self._marker(shard.id, kind).unlink(missing_ok=True)
+        self._describe(replace(self.topology, shards=(*self.topology.shards, shard)))
 
-    def _describe(self, new: Sequence[NodeSpec], topology: Topology) -> None:
+    def _describe(self, topology: Topology) -> None:
         """Last of all, for a command that goes on after an interruption takes a node that is described for
         ready."""
-        self.mark_new(node.id for node in new)
         if self.config.tls:
             ensure_certificates(self.config.tls_in(self.directory), topology)
         self.change_shards(topology.shards)
@@ -376,16 +403,6 @@ class ClusterDirectory:
     def change_shards(self, shards: Sequence[ShardSpec]) -> None:
         """From now on the cluster has these shards, as far as the description goes."""
         self.change(replace(self.config, topology=replace(self.topology, shards=tuple(shards))))
-
-    def mark_new(self, nodes: Iterable[NodeId]) -> None:
-        """Durably: these nodes have never run. Without the mark they would take their disks for lost. Raises
-        LaunchError."""
-        try:
-            for node in nodes:
-                make_directories(self.node_directory(node))
-                mark(self.node_directory(node), NEW_NAME)
-        except OSError as error:
-            raise LaunchError(f"cannot make {self.directory / 'nodes'}: {error.strerror}") from None
 
 
 def remove_gently(directory: Path) -> None:

@@ -15,26 +15,25 @@ import shutil
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import azimuth
 from azimuth.cluster.az.topology import PEER_PORT_OFFSET, NodeSpec, ShardSpec, plan_topology
 from azimuth.cluster.control.certificates import ensure_certificates
+from azimuth.cluster.control.cluster_directory import HOSTS_NAME
+from azimuth.cluster.control.cluster_directory import unit_name as unit_name
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.slowness import given, patient
 from azimuth.cluster.control.up import DEFAULT_PORT, DEFAULT_REPLICAS
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig, load, save
 from azimuth.cluster.runtime.files import make_directories
-from azimuth.cluster.runtime.markers import NEW_NAME, mark
 from azimuth.cluster.runtime.master_keys import checked_provider
 from azimuth.cluster.runtime.tls import AUTHORITY
 from azimuth.cluster.types import Az, NodeId
 
 ZONES_LEAST = 3
-DESCRIPTION_NAME, HOSTS_NAME, DATA_NAME = "cluster.toml", "hosts", "data"
-NEW_FOR = timedelta(hours=1)
+DESCRIPTION_NAME, DATA_NAME = "cluster.toml", "data"
 DATA = "/var/lib/azimuth"
 ONLY_NODE = f"--data {DATA}/node"  # in the unit
 UNIT = Path(azimuth.__file__).parent / "deploy" / "systemd" / "azimuth.service"
@@ -48,7 +47,6 @@ def plan_hosts(
     tls: bool = True,
     plain: bool = False,
     encryption: str = "",
-    new_for: timedelta = NEW_FOR,
 ) -> ClusterConfig:
     """`shards`: as many as a zone has hosts. Nodes that share a host have ports of their own. `encryption`: a
     key provider that every host has. ConfigError."""
@@ -83,14 +81,9 @@ def plan_hosts(
         tls=TLS_NAME if tls else "",
         allow_insecure_network=not tls,
         encryption=checked_provider(encryption) if encryption else "",
-        new_until=_in_future(new_for),
+        supervised=True,
     )
     return patient(config, given() or 1)
-
-
-def _in_future(by: timedelta) -> str:
-    until = datetime.now(UTC).replace(microsecond=0) + by
-    return until.isoformat().replace("+00:00", "Z")
 
 
 def write_out(config: ClusterConfig, directory: Path) -> list[Path]:
@@ -113,16 +106,15 @@ def write_out_seeded(
 ) -> tuple[list[Path], list[Path]]:
     """As `write_out`, and a directory a host with what `seed` gives its nodes. All or nothing.
 
-    Only a node that has these data takes the cluster for new. One whose copy was forgotten would begin
-    empty; instead it takes its disk for lost, and gets them from the others."""
+    A node whose copy was forgotten gets the data from the others. If all copies of a shard are missing, the
+    shard does not form."""
     if directory.exists():
         raise ConfigError(f"--out {directory}: exists already; choose a new directory")
     try:
-        packed = write_out(replace(config, new_until=""), directory)
+        packed = write_out(replace(config, restored=True), directory)
         launcher = Launcher(directory)
         seed(launcher)
         for node in config.topology.nodes:
-            mark(launcher.node_directory(node.id), NEW_NAME)
             os.renames(launcher.node_directory(node.id), directory / DATA_NAME / node.host / node.id)
     except BaseException:
         shutil.rmtree(directory, ignore_errors=True)
@@ -150,7 +142,3 @@ def pack(described: Path, host: str) -> Path:
         its = unit.replace(ONLY_NODE, f"--node {node} --data {DATA}/{node}")
         (packed / unit_name(node)).write_text(its, encoding="utf-8")
     return packed
-
-
-def unit_name(node: NodeId) -> str:
-    return f"azimuth-{node}.service"

@@ -23,6 +23,7 @@ from pathlib import Path
 import psutil
 
 from azimuth.cluster.control.admin_client import Unreachable
+from azimuth.cluster.control.bootstrap import why_not_formed
 from azimuth.cluster.control.cluster_directory import (
     CONFIG_NAME,
     LOCK_NAME,
@@ -32,6 +33,7 @@ from azimuth.cluster.control.cluster_directory import (
     STATE_NAME,
     ClusterDirectory,
     State,
+    unit_name,
 )
 from azimuth.cluster.control.cluster_directory import LaunchError as LaunchError
 from azimuth.cluster.control.ports import check_ports_free, once_released
@@ -56,6 +58,7 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime import iam_keys, nursery
 from azimuth.cluster.runtime.config import check_survives_a_zone
+from azimuth.cluster.runtime.markers import MARKERS_NAME
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.socket_directory import remove_socket_directories
 from azimuth.cluster.types import Az, NodeId, ShardId
@@ -73,6 +76,10 @@ TERM_TIMEOUT_S = 10.0
 TOGETHER_MOST = 100  # nodes that are started at once: the log of each takes a descriptor
 ENGINE_DEATHS_MAX = 3  # in a row, half a second apart: it is no accident
 SERVE_S = 60.0
+
+
+class ShardLost(LaunchError):
+    """A shard that lost all its disks. Its nodes run, and wait for the operator."""
 
 
 class Launcher(ClusterDirectory):
@@ -98,8 +105,17 @@ class Launcher(ClusterDirectory):
         return {node: ref for node, ref in sorted(self.state().nodes.items()) if is_alive(ref)}
 
     def supervised(self, nodes: Iterable[NodeId] | None = None) -> list[NodeId]:
-        """Those of `nodes` (default all) that answer although no process of ours is them: a supervisor runs
-        them, here or on another machine. They are its to start and to end."""
+        """Return those of `nodes` (default all) that a supervisor runs, here or on another machine.
+
+        These are the nodes that are recorded as supervised, and any others that answer although we did not
+        start them. Only the supervisor may start and stop them."""
+        running = self.running()
+        others = [node for node in (self.node_ids() if nodes is None else nodes) if node not in running]
+        recorded = {node for node in others if self.is_supervised(node)}
+        return sorted(recorded.union(self.answering_elsewhere(set(others) - recorded)))
+
+    def answering_elsewhere(self, nodes: Iterable[NodeId] | None = None) -> list[NodeId]:
+        """Return those of `nodes` (default all) that answer although we did not start them."""
         running, ours = self.running(), self.topology.cluster_id
         others = [node for node in (self.node_ids() if nodes is None else nodes) if node not in running]
         if not others:
@@ -109,10 +125,21 @@ class Launcher(ClusterDirectory):
         return sorted(node for node, it in answers.items() if (it.cluster_id, it.node) == (ours, node))
 
     def check_unsupervised(self, nodes: Iterable[NodeId] | None = None) -> None:
-        """ConfigError if one of them is `supervised`."""
-        if found := self.supervised(nodes):
+        """Raise ConfigError if a supervisor runs one of `nodes` (default all)."""
+        self._refuse(self.supervised(nodes))
+
+    def startable(self) -> list[NodeId]:
+        """Return the nodes that commands may start. Raises ConfigError if a supervisor runs all nodes."""
+        ours = [node for node in self.node_ids() if not self.is_supervised(node)]
+        self._refuse([] if ours else self.node_ids())
+        return ours
+
+    def _refuse(self, supervised: Sequence[NodeId]) -> None:
+        if supervised:
+            first = self.node(supervised[0])
             raise ConfigError(
-                f"a supervisor runs {', '.join(found)}: start and stop nodes there, with `azimuth node run`"
+                f"a supervisor runs {', '.join(supervised)}: start and stop nodes there, for example with "
+                f"`systemctl start {unit_name(first.id)}` or `azimuth node run` on {first.host}"
             )
 
     # -- starting ------------------------------------------------------------------------------------------
@@ -121,8 +148,8 @@ class Launcher(ClusterDirectory):
         """Start those of `nodes` that do not run; returns them. Returns before they serve. With `on_progress`
         it waits for ports that only connections hold which have ended.
 
-        Raises ConfigError if a port is taken or the placement not allowed, and LaunchError if a process
-        cannot be started; then nothing that this call started remains.
+        Raises ConfigError if a supervisor runs one of them, a port is taken or the placement is not allowed.
+        Raises LaunchError if a process cannot be started; then nothing that this call started remains.
         """
         with self.locked():
             check_survives_a_zone(self.config, self.config_path)
@@ -132,6 +159,7 @@ class Launcher(ClusterDirectory):
             missing = [
                 n for n in nodes if n in known and (n not in state.nodes or not is_alive(state.nodes[n]))
             ]
+            self._refuse([node for node in missing if self.is_supervised(node)])
             once_released(lambda: self._check_ports(missing), on_progress)
             started: list[NodeId] = []
             try:
@@ -236,14 +264,14 @@ class Launcher(ClusterDirectory):
         *,
         spare_the_rest: bool = False,
     ) -> dict[NodeId, str]:
-        """Wait until `nodes` (default all) answer and every shard of which a majority runs has a serving
-        primary.
+        """Wait until `nodes` (default all that are not supervised) answer and every shard of which a majority
+        runs has a serving primary.
 
         Raises LaunchError as soon as one of them has ended, when the engines of a shard that does not serve
         die again and again, or at the timeout. With `spare_the_rest` a node that has ended is no error as
         long as every shard has a majority without it. Returns those, with their last words.
         """
-        wanted = list(nodes) if nodes is not None else self.node_ids()
+        wanted = list(nodes) if nodes is not None else sorted({*self.node_ids()} - {*self.supervised()})
         timeout_s *= slowness()
         deadline = time.monotonic() + timeout_s
         with self.admin() as admin:
@@ -259,6 +287,11 @@ class Launcher(ClusterDirectory):
                 if not silent and not waiting:
                     return ended
                 self._check_engines([answer for answer in answers.values() if answer.shard in waiting])
+                troubles = [why_not_formed(self.topology.shard(shard), answers) for shard in waiting]
+                if losses := [
+                    trouble.text for trouble in troubles if trouble is not None and trouble.is_loss
+                ]:
+                    raise ShardLost(losses[0])
                 missing = [f"node {node}" for node in silent] or [f"a primary of shard {s}" for s in waiting]
                 if time.monotonic() > deadline:
                     raise LaunchError(f"after {timeout_s:.0f} s still waiting for {', '.join(missing)}")
@@ -381,7 +414,8 @@ class Launcher(ClusterDirectory):
         """Delete the cluster's files, and the directory if nothing else is in it. Nothing may run."""
         with self.locked():
             assert not self.running(), "wipe of a running cluster"
-            shutil.rmtree(self.directory / "nodes", ignore_errors=True)
+            for name in ("nodes", MARKERS_NAME):
+                shutil.rmtree(self.directory / name, ignore_errors=True)
             (self.directory / iam_keys.NAME).unlink(missing_ok=True)
             # cluster.toml after the data: an interrupted wipe leaves a directory that is still recognised.
             for name in (STATE_NAME, "state.tmp", CONFIG_NAME, RESTORING_NAME, *LOG_NAMES, LOCK_NAME):
@@ -413,7 +447,7 @@ class Launcher(ClusterDirectory):
     def apply_isolation(self, timeout_s: float = 5.0) -> None:
         """Tell every running node which AZs it may not hear. Needed again after a node's start."""
         isolated = self.state().isolated
-        awake = {*self.running(), *self.supervised()} - self.paused()  # a paused node is told when it resumes
+        awake = {*self.running(), *self.answering_elsewhere()} - self.paused()  # these are told at `resume`
         with self.admin() as admin:
             for node in sorted(awake):
                 own = self.node(node).az

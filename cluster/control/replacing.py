@@ -2,7 +2,7 @@
 
 Each step can be interrupted, and the same command again goes on from there:
 
-1. the newcomer stands in cluster.toml as `joining`, is marked as new, and runs;
+1. the newcomer stands in cluster.toml as `joining`, and runs;
 2. the shard's leader is asked, again and again, to go on with the change (`Node.change_members`), until the
    newcomer votes and the other one does not belong to the shard any more. Nothing was lost or refused
    meanwhile;
@@ -87,8 +87,10 @@ def plan_replacement(launcher: Launcher, node_id: str, host: str | None) -> tupl
     shard = launcher.topology.shard(gone.shard)
     comes = _already_coming(shard, gone)
     if comes is None:
-        if host is None:
-            launcher.check_unsupervised([gone.id])
+        if host is None and launcher.supervised([gone.id]):
+            raise ConfigError(
+                f"a supervisor runs {gone.id}: give --host, the address at which you start the new node"
+            )
         with launcher.admin() as admin:
             comes = newcomer(launcher, admin, shard, gone, host or gone.host)
     if host not in (None, comes.host):
@@ -105,7 +107,7 @@ def write_down(launcher: Launcher, shard: ShardId, *changes: tuple[NodeSpec | No
     came = {comes.id for comes, _ in changes if comes is not None}
     gone = sorted(node.id for _, node in changes if node is not None)
     launcher.kill(gone)
-    lives = launcher.supervised(gone) if gone else []
+    lives = launcher.answering_elsewhere(gone) if gone else []
     nodes = launcher.topology.shard(shard).nodes
     launcher.change_nodes(
         shard,

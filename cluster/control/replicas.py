@@ -94,7 +94,7 @@ def change_replicas(
         else:
             plan = on_hosts(plan, supervised.hosts)
             comes = [_described(launcher, shard, it, supervised.hosts.get(it.az, ())) for it in plan.comes]
-            answering = launcher.supervised(node.id for node in comes)
+            answering = launcher.answering_elsewhere(node.id for node in comes)
             for node in comes:
                 if node.id not in answering:
                     supervised.on_described(node)

@@ -3,7 +3,7 @@
 A new shard owns no slots, so nothing depends on it until `azimuth slots rebalance` gives it some; and only a
 shard that owns none can go. In between each step can be interrupted:
 
-1. the shard stands in cluster.toml, its nodes are marked as new, run, and elect a primary;
+1. the shard stands in cluster.toml, its nodes run, and elect a primary;
 2. one node after the other is told of it (`Introduce`); a node that is not hears of it by gossip.
 
 To take one away is the reverse: its nodes end, the others are told, cluster.toml forgets it, its data go.
@@ -46,6 +46,11 @@ def add_shard(launcher: Launcher, on_progress: Progress) -> Added:
     begin = time.monotonic()
     _check_can_change(launcher)
     with launcher.locked(on_progress):
+        if supervised := launcher.supervised(node.id for node in launcher.topology.shards[0].nodes):
+            raise ConfigError(
+                f"a supervisor runs {', '.join(supervised)}, and this command can start nodes only here: "
+                "restore a snapshot into a larger cluster with `azimuth node plan --shards N --restore`"
+            )
         with launcher.admin() as admin:
             read_owners(launcher, admin)  # or say that no node answers
             _check_databases(launcher, admin)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from azimuth.cluster.az.topology import PEER_PORT_OFFSET, Topology, plan_topology
 from azimuth.cluster.control.engine_trial import try_engine
-from azimuth.cluster.control.launcher import SERVE_S, Launcher, LaunchError, Progress
+from azimuth.cluster.control.launcher import SERVE_S, Launcher, LaunchError, Progress, ShardLost
 from azimuth.cluster.control.ports import check_ports_free, once_released, port_is_free
 from azimuth.cluster.control.processes import uninterrupted
 from azimuth.cluster.control.slowness import given, patient
@@ -134,6 +134,7 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
     config = launcher.config
     if launcher.half_restored:
         raise ConfigError(launcher.half_restored)
+    launcher.startable()
     check_agrees(config, options)
     warnings = check_survives_a_zone(config, launcher.config_path)
     with launcher.locked(on_progress):
@@ -147,6 +148,8 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
         before = set(launcher.running())
         try:
             started, failed = _start_all(launcher, on_progress, spare_the_rest=True)
+        except ShardLost:
+            raise  # the other shards serve, and `shard accept-loss` needs the nodes
         except BaseException:
             with uninterrupted():
                 launcher.stop([node for node in launcher.node_ids() if node not in before])
@@ -171,7 +174,7 @@ def _start_all(
     launcher: Launcher, on_progress: Progress | None, spare_the_rest: bool = False, timeout_s: float = SERVE_S
 ) -> tuple[list[NodeId], dict[NodeId, str]]:
     """Returns those that were started, and those that have ended since."""
-    started = launcher.start(launcher.node_ids(), on_progress)
+    started = launcher.start(launcher.startable(), on_progress)
     if on_progress is not None:
         on_progress(f"started {counted(len(started), 'node')}")
     failed = launcher.wait_serving(None, timeout_s, on_progress, spare_the_rest=spare_the_rest)
@@ -358,6 +361,7 @@ def down(launcher: Launcher, wipe: bool = False) -> list[NodeId]:
     with launcher.locked():
         ended = launcher.stop(launcher.node_ids())
         if wipe:
-            launcher.check_unsupervised()  # they would go on without their data
+            launcher.startable()
+            launcher.check_unsupervised(launcher.answering_elsewhere())  # they would lose their data
             launcher.wipe()
     return ended

@@ -120,7 +120,7 @@ def undrain(launcher: Launcher, az: str, on_progress: Progress, reconnect_s: flo
     zone, change = launcher.nodes_of_az(az), Change()
     _check_has_log(launcher)
     with launcher.locked(on_progress):
-        away = set(launcher.supervised(zone))
+        away = set(launcher.answering_elsewhere(zone))  # `start` refuses the other supervised nodes
         change.nodes = launcher.start([node for node in zone if node not in away])
         await_serving(launcher, on_progress=within(on_progress, "starting", 0, 3))
         with launcher.admin() as admin:

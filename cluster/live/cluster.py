@@ -41,7 +41,6 @@ from azimuth.cluster.live.shim_control import ShimControl
 from azimuth.cluster.live.tmpfs import SmallDisk, can_mount
 from azimuth.cluster.live.unsynced import lose_unsynced as lose_unsynced_of
 from azimuth.cluster.runtime.config import ClusterConfig, Durability, bus_port, load
-from azimuth.cluster.runtime.markers import NEW_NAME
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey_binary import check_engine, find_engine
 from azimuth.cluster.sim.scenario import Action, Scenario, Step
@@ -224,10 +223,8 @@ class LiveCluster:
             directory = self.launcher.node_directory(node.id)
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             if self.tools.small_disks:
-                (directory / NEW_NAME).unlink(missing_ok=True)  # it would lie below the mount
                 self._disks[node.id] = disk = SmallDisk(directory, DISK_MB)
                 disk.mount()
-                self.launcher.mark_new([node.id])
             if self.tools.shim:
                 self._controls[node.id] = ShimControl.create(directory / "shim")
 

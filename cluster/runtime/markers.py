@@ -9,11 +9,9 @@ cluster.toml, and are named `CLUSTER_ID.SUBJECT.KIND`:
 """
 
 import os
-from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import quote
 
-from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.files import make_directories, sync_directory
 
 NEW_NAME, RECOVERING_NAME = "new", "recovering"
@@ -48,11 +46,3 @@ def mark_shared(path: Path) -> None:
     if not path.exists():
         make_directories(path.parent)
         mark(path.parent, path.name)
-
-
-def is_new(until: str) -> bool:
-    """Whether a cluster whose description says `new_until` is new: as if its nodes were marked."""
-    try:
-        return bool(until) and datetime.now(UTC) < datetime.fromisoformat(until)
-    except (ValueError, TypeError):  # TypeError: without a zone
-        raise ConfigError(f'new_until: must be a time like "2030-01-31T12:00:00Z", not {until!r}') from None

@@ -10,7 +10,6 @@ from azimuth.cli.commands import cli
 from azimuth.cluster.control.ports import node_here
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import check_exposure, check_survives_a_zone, load
-from azimuth.cluster.runtime.markers import is_new
 
 PLACES = ["az-a=10.0.1.5", "az-b=10.0.2.5", "az-c=10.0.3.5"]
 
@@ -27,7 +26,7 @@ def test_each_host_gets_the_description_and_its_own_certificates(tmp_path: Path)
     config = load(directory / "cluster.toml")
     check_survives_a_zone(config, directory)
     check_exposure(config, directory)
-    assert is_new(config.new_until) and not is_new("2020-01-31T12:00:00Z") and not is_new("")
+    assert config.supervised and not config.new_until
     for host in {node.host for node in config.topology.nodes}:
         own = {node.id for node in config.topology.nodes if node.host == host}
         packed = directory / "hosts" / host

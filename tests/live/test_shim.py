@@ -23,7 +23,6 @@ from azimuth.cluster.control.up import DEFAULT_AZS, UpOptions, free_base_port, p
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.shim import READS, WRITES, Shim, ShimControl, lose_unsynced
 from azimuth.cluster.live.tmpfs import SmallDisk, can_mount, leftovers
-from azimuth.cluster.runtime.markers import NEW_NAME
 from azimuth.cluster.types import NodeId
 from tests.e2e.raw import Client, Connection, InDoubtError, NotSentError
 from tests.e2e.running import Cluster
@@ -510,9 +509,8 @@ def test_a_disk_that_is_full_for_real_ends_its_node_and_no_other(tmp_path: Path)
     launcher.create(plan(UpOptions(shards=1, port=free_base_port(1, 2, DEFAULT_AZS))))
     victim = launcher.node_ids()[0]
     try:
-        (launcher.node_directory(victim) / NEW_NAME).unlink()  # it would lie below the mount
+        launcher.node_directory(victim).mkdir(parents=True)
         with SmallDisk(launcher.node_directory(victim), 200) as disk:
-            launcher.mark_new([victim])
             launcher.start(launcher.node_ids())
             launcher.wait_serving()
             disk.fill()

@@ -28,6 +28,7 @@ from azimuth.cluster.raft import (
     TimeoutNow,
     VoteResponse,
 )
+from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.raft.membership import decode_membership
 from azimuth.cluster.types import Index, NodeId, Term
 from tests.raft.safety import Safety
@@ -91,6 +92,7 @@ class Member:
         self.clock_offset_us = 0
         self.clock_percent = 100  # speed of its clock
         self.recovering = False  # its disk was wiped, and it has not recollected yet
+        self.history: ShardHistory | None = None  # None: the test forms the group
 
 
 class Cluster:
@@ -149,6 +151,7 @@ class Cluster:
             now_us=self.clock(node_id),
             log=EventLog(lambda event, fields: self._event(node_id, event, fields)),
             recovering=member.recovering,
+            history=member.history,
         )
         self._settle(member)
 
