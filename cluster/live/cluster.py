@@ -37,6 +37,7 @@ from azimuth.cluster.live.links import HopLinks, Links
 from azimuth.cluster.live.maintenance import Draining, Scaling, Upgrading, Work
 from azimuth.cluster.live.netns import CLIENTS, NetnsLinks, NetnsNetwork, remove_leftovers
 from azimuth.cluster.live.resharding import Emptying
+from azimuth.cluster.live.setup import configured, create_users
 from azimuth.cluster.live.shim_control import ShimControl
 from azimuth.cluster.live.tmpfs import SmallDisk, can_mount
 from azimuth.cluster.live.unsynced import lose_unsynced as lose_unsynced_of
@@ -210,13 +211,16 @@ class LiveCluster:
         )  # fmt: skip
         if self.durability == "journal":
             config = patient(config, slowness())
+        config = configured(config, self.scenario.setup, self._directory)
         self.launcher.create(config)
         self.known.update((node.id, node) for node in self.topology.nodes)
         self._make_disks()
         self._make_links(config)
-        self.admin = AdminClient(topology.nodes)
+        self.admin = self.launcher.admin()
         self.launcher.start(self.launcher.node_ids())
         self.launcher.wait_serving(on_progress=say)
+        if self.scenario.setup.users:
+            create_users(self.launcher)
 
     def _make_disks(self) -> None:
         for node in self.topology.nodes:
