@@ -46,7 +46,7 @@ a higher term it deposes the leader.
 **TimeoutNow** (leader → its successor). Everything you need you have: campaign now.
 
 **Recall, RecallAnswer** (a member that lost its memory → all voters, and back). What have I forgotten? See
-recollection.py.
+recollection.py. The same messages form a new group: see bootstrap.py.
 """
 
 from azimuth.cluster.raft.config import RaftConfig

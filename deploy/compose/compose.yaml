@@ -2,6 +2,7 @@
 #   azimuth node plan --plain --no-tls az-a=az-a az-b=az-b az-c=az-c > cluster.toml
 #   docker compose up --detach
 #   redis-cli -p 7001 set hello world
+# The database forms when all three nodes run. After `docker compose down --volumes` it forms again, empty.
 # Clients see one Redis, at each of the three ports. The image: deploy/container/Containerfile.
 name: azimuth
 

@@ -8,7 +8,6 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,7 @@ from azimuth.cluster.control.processes import identify, kill_families
 from azimuth.cluster.live.fixture_cluster import connect
 from azimuth.cluster.live.netns import NetnsNetwork
 from azimuth.cluster.live.temporary import TemporaryClusters
-from azimuth.cluster.runtime.config import load, save
+from azimuth.cluster.runtime.config import load
 from azimuth.cluster.types import Az
 from tests.deploy.remote import command_of_unit
 from tests.deploy.test_files import DEPLOY, TOOLS, check
@@ -185,8 +184,6 @@ def test_hosts_get_replicas_an_upgrade_and_a_replacement_without_an_error(hosts:
         return len(described.topology.nodes)
 
     restart = "ssh root@{host} systemctl restart azimuth-{node}"
-    for path in hosts.directory.glob("**/cluster.toml"):  # the cluster's first hour is over
-        save(replace(load(path), new_until=""), path)
     with hosts.client() as client:
         with Worker(client) as worker:
             assert change("replica", "add", "0001") == 5

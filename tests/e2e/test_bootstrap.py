@@ -1,0 +1,146 @@
+"""First starts and lost disks on real nodes: a shard forms by itself, and never again without a warning."""
+
+import json
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import redis
+
+from azimuth.cluster.control.hosts import plan_hosts, write_out
+from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.overview import collect
+from azimuth.cluster.control.processes import identify, kill_families
+from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
+from tests.e2e.conftest import DEADLINE_S, RunningCluster, wait_until
+from tests.programs import AZIMUTH, run_azimuth
+
+pytestmark = pytest.mark.e2e
+
+NODES = ("0001-001", "0001-002", "0001-003")
+
+
+class Supervisor:
+    """Runs the nodes of a `node plan` cluster with `--new` in their units and `new_until` in the future."""
+
+    def __init__(self, root: Path) -> None:
+        self.root, self.directory = root, root / "demo"
+        hosts = {az: ["127.0.0.1"] for az in DEFAULT_AZS}
+        config = plan_hosts(hosts, port=free_base_port(1, 2, DEFAULT_AZS), tls=False, plain=True)
+        write_out(replace(config, new_until="2999-01-01T00:00:00Z"), self.directory)
+        self.etc = self.directory / "hosts" / "127.0.0.1"
+        self.launcher = Launcher(self.directory)
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+
+    def start(self, *nodes: str) -> None:
+        for node in nodes:
+            argv = [
+                "--config",
+                self.etc / "cluster.toml",
+                "--node",
+                node,
+                "--data",
+                self.root / node,
+                "--new",
+            ]
+            with open(self.root / f"{node}.log", "ab") as log:
+                self._processes[node] = subprocess.Popen([*AZIMUTH, "node", "run", *argv], stderr=log)
+
+    def kill(self, *nodes: str) -> None:
+        for node in nodes or list(self._processes):
+            process = self._processes.pop(node)
+            kill_families([ref for ref in [identify(process.pid)] if ref is not None])
+            process.wait()
+
+    def lose_disks(self, *nodes: str) -> None:
+        self.kill(*nodes)
+        for node in nodes:
+            shutil.rmtree(self.root / node)
+
+    def wait_for(self, words: str) -> str:
+        """Wait until the first line of `status` contains `words`, and return that line."""
+        lines = []
+
+        def says_so() -> bool:
+            with self.launcher.admin() as admin:
+                lines.append("{verdict}: {reason}".format(**collect(self.launcher, admin)))
+            return words in lines[-1]
+
+        wait_until(says_so, f"status says {words!r}")
+        return lines[-1]
+
+    def call(self, node: str, *command: str) -> object:
+        port = self.launcher.node(node).port
+        with redis.Redis(port=port, socket_timeout=DEADLINE_S, decode_responses=True) as client:
+            return client.execute_command(*command)
+
+
+@pytest.fixture
+def supervisor(short_path: Path) -> Iterator[Supervisor]:
+    supervisor = Supervisor(short_path)
+    yield supervisor
+    supervisor.kill()
+
+
+def test_new_flag_and_new_until_do_not_let_empty_nodes_vote(supervisor: Supervisor) -> None:
+    first, second, third = NODES
+    supervisor.start(first, second)
+    assert supervisor.wait_for(f"waits for {third}").startswith("down")
+    supervisor.start(third)
+    supervisor.wait_for("ok:")
+    assert supervisor.call(first, "SET", "paid", "yes")
+
+    supervisor.kill(third)
+    supervisor.lose_disks(first, second)
+    shutil.rmtree(supervisor.etc / "markers")  # as if cluster.toml were on a read-only volume
+    supervisor.start(first, second)
+    assert supervisor.wait_for(f"waits for {third}").startswith("down")
+    refused = run_azimuth(supervisor.directory, "shard", "accept-loss", "0001")
+    assert refused.returncode == 1 and f"{third} must answer first" in refused.stderr
+    supervisor.start(third)
+    assert supervisor.wait_for("majority").startswith("down")
+    refused = run_azimuth(supervisor.directory, "shard", "accept-loss", "0001")
+    assert refused.returncode == 1 and f"still a log or snapshot on {third}" in refused.stderr
+
+
+def test_status_detects_a_shard_that_formed_again_where_no_node_could_know(supervisor: Supervisor) -> None:
+    supervisor.start(*NODES)
+    supervisor.wait_for("ok:")
+    wait_until(lambda: all((supervisor.root / node / "formed").exists() for node in NODES), "markers exist")
+    supervisor.wait_for("ok:")
+    supervisor.lose_disks(*NODES)
+    shutil.rmtree(supervisor.etc / "markers")
+    supervisor.start(*NODES)
+    assert not supervisor.wait_for("lost all its disks and has started again empty").startswith("ok")
+    done = run_azimuth(supervisor.directory, "shard", "accept-loss", "0001", "--json")
+    assert json.loads(done.stdout) == {"shard": "0001", "formed": False}
+    supervisor.wait_for("ok:")
+
+
+def test_shard_that_lost_all_disks_waits_for_the_operator(
+    make_cluster: Callable[..., RunningCluster],
+) -> None:
+    """The evidence is first in the cluster's directory, and then only in the memory of the other shard."""
+    cluster = make_cluster(shards=2)
+    launcher = cluster.launcher
+    nodes = [node.id for node in launcher.topology.shard("0002").nodes]
+    for evidence in ("directory", "other shard"):
+        with cluster.client() as client:
+            cluster.try_until_acked(client, "SET", "a", "lost")  # slot 15495
+        wait_until(lambda: len(list(launcher.directory.glob("markers/*.0002.formed"))) == 1, "it is marked")
+        launcher.kill(launcher.node_ids() if evidence == "directory" else nodes)
+        for node in nodes:
+            shutil.rmtree(launcher.node_directory(node))
+        if evidence == "other shard":
+            shutil.rmtree(launcher.directory / "markers")
+        done = run_azimuth(launcher.directory, "up")
+        assert done.returncode == 1 and "shard 0002 lost all its disks" in done.stderr, evidence
+        assert cluster.overview()["verdict"] == "down"
+        done = run_azimuth(launcher.directory, "shard", "accept-loss", "0002")
+        assert done.stdout == "shard 0002 serves again, empty\n", done.stderr
+        wait_until(lambda: cluster.overview()["verdict"] == "ok", "all shards serve")
+        with cluster.client() as client:
+            assert cluster.try_until_acked(client, "GET", "a") is None

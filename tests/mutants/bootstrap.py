@@ -1,0 +1,51 @@
+"""Mutants of the rules by which a shard forms, and by which commands leave supervised nodes alone."""
+
+from tests.mutants import Mutant
+
+BOOTSTRAP = "cluster/raft/bootstrap.py"
+TESTS = "tests/raft/test_bootstrap.py::"
+
+MUTANTS = (
+    Mutant(
+        why="a member with an empty disk votes before every voter has answered",
+        file=BOOTSTRAP,
+        old="is_new = all_answered and everyone",
+        new="is_new = everyone",
+        test=TESTS + "test_empty_member_does_not_vote_while_the_members_with_the_write_are_down",
+    ),
+    Mutant(
+        why="a delayed answer from the first start counts after a disk is lost",
+        file=BOOTSTRAP,
+        old="answer.life != self._life or ",
+        new="",
+        test=TESTS + "test_answers_from_the_first_start_do_not_count_after_a_disk_is_lost",
+    ),
+    Mutant(
+        why="the first election does not wait until every voter has started",
+        file=BOOTSTRAP,
+        old="elif all_answered and not everyone & NOT_STARTED and",
+        new="elif all_answered and",
+        test=TESTS + "test_first_election_waits_until_every_voter_has_started",
+    ),
+    Mutant(
+        why="a member starts before all are prepared, so that a crash can block the group for ever",
+        file=BOOTSTRAP,
+        old="all_prepared = all_answered and everyone == {BootstrapPhase.PREPARED}",
+        new="all_prepared = all_answered",
+        test=TESTS + "test_group_forms_despite_crashes_a_bad_network_and_one_member_that_loses_disks",
+    ),
+    Mutant(
+        why="a shard that is known to have had data forms again, empty",
+        file=BOOTSTRAP,
+        old="if history.formed_before and not history.loss_accepted:",
+        new="if False:",
+        test=TESTS + "test_evidence_on_one_member_stops_the_group_until_the_loss_is_accepted",
+    ),
+    Mutant(
+        why="a command starts a second copy of a supervised node that is down",
+        file="cluster/control/launcher.py",
+        old="self._refuse([node for node in missing if self.is_supervised(node)])",
+        new="pass",
+        test="tests/cli/test_supervised_directory.py::test_no_command_starts_a_supervised_node_that_is_down",
+    ),
+)
