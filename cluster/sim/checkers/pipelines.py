@@ -116,10 +116,13 @@ def _units(op: Op) -> Iterator[_Unit]:
             is_watching = True
             watch_broken = f"WATCH was answered {reply}" if is_error(reply) and reply != IN_DOUBT else ""
         elif name == "MULTI":
-            transaction = _Unit(op, database, denied or watch_broken)
+            transaction = _Unit(op, database, denied)
             transaction.note_reply(name, reply)
         elif name == "EXEC" and transaction is not None:
             transaction.note_reply(name, reply)
+            # A primary that loses both replies may have executed the transaction under its WATCH.
+            if (watch_broken, reply) != ("WATCH was answered -TRYAGAIN", IN_DOUBT):
+                transaction.forbid(watch_broken)
             transaction.positions = reply if isinstance(reply, list) else ()
             yield transaction
             transaction, is_watching, watch_broken = None, False, ""

@@ -4,8 +4,8 @@ A `Subject` (process.py) makes one life of one node. Everything else (world, net
 workloads, faults, checkers) is the same for all, so their rows in one table can be compared.
 
 * **azimuth**: `cluster/node/` as it is. Loses nothing.
-* **async**: a primary, asynchronous replicas, failover to the most advanced one, which is ElastiCache's way.
-  Loses acknowledged writes when a primary's AZ dies.
+* **async**: a primary, asynchronous replicas, failover to the most advanced one, as in ElastiCache without
+  durability. Loses acknowledged writes when a primary's AZ dies.
 * **pysyncobj**: the PyPI library on the simulated network, its journal and dump on the simulated disk. What
   was found is in tests/sim/test_pysyncobj_findings.py.
 """

@@ -1,6 +1,7 @@
-"""`async`: one node of a cluster with the guarantees of Redis Cluster and ElastiCache. The primary answers at
-once, replicas follow asynchronously, and a failover promotes the most advanced one. The file is long because
-replication, failure detection and elections all change the same role and epoch.
+"""`async`: one node of a cluster with the guarantees of Redis Cluster and of ElastiCache without durability.
+
+The primary answers at once, replicas follow asynchronously, and a failover promotes the most advanced one.
+The file is long because replication, failure detection and elections all change the same role and epoch.
 
 The front is the product's: the same `Session`, the same lanes, without a gate. What differs is when a reply
 leaves and which replica may take over:
@@ -19,7 +20,7 @@ leaves and which replica may take over:
    another node timeout. Until it notices it goes on acknowledging writes.
 5. **An old primary** that hears of a higher epoch becomes a replica, and resyncs: in full if it has anything
    that its successor has not.
-6. **Nothing but votes is on disk.** As ElastiCache with several AZs a node has no append-only file: it starts
+6. **Nothing but votes is on disk.** As in ElastiCache, a node has no append-only file: it starts
    empty and resyncs in full, so a power cut of all loses everything. `appendfsync everysec` would keep all
    but the last second of it; left out, since the loss would be of the same kind.
 7. **Empty nodes** lead only if all members of the shard are there and empty, or if no member that holds data
