@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from azimuth.cluster.errors import ClusterDown, Loading, ReplyError
 from azimuth.cluster.front.client import Client
+from azimuth.cluster.front.effect_limits import limit_effects
 from azimuth.cluster.front.express import Express, greeting, lost_replies
 from azimuth.cluster.front.lane import ClientLane
 from azimuth.cluster.front.resp import (
@@ -28,6 +29,8 @@ from azimuth.cluster.front.resp import (
 )
 from azimuth.cluster.front.session_host import SessionHost, Transport
 from azimuth.cluster.front.turns import work_of
+from azimuth.cluster.front.unread_replies import SendProgress, UnreadReplies
+from azimuth.cluster.types import Offset
 
 INFLIGHT_MAX = 1024
 WINDOW_WORK = 2_000  # to read a part of a wide command
@@ -35,7 +38,6 @@ TURN_WORK = 2_000  # for one client, before others have their turn: 125 small co
 BUFFERED_BYTES_MAX = 1 << 20
 OK = b"+OK\r\n"
 PUSHED_BYTES_MAX = 8 << 20  # of messages for a client that does not read
-UNREAD_BYTES_MAX = 256 << 20  # of replies to commands that were in flight when a client stopped reading
 REST_OF_COMMAND_S = 30  # without a byte of it
 WHOLE_COMMAND_S = 300  # and a second more for each so many bytes:
 WHOLE_COMMAND_BYTES_S = 4 << 10
@@ -115,6 +117,10 @@ class Connection(Client):
         self._paused = False
         self._choked = False
         self.unread_bytes = 0  # since the client stopped reading
+        self._unread_push_bytes = 0  # the part of them that are messages
+        self._unread_replies: UnreadReplies | None = None  # while it is choked
+        # Replaced by a shell that knows how much of the output has been sent.
+        self.send_progress: Callable[[], SendProgress] = lambda: SendProgress(0, self.unread_bytes)
         self.overflowed = False  # it was disconnected for that
         # Messages that came while replies were due, and how many of these come first.
         self._late_pushes: deque[tuple[int, bytes]] = deque()
@@ -135,7 +141,8 @@ class Connection(Client):
         self._commands_swept = 0  # `commands` at that time
         self._taken = 0  # work in this turn
         self._seconds_unnamed = 0
-        self._seconds_closing = 0
+        self._seconds_closing = 0  # without reading
+        self._sent_closing = 0
         # With a thread the sockets are there: what comes to us is for us.
         self._express = None if host.express is None or host.express.has_thread else host.express
         self.express_id = 0 if self._express is None else self._express.open(self)
@@ -258,7 +265,8 @@ class Connection(Client):
         """The client doesn't take its replies, or takes them again. Meanwhile no further command is executed,
         also not of those that were read already: their replies would have to be kept for it."""
         self._choked = choked
-        self.unread_bytes = 0
+        self.unread_bytes = self._unread_push_bytes = 0
+        self._unread_replies = UnreadReplies(self.send_progress(), self._host.now_us()) if choked else None
         if self._express is not None:
             self._express.choke(self.express_id, choked)
         if not choked and self._stall is None:
@@ -266,8 +274,11 @@ class Connection(Client):
 
     def sweep(self) -> None:
         """A second has passed. Disconnect a client that takes too long over a command or its login."""
+        self.check_unread()
         if self._stall is Stall.CLOSING and not self._inflight:
-            self._seconds_closing += 1
+            sent = self.send_progress().sent
+            self._seconds_closing = 0 if sent > self._sent_closing else self._seconds_closing + 1
+            self._sent_closing = sent
             if self._seconds_closing >= CLOSE_S:
                 self._transport.abort()  # it does not take what was written
             return
@@ -300,7 +311,8 @@ class Connection(Client):
         self._transport.write(data)
         self.bytes_out += len(data)
         if self._choked:
-            self._count_unread(len(data), UNREAD_BYTES_MAX)
+            self.unread_bytes += len(data)
+            self.check_unread()
 
     def take_back(self, unread: bytes) -> None:
         """Nothing is in flight there, and what it has not read begins with what is not common."""
@@ -322,7 +334,8 @@ class Connection(Client):
             self._transport.write(data)
             self.bytes_out += len(data)
             if self._choked:
-                self._count_unread(len(data), UNREAD_BYTES_MAX)
+                self.unread_bytes += len(data)
+                self.check_unread()
         if count == 1:
             inflight.popleft()
         else:
@@ -365,8 +378,12 @@ class Connection(Client):
     def push(self, data: bytes) -> None:
         if self.closed:
             return
-        if self._choked and not self._count_unread(len(data), PUSHED_BYTES_MAX):
-            return
+        if self._choked:
+            self.unread_bytes += len(data)
+            self._unread_push_bytes += len(data)
+            if self._unread_push_bytes > PUSHED_BYTES_MAX:
+                self._overflow()
+                return
         if self._inflight and not self.only_blocks:
             # It may be what one of these commands has published: then its reply comes first.
             self._late_pushes.append((len(self._inflight), data))
@@ -384,13 +401,29 @@ class Connection(Client):
             else:
                 late.append((due - answered, data))
 
-    def _count_unread(self, size: int, limit: int) -> bool:
-        """False if the client has been given up."""
-        self.unread_bytes += size
-        if self.unread_bytes > limit:
-            self.overflowed = True
-            self._transport.abort()
-        return self.unread_bytes <= limit
+    def check_unread(self) -> None:
+        """Disconnect the client if too many replies wait for it and it has stopped reading."""
+        unread = None if self.closed else self._unread_replies
+        if unread is not None and not unread.update(self.send_progress(), self._host.now_us()):
+            self._overflow()
+
+    def _overflow(self) -> None:
+        self.overflowed = True
+        self._unread_replies = None
+        self._transport.abort()
+
+    def refuse_undone(self, undone_from: Offset, refusal: bytes) -> None:
+        """Answer the writes in flight with a definite error, if their effects lie behind `undone_from`.
+
+        The engine has ended, and its effects from that offset on never reached the log.
+        """
+        lane = self._lane
+        if lane is None or self.asked is not None or not lane.began_at_or_after(undone_from):
+            return
+        if Mark.WRITE in self._inflight:
+            self._close_own_lane()
+            replies = [refusal if mark == Mark.WRITE else lost_reply(mark, "") for mark in self._inflight]
+            self.deliver(b"".join(replies), len(replies))
 
     def wait_is_over(self, now_us: int) -> bool:
         waits = self._stall is Stall.UNAVAILABLE and not self.closed
@@ -469,7 +502,7 @@ class Connection(Client):
                 self._dispatch_silently(command)
                 continue
             try:
-                self._dispatch(command)
+                self._dispatch(limit_effects(command))
             except ReplyError as error:
                 self._refuse(error, command)
         if self._dismissed and not self.closed and self._stall not in (Stall.CLOSING, Stall.DRAIN):
@@ -480,7 +513,7 @@ class Connection(Client):
         """CLIENT REPLY SKIP was the command before: nothing is in flight."""
         self._skips_next, self._skipping = False, True
         try:
-            self._dispatch(command)
+            self._dispatch(limit_effects(command))
         except ReplyError as error:
             self._refuse(error, command)
         if self._held is not None:  # it will come again

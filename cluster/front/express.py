@@ -24,6 +24,7 @@ from azimuth.cluster.engine.protocol import Engine, Lane
 from azimuth.cluster.errors import InDoubt, NotLeader, TryAgain
 from azimuth.cluster.front.commands import CommandSpec, CommandTable, Disposition
 from azimuth.cluster.front.cursors import CURSOR_AT
+from azimuth.cluster.front.effect_limits import LIMITED_COMMANDS
 from azimuth.cluster.front.resp import encode_command
 from azimuth.cluster.front.users import DEFAULT
 from azimuth.cluster.types import SLOT_COUNT, Offset, Slot
@@ -34,7 +35,7 @@ LEASE_STEP_US = 20_000  # the core need not hear of every ack that renews the le
 IS_COMMON, READS_A_KEY, MAY_WRITE, CHANGES_ANY = 1, 2, 4, 8  # as in commands.h
 SCRIPTED = frozenset({"eval", "eval_ro", "evalsha", "evalsha_ro", "fcall", "fcall_ro"})
 _SLOW = struct.Struct("=QQ")  # a client, and the size of its command, which follows
-NOT_COMMON = SCRIPTED | CURSOR_AT.keys()  # besides those whose keys may stand anywhere
+NOT_COMMON = SCRIPTED | CURSOR_AT.keys() | LIMITED_COMMANDS  # besides those whose keys may stand anywhere
 
 
 class Standing(NamedTuple):
@@ -107,6 +108,7 @@ class ThreadCore(Core, Protocol):
     def take_news(self) -> list[tuple[int, bytes | None, bool, bool, bool]]: ...
     def end_news(self) -> None: ...
     def held_bytes(self) -> int: ...
+    def send_progress(self, client: int, /) -> tuple[int, int]: ...
 
 
 class ExpressHost(Protocol):
@@ -192,8 +194,9 @@ class Express:
 
     def learn(self, table: CommandTable) -> None:
         for spec in table.specs.values():
+            arity = 2 if spec.name == "spop" else spec.arity  # with a count, see effect_limits.py
             self.core.learn(
-                spec.name.encode(), spec.arity, spec.first_key, spec.last_key, spec.key_step, _flags(spec)
+                spec.name.encode(), arity, spec.first_key, spec.last_key, spec.key_step, _flags(spec)
             )
 
     def reset(self, offset: Offset) -> None:

@@ -220,13 +220,14 @@ class ClientLane:
         self._sent_us = 0
         self._runs: list[_Run] = []  # replies of the batch whose ROLE has not been answered yet
         self._early: tuple[list[_Run], Offset] | None = None  # a batch that came before its effects
+        self._undelivered: deque[Offset] = deque()  # where each answered batch began, until it is delivered
         self._rest = b""  # the beginning of a reply that is not complete
         self._splitter: ReplySplitter | None = None  # in its place while that reply is huge
         self._unread: deque[bytes] = deque()  # pieces that the splitter has not been given yet
         self._scheduled = False
         self._out_bytes = self._out_commands = 0  # since the last ROLE in `_out`
         self._gathered = 0  # of the last ones in `_pending`: not sent yet. Or fewer, if `_pending` is shorter
-        self._has_script = False  # since the last ROLE in `_out`
+        self._has_script = self._has_transaction = False  # since the last ROLE in `_out`
         self._ends_apart = False  # with one that is to have a boundary behind it
         self._last_offset = Offset(0)  # that ROLE told
         self._roles_out = 0  # in `_out`
@@ -263,6 +264,11 @@ class ClientLane:
         """Something is on its way to the engine or back."""
         return bool(self._pending) or self._early is not None
 
+    def began_at_or_after(self, offset: Offset) -> bool:
+        """Return whether every command that waits for its reply is known to have run at or after `offset`."""
+        begin = self._undelivered[0] if self._undelivered else self._last_offset
+        return self._gate is not None and begin >= offset
+
     def submit(self, receiver: Receiver, raw: bytes) -> None:
         """One command, as strict RESP bytes; its reply will be delivered to `receiver`."""
         self._set_apart(receiver)
@@ -297,6 +303,9 @@ class ClientLane:
         """Several commands in one piece (MULTI … EXEC); only the last reply is delivered, and those before it
         to `queued`."""
         self._set_apart(receiver)
+        if queued is not None and not (self._has_script or self._has_transaction):
+            self._add_role()  # as before a script, for `began_at_or_after`
+            self._has_transaction = True
         self._pending.extend([queued or _SKIP] * skipped)
         self._gathered += skipped
         self._submit(receiver, raw)
@@ -347,7 +356,7 @@ class ClientLane:
             self.on_data(b"")  # nothing of the engine stands before it
 
     def _add_role(self) -> None:
-        self._has_script = self._ends_apart = False
+        self._has_script = self._has_transaction = self._ends_apart = False
         self._out_bytes = self._out_commands = 0
         if self._gate is not None:
             self._out.append(b"*1\r\n$4\r\nROLE\r\n")
@@ -376,6 +385,8 @@ class ClientLane:
                 self.submit_local(receiver, data)
             else:
                 refused.append((receiver, data, 1))
+        self._take_early()
+        self._undelivered.append(self._last_offset)
         self._hand_over(self._gate, refused, self._gate.committed)
 
     def close(self) -> None:
@@ -602,6 +613,7 @@ class ClientLane:
         runs = self._runs
         if runs and not self.closed:
             self._runs = []
+            self._undelivered.append(begin)
             for receiver, _, _ in runs:
                 if isinstance(receiver, ScriptReply):
                     receiver.executed(begin, offset)
@@ -622,6 +634,7 @@ class ClientLane:
         self._take_early()
         runs = list(takewhile(_shows_nothing, self._runs))
         del self._runs[: len(runs)]
+        self._undelivered.append(self._last_offset)
         self._hand_over(gate, runs, gate.committed)
 
     def _hand_over(self, gate: GateLike, runs: list[_Run], offset: Offset) -> None:
@@ -632,6 +645,8 @@ class ClientLane:
             for _, data, _ in runs:
                 size += len(data)
             gate.submit(offset, lambda: self._deliver_unless_closed(runs), size)
+        else:
+            self._undelivered.pop()
 
     def _let_reads_out(self, gate: GateLike, runs: list[_Run], offset: Offset) -> list[_Run]:
         """Those that need not wait. Returns the others."""
@@ -649,6 +664,7 @@ class ClientLane:
         # Once a lane is lost its sessions have been answered; a parked batch must not answer them again.
         if not self.closed:
             _deliver(runs)
+            self._undelivered.popleft()
 
 
 class PushingLane(ClientLane):

@@ -314,6 +314,12 @@ class Front(LentLog):
         lib.thread_write(self._thread, self._clients[number], *as_slice(data))
 
     @locked
+    def send_progress(self, number: int) -> tuple[int, int]:
+        """Return how many bytes the client has been sent, and how many still wait."""
+        client = self._clients[number]
+        return client.bytes_out, size_of(client.out)
+
+    @locked
     def has_unread(self, number: int) -> bool:
         client, first = self._clients[number], ffi.new("char *")
         return bool(

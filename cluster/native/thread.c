@@ -13,7 +13,7 @@ enum {
     LARGE_BYTES = 2 << 20, /* of replies and effects here: then Python asks for a grace (node/grace.py) */
     UNTAKEN_BYTES_MAX = 128 << 10, /* of commands that wait: then nothing more of that client is read */
     CHOKED_BYTES = 1 << 20,        /* of replies that it does not take: then no more commands of it are taken */
-    GIVEN_UP_BYTES = 256 << 20,
+    UNREAD_BYTES_MAX = 256 << 20,  /* beyond it Python checks that the client reads (front/unread_replies.py) */
 };
 
 void thread_init(DataThread *thread) {
@@ -96,7 +96,9 @@ static void send_replies(DataThread *thread, Client *client) {
         note(thread, client);
         client_has_news(&thread->front, client); /* its commands may go on */
     }
-    if (left > GIVEN_UP_BYTES || client->out.failed || client->input.failed || (client->closing && !has_unsent(client)))
+    if (left > UNREAD_BYTES_MAX)
+        note(thread, client);
+    if (client->out.failed || client->input.failed || (client->closing && !has_unsent(client)))
         lose_client(thread, client);
 }
 

@@ -97,9 +97,9 @@ class CrossShardEffects:
     # -- scripts ---------------------------------------------------------------------------------------
 
     def script_receiver(self, receiver: Receiver) -> Receiver:
-        """It may write what belongs to another shard."""
+        """Mark a receiver as a script's. The script may write another shard's keys, or too much."""
         if len(self._context.topology.shards) == 1:
-            return receiver
+            return ScriptReply(receiver, lambda script, begin, end: None, apart=False)
         return ScriptReply(receiver, self._strays.on_executed, apart=self._strays.found)
 
     def _is_ours(self, key: bytes, command: bytes) -> bool:

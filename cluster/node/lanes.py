@@ -15,7 +15,13 @@ from azimuth.cluster.front.slow_log import SlowClients
 from azimuth.cluster.front.turns import Turns
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.passing import Passing
+from azimuth.cluster.shard.cutter import ENTRY_BYTES_MAX
 from azimuth.cluster.types import Offset
+
+UNDONE = Err(
+    f"A script or transaction changed more than {ENTRY_BYTES_MAX >> 20} MB at once, more than the log can "
+    "carry. It was undone, and this command had no effect"
+).resp()
 
 
 class Lanes:
@@ -50,6 +56,10 @@ class Lanes:
     def execute(self, words: Sequence[bytes], on_reply: Callable[[bytes], None]) -> None:
         """With every right. The reply comes when it is committed, or never."""
         self.shared(Route.PRIMARY, 2, None).submit(ReplyTo(on_reply), encode_command(words))
+
+    def execute_in(self, database: int, raw: bytes, on_reply: Callable[[bytes], None]) -> None:
+        """Run an encoded command in that database, like `execute`."""
+        self.shared(Route.PRIMARY, 2, None, database).submit(ReplyTo(on_reply), raw)
 
     def open_own(
         self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
@@ -164,6 +174,9 @@ class Lanes:
         self._shared.clear()
         for lane in lanes:
             lane.close()
+        if (undone_from := self._context.replica.undone_from) is not None:
+            for session_id in sorted(self._sessions):
+                self._sessions[session_id].refuse_undone(undone_from, UNDONE)
 
     def on_shared_lost(self, protocol: int) -> None:
         self._context.log.warning("shared_lane_lost", protocol=protocol)

@@ -7,6 +7,7 @@ from azimuth.cluster.errors import (
     ReplyError,
 )
 from azimuth.cluster.front.session import Session
+from azimuth.cluster.front.unread_replies import SendProgress
 from azimuth.cluster.node.clients import Clients
 from azimuth.cluster.runtime.door import cork
 
@@ -34,11 +35,17 @@ class ClientConnection(asyncio.Protocol):
             transport.close()
             return
         self._session.cork = self._cork
+        self._session.send_progress = self._send_progress
         self.write = transport.write  # type: ignore[method-assign]  # the hot path: one call less per reply
 
     def _cork(self, corked: bool) -> None:
         if self._transport is not None and not self._transport.is_closing():
             cork(self._transport.get_extra_info("socket").fileno(), corked)
+
+    def _send_progress(self) -> SendProgress:
+        assert self._transport is not None and self._session is not None
+        unsent = self._transport.get_write_buffer_size()
+        return SendProgress(self._session.bytes_out - unsent, unsent)
 
     def data_received(self, data: bytes) -> None:
         if self._session is not None:

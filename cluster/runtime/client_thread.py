@@ -16,6 +16,7 @@ from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.express import Express, ExpressHost, ThreadCore, lost_replies
 from azimuth.cluster.front.session import Session
 from azimuth.cluster.front.session_host import Transport
+from azimuth.cluster.front.unread_replies import SendProgress
 from azimuth.cluster.runtime.door import cork
 from azimuth.cluster.runtime.tls_layer import Tls
 
@@ -114,6 +115,7 @@ class ThreadClient:
             self.session = open_session(self)
             self.session.express_id = self._number
             self.session.cork = partial(cork, descriptor)
+            self.session.send_progress = lambda: SendProgress(*self._core.send_progress(self._number))
         except ReplyError as error:
             self.write(error.resp())
             self.close()
@@ -135,6 +137,7 @@ class ThreadClient:
         if choked != self._choked:
             self._choked = choked
             session.choke(choked)
+        session.check_unread()
         if unread is None:
             return
         if self._is_lent and not ended and self._may_go_back(session):

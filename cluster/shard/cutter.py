@@ -3,7 +3,8 @@
 The tap delivers bytes cut anywhere; the boundaries come from the `ROLE` that follows every batch of
 commands, on another connection, so either may arrive first. An entry is proposed up to the newest boundary
 whose bytes have all arrived. So a transaction is never split over two entries, and a replica never holds
-half of one.
+half of one. Where two boundaries are far apart, `EffectScanner` finds more between them. So the limit on an
+entry applies to one command, script or transaction, however many of them the engine executes in a row.
 
 Group commit: while an entry is on its way, everything that arrives gathers for the next one, unless that has
 grown to `gather_bytes`: then it goes at once, up to `inflight_max` entries behind each other. What an entry
@@ -18,12 +19,16 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
+from azimuth.cluster.shard.effect_scanner import EffectScanner
 from azimuth.cluster.shard.engine_series import UNKNOWN
 from azimuth.cluster.shard.stream import encode_effects, extend_crc
 from azimuth.cluster.types import Index, Offset, Term
 
 # More than one command may carry, less than one message between nodes: what is proposed must arrive.
 ENTRY_BYTES_MAX = 72 << 20
+SCAN_BYTES_MIN = 16 << 20  # between two boundaries; more than a batch with the largest usual command
+INFLIGHT_BYTES_MAX = 16 << 20  # no further entry is proposed while so much is not committed
+LEND_BYTES_MAX = 2 << 20  # of effects that are not proposed; the borrower would return more at once
 
 
 class StreamEnd(NamedTuple):
@@ -52,10 +57,12 @@ class EffectCutter:
         entry_bytes_max: int = ENTRY_BYTES_MAX,
         hold: Callable[[], None] | None = None,
         lend: Callable[[], bool] | None = None,
+        request_scan: Callable[[], None] = lambda: None,
     ) -> None:
         """`hold` asks the caller to call `flush` a moment later (about a millisecond); None: never hold.
         `lend` hears when nothing is under way and an entry is due. True: it has lent the stream's end away,
-        or is about to; no entry then, until the next commit or tick."""
+        or is about to; no entry then, until the next commit or tick.
+        `request_scan` asks the caller to call `scan` in a later turn of the event loop."""
         self._propose = propose
         self._lend = lend
         self.is_lent = False
@@ -66,9 +73,12 @@ class EffectCutter:
         self._usual_bytes = 0  # the most that was on its way or gathered at a recent commit; fades
         self._committed = Offset(0)
         self.series = UNKNOWN  # of the engine whose effects these are
-        self._entry_bytes_target = entry_bytes_target
+        self._entry_bytes_target = min(entry_bytes_target, entry_bytes_max)
         self._entry_bytes_max = entry_bytes_max
-        self.oversized = False  # what comes next is one piece that is too large for any entry
+        self.oversized = False  # one unit is too large for an entry: nothing more is proposed
+        self._request_scan = request_scan
+        self._scanner: EffectScanner | None = None
+        self._scanned = Offset(0)  # up to here, `_boundaries` has all that a scan finds
         self._chunks: deque[bytes] = deque()
         self._boundaries: deque[Offset] = deque()
         self.proposed = Offset(0)
@@ -82,16 +92,22 @@ class EffectCutter:
         self._chunks.clear()
         self._boundaries.clear()
         self.oversized = False
+        self._scanner = None
         self._holding = False
         self._usual_bytes = 0
         self.inflight.clear()
-        self.proposed = self.tapped = self._committed = offset
+        self.proposed = self.tapped = self._committed = self._scanned = offset
         self.crc = crc
 
     @property
     def idle(self) -> bool:
         """Everything that the engine did is committed, as far as the tap knows."""
         return not self.is_lent and not self.inflight and self.tapped == self.proposed
+
+    @property
+    def can_lend(self) -> bool:
+        """Return whether the stream's end may be lent. A borrower keeps only the newest boundary."""
+        return self.tapped - self.proposed <= min(LEND_BYTES_MAX, self._entry_bytes_max)
 
     @property
     def wants_boundary(self) -> bool:
@@ -125,6 +141,12 @@ class EffectCutter:
         """Propose what is whole, if the window allows. True if an entry was proposed."""
         if not self._boundaries or len(self.inflight) >= self._inflight_max:
             return False
+        if (
+            self.oversized
+            or self._scanner is not None
+            or self.proposed - self._committed >= INFLIGHT_BYTES_MAX
+        ):
+            return False
         gathered_bytes = self._boundaries[-1] - self.proposed  # what is beyond has no answered ROLE yet
         if gathered_bytes < self.gather_bytes and (self.inflight or self._hold_for_more(gathered_bytes)):
             return False
@@ -134,9 +156,10 @@ class EffectCutter:
         end = self._take_boundary()
         if end is None:
             return False
-        if end - self.proposed > self._entry_bytes_max:
+        if end > self._scanned and end - self.proposed > min(SCAN_BYTES_MIN, self._entry_bytes_max):
             self._boundaries.appendleft(end)
-            self.oversized = True
+            self._scanner = EffectScanner(self._chunks, self.proposed, end, self._entry_bytes_target)
+            self._request_scan()
             return False
         data = self._take(end - self.proposed)
         index = self._propose(encode_effects(self.proposed, self.crc, data, self.series))
@@ -148,6 +171,23 @@ class EffectCutter:
         self.proposed = end
         self.inflight.append((index, term, end))
         return True
+
+    def scan(self, term: Term) -> None:
+        """Continue the search for boundaries in a long run of effects.
+
+        If one unit of the run is too large, none of the run is proposed. Every command that was sent after
+        the run's first boundary is then certain to be undone, and its client can get a definite error.
+        """
+        scanner = self._scanner
+        if scanner is None:
+            return
+        if not scanner.step():
+            self._request_scan()
+            return
+        self._scanner, self._scanned = None, scanner.end
+        self.oversized = scanner.largest_unit_bytes > self._entry_bytes_max
+        self._boundaries.extendleft(reversed(scanner.boundaries))
+        self.maybe_propose(term)
 
     def lend(self) -> StreamEnd:
         """Until `resume` nothing is known here of what is executed and what is proposed."""

@@ -58,6 +58,7 @@ from azimuth.cluster.types import Clock, Index, Log, NodeId, Offset, Term
 FEED_CHUNK_BYTES = 1 << 20
 OFFSET_POLL_US = 1_000
 ENTRY_HOLD_US = 1_500
+SCAN_PAUSE_US = 100
 REBOOT_BACKOFF_US = 500_000
 DRAIN_LIMIT_US = 2_000_000
 DRAIN_POLL_US = 500
@@ -89,11 +90,17 @@ class ShardReplica:
         self.filled_from: Snapshot | None = None  # what the engine was given, until it serves
         self.succession = Succession(raft, journals, host.is_loading, clock, log)
         self.gate = ReplyGate(clock, raft, keys_of, use_lease=use_lease)
-        self.cutter = EffectCutter(self._propose, hold=self._hold_entry, lend=lambda: host.log_is_calm())
+        self.cutter = EffectCutter(
+            self._propose,
+            hold=self._hold_entry,
+            lend=lambda: host.log_is_calm(),
+            request_scan=lambda: host.call_later(SCAN_PAUSE_US, self._scan_effects),
+        )
         self.serving = Serving.BOOTING if engine is not None else Serving.JOURNAL
         self.serving_since_us = clock.now_us()
         self.engine_version = ""
         self.lost_because = ""  # why our clients are about to lose their connections, if it is one of them
+        self.undone_from: Offset | None = None  # set while lanes close: no effect from there on was proposed
         self.outdated = ""  # rule 5, and why: there is no engine any more
         self.command_table: object = None
         self.applied_offset = Offset(0)  # what the engine is known to hold
@@ -536,12 +543,13 @@ class ShardReplica:
         if self.serving is Serving.PRIMARY and self._leader_term is not None:
             self.gate.on_effects(data)
             self.cutter.on_effects(data, self._leader_term)
-            self._check_oversized()
 
     def lend_stream(self, is_clean: Callable[[bytes, Offset], bool]) -> StreamEnd | None:
         """Of a primary that nothing special is asked of; until `resume_stream`. `is_clean`: the borrower that
         has the effects tells, as `UncommittedKeys` does."""
         if self.serving is not Serving.PRIMARY or self.draining_to is not None or len(self.gate):
+            return None
+        if not self.cutter.can_lend:
             return None
         self.gate.is_clean = is_clean
         return self.cutter.lend()
@@ -565,20 +573,27 @@ class ShardReplica:
                     self._host.on_lent_boundary(offset)
                 return
             self.cutter.on_boundary(offset, self._leader_term)
+
+    def _scan_effects(self) -> None:
+        if self.serving is Serving.PRIMARY and self._leader_term is not None:
+            self.cutter.scan(self._leader_term)
             self._check_oversized()
 
     def _check_oversized(self) -> None:
-        """A script or transaction did more than any entry can carry. It can't be cut and must not be
-        proposed, for no peer would ever get it: throw it away with the engine. Each waiting write is in
-        doubt."""
-        if self.cutter.oversized:
+        """Replace the engine if a script or transaction wrote more than one entry can carry.
+
+        That is the only way to undo it. Earlier entries commit first, so that their clients get replies.
+        """
+        if self.cutter.oversized and not self.cutter.inflight:
             self._log.error("effects_too_large", bytes=self.cutter.tapped - self.cutter.proposed)
             megabytes = ENTRY_BYTES_MAX >> 20
             self.lost_because = (
                 f"A script or transaction changed more than {megabytes} MB at once, more than the log can "
                 "carry: it was undone, and so may this write have been"
             )
+            self.undone_from = self.cutter.proposed
             self._replace_engine()
+            self.undone_from = None
 
     def _propose(self, payload: bytes) -> Index | None:
         """None when this term of service is over, or a transfer is under way, and Raft says so first (rule

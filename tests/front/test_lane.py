@@ -471,7 +471,7 @@ def test_a_busy_engine_does_not_wait_with_what_it_says_to_a_transaction() -> Non
     client, queued = Receiver(), Queued()
     lane.submit_block(Rewritten(client, {}, queued), b"MULTI SET EXEC", 2, queued)
     lane.flush()
-    lane.on_data(b"+OK\r\n" + BUSY + EXECABORT + BUSY)
+    lane.on_data(BUSY + b"+OK\r\n" + BUSY + EXECABORT + BUSY)  # ROLE before and after it
     for _, deliver in gate.parked:
         deliver()
     assert client.data == b"-EXECABORT Transaction discarded because of: " + BUSY[1:]
@@ -507,3 +507,17 @@ def test_nothing_is_sent_before_the_engine_stands_in_the_right_database() -> Non
     lane.on_data(b"+PONG\r\n" + ROLE_100)
     gate.parked[0][1]()
     assert client.data == b"+PONG\r\n"
+
+
+def test_a_lane_knows_the_offset_before_its_oldest_undelivered_reply() -> None:
+    gate = FakeGate()
+    lane, _, _ = make(gate)
+    for offset in (b"100", b"200"):
+        lane.submit(Receiver(), b"SET")
+        lane.flush()
+        lane.on_data(b"+OK\r\n" + ROLE_100.replace(b"100", offset))
+    assert not lane.began_at_or_after(Offset(1))
+    gate.parked[0][1]()
+    assert lane.began_at_or_after(Offset(100)) and not lane.began_at_or_after(Offset(101))
+    gate.parked[1][1]()
+    assert lane.began_at_or_after(Offset(200))

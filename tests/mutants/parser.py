@@ -1,4 +1,4 @@
-"""Bugs that execute the data of a command as commands."""
+"""Bugs that execute the data of a command as commands, or mishandle large effects."""
 
 from tests.mutants import Mutant
 
@@ -30,6 +30,20 @@ MUTANTS = (
         file="cluster/native/bytes.c",
         old="if (at[length] != '\\r' || at[length + 1] != '\\n')",
         new="if (false)",
-        test="tests/native/test_split_reads.py",
+        test="tests/native/test_split_reads.py::test_a_split_stream_with_errors_is_read_as_python_reads_the_unsplit_stream",
+    ),
+    Mutant(
+        why="a long run of effects is cut inside a transaction",
+        file="cluster/shard/effect_scanner.py",
+        old="        if self._in_transaction:\n",
+        new="        if False:\n",
+        test="tests/shard/test_effect_scanner.py::test_entries_end_between_units_and_stay_within_the_limit",
+    ),
+    Mutant(
+        why="a committed write is reported as undone together with an oversized transaction",
+        file="cluster/front/lane.py",
+        old="self._gate is not None and begin >= offset",
+        new="self._gate is not None",
+        test="tests/front/test_lane.py::test_a_lane_knows_the_offset_before_its_oldest_undelivered_reply",
     ),
 )

@@ -91,7 +91,7 @@ def test_effects_too_large_for_an_entry_cost_an_engine_and_not_the_shard() -> No
         client.send("SET", f"{{t}}{number}", "x" * 200)
     client.send("EXEC")
     world.run_until(lambda: len(client.replies) == 13)
-    assert text_code(client.replies[-1]) == "INDOUBT"
+    assert text_code(client.replies[-1]) == "ERR"
     assert "changed more than 72 MB at once" in str(client.replies[-1])
     reader = world.client(world.primary())
     assert reader.call("GET", "{t}k") == b"old"

@@ -1,0 +1,68 @@
+"""Finds the places where a long run of effects may be cut into log entries.
+
+Usually `ROLE` replies provide those places. But any amount of effects can lie between two of them: a pipeline
+of scripts, the expiry or eviction of many keys, many blocked clients that are served at once.
+
+The stream consists of atomic units: a single command, or `MULTI` … `EXEC`, in which the engine wraps the
+effects of one command, script or transaction. An entry may end after any unit, and never inside one.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import hiredis
+
+from azimuth.cluster.types import Offset
+
+STEP_BYTES: Final = 256 << 10  # about ten milliseconds of small commands
+_PIECE_BYTES: Final = 16 << 10  # hiredis moves the rest of its buffer after every command
+
+
+class EffectScanner:
+    """A scan of the effects in `[start, end)`, a step at a time, so that heartbeats are sent in between."""
+
+    def __init__(self, chunks: Iterable[bytes], start: Offset, end: Offset, entry_bytes_target: int) -> None:
+        """`chunks` holds the stream from `start` to at least `end`. Both offsets lie between units."""
+        self.end = end
+        self.boundaries: list[Offset] = []  # before `end`; at most the target apart, or around one unit
+        self.largest_unit_bytes = 0
+        self._pieces = _pieces(list(chunks), end - start)
+        self._entry_bytes_target = entry_bytes_target
+        self._reader = hiredis.Reader()
+        self._entry_start = self._unit_start = self._position = start
+        self._in_transaction = False
+
+    def step(self) -> bool:
+        """Scan some more effects. Returns True when the scan is complete."""
+        scanned_bytes = 0
+        for piece in self._pieces:
+            self._reader.feed(piece)
+            while (effect := self._reader.gets()) is not False:
+                self._on_effect(effect)
+            scanned_bytes += len(piece)
+            if scanned_bytes >= STEP_BYTES:
+                return False
+        assert self._unit_start == self.end, "the engine's offset is not at the end of a command"
+        return True
+
+    def _on_effect(self, effect: list[bytes]) -> None:
+        # The engine encodes effects in the strict form, so encoding one again gives its size.
+        self._position = Offset(self._position + len(hiredis.pack_command(tuple(effect))))  # type: ignore[arg-type]
+        if len(effect) == 1 and (name := effect[0].upper()) in (b"MULTI", b"EXEC"):
+            self._in_transaction = name == b"MULTI"
+        if self._in_transaction:
+            return
+        self.largest_unit_bytes = max(self.largest_unit_bytes, self._position - self._unit_start)
+        is_full = self._position - self._entry_start > self._entry_bytes_target
+        if is_full and self._unit_start > self._entry_start:
+            self.boundaries.append(self._unit_start)
+            self._entry_start = self._unit_start
+        self._unit_start = self._position
+
+
+def _pieces(chunks: list[bytes], size: int) -> Iterator[bytes]:
+    """Yield the first `size` bytes of the chunks in short pieces."""
+    for chunk in chunks:
+        for start in range(0, min(len(chunk), size), _PIECE_BYTES):
+            yield chunk[start : min(start + _PIECE_BYTES, size)]
+        size -= len(chunk)

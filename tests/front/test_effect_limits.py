@@ -1,0 +1,73 @@
+"""Commands whose effects are much larger than the request are limited or refused."""
+
+import pytest
+
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front import effect_limits
+from azimuth.cluster.front.effect_limits import CLAIM_BYTES, limit_effects, pop_size_check
+from azimuth.cluster.front.resp import Command, encode_command
+
+
+@pytest.fixture(autouse=True)
+def room_for_ten_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(effect_limits, "EFFECT_BYTES_MAX", 10 * (CLAIM_BYTES + 20))
+
+
+def limited(line: str) -> str:
+    args = line.encode().split()
+    command = limit_effects(Command(args, encode_command(args)))
+    assert command.raw == encode_command(command.args)
+    assert limit_effects(command) is command, "a command that waited is limited again"
+    return b" ".join(command.args).decode()
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("XREADGROUP GROUP g c STREAMS s >", "XREADGROUP GROUP g c COUNT 10 STREAMS s >"),
+        ("xreadgroup count 0 group g c streams s >", "xreadgroup count 0 group g c COUNT 10 streams s >"),
+        ("XREADGROUP GROUP g c COUNT 11 STREAMS s >", "XREADGROUP GROUP g c COUNT 11 COUNT 10 STREAMS s >"),
+        (
+            "XREADGROUP GROUP g c BLOCK 0 STREAMS s t > >",
+            "XREADGROUP GROUP g c BLOCK 0 COUNT 5 STREAMS s t > >",
+        ),
+        ("XREADGROUP GROUP noack streams STREAMS s >", "XREADGROUP GROUP noack streams COUNT 10 STREAMS s >"),
+        ("XAUTOCLAIM s g c 0 0 COUNT 11 JUSTID", "XAUTOCLAIM s g c 0 0 COUNT 11 JUSTID COUNT 10"),
+        ("XAUTOCLAIM s g c 0 0", "XAUTOCLAIM s g c 0 0 COUNT 10"),
+    ],
+)
+def test_count_is_lowered(line: str, expected: str) -> None:
+    assert limited(line) == expected
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "XREADGROUP GROUP g c COUNT 10 STREAMS s >",
+        "XREADGROUP GROUP g c NOACK STREAMS s >",
+        "XREADGROUP GROUP g c STREAMS s 0",
+        "XREADGROUP GROUP g c STREAMS",
+        "XREADGROUP GROUP",
+        "XREADGROUP COUNT",
+        "XAUTOCLAIM s g c 0 0 COUNT 10",
+        "XAUTOCLAIM s g c 0 0 COUNT",
+        "XCLAIM s g c 0" + " 1-1" * 10,
+        "XCLAIM",
+    ],
+)
+def test_small_and_invalid_commands_are_unchanged(line: str) -> None:
+    assert limited(line) == line
+
+
+@pytest.mark.parametrize(
+    "line", ["XCLAIM s g c 0" + " 1-1" * 11, "XREADGROUP GROUP g c STREAMS" + " s" * 11 + " >" * 11]
+)
+def test_a_command_that_cannot_be_limited_is_refused(line: str) -> None:
+    with pytest.raises(Err, match="it was not executed"):
+        limited(line)
+
+
+def test_only_spop_of_several_members_is_checked() -> None:
+    assert pop_size_check([b"SPOP", b"s", b"2"]) is not None
+    for count in ([], [b"1"], [b"-5"], [b"many"], [b"2", b"2"]):
+        assert pop_size_check([b"SPOP", b"s", *count]) is None

@@ -1,0 +1,84 @@
+"""The limit on effects applies to one command or transaction, and exceeding it gives a definite error."""
+
+import random
+
+import pytest
+
+from tests.node.world import Client, World, text, text_code
+from tests.seeds import seeds
+
+ENTRY_BYTES_MAX = 1000
+
+
+def world_with_small_entries(seed: int) -> World:
+    world = World(seed)
+    for member in world.members.values():
+        cutter = member.node.replica.cutter
+        cutter._entry_bytes_max = cutter._entry_bytes_target = ENTRY_BYTES_MAX
+    world.primary()
+    world.converge()
+    return world
+
+
+def send_transaction(client: Client, key: str, commands: int) -> None:
+    client.send("MULTI")
+    for _ in range(commands):
+        client.send("APPEND", key, "x" * 200)
+    client.send("EXEC")
+
+
+def test_a_pipeline_may_write_more_than_one_entry_holds() -> None:
+    world = world_with_small_entries(0)
+    primary = world.primary()
+    term, client = primary.node.raft.term, world.client(primary)
+    for _ in range(40):
+        client.send("APPEND", "k", "x" * 200)
+    for _ in range(10):
+        send_transaction(client, "k", 3)
+    assert client.call("PING") is not None
+    world.run_until(lambda: client.replies[-1] == b"PONG")
+    assert not any(map(text_code, client.replies))
+    assert client.call("STRLEN", "k") == 70 * 200 and primary.node.raft.term == term
+    world.converge()
+
+
+@pytest.mark.parametrize("at_follower", [False, True])
+def test_an_oversized_transaction_leaves_the_connection_of_a_plain_cluster_usable(
+    monkeypatch: pytest.MonkeyPatch, at_follower: bool
+) -> None:
+    monkeypatch.setattr(World, "plain", True)
+    world = world_with_small_entries(0)
+    primary = world.primary()
+    client = world.client(next(m for m in world.members.values() if (m is not primary) == at_follower))
+    client.call("SET", "k", "old")
+    send_transaction(client, "k", 10)
+    world.run_until(lambda: len(client.replies) == 13)
+    assert text(client.replies[-1]).startswith("ERR A script or transaction changed more than")
+    world.converge()
+    assert client.call("GET", "k") == b"old" and not client.closed
+
+
+@pytest.mark.parametrize("seed", seeds(8, 80))
+def test_no_write_near_an_oversized_transaction_gets_a_wrong_answer(seed: int) -> None:
+    world, rng = world_with_small_entries(seed), random.Random(seed)
+    primary = world.primary()
+    writers = [world.client(primary) for _ in range(4)]
+    writers[0].call("WATCH", "other")  # these two keep their commands out of the C core
+    writers[1].call("READONLY")
+    for writer in writers:
+        writer.replies.clear()
+    offender, at = world.client(primary), rng.randrange(5, 15)
+    for number in range(20):
+        for place, writer in enumerate(writers):
+            writer.send("SET", f"{place}:{number}", 1)
+            world.run(rng.choice((0, 0, 5, 300)))
+        if number == at:
+            send_transaction(offender, "large", 10)
+    world.run_until(lambda: len(offender.replies) == 12 and all(len(w.replies) == 20 for w in writers))
+    world.converge()
+    reader = world.client(world.primary())
+    assert text_code(offender.replies[-1]) and reader.call("EXISTS", "large") == 0
+    for place, writer in enumerate(writers):
+        for number, reply in enumerate(writer.replies):
+            if text_code(reply) != "INDOUBT":
+                assert reader.call("EXISTS", f"{place}:{number}") == (reply == b"OK"), reply
