@@ -24,6 +24,7 @@ from azimuth.cluster.engine.protocol import Engine, Lane
 from azimuth.cluster.errors import InDoubt, NotLeader, TryAgain
 from azimuth.cluster.front.commands import CommandSpec, CommandTable, Disposition
 from azimuth.cluster.front.cursors import CURSOR_AT
+from azimuth.cluster.front.determinism import safe_arity
 from azimuth.cluster.front.effect_limits import LIMITED_COMMANDS
 from azimuth.cluster.front.resp import encode_command
 from azimuth.cluster.front.users import DEFAULT
@@ -32,7 +33,7 @@ from azimuth.cluster.types import SLOT_COUNT, Offset, Slot
 COMMON_BYTES_MAX = 64 << 10  # of a command; what is larger is Python's
 RECONNECT_US = 100_000
 LEASE_STEP_US = 20_000  # the core need not hear of every ack that renews the lease a little
-IS_COMMON, READS_A_KEY, MAY_WRITE, CHANGES_ANY = 1, 2, 4, 8  # as in commands.h
+IS_COMMON, READS_A_KEY, MAY_WRITE, CHANGES_ANY, UNLESS_KEEPTTL = 1, 2, 4, 8, 16  # as in commands.h
 SCRIPTED = frozenset({"eval", "eval_ro", "evalsha", "evalsha_ro", "fcall", "fcall_ro"})
 _SLOW = struct.Struct("=QQ")  # a client, and the size of its command, which follows
 NOT_COMMON = SCRIPTED | CURSOR_AT.keys() | LIMITED_COMMANDS  # besides those whose keys may stand anywhere
@@ -194,9 +195,16 @@ class Express:
 
     def learn(self, table: CommandTable) -> None:
         for spec in table.specs.values():
-            arity = 2 if spec.name == "spop" else spec.arity  # with a count, see effect_limits.py
+            arity = safe_arity(spec.name, table)  # other forms of such a command are rewritten in Python
+            flags = _flags(spec)
+            if spec.name == "hsetex":
+                flags |= UNLESS_KEEPTTL
+            elif spec.name == "spop":
+                arity = 2  # with a count, its size is checked first (effect_limits.py)
+            elif arity == 0:
+                flags &= ~IS_COMMON
             self.core.learn(
-                spec.name.encode(), arity, spec.first_key, spec.last_key, spec.key_step, _flags(spec)
+                spec.name.encode(), arity or spec.arity, spec.first_key, spec.last_key, spec.key_step, flags
             )
 
     def reset(self, offset: Offset) -> None:

@@ -10,6 +10,7 @@ enum {
     COMMAND_READS_A_KEY = 2,  /* one, and does nothing else */
     COMMAND_MAY_WRITE = 4,
     COMMAND_CHANGES_ANY = 8,  /* as an effect, any key may be another one after it; else those that it names */
+    COMMAND_UNLESS_KEEPTTL = 16, /* not common with that option (cluster/front/determinism.py) */
 };
 
 enum { COMMAND_NAME_MAX = 32, COMMANDS_MAX = 2048, ARGS_SEEN = 64 };

@@ -1,5 +1,7 @@
 #include "front.h"
 
+#include <strings.h>
+
 static const char ROLE[] = "*1\r\n$4\r\nROLE\r\n";
 static const char IS_PRIMARY[] = "*3\r\n$6\r\nmaster\r\n:";
 
@@ -95,6 +97,9 @@ static const CommandSpec *common_command(const Front *front, const Slice *args, 
         return NULL;
     if (spec->arity > 0 ? count != spec->arity : count < -spec->arity)
         return NULL;
+    for (int place = 2; spec->flags & COMMAND_UNLESS_KEEPTTL && place < count && place < ARGS_SEEN; place++)
+        if (args[place].size == 7 && strncasecmp(args[place].data, "keepttl", 7) == 0)
+            return NULL;
     if (buffer_size(&front->gathered) > GATHERED_BYTES_MAX || buffer_size(&front->heard) > GATHERED_BYTES_MAX)
         return NULL;
     int slot = slot_of(spec, args, count);

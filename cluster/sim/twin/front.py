@@ -6,7 +6,15 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
-from azimuth.cluster.front.express import CHANGES_ANY, COMMON_BYTES_MAX, IS_COMMON, MAY_WRITE, READS_A_KEY
+from azimuth.cluster.front.determinism import keeps_ttl
+from azimuth.cluster.front.express import (
+    CHANGES_ANY,
+    COMMON_BYTES_MAX,
+    IS_COMMON,
+    MAY_WRITE,
+    READS_A_KEY,
+    UNLESS_KEEPTTL,
+)
 from azimuth.cluster.shard.slots import key_slot
 
 INFLIGHT_MAX, BATCH_COMMANDS_MAX, BATCH_BYTES_MAX, ARGS_SEEN = 1024, 64, 1 << 20, 64
@@ -249,6 +257,8 @@ class TwinFront:
         if not self._serves or self._held or self._broken or spec is None or not spec.flags & IS_COMMON:
             return None
         is_whole = len(words) == spec.arity if spec.arity > 0 else len(words) >= -spec.arity
+        if spec.flags & UNLESS_KEEPTTL and keeps_ttl(words):
+            return None
         if not is_whole or spec.last(words) >= min(len(words), ARGS_SEEN):
             return None
         slots = set(map(key_slot, spec.keys(words)))
