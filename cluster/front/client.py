@@ -38,5 +38,9 @@ class Client(ABC):
         """Try the command that waits for a primary again."""
 
     @abstractmethod
+    def renew_tracking(self) -> None:
+        """Registers CLIENT TRACKING … BCAST with the engine again, if the client uses it."""
+
+    @abstractmethod
     def disconnect(self) -> None:
         """What is in flight is in doubt."""

@@ -12,10 +12,11 @@ INDOUBT for anything that may have written, TRYAGAIN for a read.
 
 from abc import abstractmethod
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from azimuth.cluster.errors import ClusterDown, Err, ReadOnly, ReplyError
+from azimuth.cluster.errors import Busy, ClusterDown, Err, ReadOnly, ReplyError
 from azimuth.cluster.front import kinds
 from azimuth.cluster.front.commands import CommandSpec
 from azimuth.cluster.front.connection import INFLIGHT_MAX, OK, Connection, Mark, Stall, lost_reply
@@ -25,6 +26,8 @@ from azimuth.cluster.front.pubsub import Subscriptions
 from azimuth.cluster.front.redirecting import CHANNEL, Relay, as_message, redirect_at
 from azimuth.cluster.front.resp import Command, encode_bulk, encode_command, strict_integer
 from azimuth.cluster.front.rewriting import Noted, Rewrite, Rewritten, is_busy
+from azimuth.cluster.front.script_cache import ScriptCache
+from azimuth.cluster.front.scripts import ABOUT_SCRIPTS, digests_in, text_in
 from azimuth.cluster.front.session_host import HostAnswer, Likeness, Route, SessionHost, Transport
 from azimuth.cluster.front.slot_scan import SlotScan
 from azimuth.cluster.front.translating import at_this_port, translated
@@ -66,6 +69,7 @@ class EngineClient(Connection):
         self.relays: set[Relay] = set()  # of others, to it
         self._caching = b""  # CLIENT CACHING speaks of the next command
         self._writes: Command | None = None  # an FCALL that has to wait for the end of a pause
+        self._load_refused: tuple[Command, Busy] | None = None  # its scripts could not be loaded
 
     # -- at another node (leader_front.py) -------------------------------------------------------------------
 
@@ -439,6 +443,24 @@ class EngineClient(Connection):
     def _on_told(self, reply: bytes) -> None:
         """A script keeps the engine busy: it does not track what is read here, and the client believes so."""
         self._forgotten |= reply[:1] == b"-"
+        if self._hears_broadcasts and not self.closed:
+            self._transport.write(_FORGET_ALL)  # what the client has read elsewhere since the lane was lost
+
+    @property
+    def _hears_broadcasts(self) -> bool:
+        """Returns whether the client gets invalidations without having read on this connection (BCAST)."""
+        return self._hears_changes and b"bcast" in self._remembered["client|tracking"][0].lower()
+
+    def renew_tracking(self) -> None:
+        """Opens the own lane again for a client that only listens for invalidations and sends no command."""
+        if self._own is not None or self.closed or not self._hears_broadcasts:
+            return
+        with suppress(ReplyError):
+            route = self._host.route(None, write=False, readonly=self.readonly)
+            if route is not Route.WAIT:
+                self._own_lane(route)
+                return
+        self._host.renew_subscriptions(self)
 
     def _close_own_lane(self) -> None:
         self._forgotten = False
@@ -453,6 +475,8 @@ class EngineClient(Connection):
                     self.disconnect()
             if self._hears_changes and not self.closed:
                 self._transport.write(_FORGET_ALL)  # later changes will not be reported
+                if self._hears_broadcasts:
+                    self._host.renew_subscriptions(self)
 
     def _to_engine(self, command: Command, spec: CommandSpec, *, own: bool) -> bool:
         """Route it and send it. False if it has to wait."""
@@ -476,6 +500,8 @@ class EngineClient(Connection):
             return False
         if route is Route.LEADER:
             return self._to_leader(command, spec)
+        if spec.full_name in ABOUT_SCRIPTS and not self._load_scripts(command, digests_in(command, spec)):
+            return False
         if own and self._must_leave(route, command):
             return False
         lane = self._own_lane(route) if own else self._shared_lane(route)
@@ -503,6 +529,39 @@ class EngineClient(Connection):
         else:
             lane.submit(receiver, raw)
         return True
+
+    def _load_scripts(self, command: Command, digests: list[bytes]) -> bool:
+        """Makes sure that the engine has the cached scripts with these digests. Returns False if the command
+        has to wait for that. Raises Busy if a script blocks the engine."""
+        loader = self.likeness.script_loader
+        if loader is None:
+            return True
+        refused, self._load_refused = self._load_refused, None
+        if loader.is_ready(digests):
+            for digest in digests:
+                loader.cache.mark_used(digest)
+            return True
+        if refused is not None and refused[0] is command:
+            raise refused[1]
+
+        def on_done(error: bytes) -> None:
+            if self._held is command and self._stall is Stall.DRAIN and not self._inflight:
+                if is_busy(error):
+                    self._load_refused = command, Busy(error[len(b"-BUSY ") : -2].decode(errors="replace"))
+                self._on_drained()
+
+        self._wait_until_us = None
+        self._hold(command, Stall.DRAIN)
+        if not self._inflight:  # otherwise a SCRIPT FLUSH may be among the commands in flight
+            loader.load(digests, on_done)
+        return False
+
+    def _cache_script(self, command: Command, spec: CommandSpec, *, is_forwarded: bool) -> None:
+        """Adds the script that a command sends to the node's cache, if the user may run that command."""
+        loader, text = self.likeness.script_loader, text_in(command, spec)
+        if loader is not None and text is not None and self._host.may(self.user, spec):
+            add = loader.cache.add_forwarded if is_forwarded else loader.cache.add
+            add(text, is_loaded=spec.name == "script")
 
     def _tries_as_read(self, command: Command, slot: Slot | None, *, own: bool) -> bool:
         """FCALL during a pause of writes. Only the engine knows whether that function may write: then it
@@ -557,6 +616,10 @@ class EngineClient(Connection):
             return self._relay.for_engine(command.args), None
         if spec.full_name in ("client|getredir", "client|trackinginfo"):
             return command.raw, self._as_heard
+        if spec.full_name == "script|flush" and (loader := self.likeness.script_loader) is not None:
+            return command.raw, partial(_flush_cache, loader.cache, loader.cache.begin_flush())
+        if spec.full_name in ABOUT_SCRIPTS:
+            self._cache_script(command, spec, is_forwarded=False)
         raw, rewrite = translated(command, spec, self._host, self.likeness, self.protocol)
         if rewrite is not None and spec.full_name == "config|set":
             return raw, lambda reply: self._audited(command.args, rewrite(reply))
@@ -605,3 +668,10 @@ class EngineClient(Connection):
         if self.subscriptions is not None:
             self.subscriptions.close()
             self.subscriptions = None
+
+
+def _flush_cache(cache: ScriptCache, timestamp: int, reply: bytes) -> bytes:
+    """Flushes the node's script cache if the engine has accepted SCRIPT FLUSH. Returns the reply."""
+    if reply == OK:
+        cache.flush(timestamp)
+    return reply

@@ -5,7 +5,6 @@
   (key_guard.py). The engine knows it by another digest, which no client sees.
 """
 
-import hashlib
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
@@ -18,8 +17,9 @@ from azimuth.cluster.front.commands import CommandSpec, CommandTable
 from azimuth.cluster.front.key_guard import TEXT_BYTES_MAX, guarded, slots_text
 from azimuth.cluster.front.resp import Command, encode_bulk, encode_command, strict_integer
 from azimuth.cluster.front.rewriting import Rewrite, change_elements, change_pairs, change_text
+from azimuth.cluster.front.script_cache import EVALUATED_MAX, LOADED_MAX, digest_of
 
-KNOWN_MAX: Final = 4096  # of an edited one that is forgotten, clients hear NOSCRIPT and load it again
+KNOWN_MAX: Final = LOADED_MAX + EVALUATED_MAX  # so that one command can refer to the whole script cache
 _KEPT_MAX: Final = 256  # edited texts, for clients that say EVAL each time
 _NO_SCRIPT: Final = b"0" * 40
 _SLOTS_MARK: Final = b"azimuth.slots "
@@ -80,10 +80,7 @@ class Scripts:
         args, slots = list(command.args), self._slots()
         known: _Known | None
         if at := _TEXT_AT.get(spec.full_name):
-            edit = self._edit_again if len(args[at]) <= TEXT_BYTES_MAX else self._edit
-            theirs, args[at], known = edit(args[at], slots is not None)
-            if known.flags or known.lacks_guard or known.digest != theirs or self._forgot_unguarded:
-                self._remember(theirs, known, is_loaded=spec.name == "script")
+            theirs, args[at], known = self._learn(args[at], is_loaded=spec.name == "script")
         else:
             digests = _DIGESTS_AT[spec.full_name]
             theirs = args[digests][0].lower()
@@ -98,6 +95,24 @@ class Scripts:
             ranges = _ALL_SLOTS if slots is None else slots_text(slots)
             args.append(b"%b%b %d %b" % (_SLOTS_MARK, theirs, mark, ranges.encode()))
         return encode_command(args), partial(_with_digest, theirs, known.digest) if known else None
+
+    def edit_for_engine(self, text: bytes, *, is_loaded: bool) -> tuple[bytes, bytes]:
+        """Returns the text that the engine runs for a client's script, and the digest of that text."""
+        _, runs, known = self._learn(text, is_loaded=is_loaded)
+        return runs, known.digest
+
+    def engine_digest(self, digest: bytes) -> bytes:
+        """Returns the digest that the engine is sent in place of a client's."""
+        return self._engines(digest, self._slots() is not None)
+
+    def _learn(self, text: bytes, *, is_loaded: bool) -> tuple[bytes, bytes, _Known]:
+        """Edits a script as `_edit` does, and remembers what a later EVALSHA needs."""
+        edit = self._edit_again if len(text) <= TEXT_BYTES_MAX else self._edit
+        theirs, runs, known = edit(text, self._slots() is not None)
+        is_special = known.flags or known.lacks_guard or known.digest != theirs
+        if is_special or self._forgot_unguarded or self._find(theirs) is not None:
+            self._remember(theirs, known, is_loaded=is_loaded)
+        return theirs, runs, known
 
     def library_editor(self) -> Callable[[bytes], bytes] | None:
         """None: the engine has no functions."""
@@ -128,13 +143,25 @@ class Scripts:
             edited != text or self._guarded(text, keys=True) != text
         )
         runs = lua.script_for_engine(edited, self._place)
-        return _digest(text), runs, _Known(_flags_of(text), _digest(runs), edited != text, lacks_guard)
+        return digest_of(text), runs, _Known(_flags_of(text), digest_of(runs), edited != text, lacks_guard)
 
     def _remember(self, digest: bytes, known: _Known, *, is_loaded: bool) -> None:
         among = self._loaded if is_loaded or digest in self._loaded else self._evaluated
         among[digest] = known
         if len(among) > KNOWN_MAX:
             self._forgot_unguarded |= among.pop(next(iter(among))).lacks_guard
+
+
+def text_in(command: Command, spec: CommandSpec) -> bytes | None:
+    """Returns the script that a command sends, or None if it sends none."""
+    at = _TEXT_AT.get(spec.full_name)
+    return None if at is None else command.args[at]
+
+
+def digests_in(command: Command, spec: CommandSpec) -> list[bytes]:
+    """Returns the digests by which a command refers to scripts, in lower case."""
+    at = _DIGESTS_AT.get(spec.full_name)
+    return [] if at is None else [digest.lower() for digest in command.args[at]]
 
 
 def without_slots(args: list[bytes]) -> list[bytes]:
@@ -161,10 +188,6 @@ def _flags_of(text: bytes) -> list[bytes]:
     found = _FLAGS.match(text)
     said = found[1].split(b",") if found else []
     return [flag for flag in (b"no-cluster", b"no-writes") if flag in said]
-
-
-def _digest(text: bytes) -> bytes:
-    return hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
 
 
 def _with_digest(theirs: bytes, ours: bytes, reply: bytes) -> bytes:

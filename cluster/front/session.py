@@ -45,6 +45,7 @@ from azimuth.cluster.front.lane import Queued, Receiver
 from azimuth.cluster.front.redirecting import redirect_at
 from azimuth.cluster.front.resp import COMMAND_BYTES_MAX, Command, encode_command
 from azimuth.cluster.front.rewriting import ABORTED, Rewrite, Rewritten, is_busy
+from azimuth.cluster.front.scripts import ABOUT_SCRIPTS
 from azimuth.cluster.front.session_host import Route, SessionHost, Transport
 from azimuth.cluster.front.state_commands import STATE_COMMANDS, command_name, is_transient
 from azimuth.cluster.front.transaction import QUEUED, Transaction
@@ -266,6 +267,8 @@ class Session(EngineClient):
             self._wait(command)
             return
         disposition = spec.disposition
+        if spec.full_name in ABOUT_SCRIPTS and disposition is Disposition.PLAIN and self._host.passes_on:
+            self._cache_script(command, spec, is_forwarded=True)
         transaction = self._transaction
         if (
             transaction is not None
@@ -611,6 +614,9 @@ class Session(EngineClient):
             self._wait(command)
             return
         here = route is not Route.LEADER
+        digests = transaction.script_digests
+        if here and digests is not None and not self._load_scripts(command, digests):
+            return
         if self._asks_first(command, transaction, here=here):
             return
         if self._watching:

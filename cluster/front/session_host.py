@@ -20,6 +20,7 @@ from azimuth.cluster.front.parameters import Parameters
 from azimuth.cluster.front.pausing import Standstill
 from azimuth.cluster.front.redirecting import Listener
 from azimuth.cluster.front.rewriting import Rewrite
+from azimuth.cluster.front.script_loader import ScriptLoader
 from azimuth.cluster.front.scripts import Scripts
 from azimuth.cluster.front.turns import Turns
 from azimuth.cluster.types import Slot
@@ -230,3 +231,4 @@ class Likeness:
     logs_all: Callable[[], bool] = lambda: False  # every command belongs in this primary's SLOWLOG
     # Says `-OOM …` if the engine's memory is full; None: it has no limit.
     memory_check: Callable[[], HostAnswer | None] = lambda: None
+    script_loader: ScriptLoader | None = None  # None: only the engine keeps scripts

@@ -4,6 +4,7 @@ from azimuth.cluster.errors import Err
 from azimuth.cluster.front.commands import CHANGING, PUBSUB, CommandSpec
 from azimuth.cluster.front.kinds import CHANGES_ANY, IN_SLOTS, NOTED, SCRIPTS
 from azimuth.cluster.front.resp import Command
+from azimuth.cluster.front.scripts import ABOUT_SCRIPTS, digests_in
 from azimuth.cluster.types import Slot
 
 QUEUED = b"+QUEUED\r\n"
@@ -28,6 +29,7 @@ class Transaction:
         self.needs_own = False  # the engine is to remember something for this connection
         self.changes_state = False  # of the connection, for the commands after EXEC (state_commands.py)
         self.has_script = False
+        self.script_digests: list[bytes] | None = None  # that it refers to; None: no command is about scripts
         self.failed = False  # a command was refused: EXEC will be
         self.is_invalid = False  # one of the refusals was permanent
 
@@ -54,3 +56,6 @@ class Transaction:
         self.changes_any |= slot is None and spec.name in CHANGES_ANY
         self.needs_own = self.needs_own or spec.full_name in NOTED
         self.has_script = self.has_script or spec.name in SCRIPTS
+        if spec.full_name in ABOUT_SCRIPTS:
+            self.script_digests = self.script_digests or []
+            self.script_digests += digests_in(command, spec)

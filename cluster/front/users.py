@@ -42,8 +42,11 @@ from azimuth.cluster.types import Log
 UNTOLD: Final = -1
 DEFAULT: Final = "default"
 LANE_RULES: Final = ("+role", "+multi", "+exec", "+unwatch", "+hello", "+auth")
-# Commands that change a connection's state, with their arity.
-PREFETCHED: Final = {"discard": 1, "select": 2, "readonly": 1, "readwrite": 1, "client|reply": 3}
+# With their arity: commands that change a connection's state, and those that add to the script cache.
+PREFETCHED: Final = {
+    "discard": 1, "select": 2, "readonly": 1, "readwrite": 1, "client|reply": 3,
+    "eval": 3, "eval_ro": 3, "script|load": 3,
+}  # fmt: skip
 _PROBE: Final = "azimuth.probe"
 OnReply = Callable[[bytes], None]
 
@@ -123,11 +126,11 @@ class EngineUsers:
                 self._rules[name] = f"refused {name}"  # it keeps the rules that it had: share no answers
             for name in users:
                 for command, arity in PREFETCHED.items():
-                    self._fetch_right(name, command, arity, lambda reply: None)
+                    self._fetch_right(name, command, arity, partial(answered, None))
             self._send(["PING"], ready)
 
         def ready(reply: bytes) -> None:
-            self.version = version
+            self.version = UNTOLD if busy else version
             self._on_change()
 
         self._send(["PING"], told)
@@ -181,16 +184,16 @@ class EngineUsers:
 
     def ask_whether(self, user: str, words: list[bytes], on_reply: OnReply) -> None:
         """Might this user execute this very command? `+OK`, or why not."""
-        self._ask([b"ACL", b"DRYRUN", engine_name(user).encode(), *words], on_reply)
+        self.request([b"ACL", b"DRYRUN", engine_name(user).encode(), *words], on_reply)
 
     def ping(self, on_reply: OnReply) -> None:
         """It answers `-BUSY …` while a script runs long."""
-        self._ask([b"PING"], on_reply)
+        self.request([b"PING"], on_reply)
 
     def ask_for_memory(self, on_reply: OnReply) -> None:
         """It answers `-OOM …` if it would not queue a write now. This one would change nothing."""
         self._send(["MULTI"], lambda reply: None)
-        self._ask([b"SETRANGE", _PROBE.encode(), b"0", b""], on_reply)
+        self.request([b"SETRANGE", _PROBE.encode(), b"0", b""], on_reply)
         self._send(["DISCARD"], lambda reply: None)
 
     def configure(self, name: bytes, value: bytes, on_reply: OnReply) -> None:
@@ -208,11 +211,11 @@ class EngineUsers:
             refusal = reply if reply[:1] == b"-" else b""
 
         self._send(["ACL", "SETUSER", _PROBE, "reset", "on", *passwords, *user.access.split()], on_set)
-        self._ask([b"ACL", b"GETUSER", _PROBE.encode()], lambda reply: on_reply(refusal or reply))
+        self.request([b"ACL", b"GETUSER", _PROBE.encode()], lambda reply: on_reply(refusal or reply))
         self._send(["ACL", "DELUSER", _PROBE], lambda reply: None)
 
-    def _ask(self, words: list[bytes], on_reply: OnReply) -> None:
-        """For a client, which hears of it if the engine is lost."""
+    def request(self, words: list[bytes], on_reply: OnReply) -> None:
+        """Sends a command with the node's own rights. The reply is TRYAGAIN if the engine is lost."""
         self._questions.append(on_reply)
 
         def answered(reply: bytes) -> None:

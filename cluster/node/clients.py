@@ -21,6 +21,7 @@ from azimuth.cluster.front.parameters import TIMEOUT
 from azimuth.cluster.front.pausing import Pause, Standstill
 from azimuth.cluster.front.resp import encode_command
 from azimuth.cluster.front.rewriting import Rewrite
+from azimuth.cluster.front.script_loader import ScriptLoader
 from azimuth.cluster.front.scripts import Scripts
 from azimuth.cluster.front.session import Session
 from azimuth.cluster.front.session_host import HostAnswer, Likeness, Route, Transport
@@ -100,7 +101,13 @@ class Clients:
         scripts = Scripts(self.info.place, lambda: self.table, self.info.slots, plain=connect is not None)
         self.library_editor = scripts.library_editor
         self.standstill = Standstill(users.engine)
-        self._likeness = Likeness(scripts, self.answered, self.standstill, self._logs_all, self._memory_check)
+        context.script_cache.wall_us = lambda: self.wall_ms() * 1000
+        loader = None
+        if users.engine is not None:
+            loader = ScriptLoader(context.script_cache, scripts, users.engine, self.call_soon)
+        self._likeness = Likeness(
+            scripts, self.answered, self.standstill, self._logs_all, self._memory_check, loader
+        )
 
     # -- sessions --------------------------------------------------------------------------------------
 
@@ -455,6 +462,7 @@ class Clients:
         for session in sessions.values():
             if not session.closed and session.subscriptions is not None and session.subscriptions.lost:
                 session.subscriptions.renew(*self.lanes.engine_of(session), session.protocol)
+            session.renew_tracking()
 
     def lose_lanes(self) -> None:
         context = self._context
@@ -465,6 +473,8 @@ class Clients:
         context.functions.forget()
         context.moves.forget(is_primary=self.is_primary)
         self.cross_shard.forget()
+        if self._likeness.script_loader is not None:
+            self._likeness.script_loader.forget()
         for session_id in sorted(self.sessions):
             session = self.sessions[session_id]
             # Else its lanes are another node's: but one that listens there may still wait for our engine.

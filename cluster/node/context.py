@@ -6,6 +6,7 @@ from functools import partial
 from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.front.script_cache import ScriptCache
 from azimuth.cluster.node.host import Host, NodeSettings
 from azimuth.cluster.node.users import Admission
 from azimuth.cluster.raft import RaftNode
@@ -43,6 +44,7 @@ class NodeContext(ABC):
         self.spec = topology.node(node_id)
         self.shard_map = ShardMap(topology)
         self.roster = Roster(topology, node_id, log)
+        self.script_cache = ScriptCache()
         self.installing = False  # a snapshot, in place of log and data: nothing is handled meanwhile
         self.file_due_us = 0  # see `awaits_file`
         self._generation = 0  # how often one was: tells timers of what was before
