@@ -34,7 +34,7 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, TLS_NAME, ClusterConfig, load, save
 from azimuth.cluster.runtime.event_file import AUDIT_NAME, BYTES_MAX, read_events
 from azimuth.cluster.runtime.event_file import NAME as EVENTS_NAME
-from azimuth.cluster.runtime.files import GENTLY_BYTES, give_back, is_ours_alone
+from azimuth.cluster.runtime.files import GENTLY_BYTES, give_back, is_ours_alone, make_directories
 from azimuth.cluster.runtime.line_file import LineFile, old_of
 from azimuth.cluster.runtime.markers import FORMED, FOUNDERS, NEW_NAME, SUPERVISED, mark_shared, shared_marker
 from azimuth.cluster.runtime.process_setup import LOG_NAME
@@ -221,7 +221,7 @@ class ClusterDirectory:
             raise ConfigError(f"--dir {path}: {error.strerror}") from None
 
     def _only_marked(self) -> bool:
-        """Return whether `nodes/` holds no data, only what an interrupted `up` of version 0.2.0 left."""
+        """Return whether `nodes/` holds no data, only what an interrupted `up` has left."""
         return all(path.name == NEW_NAME or path.is_dir() for path in (self.directory / "nodes").rglob("*"))
 
     def node_ids(self) -> list[NodeId]:
@@ -356,6 +356,7 @@ class ClusterDirectory:
             with self.locked():
                 if self.exists():
                     raise LaunchError(f"another command has just made a cluster in {self.directory}")
+                self._make_node_directories(config.topology.nodes)
                 if config.tls:
                     ensure_certificates(config.tls_in(self.directory), config.topology)
                 marker = self.directory / RESTORING_NAME
@@ -403,6 +404,14 @@ class ClusterDirectory:
     def change_shards(self, shards: Sequence[ShardSpec]) -> None:
         """From now on the cluster has these shards, as far as the description goes."""
         self.change(replace(self.config, topology=replace(self.topology, shards=tuple(shards))))
+
+    def _make_node_directories(self, nodes: Iterable[NodeSpec]) -> None:
+        """Create the data directories durably. Raises LaunchError."""
+        try:
+            for node in nodes:
+                make_directories(self.node_directory(node.id))
+        except OSError as error:
+            raise LaunchError(f"cannot make {self.directory / 'nodes'}: {error.strerror}") from None
 
 
 def remove_gently(directory: Path) -> None:

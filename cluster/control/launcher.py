@@ -58,6 +58,7 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime import iam_keys, nursery
 from azimuth.cluster.runtime.config import check_survives_a_zone
+from azimuth.cluster.runtime.files import make_directories
 from azimuth.cluster.runtime.markers import MARKERS_NAME
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.socket_directory import remove_socket_directories
@@ -211,7 +212,7 @@ class Launcher(ClusterDirectory):
 
     @contextmanager
     def _opened_log(self, node: NodeId) -> Iterator[int]:
-        self.node_directory(node).mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directories(self.node_directory(node))
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW
         log = os.open(self.log_path(node), flags, 0o600)
         try:

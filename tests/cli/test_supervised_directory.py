@@ -61,7 +61,6 @@ def test_in_a_mixed_cluster_only_the_marked_node_is_supervised(tmp_path: Path) -
     launcher = Launcher(tmp_path / "mixed")
     launcher.create(replace(config, supervised=False))
     for node in launcher.node_ids():  # as after `azimuth up`
-        launcher.node_directory(node).mkdir(parents=True)
         launcher.log_path(node).touch()
     launcher.mark_supervised("0001-003")
     pack(launcher.config_path, "127.0.0.1")

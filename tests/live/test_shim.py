@@ -509,7 +509,6 @@ def test_a_disk_that_is_full_for_real_ends_its_node_and_no_other(tmp_path: Path)
     launcher.create(plan(UpOptions(shards=1, port=free_base_port(1, 2, DEFAULT_AZS))))
     victim = launcher.node_ids()[0]
     try:
-        launcher.node_directory(victim).mkdir(parents=True)
         with SmallDisk(launcher.node_directory(victim), 200) as disk:
             launcher.start(launcher.node_ids())
             launcher.wait_serving()
