@@ -13,6 +13,7 @@ import hiredis
 
 from azimuth.cluster.front.commands import Disposition, policy
 from azimuth.cluster.front.connection import Connection
+from azimuth.cluster.front.determinism import as_typed
 from azimuth.cluster.front.express import SCRIPTED
 from azimuth.cluster.front.lane import SLOW_US, client_of
 from azimuth.cluster.front.parameters import LOG_LENGTHS
@@ -109,7 +110,7 @@ class SlowClients:
                 client, left_us = of_script, left_us - took
             else:
                 left_us = -1
-            shown = encode_array([encode_bulk(arg) for arg in without_slots(args)])
+            shown = encode_array([encode_bulk(arg) for arg in as_typed(without_slots(args))])
             numbers = [encode_integer(each) for each in (number, at, took)]
             rows.append(encode_array([*numbers, shown, *map(encode_bulk, client)]))
         return encode_array(rows)
