@@ -1,0 +1,116 @@
+"""Runs the coverage-guided fuzzers of both command parsers, each for a limited time.
+
+The Python parser needs atheris (`pip install atheris`), the C parser clang with libFuzzer (Debian: `clang`
+and `libclang-rt-dev`). Exits with 1 if a fuzzer finds a failing input, which it saves in the current
+directory, and with 2 if a tool is missing.
+"""
+
+import argparse
+import importlib.util
+import random
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from azimuth.cluster.front.resp import encode_command
+from tests.front.streams import random_values
+from tests.fuzz import SPLIT_BYTES
+
+ROOT = Path(__file__).parents[2]
+NATIVE = ROOT / "cluster" / "native"
+INPUT_BYTES_MAX = 600  # as in native_parser.c
+TOKENS = [rb"\x0d\x0a", b"*1", b"*9", b"$0", b"$3", b"$101", b"-1", b"GET", b"SET", b"DEL", b"{", b"}", b"'"]
+
+
+class MissingToolError(Exception):
+    """A fuzzer cannot be run on this machine."""
+
+
+def python_fuzzer(scratch: Path) -> list[str]:
+    """Return the command that fuzzes the Python parser."""
+    if importlib.util.find_spec("atheris") is None:
+        raise MissingToolError("atheris is not installed; run `pip install atheris`")
+    return [sys.executable, "-m", "tests.fuzz.python_parser"]
+
+
+def native_fuzzer(scratch: Path) -> list[str]:
+    """Build the fuzzer of the C parser with sanitizers, and return its command."""
+    if shutil.which("clang") is None:
+        raise MissingToolError("clang is not installed; on Debian, install clang and libclang-rt-dev")
+    program = scratch / "native_parser"
+    sources = [NATIVE / f"{name}.c" for name in ("bytes", "commands", "front", "uncommitted")]
+    flags = ["-std=gnu11", "-g", "-O1", "-fsanitize=fuzzer,address,undefined", "-fno-sanitize-recover=all"]
+    target = Path(__file__).with_name("native_parser.c")
+    if subprocess.run(
+        ["clang", *flags, f"-I{NATIVE}", target, *sources, "-o", program], check=False
+    ).returncode:
+        raise MissingToolError("clang could not build the fuzzer; on Debian, libFuzzer is in libclang-rt-dev")
+    return [str(program)]
+
+
+FUZZERS = {"python": python_fuzzer, "native": native_fuzzer}
+
+
+def write_corpus(directory: Path) -> None:
+    """Write valid streams from which the fuzzer starts."""
+    directory.mkdir()
+    rng = random.Random(0)
+    for number in range(30):
+        stream = encode_command([rng.choice((b"SET", b"DEL")), b"k", *random_values(rng)])
+        stream += rng.choice((encode_command([b"GET", b"k"]), b'ECHO "a\\x41"\r\n', b"*0\r\n"))
+        (directory / str(number)).write_bytes(rng.randbytes(SPLIT_BYTES) + stream)
+
+
+def fuzz(name: str, seconds: int, seed: int) -> bool:
+    """Run one fuzzer. Returns False if it found a failing input."""
+    with tempfile.TemporaryDirectory() as directory:
+        scratch = Path(directory)
+        command = FUZZERS[name](scratch)
+        write_corpus(scratch / "corpus")
+        (scratch / "tokens").write_bytes(b"".join(b'"%b"\n' % token for token in TOKENS))
+        options = {
+            "max_total_time": seconds,
+            "timeout": 60,  # of one input
+            "max_len": INPUT_BYTES_MAX,
+            "seed": seed,
+            "dict": scratch / "tokens",
+            "artifact_prefix": f"{Path.cwd()}/fuzz-{name}-",
+        }
+        command += [f"-{option}={value}" for option, value in options.items()]
+        print(f"{name}: fuzzing for {seconds} s", flush=True)
+        done = subprocess.run(
+            [*command, scratch / "corpus"],
+            cwd=ROOT,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            check=False,
+        )
+    lines = done.stdout.decode(errors="replace").splitlines()
+    summary = [line for line in lines if "\tDONE " in line]
+    passed = done.returncode == 0 and bool(summary)
+    print(f"{name}: no failure: {summary[0]}" if passed else "\n".join([*lines[-60:], f"{name}: FAILED"]))
+    return passed
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
+    parser.add_argument("--only", choices=FUZZERS, help="run one of the two fuzzers")
+    parser.add_argument("--seconds", type=int, default=120, help="time for each fuzzer (default: 120)")
+    parser.add_argument("--seed", type=int, default=0, help="libFuzzer's seed (default: a random one)")
+    options = parser.parse_args()
+    if options.seconds < 1:
+        parser.error("--seconds must be at least 1")
+    try:
+        passed = [
+            fuzz(name, options.seconds, options.seed) for name in FUZZERS if options.only in (None, name)
+        ]
+    except MissingToolError as error:
+        print(error, file=sys.stderr)
+        return 2
+    return 0 if all(passed) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,107 @@
+/* The libFuzzer target for the parsers in C: commands of clients, and replies of the engine.
+   The format of an input is in __init__.py. */
+
+#include <assert.h>
+#include <stdio.h>
+
+#include "front.h"
+
+enum { SPLIT_BYTES = 4, COMMAND_BYTES_MAX = 100, STREAM_BYTES_MAX = 600 /* less than one batch */ };
+
+typedef struct {
+    Buffer executed, unread;
+    Holder holder;
+} Outcome;
+
+static size_t read_size(const uint8_t *sizes, size_t number, size_t left) {
+    size_t size = sizes == NULL ? left : (size_t)sizes[number % SPLIT_BYTES] + 1;
+    return size < left ? size : left;
+}
+
+/* Feeds the stream to a new client. `sizes` is NULL for a single read. */
+static Outcome run_client(Slice stream, const uint8_t *sizes) {
+    static Front front;
+    static const CommandSpec SPECS[] = {
+        {"get", 3, 2, 1, 1, 1, COMMAND_IS_COMMON | COMMAND_READS_A_KEY},
+        {"set", 3, -3, 1, 1, 1, COMMAND_IS_COMMON | COMMAND_MAY_WRITE | COMMAND_UNLESS_KEEPTTL},
+        {"del", 3, -2, 1, -1, 1, COMMAND_IS_COMMON | COMMAND_MAY_WRITE},
+    };
+    for (size_t i = 0; i < sizeof SPECS / sizeof *SPECS; i++)
+        front.table.places[table_place(&front.table, SPECS[i].name, 3)] = SPECS[i];
+    memset(front.slots, 0xFF, sizeof front.slots);
+    front.serves = true;
+    front.command_bytes_max = COMMAND_BYTES_MAX;
+
+    Client client = {.id = 1, .holder = HERE};
+    for (size_t at = 0, number = 0, size; at < stream.size; at += size) {
+        size = read_size(sizes, number++, stream.size - at);
+        buffer_append(&client.input, stream.data + at, size);
+        front_take_commands(&front, &client);
+    }
+    Outcome outcome = {front.gathered, client.input, client.holder};
+    buffer_free(&front.replies.queue);
+    buffer_free(&front.with_news);
+    front.gathered = (Buffer){0};
+    front.replies = (Replies){0};
+    front.commands_gathered = 0;
+    front.bytes_gathered = 0;
+    return outcome;
+}
+
+/* Checks that `data` starts with exactly the strict encoding of its arguments. Returns the command's length. */
+static size_t check_command(const char *data, size_t size) {
+    Slice args[STREAM_BYTES_MAX];
+    char line[32];
+    int count;
+    long length = command_length(data, size, args, STREAM_BYTES_MAX, &count);
+    if (length <= 0)
+        return 0;
+    Buffer encoded = {0};
+    buffer_append(&encoded, line, (size_t)snprintf(line, sizeof line, "*%d\r\n", count));
+    for (int i = 0; i < count; i++) {
+        buffer_append(&encoded, line, (size_t)snprintf(line, sizeof line, "$%zu\r\n", args[i].size));
+        buffer_append(&encoded, args[i].data, args[i].size);
+        buffer_append(&encoded, "\r\n", 2);
+    }
+    assert(buffer_size(&encoded) == (size_t)length && memcmp(buffer_start(&encoded), data, (size_t)length) == 0);
+    buffer_free(&encoded);
+    return (size_t)length;
+}
+
+/* The core executes whole commands within the limit from the start of the stream, and leaves exactly the rest. */
+static void check_client(Slice stream, const uint8_t *sizes) {
+    Outcome whole = run_client(stream, NULL), split = run_client(stream, sizes);
+    size_t executed = buffer_size(&split.executed);
+    assert(executed == buffer_size(&whole.executed) && split.holder == whole.holder);
+    assert(executed + buffer_size(&split.unread) == stream.size);
+    assert(memcmp(buffer_start(&split.executed), stream.data, executed) == 0);
+    assert(memcmp(buffer_start(&split.unread), stream.data + executed, stream.size - executed) == 0);
+    for (size_t at = 0, length; at < executed; at += length) {
+        length = check_command(stream.data + at, executed - at);
+        assert(length > 0 && length <= COMMAND_BYTES_MAX);
+    }
+    buffer_free(&whole.executed);
+    buffer_free(&whole.unread);
+    buffer_free(&split.executed);
+    buffer_free(&split.unread);
+}
+
+static void check_reply(Slice stream, const uint8_t *sizes) {
+    ReplyScan whole = {0}, split = {0};
+    long length = INCOMPLETE;
+    for (size_t at = 0, number = 0; length == INCOMPLETE && at < stream.size;) {
+        at += read_size(sizes, number++, stream.size - at);
+        length = reply_length(&split, stream.data, at);
+    }
+    assert(length == reply_length(&whole, stream.data, stream.size));
+}
+
+int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
+    if (size < SPLIT_BYTES || size > STREAM_BYTES_MAX)
+        return 0;
+    Slice stream = {(const char *)data + SPLIT_BYTES, size - SPLIT_BYTES};
+    check_command(stream.data, stream.size); /* on libFuzzer's copy, where reading one byte too far is caught */
+    check_client(stream, data);
+    check_reply(stream, data);
+    return 0;
+}
