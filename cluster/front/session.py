@@ -49,7 +49,7 @@ from azimuth.cluster.front.scripts import ABOUT_SCRIPTS
 from azimuth.cluster.front.session_host import Route, SessionHost, Transport
 from azimuth.cluster.front.state_commands import STATE_COMMANDS, command_name, is_transient
 from azimuth.cluster.front.transaction import QUEUED, Transaction
-from azimuth.cluster.front.translating import at_this_port
+from azimuth.cluster.front.translating import add_probes, at_this_port
 from azimuth.cluster.front.waiting import wanted
 
 EXEC_ALONE = "EXEC without MULTI"
@@ -492,6 +492,8 @@ class Session(EngineClient):
             commands.append(raw)
             if rewrite is not None:
                 rewritten[place] = rewrite
+        if here:
+            add_probes(transaction.queued, self._host.table, commands, rewritten)
         return commands, rewritten
 
     def _own_answer(self, command: Command, spec: CommandSpec, stand_in: bytes = b"") -> bytes:

@@ -26,6 +26,7 @@ import hiredis
 
 from azimuth.cluster.engine.protocol import Engine, Lane
 from azimuth.cluster.errors import Busy, TryAgain
+from azimuth.cluster.front import determinism
 from azimuth.cluster.front.commands import CommandSpec
 from azimuth.cluster.front.resp import (
     ReplySplitter,
@@ -114,7 +115,7 @@ class EngineUsers:
         self._known |= names
         self._confirmed &= names
         for name, user in users.items():
-            rules = ["reset", "on", "nopass", *user.access.split(), *LANE_RULES]
+            rules = ["reset", "on", "nopass", *user.access.split(), *LANE_RULES, *determinism.ACL_RULES]
             self._send(["ACL", "SETUSER", engine_name(name), *rules], partial(answered, name))
 
         def told(reply: bytes) -> None:
