@@ -21,6 +21,7 @@ from azimuth.cluster.front import kinds
 from azimuth.cluster.front.commands import CommandSpec
 from azimuth.cluster.front.connection import INFLIGHT_MAX, OK, Connection, Mark, Stall, lost_reply
 from azimuth.cluster.front.cursors import CURSOR_AT
+from azimuth.cluster.front.effect_limits import pop_refusal, pop_size_check
 from azimuth.cluster.front.lane import ClientLane, LoneRead, Receiver, ReplyTo, ShowsNoData
 from azimuth.cluster.front.pubsub import Subscriptions
 from azimuth.cluster.front.redirecting import CHANNEL, Relay, as_message, redirect_at
@@ -70,6 +71,7 @@ class EngineClient(Connection):
         self._caching = b""  # CLIENT CACHING speaks of the next command
         self._writes: Command | None = None  # an FCALL that has to wait for the end of a pause
         self._load_refused: tuple[Command, Busy] | None = None  # its scripts could not be loaded
+        self._checked_pop: Command | None = None  # an SPOP whose members fit into a log entry
 
     # -- at another node (leader_front.py) -------------------------------------------------------------------
 
@@ -502,6 +504,8 @@ class EngineClient(Connection):
             return self._to_leader(command, spec)
         if spec.full_name in ABOUT_SCRIPTS and not self._load_scripts(command, digests_in(command, spec)):
             return False
+        if spec.name == "spop" and self._maybe_check_pop(command):
+            return False
         if own and self._must_leave(route, command):
             return False
         lane = self._own_lane(route) if own else self._shared_lane(route)
@@ -562,6 +566,25 @@ class EngineClient(Connection):
         if loader is not None and text is not None and self._host.may(self.user, spec):
             add = loader.cache.add_forwarded if is_forwarded else loader.cache.add
             add(text, is_loaded=spec.name == "script")
+
+    def _maybe_check_pop(self, command: Command) -> bool:
+        """Hold an SPOP until the size of its effects is known. Returns False if it may run now."""
+        check = None if command is self._checked_pop else pop_size_check(command.args)
+        execute_in = self.likeness.execute_in
+        if check is None or execute_in is None:
+            return False
+
+        def ask(session: object, args: list[bytes], on_done: Callable[[bytes], None]) -> None:
+            execute_in(self.database, check, on_done)
+
+        def on_reply(reply: bytes) -> bytes:
+            if not (refusal := pop_refusal(reply)):
+                self._held = self._checked_pop = command
+                self._skips_next = self._skipping
+            return refusal
+
+        self._ask_host(command, ask, on_reply=on_reply)
+        return True
 
     def _tries_as_read(self, command: Command, slot: Slot | None, *, own: bool) -> bool:
         """FCALL during a pause of writes. Only the engine knows whether that function may write: then it

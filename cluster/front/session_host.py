@@ -232,3 +232,5 @@ class Likeness:
     # Says `-OOM …` if the engine's memory is full; None: it has no limit.
     memory_check: Callable[[], HostAnswer | None] = lambda: None
     script_loader: ScriptLoader | None = None  # None: only the engine keeps scripts
+    # Runs an encoded command in a database of the primary, with the node's own rights.
+    execute_in: Callable[[int, bytes, Callable[[bytes], None]], None] | None = None

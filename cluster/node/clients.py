@@ -106,7 +106,13 @@ class Clients:
         if users.engine is not None:
             loader = ScriptLoader(context.script_cache, scripts, users.engine, self.call_soon)
         self._likeness = Likeness(
-            scripts, self.answered, self.standstill, self._logs_all, self._memory_check, loader
+            scripts,
+            self.answered,
+            self.standstill,
+            self._logs_all,
+            self._memory_check,
+            loader,
+            self.lanes.execute_in,
         )
 
     # -- sessions --------------------------------------------------------------------------------------
