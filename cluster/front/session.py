@@ -483,8 +483,6 @@ class Session(EngineClient):
                 rewrite = partial(self._remember_in_turn, command, spec)
             elif spec.disposition is Disposition.LOCAL and (here or spec.full_name in kinds.ON_THE_SPOT):
                 raw, rewrite = _STANDS_IN, partial(self._own_answer, command, spec)
-                if spec.full_name == "client|pause" and self._host.engine_user(self.user) is None:
-                    raw = self.likeness.standstill.in_transaction()  # a user need not have the right to it
             elif here:
                 raw, rewrite = self._translated(command, spec)
             elif spec.name == "info":

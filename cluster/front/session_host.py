@@ -17,7 +17,6 @@ from azimuth.cluster.front.info import Answered, Replication
 from azimuth.cluster.front.lane import Blocking, ClientLane, Receiver
 from azimuth.cluster.front.monitors import Monitors
 from azimuth.cluster.front.parameters import Parameters
-from azimuth.cluster.front.pausing import Standstill
 from azimuth.cluster.front.redirecting import Listener
 from azimuth.cluster.front.rewriting import Rewrite
 from azimuth.cluster.front.script_loader import ScriptLoader
@@ -227,7 +226,6 @@ class Likeness:
 
     scripts: Scripts = field(default_factory=lambda: Scripts(dict))
     answered: Answered = field(default_factory=Answered)
-    standstill: Standstill = field(default_factory=lambda: Standstill(None))
     logs_all: Callable[[], bool] = lambda: False  # every command belongs in this primary's SLOWLOG
     # Says `-OOM …` if the engine's memory is full; None: it has no limit.
     memory_check: Callable[[], HostAnswer | None] = lambda: None

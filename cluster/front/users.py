@@ -201,6 +201,10 @@ class EngineUsers:
         """No answer if it dies before."""
         self._write([b"CONFIG", b"SET", name, value], on_reply)
 
+    def set_active_expiry(self, is_on: bool, on_reply: OnReply) -> None:
+        """Switch the search for expired keys on or off. There is no reply if the engine dies first."""
+        self._write([b"DEBUG", b"SET-ACTIVE-EXPIRE", b"%d" % is_on], on_reply)
+
     def describe(self, user: User, on_reply: OnReply) -> None:
         """What ACL GETUSER says of a user with these passwords and rules, in RESP2. Its own entry has no
         password (rule 2) and some rules more (rule 3)."""

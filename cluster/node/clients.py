@@ -106,13 +106,7 @@ class Clients:
         if users.engine is not None:
             loader = ScriptLoader(context.script_cache, scripts, users.engine, self.call_soon)
         self._likeness = Likeness(
-            scripts,
-            self.answered,
-            self.standstill,
-            self._logs_all,
-            self._memory_check,
-            loader,
-            self.lanes.execute_in,
+            scripts, self.answered, self._logs_all, self._memory_check, loader, self.lanes.execute_in
         )
 
     # -- sessions --------------------------------------------------------------------------------------
@@ -396,6 +390,8 @@ class Clients:
         """CLIENT PAUSE. Of two that overlap the longer one counts, and the stricter one."""
         self._pause.holds_reads = self.holds_all or not writes_only
         self._pause.until_us = max(self._pause.until_us, self.now_us() + pause_us)
+        if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
+            self.standstill.tell(paused=self.is_paused)
         self.tell_express()
 
     def _end_pause(self) -> None:
