@@ -24,7 +24,7 @@ class ShardMemory:
         self.send_to_members: Callable[[], None] = lambda: None
 
     def report(self, size: int) -> None:
-        """Sets this node's value and sends it to the members, which ordinary gossip reaches only by chance."""
+        """Sets this node's value and sends it to the members, which gossip alone reaches only by chance."""
         self.own_bytes = size
         self.send_to_members()
 

@@ -7,7 +7,7 @@ the file system's root as an argument, for tests.
 import os
 import resource
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
@@ -15,6 +15,8 @@ from typing import Final, NamedTuple
 ROOT: Final = Path("/")
 UNLIMITED_BYTES: Final = 1 << 60  # cgroup v1 writes "no limit" as a number above this
 OOM_SCORE_FIRST: Final = 1000
+LOW_FRACTION: Final = 0.1  # a pool is low on memory if less than this part is available …
+LOW_BYTES_MAX: Final = 512 << 20  # … and less than this
 
 
 class MemoryPool(NamedTuple):
@@ -23,6 +25,10 @@ class MemoryPool(NamedTuple):
     cgroup: str  # its path; "" for the host
     total_bytes: int
     available_bytes: int  # free, or file cache that the kernel can reclaim
+
+    @property
+    def name(self) -> str:
+        return f"cgroup {self.cgroup}" if self.cgroup else "the host"
 
 
 def memory_pools(root: Path = ROOT) -> list[MemoryPool]:
@@ -45,6 +51,15 @@ def memory_pools(root: Path = ROOT) -> list[MemoryPool]:
             )
             pools.append(MemoryPool(name, limit, max(0, limit - used + cache)))
     return pools
+
+
+def exhausted_pool(pools: Iterable[MemoryPool], resident_bytes: int) -> MemoryPool | None:
+    """Returns a pool that is low on memory, and in which ending a process of this size would at least double
+    the available memory. Returns None if there is none."""
+    for pool in pools:
+        if pool.available_bytes < min(pool.total_bytes * LOW_FRACTION, LOW_BYTES_MAX, resident_bytes):
+            return pool
+    return None
 
 
 def _cgroups(root: Path) -> Iterator[tuple[str, Path]]:

@@ -58,7 +58,7 @@ def _pool_budget(node: NodeSpec, on_host: list[NodeSpec], pool: MemoryPool) -> M
     return MemoryBudget(
         int(for_engines / copies * DATA_FRACTION),
         int(for_engines / max(1, engines_of_shard) * CEILING_FRACTION),
-        f"cgroup {pool.cgroup}" if pool.cgroup else "host",
+        pool.name,
     )
 
 

@@ -47,7 +47,9 @@ PARAMETERS: Final[dict[str, Parameter]] = {
     "lfu-log-factor": Parameter("10", "how many reads a key needs to count as much used"),
     "list-compress-depth": Parameter("0", "list nodes at both ends that are not compressed; 0: none is"),
     "list-max-listpack-size": Parameter("-2", "elements of a list node; -1 to -5: 4 to 64 kB", least=-5),
-    "maxmemory": Parameter("0", "bytes from which keys are evicted, or writes refused; 0: no limit"),
+    "maxmemory": Parameter(
+        AUTO, "bytes from which writes are refused or keys evicted; auto: what fits the nodes; 0: no limit"
+    ),
     "maxmemory-policy": Parameter(
         "noeviction", "which keys go when memory is full", ("noeviction", "volatile-ttl", *_POLICIES)
     ),
@@ -80,6 +82,8 @@ def _checked(name: str, value: object, where: str) -> str:
     if isinstance(value, bool):
         value = "yes" if value else "no"
     text = str(value)
+    if name == "maxmemory" and text == AUTO:
+        return text
     if name == "notify-keyspace-events":
         if not set(text) <= _EVENTS:
             raise ConfigError(f"{where}: {text!r} must be letters out of {''.join(sorted(_EVENTS))}")

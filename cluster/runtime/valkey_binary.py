@@ -39,6 +39,7 @@ _LOG_PREFIX = re.compile(r"^\d+:[A-Z] .{20,26} [.*#-] ")
 _LOAD_TROUBLE = re.compile(
     r"Internal error in RDB|Wrong signature|Can't handle RDB|Guru Meditation|Out Of Memory"
 )
+_FAILED_ALLOCATION = re.compile(rb" # Out Of Memory allocating (\d+) bytes")
 _VERSION_LINE = re.compile(r"^(Valkey|Redis) server v=(\d+(?:\.\d+)+)")
 
 
@@ -143,6 +144,7 @@ def command_line(
         ("latency-monitor-threshold", "100"),  # ms; LATENCY has nothing to tell without it
         ("maxclients", str(maxclients)),
         ("maxmemory-policy", "noeviction"),
+        ("replica-ignore-maxmemory", "yes"),  # a replica applies the whole log, and evicts nothing itself
         ("proto-max-bulk-len", str(BULK_BYTES_MAX)),
         ("repl-diskless-sync", "yes"),
         ("repl-diskless-sync-delay", "0"),
@@ -189,6 +191,16 @@ def load_trouble(log: Path, begin: int) -> str:
         return ""
     said = next((line.strip() for line in reversed(lines) if _LOAD_TROUBLE.search(line)), "")
     return _LOG_PREFIX.sub("", said)
+
+
+def failed_allocation(log: Path, begin: int) -> int | None:
+    """Returns the size of the allocation that crashed an engine, according to its log from byte `begin` on.
+    Returns None if no allocation failed."""
+    try:
+        found = _FAILED_ALLOCATION.search(log.read_bytes(), begin)
+    except OSError:
+        return None
+    return None if found is None else int(found[1])
 
 
 def be_nice(pid: int, nice: int) -> None:

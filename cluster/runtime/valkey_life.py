@@ -28,7 +28,8 @@ from azimuth.cluster.engine.protocol import EngineEvents, Lane
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.front.lua import PLACE_SETTING
 from azimuth.cluster.runtime import rdb_version
-from azimuth.cluster.runtime.parameters import PARAMETERS
+from azimuth.cluster.runtime.engine_memory import EngineMemory
+from azimuth.cluster.runtime.parameters import AUTO, PARAMETERS
 from azimuth.cluster.runtime.valkey_binary import EMPTY_RDB, command_line, parse_info, version_in_info
 from azimuth.cluster.runtime.valkey_links import Admin, Feed, LaneLink, Tap
 from azimuth.cluster.runtime.valkey_process import DUMP_NAME, EngineProcess
@@ -38,6 +39,7 @@ from azimuth.cluster.types import Offset
 
 STANDING_RETRY_S = 0.002
 LOADS_MAX = 3  # that an engine breaks off before its snapshot is not to its taste
+PRESSURE_CHECK_S = 0.1  # an engine that loads a snapshot grows by some 10 MB in this time
 EXIT_GRACE_S = 1.0  # how long a lost admin connection may wait for the exit code that explains it
 
 
@@ -73,6 +75,7 @@ class Life:
         self._offset_awaited = False
         self._promotions = 0  # tells a promotion's late answers from a newer one's
         self._admin: Admin | None = None
+        self._memory: EngineMemory | None = None
         self._feed_server: asyncio.Server | None = None
         self._feed_port = 0
         self._feed_conns: set[Feed] = set()  # closed all alike, so their order does not matter
@@ -155,7 +158,7 @@ class Life:
         with suppress(EngineError):  # Redis lacks it
             await self._ask("CONFIG", "SET", PLACE_SETTING, self.engine.place)
         for name in self.engine.parameters:
-            value = self.engine.parameters[name]  # it may have changed while the others were told
+            value = self._setting(name)  # it may have changed while the others were told
             try:
                 await self._ask("CONFIG", "SET", name, value)
             except EngineError as error:  # an older engine need not have all of them
@@ -165,6 +168,7 @@ class Life:
             return
         if self.engine.guard == "pipe":
             self.process.pid = int(info["process_id"])
+        self._manage_memory()
         self.engine.run_id = info["run_id"]
         self.log.info("engine_booted", version=version, pid=self.process.pid)
         self.state = State.REPLICA
@@ -173,6 +177,27 @@ class Life:
         self.events.on_booted(version, command_table)
         if self.state is State.REPLICA:
             self._order("REPLICAOF", "127.0.0.1", self._feed_port)
+
+    # -- memory
+
+    def _manage_memory(self) -> None:
+        """Applies the node's memory budget. An engine with a low priority is watched instead."""
+        engine, pid = self.engine, self.process.pid
+        assert self._admin is not None and pid is not None
+        if engine.memory is not None:
+            self._memory = EngineMemory(
+                engine.memory, pid, lambda name: engine.parameters[name], self._call_unchecked, self.log
+            )
+            self._memory.update()
+        if engine.nice:
+            self._later(PRESSURE_CHECK_S, self._end_under_pressure)
+
+    def _end_under_pressure(self) -> None:
+        """Ends this engine before the kernel has to choose a process, or to kill a whole container."""
+        if shortage := self.process.memory_pressure():
+            self.doom(shortage)
+        else:
+            self._later(PRESSURE_CHECK_S, self._end_under_pressure)
 
     # -- the admin connection
 
@@ -200,9 +225,20 @@ class Life:
             if isinstance(reply, hiredis.ReplyError) and says_busy(reply):
                 self._later(self.engine.ping_interval_s, lambda: self.tell_setting(name))
 
+        if name == "maxmemory" and self._memory is not None:
+            self._memory.update()
+        else:
+            self._call_unchecked(on_reply, "CONFIG", "SET", name, self._setting(name))
+
+    def _setting(self, name: str) -> str:
+        """Returns a setting's value for CONFIG SET. `EngineMemory` sends the real value of "auto"."""
+        value = self.engine.place if name == PLACE_SETTING else self.engine.parameters[name]
+        return "0" if (name, value) == ("maxmemory", AUTO) else value
+
+    def _call_unchecked(self, on_reply: Callable[[object], None], /, *words: bytes | str | int) -> None:
+        """Sends a command, if the engine is connected. `on_reply` also gets error replies."""
         if self.state is not State.OVER and self._admin is not None:
-            value = self.engine.place if name == PLACE_SETTING else self.engine.parameters[name]
-            self._admin.call(on_reply, "CONFIG", "SET", name, value)
+            self._admin.call(on_reply, *words)
 
     def _order(self, *words: bytes | str | int) -> None:
         """An order that cannot be refused by a sound engine."""
@@ -229,6 +265,7 @@ class Life:
         if self._tap is not None:
             self._tap.acknowledge()
         self.process.rotate_log()
+        self.process.sample_oom_kills()
         assert self._admin is not None
         if self._admin.answered == self._answered_before:
             self._silent_ticks = 0 if self._has_excuse() else self._silent_ticks + 1
@@ -239,6 +276,8 @@ class Life:
         self._worked_s = 0.0
         self._answered_before = self._admin.answered
         self._admin.call(self._on_pong, "PING")
+        if self._memory is not None:
+            self._memory.update()
 
     def _on_pong(self, reply: object) -> None:
         """-LOADING and -BUSY are answers too. But a script that has written cannot be killed, and might never
@@ -425,6 +464,8 @@ class Life:
         if self.state is not State.PROMOTING or promotion != self._promotions:
             return
         old_feeds, self._feed = list(self._feed_conns), None  # the engine closes them; not a loss
+        if self._memory is not None:
+            self._memory.before_promotion()
         self._order("REPLICAOF", "NO", "ONE")
 
         def on_info(reply: object) -> None:
@@ -497,6 +538,8 @@ class Life:
             tap.close()
         for lane in list(self._lanes):
             self.loop.call_soon(lane.end)
+        if self._memory is not None:
+            self._memory.before_demotion()
         self._order("REPLICAOF", "127.0.0.1", self._feed_port)
 
     # -- lanes, digest
@@ -654,6 +697,8 @@ class Life:
         """End this life and report it."""
         if self.state is State.OVER:
             return
+        if failure := self.process.memory_failure():
+            reason = failure if self._loading is None else f"{failure} (while loading snapshot {self._loading})"
         self.end()
         self.log.error("engine_died", reason=reason)
         self.loop.call_soon(self._on_over, self, reason)

@@ -8,19 +8,29 @@ import asyncio
 import contextlib
 import os
 import shutil
+import signal
 import subprocess
 import threading
+from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO
 
 from azimuth.cluster.runtime.line_file import old_of
+from azimuth.cluster.runtime.memory_limits import (
+    exhausted_pool,
+    memory_pools,
+    oom_kills,
+    prefer_for_oom_kill,
+    process_memory,
+)
 from azimuth.cluster.runtime.socket_directory import make_socket_directory, remove_socket_directory
 from azimuth.cluster.runtime.valkey_binary import (
     ENGINE_ENVIRONMENT,
     SOCKET_PATH_BYTES_MAX,
     be_nice,
     describe_exit,
+    failed_allocation,
     guarded,
     last_words,
     load_trouble,
@@ -31,6 +41,8 @@ SOCKET_NAME = "engine.sock"
 LOG_NAME = "engine.log"
 LOG_BYTES_MAX = 4 * 1024 * 1024
 DUMP_NAME = "dump.rdb"
+OUT_OF_MEMORY = "ran out of memory"  # the first words of the reason for every such death
+OOM_SAMPLES = 10  # a large process needs seconds to end after the kernel has counted its kill
 _STALE_FILES = (SOCKET_NAME, DUMP_NAME, "temp-*.rdb")  # an engine loads a dump.rdb that it finds
 
 
@@ -44,6 +56,7 @@ class EngineProcess:
         self._popen: subprocess.Popen[bytes] | None = None
         self._log = directory / LOG_NAME
         self._log_begin = 0  # bytes in the log before this process's
+        self._oom_kills: deque[int] = deque(maxlen=OOM_SAMPLES)  # recent values of the kernel's counter
 
     def prepare(self) -> None:
         """The directory, as a new process needs it. OSError if that cannot be."""
@@ -58,7 +71,8 @@ class EngineProcess:
 
     def start(self, argv: Sequence[str], guard: str, nice: int, on_exit: Callable[[str], None]) -> None:
         """Start the guard, which becomes (or watches) the engine. Takes about 1 ms of the loop. `on_exit` is
-        told how it ended."""
+        told how it ended. A process with `nice` is also the first to be killed when memory runs out."""
+        self.sample_oom_kills()
         with open_engine_log(self._log) as output:
             self._log_begin = output.tell()
             self._popen = subprocess.Popen(
@@ -74,6 +88,7 @@ class EngineProcess:
         self.pid = self._popen.pid
         if nice:
             be_nice(self.pid, nice)
+            prefer_for_oom_kill(self.pid)
         _watch_exit(self._loop, self._popen, lambda: self._on_exit(on_exit))
 
     def _on_exit(self, on_exit: Callable[[str], None]) -> None:
@@ -108,6 +123,29 @@ class EngineProcess:
     def load_trouble(self) -> str:
         """What it last had against an RDB; "" if nothing."""
         return load_trouble(self._log, self._log_begin)
+
+    def sample_oom_kills(self) -> None:
+        """Records the kernel's count of OOM kills. Called periodically, so that old kills are not blamed."""
+        self._oom_kills.append(oom_kills())
+
+    def memory_failure(self) -> str:
+        """Describes how the process ran out of memory, or returns "" if it did not. Call it before `end`."""
+        if self._popen is None:
+            return ""
+        if (size := failed_allocation(self._log, self._log_begin)) is not None:
+            return f"{OUT_OF_MEMORY}: it could not allocate {size} bytes"
+        if self._popen.poll() == -signal.SIGKILL and oom_kills() > self._oom_kills[0]:
+            return f"{OUT_OF_MEMORY}: the kernel's OOM killer ended it"
+        return ""
+
+    def memory_pressure(self) -> str:
+        """Describes a shortage of memory that ending this process would relieve, or returns ""."""
+        resident = 0 if self.pid is None else process_memory(self.pid).resident_bytes
+        pool = exhausted_pool(memory_pools(), resident)
+        if pool is None:
+            return ""
+        left = pool.available_bytes >> 20
+        return f"{OUT_OF_MEMORY}: it held {resident >> 20} MB, and {pool.name} had only {left} MB left"
 
     def rotate_log(self) -> None:
         with contextlib.suppress(OSError):
