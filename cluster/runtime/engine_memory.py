@@ -22,6 +22,8 @@ from azimuth.cluster.runtime.valkey_binary import parse_info
 from azimuth.cluster.types import Log
 
 BUFFER_BYTES: Final = MB  # above existing data, so that new connections alone evict nothing
+FULL_FRACTION: Final = 0.98  # an engine that refuses writes stays near its limit, on either side
+STUCK_MS: Final = 1000  # above the limit for so long, eviction does not keep up
 
 
 class AdminCall(Protocol):
@@ -48,6 +50,7 @@ class EngineMemory:
         self._ceiling: int | None = None  # from which the present RLIMIT_DATA was computed
         self._measuring = False
         self._logged: MemoryBudget | None = None
+        node.problem = ""
         node.set_rlimit_room(rlimit_room_bytes(pid))
 
     def before_promotion(self) -> None:
@@ -59,6 +62,7 @@ class EngineMemory:
 
     def before_demotion(self) -> None:
         self._is_primary = False
+        self._node.problem = ""
         self._set_ceiling(None)
 
     def update(self) -> None:
@@ -80,12 +84,36 @@ class EngineMemory:
             self._measuring = True
             self._call(self._on_measured, "INFO", "memory")
 
+    def check_full(self) -> None:
+        """Finds out whether the primary refuses writes, and records that in the node's `problem`."""
+        limit = self._sent or "0"
+        size = process_memory(self._pid).data_bytes  # at least what the engine counts; 0 if unknown
+        is_far_below = limit.isdecimal() and (limit == "0" or 0 < size < int(limit) * FULL_FRACTION)
+        if self._is_primary and not is_far_below:
+            self._call(self._on_checked, "INFO", "memory", "stats")
+        else:
+            self._node.problem = ""
+
+    def _on_checked(self, reply: object) -> None:
+        if not isinstance(reply, bytes) or not self._is_primary:
+            return
+        info = parse_info(reply)
+        limit, held = int(info["maxmemory"]), _held_bytes(info)
+        # An engine that evicts is at its limit by design. It stays above it only if no key can be evicted.
+        stuck = int(info.get("current_eviction_exceeded_time", 0)) >= STUCK_MS
+        is_full = limit > 0 and (stuck if self._evicts() else held > limit * FULL_FRACTION)
+        self._node.problem = (
+            f"its memory is full ({held >> 20} MB of maxmemory {limit >> 20} MB), so writes get OOM: "
+            "delete keys, or add memory or shards"
+            if is_full
+            else ""
+        )
+
     def _on_measured(self, reply: object) -> None:
         self._measuring = False
         if not isinstance(reply, bytes) or self._parameter("maxmemory") != AUTO:
             return  # the engine is busy, or the setting has changed; the next update handles both
-        info = parse_info(reply)
-        held = int(info["used_memory"]) - int(info["mem_not_counted_for_evict"]) + BUFFER_BYTES
+        held = _held_bytes(parse_info(reply)) + BUFFER_BYTES
         limit = max(self._node.budget().maxmemory, min(held, self._automatic or held))
         self._send(str(limit), limit)
 
@@ -112,3 +140,8 @@ class EngineMemory:
         # Data that are already near the ceiling, or above it, must stay readable.
         held = process_memory(self._pid).data_bytes - self._empty_bytes
         self._data_limit.lower(self._empty_bytes + max(ceiling, held + min(COMMAND_BYTES, held // 8)))
+
+
+def _held_bytes(info: dict[str, str]) -> int:
+    """Returns the memory that the engine compares with `maxmemory`."""
+    return int(info["used_memory"]) - int(info["mem_not_counted_for_evict"])

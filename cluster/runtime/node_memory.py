@@ -81,6 +81,7 @@ class NodeMemory:
         self._topology = topology
         self._shard = ShardMemory()
         self._rlimit_room: int | None = None
+        self.problem = ""  # for `azimuth status`, while the primary refuses writes
         self._refresh()
 
     def start(self, shard: ShardMemory, loop: asyncio.AbstractEventLoop) -> None:

@@ -278,6 +278,7 @@ class Life:
         self._admin.call(self._on_pong, "PING")
         if self._memory is not None:
             self._memory.update()
+            self._memory.check_full()
 
     def _on_pong(self, reply: object) -> None:
         """-LOADING and -BUSY are answers too. But a script that has written cannot be killed, and might never
@@ -576,24 +577,23 @@ class Life:
             )
 
     def ask_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        """DEBUG DIGEST and ROLE in one transaction: nothing is applied between them."""
+        """Asks for DEBUG DIGEST between two ROLEs, and retries until both report the same offset. It is no
+        transaction, because Redis refuses every command after MULTI while its memory is full."""
 
-        def on_reply(reply: object) -> None:
+        def on_replies(replies: list[object]) -> None:
             self._long_orders -= 1
-            match reply:
-                case [bytes(digest), role]:
-                    offset = self._standing(role)
-                    if offset is None:
-                        self._later(STANDING_RETRY_S, lambda: self.ask_digest(on_digest))
-                    else:
-                        on_digest(offset, digest.decode())
-                case _:
-                    self.doom(f"answered DEBUG DIGEST with {reply!r}")
+            before, digest, after = replies
+            offset = self._standing(after)
+            if not isinstance(digest, bytes) and not says_busy(digest):
+                self.doom(f"answered DEBUG DIGEST with {digest!r}")
+            elif not isinstance(digest, bytes) or offset is None or offset != self._standing(before):
+                self._later(STANDING_RETRY_S, lambda: self.ask_digest(on_digest))
+            else:
+                on_digest(offset, digest.decode())
 
-        for words in (("MULTI",), ("DEBUG", "DIGEST"), ("ROLE",)):
-            self._order(*words)
-        self._long_orders += 1
-        self._call(on_reply, "EXEC")
+        if self._admin is not None:
+            self._long_orders += 1
+            self._admin.pipeline(on_replies, ("ROLE",), ("DEBUG", "DIGEST"), ("ROLE",))
 
     def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
         """A replica's digest leaves out hash fields from the moment they expire, so that it changes while
@@ -698,7 +698,9 @@ class Life:
         if self.state is State.OVER:
             return
         if failure := self.process.memory_failure():
-            reason = failure if self._loading is None else f"{failure} (while loading snapshot {self._loading})"
+            reason = (
+                failure if self._loading is None else f"{failure} (while loading snapshot {self._loading})"
+            )
         self.end()
         self.log.error("engine_died", reason=reason)
         self.loop.call_soon(self._on_over, self, reason)

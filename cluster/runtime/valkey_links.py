@@ -153,6 +153,19 @@ class Admin(asyncio.Protocol):
             self._waiting.append(on_reply)
             self._transport.write(command(*words))
 
+    def pipeline(self, on_replies: Callable[[list[object]], None], *commands: tuple[str, ...]) -> None:
+        """Sends commands in one write, so that the engine normally executes nothing between them."""
+        replies: list[object] = []
+
+        def on_reply(reply: object) -> None:
+            replies.append(reply)
+            if len(replies) == len(commands):
+                on_replies(replies)
+
+        if self._transport is not None:
+            self._waiting.extend([on_reply] * len(commands))
+            self._transport.write(b"".join(command(*words) for words in commands))
+
     def close(self) -> None:
         transport, self._transport = self._transport, None
         if transport is not None:
