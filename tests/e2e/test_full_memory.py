@@ -10,7 +10,7 @@ import pytest
 
 from azimuth.cluster.runtime.valkey_binary import find_engine
 from tests.e2e.conftest import RunningCluster, wait_until
-from tests.e2e.raw import InDoubtError, code
+from tests.e2e.raw import Client, InDoubtError, code
 from tests.programs import run_azimuth
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(sys.platform != "linux", reason="needs rlimits that work")]
@@ -41,6 +41,14 @@ def deaths(cluster: RunningCluster) -> list[str]:
     return [json.loads(line)["reason"] for line in lines if '"engine_died"' in line]
 
 
+def write_megabyte(client: Client, key: str) -> str:
+    """Returns the error code of the reply, or "" on success. Waits for a primary first."""
+    client.until_answered(key, "EXISTS", key)
+    with suppress(InDoubtError):
+        return code(client.call(key, "SETRANGE", key, 1_000_000, "x"))
+    return "INDOUBT"
+
+
 def azimuth(cluster: RunningCluster, *words: str) -> str:
     done = run_azimuth(cluster.launcher.directory, *words)
     assert done.returncode == 0, done.stderr
@@ -57,8 +65,8 @@ def test_writes_get_oom_before_any_member_runs_out_of_memory(
     listed = json.loads(azimuth(cluster, "parameters", "list", "--json"))
     assert int(listed["parameters"]["maxmemory"]) in limits(cluster) and listed["maxmemory_is_auto"]
     with closing(cluster.raw_client()) as client:
-        replies = [client.until_answered("k", "SETRANGE", f"{{k}}{n}", 1_000_000, "x") for n in range(300)]
-        assert (code(replies[0]), code(replies[-1])) == ("", "OOM")
+        codes = [write_megabyte(client, f"{{k}}{number}") for number in range(300)]
+        assert (codes[0], codes[-1]) == ("", "OOM")
         azimuth(cluster, "snapshot", "create", "full")
         cluster.assert_replicas_agree()
         assert client.until_answered("k", "DEL", *(f"{{k}}{n}" for n in range(10))) == 10
