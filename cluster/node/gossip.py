@@ -3,6 +3,7 @@ how new their records of users, slots and members are."""
 
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.parameters import Parameters
+from azimuth.cluster.node.script_replication import ScriptReplication
 from azimuth.cluster.shard.gossip import AccessRecord, Gossip
 from azimuth.cluster.shard.health import Roll
 from azimuth.cluster.shard.members import shard_of
@@ -16,6 +17,7 @@ class Gossiping:
         parameters.on_said = self.tell_all
         parameters.memory.send_to_members = self._tell_members
         self._roll = Roll()
+        self._scripts = ScriptReplication(context, self.tell)
         self._loading = False  # as the others were told
         self._silent: tuple[NodeId, ...] = ()
 
@@ -32,6 +34,7 @@ class Gossiping:
             self._silent,
             self._parameters.said + memory,
             grace_us,
+            scripts=self._scripts.update_for(peer),
         )
         context.host.send(peer, gossip)
 
@@ -65,6 +68,7 @@ class Gossiping:
             shard_map.health.hear_silent(shard_of(sender), gossip.silent)
         self._parameters.hear(gossip.parameters)
         self._parameters.memory.on_gossip(sender, gossip.parameters)
+        self._scripts.on_update(sender, gossip.scripts)
         context.moves.on_gossip(sender, gossip.slots_digest)
         if gossip.access_version < context.users.access.version:
             context.host.send(sender, AccessRecord(context.users.access.encode()))
