@@ -6,9 +6,10 @@ BIN := $(VENV)/bin
 SEED ?= 42
 SEEDS ?= 0..300
 MINUTES ?= 10
+FUZZ_SECONDS ?= 120
 BATCH := 1000
 
-.PHONY: demo test nightly nightly-pure nightly-nodes check lock bench chaos sim sweep soak mutants compat proto wheels clean
+.PHONY: demo test nightly nightly-pure nightly-nodes check lock bench chaos sim sweep soak mutants fuzz compat proto wheels clean
 
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -41,7 +42,7 @@ test: $(VENV)/.installed-dev
 	$(BIN)/pytest -n 3 --dist loadgroup --no-loadscope-reorder -m "not nightly"
 
 # What `make test` leaves out, to stay quick.
-nightly: nightly-pure mutants nightly-nodes
+nightly: nightly-pure mutants fuzz nightly-nodes
 	AZIMUTH_NATIVE=0 $(MAKE) test
 
 # What comes out the same on any machine. CI runs this, too.
@@ -90,6 +91,11 @@ soak: $(VENV)/.installed
 mutants: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.sim.mutants --jobs 2
 	$(BIN)/python -m tests.mutants
+
+# Coverage-guided fuzzers for the command parsers in Python and in C. Needs clang with libFuzzer.
+fuzz: $(VENV)/.installed-dev
+	$(PIP_INSTALL) --no-build-isolation --editable '.[fuzz]'
+	$(BIN)/python -m tests.fuzz --seconds $(FUZZ_SECONDS)
 
 # Every family of commands through four stock clients, a stock Valkey's replies beside ours, and redis-py's own
 # published tests, against real clusters. About six minutes.
