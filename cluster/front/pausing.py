@@ -1,11 +1,14 @@
-"""The state of CLIENT PAUSE.
+"""During CLIENT PAUSE the engine does not look for expired keys.
 
-The engine's `import-mode` must not be used for it: a write on the primary would skip expired keys, and the
-same write on a replica would not.
+The engine is not paused itself, or one write would hold up all clients on its lane. It still deletes an
+expired key that a command accesses. Its `import-mode` would prevent that too, but must not be used on a
+primary: a write that overlaps with it skips expired keys, and the same write on a replica does not.
 """
 
 from dataclasses import dataclass
+from functools import partial
 
+from azimuth.cluster.front.rewriting import is_busy
 from azimuth.cluster.front.users import EngineUsers
 
 
@@ -18,10 +21,17 @@ class Pause:
 class Standstill:
     def __init__(self, engine: EngineUsers | None) -> None:
         self._engine = engine
-
-    def in_transaction(self) -> bytes:
-        """Return the command that stands in for CLIENT PAUSE in a transaction."""
-        return b"*1\r\n$4\r\nROLE\r\n"
+        self._is_stopped = False  # until the engine confirms that active expiry runs again
+        self._pauses = 0  # tells a late confirmation from that of the newest pause
 
     def tell(self, *, paused: bool) -> None:
-        """Leave the engine as it is: keys expire during a pause."""
+        """Stop or resume active expiry. Call it when a pause begins or ends, and once a second to retry."""
+        if self._engine is not None and paused:
+            self._is_stopped, self._pauses = True, self._pauses + 1
+            self._engine.set_active_expiry(False, lambda reply: None)
+        elif self._engine is not None and self._is_stopped:
+            self._engine.set_active_expiry(True, partial(self._on_resumed, self._pauses))
+
+    def _on_resumed(self, pauses: int, reply: bytes) -> None:
+        if pauses == self._pauses and not is_busy(reply):
+            self._is_stopped = False

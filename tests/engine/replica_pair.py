@@ -91,16 +91,19 @@ def value_of(engine: Connection, key: bytes) -> object:
             times = times if isinstance(times, list) else None  # the engine has no field expiry
             return [(field, engine.call(b"HGET", key, field)) for field in fields], times
         case b"stream":
-            return _stream(engine.call(b"XINFO", b"STREAM", key, b"FULL", b"COUNT", b"0"))
+            reply = engine.call(b"XINFO", b"STREAM", key, b"FULL", b"COUNT", b"0")
+            return _stream(reply, counts_reads=b"redis_version:7.0." not in engine.call(b"INFO", b"server"))
     return None
 
 
-def _stream(reply: list) -> object:
-    """Leave out what docs/limits.md exempts: idle consumers, and delivery counts and times."""
+def _stream(reply: list, *, counts_reads: bool) -> object:
+    """Leave out what docs/determinism.md exempts: idle consumers, deliveries, and lag on Redis 7.0."""
     stream = _fields(reply)
     del stream[b"radix-tree-keys"], stream[b"radix-tree-nodes"]
     groups = [_fields(group) for group in stream.pop(b"groups")]
     for group in groups:
+        if not counts_reads:
+            del group[b"entries-read"], group[b"lag"]
         del group[b"consumers"]
         group[b"pending"] = [entry[:2] for entry in group[b"pending"]]
     return stream, groups

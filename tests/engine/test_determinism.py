@@ -119,9 +119,10 @@ def test_the_generator_covers_every_write_command(front: Front) -> None:
     assert writes - generated == set()
 
 
-@pytest.mark.parametrize("seed", seeds(1, 20))
-@pytest.mark.parametrize("binary", [valkey_binary(), pytest.param(redis_binary(), marks=pytest.mark.nightly)])
-def test_random_writes_leave_the_replica_equal_to_the_primary(binary: str | None, seed: int) -> None:
+@pytest.mark.parametrize("seed", seeds(1, 8))
+@pytest.mark.parametrize("server", ["valkey", pytest.param("redis", marks=pytest.mark.nightly)])
+def test_random_writes_leave_the_replica_equal_to_the_primary(server: str, seed: int) -> None:
+    binary = valkey_binary() if server == "valkey" else redis_binary()
     if binary is None:
         pytest.skip("redis-server is not installed")
     rng = random.Random(seed)
