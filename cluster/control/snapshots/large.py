@@ -19,10 +19,15 @@ from azimuth.cluster.control.snapshots.shard_link import Words
 
 PART_BYTES: Final = 512 << 10  # half of what a cluster allows at least
 PART_ELEMENTS: Final = 2_000  # Lua can unpack some thousand
+_PAST_LAST_ID: Final = b"(%d-%d" % (2**64 - 1, 2**64 - 1)  # an engine refuses a range that begins there
 _PUSH: Final = """if redis.call('LLEN', KEYS[1]) == tonumber(ARGV[1]) then
 return redis.call('RPUSH', KEYS[1], unpack(ARGV, 2)) end"""
 # Past a client's own parser, which makes other things of scores, and of fields that repeat.
 _PLAIN: Final = "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
+# The sign of a zero score depends on the encoding of the set (runtime/negative_zero.py).
+_SCORES: Final = """local flat = redis.call('ZRANGE', KEYS[1], ARGV[1], ARGV[2], 'WITHSCORES')
+for at = 2, #flat, 2 do if flat[at] == '-0' then flat[at] = '0' end end
+return flat"""
 
 
 class Part(NamedTuple):
@@ -68,8 +73,8 @@ def _sorted_set(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
     count = client.zcard(key)
     step = _step(client, key, count)
     for begin in range(0, count, step):
-        read: Words = ("EVAL", _PLAIN, 1, key, "ZRANGE", begin, begin + step - 1, "WITHSCORES")
-        flat = client.execute_command(*read)
+        read: Words = ("EVAL", _SCORES, 1, key, begin, begin + step - 1)
+        flat = client.eval(_PLAIN, 1, key, "ZRANGE", begin, begin + step - 1, "WITHSCORES")
         scores = dict(zip(flat[::2], flat[1::2], strict=True))
         writes: list[Words] = [
             ("ZADD", name, *(word for member in some for word in (scores[member], member)))
@@ -106,7 +111,9 @@ def _expiries(client: Any, key: bytes, fields: Sequence[bytes]) -> dict[bytes, i
 def _stream(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
     writes: list[Words]
     step, after = _step(client, key, client.xlen(key)), b"-"
-    while entries := client.eval(_PLAIN, 1, key, "XRANGE", after, "+", "COUNT", step):
+    while after != _PAST_LAST_ID and (
+        entries := client.eval(_PLAIN, 1, key, "XRANGE", after, "+", "COUNT", step)
+    ):
         writes = [("XADD", name, number, *fields) for number, fields in entries]
         yield Part(writes, [("EVAL", _PLAIN, 1, key, "XRANGE", entries[0][0], entries[-1][0])])
         after = b"(" + entries[-1][0]
@@ -128,13 +135,15 @@ def _groups(client: Any, key: bytes, name: bytes) -> Iterator[Words]:
     yield ("XSETID", name, about["last-generated-id"], "ENTRIESADDED", about["entries-added"],
            "MAXDELETEDID", about["max-deleted-entry-id"])  # fmt: skip
     for group in groups:
-        after = "-"
-        while pending := client.xpending_range(key, group["name"], after, "+", PART_ELEMENTS):
+        after = b"-"
+        while after != _PAST_LAST_ID and (
+            pending := client.xpending_range(key, group["name"], after, "+", PART_ELEMENTS)
+        ):
             for each in pending:
                 yield ("XCLAIM", name, group["name"], each["consumer"], 0, each["message_id"],
                        "IDLE", each["time_since_delivered"], "RETRYCOUNT", each["times_delivered"],
                        "FORCE")  # fmt: skip
-            after = "(" + pending[-1]["message_id"].decode()
+            after = b"(" + pending[-1]["message_id"]
 
 
 def _step(client: Any, key: bytes, count: int) -> int:

@@ -27,6 +27,7 @@ from azimuth.cluster.control.snapshots.shard_link import Words, ask_raw, for_eac
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.front.lua import as_written
+from azimuth.cluster.runtime.negative_zero import normalize_database
 from azimuth.cluster.runtime.valkey_binary import GUARD, SOCKET_PATH_BYTES_MAX, guarded, last_words
 
 POLL_S = 0.01
@@ -165,11 +166,12 @@ class Scratch:
         return found
 
     def meanings(self, payloads: Sequence[bytes]) -> list[bytes]:
-        """A digest of the value in each payload of DUMP, where sets and hashes come in any order. For any
-        thread."""
+        """A digest of the value in each payload of DUMP, where sets and hashes come in any order and a
+        score of -0 equals 0. For any thread."""
         names = [b"%d" % number for number in range(len(payloads))]
         commands: list[Words] = [("MULTI",)]
         commands += [("RESTORE", name, 0, payload) for name, payload in zip(names, payloads, strict=True)]
+        commands += [normalize_database(FREE_DATABASE)]
         commands += [("DEBUG", "DIGEST-VALUE", *names), ("DEL", *names), ("EXEC",)]
         with _make_client(
             unix_socket_path=self._door, db=FREE_DATABASE, single_connection_client=True
