@@ -1,6 +1,7 @@
 """Snapshots made of real RDB files, without a cluster."""
 
 import hashlib
+import itertools
 import os
 import shutil
 import subprocess
@@ -16,6 +17,7 @@ import pytest
 import redis
 
 from azimuth.cluster.az.topology import plan_topology
+from azimuth.cluster.control.snapshots import shard_link
 from azimuth.cluster.control.snapshots.places import open_repository
 from azimuth.cluster.control.snapshots.repository import DirectoryRepository, SnapshotRepository
 from azimuth.cluster.control.snapshots.sets import (
@@ -105,6 +107,30 @@ def valkey(tmp_path: Path) -> Iterator[Callable[..., Valkey]]:
     yield make
     for server in made:
         server.close()
+
+
+def use_as_cluster(server: Valkey, monkeypatch: pytest.MonkeyPatch, *, loses_replies: bool = False) -> None:
+    """Make restores connect to a stock server. With `loses_replies`, every third pipeline is executed and
+    then fails like a broken connection."""
+    calls = itertools.count(1)
+
+    def lossy(ask: Any) -> Any:
+        def ask_and_lose(client: Any, commands: Any) -> Any:
+            replies = ask(client, commands)
+            if next(calls) % 3 == 0:
+                raise redis.exceptions.ConnectionError("lost")
+            return replies
+
+        return ask_and_lose
+
+    def connect_to_server(address: Any, login: Any, authority: Any, database: int) -> Any:
+        return connect(unix_socket_path=str(server.door), db=database, single_connection_client=True)
+
+    monkeypatch.setattr(shard_link, "_connect", connect_to_server)
+    monkeypatch.setattr(shard_link, "PAUSE_S", 0)
+    if loses_replies:
+        for name in ("ask_raw", "_ask"):
+            monkeypatch.setattr(shard_link, name, lossy(getattr(shard_link, name)))
 
 
 def fill_with_everything(client: Any) -> None:

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,21 +13,12 @@ from azimuth.cluster.control.snapshots.scratch import loaded
 from azimuth.cluster.control.snapshots.sets import no_report
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.valkey_binary import find_engine
-from tests.snapshots.conftest import Valkey, connect, fake_launcher, fill_with_everything
-from tests.snapshots.test_large import COMMAND_BYTES_MAX, Link
+from tests.snapshots.conftest import Valkey, connect, fake_launcher, fill_with_everything, use_as_cluster
+from tests.snapshots.test_large import COMMAND_BYTES_MAX
 
 
 def client_of(server: Valkey, database: int) -> Any:
     return connect(unix_socket_path=str(server.door), db=database)
-
-
-class SelectingLink(Link):
-    def __init__(self, server: Valkey) -> None:
-        super().__init__(server.client)
-        self._server = server
-
-    def select(self, database: int) -> None:
-        self._client = client_of(self._server, database)
 
 
 @pytest.fixture
@@ -43,9 +35,7 @@ def source(valkey: Callable[..., Valkey]) -> Valkey:
 
 
 def fill(target: Valkey, source: Valkey, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "azimuth.cluster.control.snapshots.target.ShardLink", lambda *_, **__: SelectingLink(target)
-    )
+    use_as_cluster(target, monkeypatch)
     launcher = fake_launcher(tmp_path, tmp_path / "elsewhere", COMMAND_BYTES_MAX, plain=True)
     with restore.Target(launcher) as place:
         done = restore.Restored()
@@ -69,12 +59,10 @@ def test_after_an_error_it_is_removed_from_all_of_them(
     source: Valkey, valkey: Callable[..., Valkey], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target = valkey("target")
-    fifteen = client_of(target, 15)
-    monkeypatch.setattr(restore.Target, "check_empty", lambda self: fifteen.set("k", "acked"))
-    with pytest.raises(restore.RestoreFailed, match="key 'k' is there already"):
+    monkeypatch.setattr(restore, "_finish", Mock(side_effect=restore.RestoreFailed("at the end")))
+    with pytest.raises(restore.RestoreFailed, match="at the end"):
         fill(target, source, tmp_path, monkeypatch)
-    assert target.client.info("keyspace").keys() == {"db15"}
-    assert fifteen.keys("*") == [b"k"] and fifteen.get("k") == b"acked"
+    assert target.client.info("keyspace") == {}
 
 
 def test_a_cluster_that_has_one_database_takes_no_others(source: Valkey) -> None:

@@ -13,8 +13,7 @@ from azimuth.cluster.control.snapshots.repository import DirectoryRepository
 from azimuth.cluster.control.snapshots.seeding import Source
 from azimuth.cluster.control.snapshots.sets import fetched, no_report
 from azimuth.cluster.errors import SnapshotInvalid
-from tests.snapshots.conftest import Valkey, fake_launcher, fill_with_everything, make_set
-from tests.snapshots.test_large import Link
+from tests.snapshots.conftest import Valkey, fake_launcher, fill_with_everything, make_set, use_as_cluster
 
 AT_MS = 1 << 45
 PASSING = ("soon", "set", "hash", "small")  # each engine dumps a large set or hash in another order
@@ -28,7 +27,8 @@ def test_all_of_it_arrives_or_nothing(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    cluster, digests = valkey("target").client, []
+    server, digests = valkey("target"), []
+    cluster = server.client
 
     def make_data(client: Any) -> None:
         fill_with_everything(client)
@@ -45,7 +45,7 @@ def test_all_of_it_arrives_or_nothing(
     sources = [
         Source("it", it.snapshot.size, partial(fetched, store, "it", it), it.snapshot) for it in pieces
     ]
-    monkeypatch.setattr("azimuth.cluster.control.snapshots.target.ShardLink", lambda *_, **__: Link(cluster))
+    use_as_cluster(server, monkeypatch)
     monkeypatch.setattr(restore, "memory_bytes", lambda: free_bytes)
     assert len(list(restore.side_by_side(sources, free_bytes))) == (1 if free_bytes else 3)
 
@@ -53,6 +53,7 @@ def test_all_of_it_arrives_or_nothing(
         fill(*sources[:2], sources[2]._replace(manifest=replace(pieces[2].snapshot, digest="1" * 40)))
     assert cluster.dbsize() == 0
 
+    use_as_cluster(server, monkeypatch, loses_replies=True)
     fill(*sources)
     assert [cluster.execute_command("DEBUG", "DIGEST")] == digests
     assert {cluster.pexpiretime(key) for key in PASSING} == {AT_MS}

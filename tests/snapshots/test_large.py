@@ -1,7 +1,7 @@
 """Values that no single command can carry are restored in parts. The cluster is a stock server."""
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -9,37 +9,9 @@ import pytest
 
 from azimuth.cluster.control.snapshots import large, restore
 from azimuth.cluster.control.snapshots.sets import no_report
-from azimuth.cluster.control.snapshots.shard_link import ask_raw
-from tests.snapshots.conftest import Valkey, fake_launcher, fill_with_everything
+from tests.snapshots.conftest import Valkey, fake_launcher, fill_with_everything, use_as_cluster
 
 COMMAND_BYTES_MAX = 2000  # every type has a key that is larger
-
-
-class Link:
-    """To the server. Every other time all commands are sent again, as after a lost answer."""
-
-    def __init__(self, client: Any) -> None:
-        self._client, self._times = client, 2
-
-    def close(self) -> None: ...
-
-    def run(
-        self, commands: Sequence[Any], doubtful: set[int] | None = None, *, raw: bool = False
-    ) -> list[Any]:
-        replies: list[Any] = []
-        self._times = 3 - self._times
-        for _ in range(self._times):
-            if raw:
-                with self._client.client() as single:
-                    replies = ask_raw(single, commands)
-                continue
-            pipeline = self._client.pipeline(transaction=False)
-            for words in commands:
-                pipeline.execute_command(*words)
-            replies = pipeline.execute(raise_on_error=False)
-        if doubtful is not None and self._times > 1:
-            doubtful.update(range(len(commands)))
-        return replies
 
 
 @pytest.fixture
@@ -62,15 +34,16 @@ def source(valkey: Callable[..., Valkey]) -> Valkey:
 
 def fill(server: Valkey, source: Valkey, tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setattr(large, "PART_BYTES", COMMAND_BYTES_MAX // 2)
-    monkeypatch.setattr(
-        "azimuth.cluster.control.snapshots.target.ShardLink", lambda *_, **__: Link(server.client)
-    )
+    use_as_cluster(server, monkeypatch, loses_replies=True)
     launcher = fake_launcher(tmp_path, tmp_path / "elsewhere", COMMAND_BYTES_MAX)
     rdb = source.directory / "dump.rdb"
+    in_parts, write_large = set(), restore.Target.write_large
+    monkeypatch.setattr(
+        restore.Target, "write_large", lambda *words: in_parts.add(words[2]) or write_large(*words)
+    )
     with restore.Target(launcher) as target:
         restore.fill(target, [restore.file_source(rdb)], restore.Restored(), no_report)
-        in_parts = {key for built in target.given.built.values() for key in built.values()}
-        assert {b"bytes", b"list", b"set", b"hash", b"ranks", b"stream", b"passing"} <= in_parts
+    assert {b"bytes", b"list", b"set", b"hash", b"ranks", b"stream", b"passing"} <= in_parts
 
 
 def test_what_is_too_large_for_one_command_is_restored_in_parts(
@@ -93,11 +66,12 @@ def test_what_is_too_large_for_one_command_is_restored_in_parts(
     assert ours.xinfo_stream("stream")["max-deleted-entry-id"] == b"299-1"
 
 
-def test_a_large_key_of_another_client_stays_and_nothing_else(
+def test_a_large_key_of_another_client_stays_and_the_temporary_key_is_removed(
     source: Valkey, valkey: Callable[..., Valkey], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = valkey("target")
     monkeypatch.setattr(restore.Target, "check_empty", lambda self: server.client.set("ranks", "acked"))
     with pytest.raises(restore.RestoreFailed, match="key 'ranks' is there already"):
         fill(server, source, tmp_path, monkeypatch)
-    assert server.client.keys("*") == [b"ranks"]
+    assert server.client.get("ranks") == b"acked"
+    assert server.client.keys("azimuth-restore-*") == []

@@ -7,14 +7,14 @@ That is faster than writes, but its nodes begin anew, and its clients wait meanw
 3. Whatever was answered, a shard has its file if that is a member's snapshot by the time a primary serves.
 4. A shard that has not, because it failed over or was written to, gets the keys of its file as writes.
 5. A shard that has its file is restored. What clients do there next is theirs: its keys are not counted,
-   and an undo leaves those that have another value.
+   and an undo leaves the shard alone once a client has written to it (undo.py).
 """
 
 import os
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import zip_longest
 from pathlib import Path
@@ -27,7 +27,6 @@ from azimuth.cluster.control.slot_change import known_owners
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.room import Room, memory_bytes
-from azimuth.cluster.control.snapshots.scratch import Scratch, loaded
 from azimuth.cluster.control.snapshots.seeding import (
     Inspect,
     Seeding,
@@ -85,7 +84,7 @@ class Loading:
     def __init__(
         self, launcher: Launcher, target: Target, primaries: dict[ShardId, StatusReply], directory: Path
     ) -> None:
-        """`directory`: for the files, as long as anything may have to be taken back."""
+        """`directory`: for the files, until those in `left` are written."""
         self.taken: dict[ShardId, ShardFile] = {}
         self.left: list[Source] = []
         self._launcher = launcher
@@ -104,7 +103,8 @@ class Loading:
         seeding = Seeding(self._launcher, known_owners(self._launcher), places, inspect)
         self._files = seeding.run(sources, report)
         functions |= seeding.functions
-        self._target.loaded_files = self._files_taken
+        self._target.check_libraries(functions)
+        self._target.await_loads = self._await_quietly
         fits = all(self._target.has_memory(shard, made.memory) for shard, made in self._files.items())
         with self._launcher.admin() as admin:
             if fits and self._upload(admin, report) and self._nodes_have_room(admin):
@@ -156,7 +156,10 @@ class Loading:
             for shard in list(self._awaited):
                 members = [one for one in answers if one.shard == shard]
                 is_done = shard not in self.taken or is_late or all(map(self._is_ready, members))
-                if is_done and any(one.confirmed and not one.counters["handing_over"] for one in members):
+                primaries = [one for one in members if one.confirmed and not one.counters["handing_over"]]
+                if is_done and primaries:
+                    if shard in self.taken:
+                        self._note_loaded(shard, primaries)
                     self._awaited.remove(shard)
             if is_late and self._awaited:
                 silent, self._awaited = self._awaited[0], []
@@ -180,13 +183,14 @@ class Loading:
         serves = status.serving in ("primary", "replica", "journal")
         return serves and status.commit_offset >= self._end_of(ShardId(status.shard))
 
-    def _files_taken(self) -> Iterator[Scratch]:
+    def _note_loaded(self, shard: ShardId, primaries: Sequence[StatusReply]) -> None:
+        self._target.note_loaded(shard, counts_from_file=self._shown(shard, primaries))
+        for database, (keys, expiring) in self._files[shard].counts.items():
+            self._target.expect(database, shard, keys, expiring)
+
+    def _await_quietly(self) -> None:
         with self._launcher.admin() as admin:
             self._await(admin, no_report)
-        binary = find_engine(self._launcher.config.engine_path)
-        for made in self.taken.values():
-            with loaded(binary, made.file, made.label) as scratch:
-                yield scratch
 
 
 def _source(made: ShardFile) -> Source:

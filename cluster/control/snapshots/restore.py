@@ -12,7 +12,8 @@ functions go to every shard.
    the manifest's, and the cluster is empty.
 2. Every key is read back when it is committed, and compared; at the end the number of keys in every shard.
 3. Keys that expire meanwhile may be missing. Nothing else may.
-4. A cluster that was made for this and did not get everything is ended and deleted.
+4. A cluster that was made for this and did not get everything is ended and deleted. From any other the keys
+   are removed again. Neither happens where a client has written (undo.py).
 """
 
 import time
@@ -30,6 +31,7 @@ import redis
 from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.cluster_directory import RESTORING_NAME
 from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.new_cluster import freeze_and_find_writes, removed_on_error
 from azimuth.cluster.control.processes import uninterrupted
 from azimuth.cluster.control.snapshots.batches import Reading, in_turn
 from azimuth.cluster.control.snapshots.data_files import DataFile, open_key
@@ -53,7 +55,7 @@ from azimuth.cluster.control.snapshots.target import (
     Target,
     printable,
 )
-from azimuth.cluster.control.up import Seed, UpOptions, removed_on_error, up
+from azimuth.cluster.control.up import UpOptions, up
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.valkey_binary import find_engine
@@ -102,15 +104,15 @@ def copy_files(
                 check_digest(source.label, source.manifest, digests[scratch].result())
             _inspect(scratch, source.label, functions, plain=target.config.plain)
             readings.append(read(scratch))
+        target.check_libraries(functions)
         target.scratch = scratches[0]
-        with _undone_on_error(target, functions, report):  # while an engine can still tell what is ours
-            target.select(0)
-            copy_data(readings, target, label, done, report)
-            for scratch in scratches:
-                for database in scratch.other_databases():
-                    target.select(database)
-                    scratch.select(database)
-                    copy_data([read(scratch)], target, f"{label}, database {database}", done, report)
+        target.select(0)
+        copy_data(readings, target, label, done, report)
+        for scratch in scratches:
+            for database in scratch.other_databases():
+                target.select(database)
+                scratch.select(database)
+                copy_data([read(scratch)], target, f"{label}, database {database}", done, report)
         target.scratch = None
 
 
@@ -142,9 +144,7 @@ def copy_data(
     for reading in readings:
         done.expired += reading.expired
         for key, expire_ms in sorted(reading.large.items()):
-            done.bytes += target.write_large(reading.scratch.client, key)
-            if expire_ms:
-                target.expire(key, expire_ms)
+            done.bytes += target.write_large(reading.scratch.client, key, expire_ms)
             (target.given.passing if expire_ms else target.given.permanent)[target.owner(key)] += 1
             done.keys += 1
             report(f"writing {label}", done.keys - before, total)
@@ -194,20 +194,6 @@ def check_up(launcher: Launcher) -> None:
             raise Unreachable(f"no node of shard {shard.id} answers: run `azimuth up` first")
 
 
-@contextmanager
-def new_cluster(
-    launcher: Launcher, options: UpOptions, report: Report, begin: Seed = lambda: None
-) -> Iterator[None]:
-    """A cluster of its own, which disappears again unless the block ends well. Until then it is marked as one
-    that lacks data, in case that we are killed."""
-    check_vacant(launcher)
-    made_directory = not launcher.directory.exists()
-    up(launcher, options, lambda text: report(f"starting: {text}", 0, 0), seed=begin)
-    with removed_on_error(launcher, made_directory=made_directory):
-        yield
-        (launcher.directory / RESTORING_NAME).unlink()
-
-
 def restore_set(
     store: SnapshotRepository,
     name: str,
@@ -220,7 +206,7 @@ def restore_set(
 ) -> Restored:
     """What the snapshot holds, in a new cluster, or without `options` in the empty one of `launcher`.
     `may_pause`: its clients. Raises AzimuthError; then there is no new cluster, and the old one is empty
-    again."""
+    again, unless a client has written to it."""
     begin = time.monotonic()
     if options is None:
         check_up(launcher)
@@ -294,14 +280,37 @@ def _restore_anew(
         if can_seed(launcher):
             files, functions = _seed(sources, launcher, done, report)
 
-    with new_cluster(launcher, options, report, begin), Target(launcher, undoes=False) as target:
-        if not files:
-            fill(target, sources, done, report)
-            return
-        for shard, file in files.items():
-            for database, (keys, expiring) in file.counts.items():
-                target.expect(database, shard, keys, expiring)
-        _finish(target, functions, done)
+    check_vacant(launcher)
+    made_directory = not launcher.directory.exists()
+    # Until the end the cluster is marked as one that lacks data, in case that we are killed.
+    up(launcher, options, lambda text: report(f"starting: {text}", 0, 0), seed=begin)
+    with Target(launcher, undoes=False) as target:
+        has_writes = partial(freeze_and_find_writes, launcher) if files else target.may_have_client_writes
+        with removed_on_error(launcher, made_directory=made_directory, has_writes=has_writes):
+            if files:
+                _check_seeded(target, files, functions, done)
+            else:
+                fill(target, sources, done, report)
+            (launcher.directory / RESTORING_NAME).unlink()
+
+
+def _check_seeded(
+    target: Target, files: dict[ShardId, ShardFile], functions: dict[str, bytes], done: Restored
+) -> None:
+    """Compare the shards of a new cluster with their files, except where clients have changed them."""
+    begin = time.monotonic()
+    for shard, file in files.items():
+        target.note_loaded(shard, counts_from_file=True)
+        for database, (keys, expiring) in file.counts.items():
+            target.expect(database, shard, keys, expiring)
+    for shard in files:
+        try:
+            target.check_counts(but=files.keys() - {shard})
+        except RestoreFailed:
+            if not target.has_client_writes(shard):
+                raise
+    done.verify_s += time.monotonic() - begin
+    _finish(target, functions, done, files)
 
 
 def _seed(
@@ -329,10 +338,10 @@ def fill(
 ) -> None:
     """An empty cluster that runs: with writes, but for what `loading` takes."""
     begin = time.monotonic()
-    target.room.check(sum(source.size for source in sources))
     target.check_empty()
+    target.room.check(sum(source.size for source in sources))
     functions: dict[str, bytes] = {}
-    with _undone_on_error(target, functions, report):
+    with _undone_on_error(target, report):
         if loading is not None:
             loading.run(sources, partial(_inspect, plain=target.config.plain), functions, report)
             _count(loading.taken, done, begin)
@@ -347,11 +356,14 @@ def _finish(
 ) -> None:
     """`serving`: shards that have had all their data for a while. Clients may have changed them."""
     begin = time.monotonic()
-    if wanted := target.lacking_functions(functions) if functions and serving else functions:
-        target.load_functions(wanted)
-        target.check_functions(wanted)
-    done.functions = len(functions)
     target.check_counts(but=serving)
+    # Libraries come last, because an undo cannot remove them. The first shard keeps them for all shards.
+    if functions and target.config.topology.shards[0].id in serving:
+        target.await_equal_functions()
+    elif functions:
+        target.load_functions(functions)
+        target.check_functions(functions)
+    done.functions = len(functions)
     done.verify_s += time.monotonic() - begin
 
 
@@ -380,8 +392,8 @@ def import_file(
     may_pause: bool = True,
 ) -> Restored:
     """The data of any RDB file that the engine loads, into the empty cluster of `launcher`; with `options`
-    into a new one. Raises AzimuthError; then nothing was written, or the new cluster is gone. What happens to
-    an existing cluster when a shard is silent for good in the middle stands in the error.
+    into a new one. Raises AzimuthError; then the keys are removed again, or the new cluster is gone. If
+    not, the error says what is left.
     """
     begin = time.monotonic()
     check_file(rdb)
@@ -397,8 +409,8 @@ def file_source(rdb: Path) -> Source:
 
 
 @contextmanager
-def _undone_on_error(target: Target, functions: dict[str, bytes], report: Report) -> Iterator[None]:
-    """RestoreFailed if that does not succeed either."""
+def _undone_on_error(target: Target, report: Report) -> Iterator[None]:
+    """Remove the restored keys if the block fails or is interrupted, and add to the error what is left."""
 
     def report_if_possible(what: str, done: int, total: int) -> None:
         with suppress(BaseException):  # it may be what has failed: a terminal is gone, a task is cancelled
@@ -408,10 +420,14 @@ def _undone_on_error(target: Target, functions: dict[str, bytes], report: Report
         yield
     except BaseException as why:
         try:
-            if target.undoes:
-                with uninterrupted():
-                    target.take_back(report_if_possible)
-                    target.drop_functions(functions)
+            with uninterrupted():
+                kept = target.take_back(report_if_possible) if target.undoes else []
         except (AzimuthError, redis.exceptions.RedisError) as error:
             raise RestoreFailed(f"{why}; and what was written could not be removed again: {error}") from None
+        if kept:
+            why.add_note(
+                f"The restored keys stay in shard {', '.join(kept)} and may be incomplete, because a client "
+                "may have written there. To start over, run FLUSHALL on each primary; that also deletes the "
+                "clients' keys."
+            )
         raise

@@ -1,8 +1,7 @@
 """A connection to one shard's primary that follows it: for a restore, which must outlive a failover.
 
-Every command that goes this way may be sent again: reads and FUNCTION LOAD REPLACE do the same twice, and
-a RESTORE that was executed says BUSYKEY the second time, an MSETNX 0, a SET NX nil. So an answer that is in
-doubt is simply asked for again.
+A command that was refused during a failover is sent again. So is one whose outcome is in doubt, unless the
+caller asks to decide that: a client may have deleted the key that the first attempt wrote.
 """
 
 import re
@@ -28,6 +27,9 @@ _pack: Any = hiredis.pack_command  # its stub knows one-tuples only
 
 Words = tuple[bytes | str | int, ...]
 Command = Words | bytes  # or packed already, which only `raw` takes
+
+
+IN_DOUBT: Final = object()  # in place of the reply to a command that may or may not have been executed
 
 
 class Login(NamedTuple):
@@ -70,18 +72,26 @@ class ShardLink:
         self.close()
 
     def run(
-        self, commands: Sequence[Command], doubtful: set[int] | None = None, *, raw: bool = False
+        self,
+        commands: Sequence[Command],
+        doubtful: set[int] | None = None,
+        *,
+        raw: bool = False,
+        resend: bool = True,
     ) -> list[Any]:
         """The replies, errors among them as redis's ResponseError. `doubtful` is given the places of commands
         that may have been executed before they were sent again. `raw`: as they come, which is faster by far.
+        Without `resend` such commands are not sent again, and their reply is IN_DOUBT.
         Raises ShardSilent; ConfigError if we are not let in.
         """
-        replies: list[Any] = [None] * len(commands)
+        replies: list[Any] = [IN_DOUBT] * len(commands)
         left = list(range(len(commands)))
         doubtful = set() if doubtful is None else doubtful
         deadline = time.monotonic() + self._retry_s
         while True:
             trouble, still = self._attempt(commands, left, replies, doubtful, raw=raw)
+            if not resend:
+                still = [index for index in still if index not in doubtful]
             if not still:
                 return replies
             if len(still) < len(left):
@@ -101,10 +111,12 @@ class ShardLink:
         raw: bool,
     ) -> tuple[str, list[int]]:
         """What went wrong, and which commands have to be sent again."""
+        sent = False
         try:
             if self._client is None:
                 self._client = _connect(self._address, self._login, self._authority, self._database)
             wanted = commands if len(left) == len(commands) else [commands[index] for index in left]
+            sent = True
             answers = ask_raw(self._client, wanted) if raw else _ask(self._client, wanted)
         except redis.exceptions.AuthenticationError as error:
             if self._login is None:
@@ -114,7 +126,7 @@ class ShardLink:
             if isinstance(error, redis.exceptions.ResponseError):
                 raise
             self._turn()
-            doubtful.update(left)
+            doubtful.update(left if sent else ())
             return str(error), list(left)
         if len(left) == len(commands) and not has_errors(answers):
             replies[:] = answers

@@ -1,10 +1,14 @@
-"""The cluster that data files are written to, key by key."""
+"""The cluster that data files are written to, key by key.
+
+Clients may use the cluster meanwhile. No command here replaces a key or a library, or changes a key after it
+has appeared. undo.py has the rule for removing keys after a failure.
+"""
 
 import itertools
 import secrets
 import threading
 import time
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import TracebackType
@@ -14,12 +18,21 @@ import redis
 
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.slot_change import known_owners
-from azimuth.cluster.control.snapshots.batches import Batch, Reading
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.snapshots import undo
+from azimuth.cluster.control.snapshots.batches import Batch
 from azimuth.cluster.control.snapshots.large import parts
 from azimuth.cluster.control.snapshots.room import Room
 from azimuth.cluster.control.snapshots.scratch import BATCH_KEYS, Scratch
 from azimuth.cluster.control.snapshots.sets import Report
-from azimuth.cluster.control.snapshots.shard_link import Login, ShardLink, ShardSilent, Words
+from azimuth.cluster.control.snapshots.shard_link import (
+    IN_DOUBT,
+    PAUSE_S,
+    Login,
+    ShardLink,
+    ShardSilent,
+    Words,
+)
 from azimuth.cluster.control.up import counted
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.shard.shard_map import ShardMap
@@ -30,6 +43,15 @@ STATUS_TIMEOUT_S: Final = 3.0
 IN_FLIGHT: Final = 4  # batches a shard
 UNDOING: Final = "removing the restored keys"
 TAKEN: Final = frozenset({b"OK", 1})  # replies to a write
+ATTEMPTS_MAX: Final = 10  # of a batch whose replies are lost
+LIBRARIES_SPREAD_S: Final = 15.0  # for the first shard to send its libraries to the others
+# Returns the number of write commands that it executed, and whether the key existed already. The deadline is
+# set in the same step, or it could hit a value that a client has written in between.
+_PUBLISH: Final = """if redis.call('EXISTS', KEYS[1]) == 0 then return {0, 0} end
+if redis.call('RENAMENX', KEYS[1], KEYS[2]) == 0 then return {1, 1} end
+if ARGV[1] == '0' then return {1, 0} end
+redis.call('PEXPIREAT', KEYS[2], ARGV[1])
+return {2, 0}"""
 
 
 class RestoreFailed(AzimuthError):
@@ -54,10 +76,6 @@ class Given:
     def __init__(self) -> None:
         self.permanent: Counter[ShardId] = Counter()  # keys without a time to live
         self.passing: Counter[ShardId] = Counter()  # the others
-        self.written: defaultdict[ShardId, list[bytes]] = defaultdict(list)  # keys: by us alone
-        self.unsettled: defaultdict[ShardId, list[Batch]] = defaultdict(list)  # perhaps by us
-        # Large ones by the name under which each was built. Once it is gone, the key is by us.
-        self.built: defaultdict[ShardId, dict[bytes, bytes]] = defaultdict(dict)
 
 
 class Target:
@@ -82,8 +100,12 @@ class Target:
         self.database = 0  # that is written to
         self._given = {self.database: Given()}
         self.scratch: Scratch | None = None  # compares payloads
-        # An engine with each file that a shard has taken whole. Asked for only to take them back.
-        self.loaded_files: Callable[[], Iterable[Scratch]] = list
+        self._counts: dict[ShardId, undo.WriteCount] = {}  # changed in the shard's thread
+        self._changed: set[ShardId] = set()  # shards that were sent keys or a file
+        self._unfinished: dict[ShardId, bytes] = {}  # the temporary name of a large value
+        self._libraries_before: dict[str, bytes] = {}
+        # Waits until it is known which shards have loaded a file. Called before an undo.
+        self.await_loads: Callable[[], None] = lambda: None
 
     def __enter__(self) -> "Target":
         return self
@@ -114,18 +136,35 @@ class Target:
         self.shard_of = shards_of_slots(known_owners(launcher))
 
     def check_empty(self) -> None:
-        """ConfigError if there is a key or a library of functions."""
+        """Start counting write commands, and raise ConfigError if there is a key."""
         for shard in self._links:
-            keys, functions = self._ask(shard, [("DBSIZE",), ("FUNCTION", "LIST")])
-            if self.config.plain:
-                (databases,) = self._ask(shard, [("INFO", "keyspace")])
-                keys = sum(said["keys"] for said in databases.values())
-            if keys or functions:
+            count = self._read_count(shard)  # first, so that it cannot include a write that made a key
+            keys, functions = self._key_count(shard), self._functions(shard)
+            if keys:
                 raise ConfigError(
                     f"the cluster is not empty: shard {shard} holds {counted(keys, 'key')} and "
                     f"{len(functions)} function librar{'y' if len(functions) == 1 else 'ies'}; "
                     "only an empty one is filled"
                 )
+            if count is not None:
+                self._counts[shard] = count
+            self._libraries_before |= functions
+
+    def check_libraries(self, functions: dict[str, bytes]) -> None:
+        """Raise ConfigError if the cluster had a library that is not among `functions`. Equal libraries are
+        accepted, because an earlier attempt may have left them."""
+        if others := sorted(self._libraries_before.items() - functions.items()):
+            raise ConfigError(
+                f"the cluster is not empty: it holds the function library {others[0][0]!r}; "
+                "only an empty one is filled"
+            )
+
+    def _key_count(self, shard: ShardId) -> int:
+        """Return the number of keys in all databases."""
+        if not self.config.plain:
+            return int(self._ask(shard, [("DBSIZE",)])[0])
+        (databases,) = self._ask(shard, [("INFO", "keyspace")])
+        return sum(said["keys"] for said in databases.values())
 
     def has_memory(self, shard: ShardId, size: int) -> bool:
         """Would `maxmemory` let it take so many bytes?"""
@@ -133,24 +172,22 @@ class Target:
         return not said.get("maxmemory") or size <= int(said["maxmemory"])
 
     def load_functions(self, functions: dict[str, bytes]) -> None:
-        """To every shard."""
-        commands: list[Words] = [
-            ("FUNCTION", "LOAD", "REPLACE", functions[name]) for name in sorted(functions)
-        ]
-        for shard in self._links:
-            self._ask(shard, commands)
+        """Load libraries on every shard. Raises RestoreFailed if a client has taken the name of one."""
+        for shard, link in self._links.items():
+            for name, code in sorted(functions.items()):
+                (reply,) = self._threads[shard].submit(link.run, [("FUNCTION", "LOAD", code)]).result()
+                if isinstance(reply, Exception) and self._functions(shard).get(name) != code:
+                    raise RestoreFailed(f"shard {shard} refused the function library {name!r}: {reply}")
 
-    def drop_functions(self, functions: dict[str, bytes]) -> None:
-        """Those that no client has replaced."""
-        for shard in self._links:
-            ours = sorted(self._functions(shard).items() & functions.items())
-            commands = [("FUNCTION", "DELETE", library) for library, _ in ours]
-            self._threads[shard].submit(self._links[shard].run, commands).result()
-
-    def lacking_functions(self, functions: dict[str, bytes]) -> dict[str, bytes]:
-        """Those of which some shard has no version."""
-        everywhere = set(functions).intersection(*map(self._functions, self._links))
-        return {library: code for library, code in functions.items() if library not in everywhere}
+    def await_equal_functions(self) -> None:
+        """Wait until every shard has the libraries of the first. Raises RestoreFailed after a timeout."""
+        first, *others = self._links
+        deadline = time.monotonic() + LIBRARIES_SPREAD_S * slowness()
+        for shard in others:
+            while self._functions(shard) != self._functions(first):
+                if time.monotonic() > deadline:
+                    raise RestoreFailed(f"shard {shard} has not received the function libraries")
+                time.sleep(PAUSE_S)
 
     def check_functions(self, functions: dict[str, bytes]) -> None:
         for shard in self._links:
@@ -170,50 +207,55 @@ class Target:
         if self.undoes:
             self.room.note_written(batch.keys)
         (self.given.passing if batch.expiries else self.given.permanent)[batch.shard] += len(batch.keys)
+        self._changed.add(batch.shard)
         pending = self._pending[batch.shard]
         while pending and (len(pending) >= IN_FLIGHT or pending[0].done()):
             pending.popleft().result()
         pending.append(self._threads[batch.shard].submit(self._write, batch))
 
     def _write(self, batch: Batch) -> None:
-        writes, doubtful = batch.writes(), set[int]()
-        try:
-            replies = self._links[batch.shard].run([*writes, *batch.reads()], doubtful, raw=True)
-        except ShardSilent:
-            self.given.unsettled[batch.shard].append(batch)
-            raise
-        if TAKEN.issuperset(replies[: len(writes)]):
-            self.given.written[batch.shard] += batch.keys
-        else:
-            self._check_taken(batch, replies[: len(writes)], doubtful)
+        writes = batch.writes()
+        replies = self._links[batch.shard].run([*writes, *batch.reads()], raw=True, resend=False)
+        outcomes, values = replies[: len(writes)], replies[len(writes) :]
+        self._count(batch.shard, sum(outcome in TAKEN for outcome in outcomes))
+        if not TAKEN.issuperset(outcomes):
+            self._resolve(batch, outcomes)
         # A read may have come too early, when its write had to be sent again.
-        suspect = batch.only(self._differing(batch, replies[len(writes) :]))
+        suspect = batch if IN_DOUBT in values else batch.only(self._differing(batch, values))
         if wrong := self._lacking(suspect):
             raise RestoreFailed(
                 f"key {printable(wrong[0])} was written, and is not there or has another value"
             )
 
-    def _check_taken(self, batch: Batch, replies: Sequence[Any], doubtful: set[int]) -> None:
-        """Some keys were refused, or were there: by our own first try, or by another client."""
-        taken, there, perhaps, trouble = list[int](), list[int](), list[int](), ""
-        for write, reply in enumerate(replies):
-            places = batch.places_of(write)
-            (taken if reply in TAKEN else there).extend(places)
-            if reply not in TAKEN and write in doubtful:
-                perhaps += places
-            if isinstance(reply, Exception) and not str(reply).startswith("BUSYKEY"):
-                trouble = trouble or f"key {printable(batch.keys[places[0]])} was refused: {reply}"
-        written, unsettled = self.given.written[batch.shard], self.given.unsettled[batch.shard]
-        written += batch.only(taken).keys
-        unsettled.append(batch.only(perhaps))
-        if trouble:
-            raise RestoreFailed(trouble)
-        if wrong := self._lacking(batch.only(there)):
-            found = self._links[batch.shard].run([("EXISTS", key) for key in wrong])
-            key = wrong[found.index(1) if 1 in found else 0]
-            raise RestoreFailed(f"key {printable(key)} is there already: another client writes, too")
-        written += self._held(unsettled[-1])
-        unsettled.pop()
+    def _resolve(self, batch: Batch, outcomes: Sequence[Any]) -> None:
+        """Resend the writes that were lost. Raises RestoreFailed if one was refused or found its key taken.
+
+        A shard executes the writes in order. So every write in doubt up to the last one whose key exists was
+        executed. It is not sent again, because a client may have deleted its key since."""
+        link, writes = self._links[batch.shard], batch.writes()
+        replies = dict(enumerate(outcomes))
+        for _ in range(ATTEMPTS_MAX):
+            for write, reply in replies.items():
+                if reply is not IN_DOUBT and reply not in TAKEN:
+                    raise self._refusal(batch.only(batch.places_of(write)), reply)
+            lost = [write for write, reply in replies.items() if reply is IN_DOUBT]
+            found = batch.found(self._read(batch)) if lost else []
+            exist = [write for write in lost if any(found[at] is not None for at in batch.places_of(write))]
+            lost = [write for write in lost if not exist or write > exist[-1]]
+            if not lost:
+                return
+            outcomes = link.run([writes[write] for write in lost], raw=True, resend=False)
+            self._count(batch.shard, sum(outcome in TAKEN for outcome in outcomes))
+            replies = dict(zip(lost, outcomes, strict=True))
+        raise ShardSilent(f"shard {batch.shard} does not take writes: their replies keep getting lost")
+
+    def _refusal(self, batch: Batch, reply: object) -> RestoreFailed:
+        """Return the error for the one write of `batch`, which got `reply`."""
+        if isinstance(reply, Exception) and not str(reply).startswith("BUSYKEY"):
+            return RestoreFailed(f"key {printable(batch.keys[0])} was refused: {reply}")
+        found = self._links[batch.shard].run([("EXISTS", key) for key in batch.keys])
+        key = batch.keys[found.index(1) if 1 in found else 0]
+        return RestoreFailed(f"key {printable(key)} is there already: another client writes, too")
 
     def _lacking(self, batch: Batch) -> list[bytes]:
         """The keys that do not have our value now, but for those that are gone because their time is over."""
@@ -223,11 +265,6 @@ class Target:
             at for at, expire_ms in enumerate(batch.expiries) if expire_ms <= now_ms and found[at] is None
         }
         return [batch.keys[at] for at in self._differing(batch, replies) if at not in gone]
-
-    def _held(self, batch: Batch) -> list[bytes]:
-        """The keys that have our value now."""
-        others = set(self._differing(batch, self._read(batch)))
-        return [key for at, key in enumerate(batch.keys) if at not in others]
 
     def _read(self, batch: Batch) -> list[Any]:
         return self._links[batch.shard].run(batch.reads(), raw=True) if batch.keys else []
@@ -244,27 +281,45 @@ class Target:
             places -= {at for at, ours, its in zip(dumps, said[::2], said[1::2], strict=True) if ours == its}
         return sorted(places)
 
-    def write_large(self, client: Any, key: bytes) -> int:
-        """In parts, from the engine that has it. The key appears only when it is whole. Returns its bytes.
-        Raises as `write`."""
+    def write_large(self, client: Any, key: bytes, expire_ms: int) -> int:
+        """Copy a value in parts from the engine that has it, and return its bytes. The key appears only when
+        it is whole. `expire_ms` is its deadline, or 0. Raises as `write`."""
         shard, name, size = self.owner(key), name_beside(key), 0
-        self.given.written[shard].append(name)
+        self._changed.add(shard)
+        self._unfinished[shard] = name
         if self.undoes:
-            self.room.note_written([name, key])
+            self.room.note_written([key])
         for part in parts(client, key, name):
             written = sum(len(word) for words in part.writes for word in words if isinstance(word, bytes))
             self.room.check(written)
-            self._ask(shard, part.writes, repeatable=True)
+            self._threads[shard].submit(self._write_part, shard, part.writes).result()
             size += written
-        self.given.built[shard][name] = key
-        (moved,) = self._ask(shard, [("RENAMENX", name, key)], repeatable=True)
-        if moved == 0:
-            del self.given.built[shard][name]
-            raise RestoreFailed(f"key {printable(key)} is there already: another client writes, too")
+        self._threads[shard].submit(self._publish, shard, name, key, expire_ms).result()
         return size
 
-    def expire(self, key: bytes, at_ms: int) -> None:
-        self._ask(self.owner(key), [("PEXPIREAT", key, at_ms)])
+    def _write_part(self, shard: ShardId, writes: Sequence[Words]) -> None:
+        """Send commands that each execute one write, and that may be repeated."""
+        doubtful: set[int] = set()
+        replies = self._links[shard].run(writes, doubtful, raw=True) if writes else []
+        certain = [(writes[at], reply) for at, reply in enumerate(replies) if at not in doubtful]
+        # A null reply is that of a script which found the list changed, and wrote nothing.
+        self._count(shard, sum(not isinstance(reply, Exception | None) for _, reply in certain))
+        for words, reply in certain:
+            if isinstance(reply, Exception):
+                if str(reply).startswith("WRONGTYPE"):  # a client has replaced the value
+                    del self._unfinished[shard]
+                raise RestoreFailed(f"shard {shard} refused {words[0]!s}: {reply}")
+
+    def _publish(self, shard: ShardId, name: bytes, key: bytes, expire_ms: int) -> None:
+        """Rename a complete large value from its temporary name to `key`."""
+        (reply,) = self._links[shard].run([("EVAL", _PUBLISH, 2, name, key, expire_ms)])
+        if isinstance(reply, Exception):
+            raise RestoreFailed(f"key {printable(key)} was refused: {reply}")
+        writes, existed = reply
+        self._count(shard, writes)
+        if existed:
+            raise RestoreFailed(f"key {printable(key)} is there already: another client writes, too")
+        del self._unfinished[shard]
 
     def holds_large(self, client: Any, key: bytes) -> bool:
         """With the value that this engine has."""
@@ -277,54 +332,83 @@ class Target:
         # The second time, if a field of a hash has expired between the two.
         return all(is_same(part.reads) or is_same(part.reads) for part in parts(client, key, b""))
 
-    def take_back(self, report: Report) -> None:
-        """Remove what we have written, and nothing that another client has. May raise ShardSilent."""
-        self.undoes = False  # it is tried once
+    def note_loaded(self, shard: ShardId, *, counts_from_file: bool) -> None:
+        """Record that a shard has loaded a file. `counts_from_file`: its primary's engine started from that
+        file, so every write command that the engine has executed is a client's."""
+        self._changed.add(shard)
+        self._counts.pop(shard, None)
+        if counts_from_file and (count := self._read_count(shard)) is not None:
+            self._counts[shard] = undo.WriteCount(count.primary, 0)
+
+    def has_client_writes(self, shard: ShardId) -> bool:
+        """Return whether a client may have written to the shard. Raises ShardSilent."""
+        found = self._read_count(shard)  # waits for the batches under way
+        return found is None or found != self._counts.get(shard)
+
+    def may_have_client_writes(self) -> bool:
+        """Return whether a client has written to any shard, or that cannot be ruled out."""
+        self.cancel_writes()
+        try:
+            return any(map(self.has_client_writes, self._links))
+        except (AzimuthError, redis.exceptions.RedisError):
+            return True
+
+    def _count(self, shard: ShardId, writes: int) -> None:
+        """Add write commands of ours that were certainly executed."""
+        if shard in self._counts:
+            self._counts[shard].writes += writes
+
+    def _read_count(self, shard: ShardId) -> undo.WriteCount | None:
+        """Return None if the shard has no slot, or refuses the script."""
+        if shard not in self.shard_of:
+            return None
+        command = undo.read_count(self._key_of(shard))
+        (reply,) = self._threads[shard].submit(self._links[shard].run, [command]).result()
+        return None if isinstance(reply, Exception) else undo.WriteCount(*reply)
+
+    def _key_of(self, shard: ShardId) -> bytes:
+        """Return any key name that the shard owns."""
+        return next(key for key in (b"%d" % n for n in itertools.count()) if self.owner(key) == shard)
+
+    def cancel_writes(self) -> None:
+        """Drop the batches that have not been sent yet."""
         for pending in self._pending.values():
             for batch in pending:
                 batch.cancel()  # or a shard that is silent is waited for once for each
             pending.clear()
+
+    def take_back(self, report: Report) -> list[ShardId]:
+        """Remove the restored keys from the shards to which no client has written. Returns the shards that
+        keep restored keys. Raises ShardSilent, RestoreFailed."""
+        self.undoes = False  # it is tried once
+        self.cancel_writes()
+        self.await_loads()
+        for shard in sorted(self._changed):
+            self._threads[shard].submit(self._remove_unfinished, shard).result()  # behind what is under way
         for database in sorted(self._given):
             self.select(database)
-            for done, shard in enumerate(self._links):
-                report(UNDOING, done, len(self._links))
-                self._threads[shard].submit(self._take_back, shard).result()  # behind whatever is under way
-        for scratch in self.loaded_files():
-            self.scratch = scratch
-            for database in scratch.keys_of_databases():
-                scratch.select(database)
-                self.select(database)
-                self._take_back_file(scratch, report)
+            for shard in sorted(self._changed & self._counts.keys()):
+                self._remove_keys(shard, report)
+        return [shard for shard in sorted(self._changed) if self._key_count(shard)]
 
-    def _take_back_file(self, scratch: Scratch, report: Report) -> None:
-        """Its shard has served since: a key that a client has changed stays."""
-        reading, done = Reading(scratch, self.shard_of, self.config.limits.command_bytes_max), 0
-        for batch in reading.batches:
-            report(f"{UNDOING} of shard {batch.shard}", done, reading.total)
-            done += len(batch.keys)
-            self._threads[batch.shard].submit(self._unlink_held, batch).result()
-        for key in reading.large:
-            if self.holds_large(scratch.client, key):
-                self._ask(self.owner(key), [("UNLINK", key)])
+    def _remove_unfinished(self, shard: ShardId) -> None:
+        if shard in self._unfinished:
+            self._write_part(shard, [("UNLINK", self._unfinished.pop(shard))])
 
-    def _unlink_held(self, batch: Batch) -> None:
-        self._unlink(batch.shard, self._held(batch))
-
-    def _take_back(self, shard: ShardId) -> None:
-        link, written = self._links[shard], self.given.written[shard]
-        for name, key in self.given.built[shard].items():
-            if link.run([("EXISTS", name)]) == [0]:
-                written.append(key)
-        for batch in self.given.unsettled[shard]:
-            written += self._held(batch)
-        self._unlink(shard, written)
-
-    def _unlink(self, shard: ShardId, keys: Sequence[bytes]) -> None:
-        link = self._links[shard]
-        for begin in range(0, len(keys), BATCH_KEYS):
-            for reply in link.run([("UNLINK", key) for key in keys[begin : begin + BATCH_KEYS]], raw=True):
-                if isinstance(reply, redis.exceptions.ResponseError):
-                    raise RestoreFailed(f"shard {shard} refused UNLINK: {reply}")
+    def _remove_keys(self, shard: ShardId, report: Report) -> None:
+        """Empty the selected database of a shard, but stop as soon as a client has written."""
+        key, cursor, done = self._key_of(shard), b"0", 0
+        total = self.given.permanent[shard] + self.given.passing[shard]
+        while True:
+            report(f"{UNDOING} of shard {shard}", min(done, total), total)
+            (reply,) = self._ask(shard, [undo.remove_batch(key, self._counts[shard], cursor, BATCH_KEYS)])
+            if not reply:
+                return
+            cursor, removed = reply
+            self._count(shard, removed)
+            done += removed
+            if cursor == b"0":
+                return
 
     def wait(self) -> None:
         """Until everything is written. Raises as `write`."""
@@ -358,12 +442,11 @@ class Target:
     def owner(self, key: bytes) -> ShardId:
         return self.shard_of[key_slot(key)]
 
-    def _ask(self, shard: ShardId, commands: Sequence[Words], *, repeatable: bool = False) -> list[Any]:
-        """`repeatable`: an error of one that may have been executed before only says that it was."""
-        doubtful: set[int] = set()
-        replies = self._threads[shard].submit(self._links[shard].run, commands, doubtful).result()
-        for place, (words, reply) in enumerate(zip(commands, replies, strict=True)):
-            if isinstance(reply, redis.exceptions.ResponseError) and not (repeatable and place in doubtful):
+    def _ask(self, shard: ShardId, commands: Sequence[Words]) -> list[Any]:
+        """Return the replies. Raises RestoreFailed if one is an error."""
+        replies = self._threads[shard].submit(self._links[shard].run, commands).result()
+        for words, reply in zip(commands, replies, strict=True):
+            if isinstance(reply, redis.exceptions.ResponseError):
                 raise RestoreFailed(f"shard {shard} refused {words[0]!s}: {reply}")
         return list(replies)
 

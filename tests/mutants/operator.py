@@ -1,0 +1,35 @@
+"""Mutants of the commands that operators run: restore, import, snapshots and key rotation."""
+
+from tests.mutants import Mutant
+
+UNDO = "tests/snapshots/test_import_undo.py::"
+MUTANTS = (
+    Mutant(
+        why="the undo of an import removes keys although a client has written",
+        file="cluster/control/snapshots/undo.py",
+        old=" or writes ~= tonumber(ARGV[2]) then",
+        new=" then",
+        test=UNDO + "test_undo_keeps_a_key_that_a_client_has_written",
+    ),
+    Mutant(
+        why="the undo of an import trusts the command statistics of another primary",
+        file="cluster/control/snapshots/undo.py",
+        old="if primary ~= ARGV[1] or ",
+        new="if ",
+        test=UNDO + "test_undo_removes_nothing_after_a_change_of_primary",
+    ),
+    Mutant(
+        why="an import repeats a write that was executed, and brings back a deleted key",
+        file="cluster/control/snapshots/target.py",
+        old="if not exist or write > exist[-1]]",
+        new="if write not in exist]",
+        test=UNDO + "test_retry_after_a_lost_reply_does_not_bring_back_a_deleted_key",
+    ),
+    Mutant(
+        why="an import replaces a client's library of functions",
+        file="cluster/control/snapshots/target.py",
+        old='("FUNCTION", "LOAD", code)',
+        new='("FUNCTION", "LOAD", "REPLACE", code)',
+        test=UNDO + "test_library_of_a_client_is_neither_replaced_nor_removed",
+    ),
+)
