@@ -337,6 +337,10 @@ class ShardReplica:
         self._host.on_serving_changed(self.serving)
         self._follow_drain()
 
+    def extend_drain(self) -> None:
+        """Restart the timeout of the drain, which is making progress."""
+        self._drain_deadline_us = self._clock.now_us() + DRAIN_LIMIT_US
+
     def _follow_drain(self) -> None:
         """Writes stand still, and no event tells when the last reply has left: a tick would be late."""
         self._end_hold()
