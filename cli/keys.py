@@ -1,14 +1,23 @@
 """`azimuth keys`: encryption at rest."""
 
+import os
 from pathlib import Path
 
 import click
 
 from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import print_json, progress
-from azimuth.cluster.control.keys import NodeKey, ask_keys, enable, enable_on_hosts, rotate
+from azimuth.cluster.control.keys import KeyReport, check_keys, enable, enable_on_hosts, rotate
 from azimuth.cluster.control.launcher import Launcher
 from azimuth.cluster.control.up import NEW_KEY_FILE, counted
+
+stores_option = click.option(
+    "--store",
+    "stores",
+    multiple=True,
+    default=lambda: list(filter(None, [os.environ.get("AZIMUTH_STORE")])),
+    help="Another store with snapshots of this cluster, besides that of cluster.toml. May be repeated.",
+)
 
 
 @click.group("keys")
@@ -28,27 +37,35 @@ def keys_group() -> None:
 
 
 @keys_group.command("status")
+@stores_option
 @dir_option
 @json_option
-def keys_status(directory: Path, as_json: bool) -> None:
-    """Show where the master key is kept, and whether each node can get it now.
+def keys_status(stores: tuple[str, ...], directory: Path, as_json: bool) -> None:
+    """Show where the master key is kept, and check that it opens every node and snapshot.
+
+    The exit code is 1 if one of them cannot get the key, still needs an older key, or cannot be checked.
 
     \b
     Examples:
         azimuth keys status
     """
     launcher = Launcher(directory)
-    _show(launcher, ask_keys(launcher), as_json=as_json)
+    _show(launcher, check_keys(launcher, stores), as_json=as_json)
 
 
 @keys_group.command("rotate")
 @click.option("--to", metavar="KEY", help="Another provider: file:PATH, kms:KEY or command:PROGRAM.")
+@stores_option
+@click.option("--all-snapshots", is_flag=True, help="Include snapshots that other clusters have made.")
 @dir_option
 @json_option
-def keys_rotate(to: str | None, directory: Path, as_json: bool) -> None:
-    """Wrap the keys of all nodes with a new master key, while they run.
+def keys_rotate(
+    to: str | None, stores: tuple[str, ...], all_snapshots: bool, directory: Path, as_json: bool
+) -> None:
+    """Wrap the keys of all nodes and snapshots with a new master key, while the nodes run.
 
-    Old keys stay in a key file, because older snapshots need them.
+    Keep the old key until the exit code is 0. If a node was down, run the command again when it is back.
+    Copies of snapshots in stores that you do not name still need the old key.
 
     \b
     Examples:
@@ -57,10 +74,12 @@ def keys_rotate(to: str | None, directory: Path, as_json: bool) -> None:
     """
     launcher = Launcher(directory)
     with progress("rotating") as say:
-        found = rotate(launcher, to, say)
+        found = rotate(launcher, to, say, stores, all_snapshots=all_snapshots)
     if not as_json:
-        done = sum(not each.trouble for each in found)
-        click.echo(f"wrapped the keys of {counted(done, 'node')} anew")
+        nodes = sum(bool(each.provider) and not each.trouble for each in found.nodes)
+        snapshots = sum(not each.trouble and not each.other_cluster for each in found.snapshots)
+        also = f" and {counted(snapshots, 'snapshot')}" if snapshots else ""
+        click.echo(f"wrapped the keys of {counted(nodes, 'node')}{also} anew")
     _show(launcher, found, as_json=as_json)
 
 
@@ -113,16 +132,34 @@ def _say_what_is_left(launcher: Launcher, packed: list[Path], *, as_json: bool) 
     click.echo("next one may go, and `azimuth keys status` which are encrypted")
 
 
-def _show(launcher: Launcher, found: list[NodeKey], *, as_json: bool) -> None:
-    """Exit code 1 if a node could not start again."""
+def _show(launcher: Launcher, found: KeyReport, *, as_json: bool) -> None:
+    """Print the report, and exit with code 1 unless it is complete."""
+    provider = launcher.config.encryption
     if as_json:
-        nodes = [{"node": each.node, "key": each.provider, "trouble": each.trouble} for each in found]
-        print_json({"key": launcher.config.encryption, "nodes": nodes})
+        nodes = [{"node": each.node, "key": each.provider, "trouble": each.trouble} for each in found.nodes]
+        snapshots = [
+            {
+                "store": each.store,
+                "name": each.name,
+                "key": each.provider,
+                "trouble": each.trouble,
+                "other_cluster": each.other_cluster,
+            }
+            for each in found.snapshots
+        ]
+        print_json({"key": provider, "nodes": nodes, "snapshots": snapshots, "complete": found.is_complete})
     else:
-        click.echo(f"master key: {launcher.config.encryption or 'none, files are not encrypted'}")
-        for each in found:
-            state = "encrypted" if each.provider else "not encrypted"
-            other = f" with {each.provider}" if each.provider not in ("", launcher.config.encryption) else ""
-            click.echo(f"{each.node}: {each.trouble or state + other}")
-    if any(each.trouble for each in found):
+        click.echo(f"master key: {provider or 'none, files are not encrypted'}")
+        for node in found.nodes:
+            click.echo(f"{node.node}: {node.trouble or ('encrypted' if node.provider else 'not encrypted')}")
+        for each in found.snapshots:
+            what = f"snapshot {each.name} in {each.store}" if each.name else f"store {each.store}"
+            whose = " (of another cluster)" if each.other_cluster else ""
+            click.echo(f"{what}{whose}: {each.trouble or 'encrypted'}")
+        if provider and not found.is_complete:
+            click.echo(
+                "not verified, so do not delete an older master key. Fix the causes above. Where an older "
+                "key is still needed, run `azimuth keys rotate` again."
+            )
+    if not found.is_complete:
         raise click.exceptions.Exit(1)

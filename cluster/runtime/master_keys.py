@@ -55,6 +55,16 @@ class KeyProvider(Protocol):
         """From now on another master key wraps, if that is ours to say. Raises KeyUnavailable."""
         ...
 
+    def current_master_key(self) -> str:
+        """Return the name of the master key that `wrap` uses now, or "" if the provider has no names.
+        Raises KeyUnavailable."""
+        ...
+
+    def master_key_of(self, wrapped: str) -> str:
+        """Return the name of the master key that `unwrap` needs for `wrapped`, or "" likewise.
+        Raises KeyUnavailable."""
+        ...
+
 
 def checked_provider(text: str) -> str:
     """ConfigError unless it names a provider."""
@@ -78,6 +88,24 @@ def provider_of(text: str) -> KeyProvider:
             return KmsProvider(rest)
         case _:
             return CommandProvider(shlex.split(rest))
+
+
+def wrap_verified(provider: str, key: bytes) -> str:
+    """Wrap a key, and check that the provider can unwrap it again. Raises KeyUnavailable."""
+    wrapped = provider_of(provider).wrap(key)
+    if provider_of(provider).unwrap(wrapped) != key:
+        raise KeyUnavailable(f"{provider}: does not give back the key that it wrapped")
+    return wrapped
+
+
+def why_outdated(provider: str, wrapped: str) -> str:
+    """Return a message if `wrapped` needs another master key than the provider's current one, else "".
+
+    That `unwrap` succeeds does not show this: a KMS opens what any of its keys has wrapped, an alias may have
+    been moved, and a key file keeps older keys. Raises KeyUnavailable."""
+    found = provider_of(provider)
+    needed = found.master_key_of(wrapped)
+    return "" if needed == found.current_master_key() else f"still needs the older master key {needed}"
 
 
 def default_path(cluster_id: str) -> Path:
@@ -140,6 +168,12 @@ class FileProvider:
         with self._alone():
             self._save([*self._load(), secrets.token_bytes(KEY_BYTES)])
 
+    def current_master_key(self) -> str:
+        return _name_of(self._load()[-1])
+
+    def master_key_of(self, wrapped: str) -> str:
+        return _unlabelled("file", wrapped).partition(":")[0]
+
     @contextmanager
     def _alone(self) -> Iterator[None]:
         """No other process changes files of this directory meanwhile, which is made if need be."""
@@ -195,9 +229,21 @@ class KmsProvider:
         return f"kms:{base64.b64encode(answer['CiphertextBlob']).decode()}"
 
     def unwrap(self, wrapped: str) -> bytes:
+        return _checked_key(self._decrypt(wrapped)["Plaintext"], f"KMS key {self._key_id}")
+
+    def current_master_key(self) -> str:
+        """Return the ARN. Encrypt reports it, so the permission for DescribeKey is not needed."""
+        probe = bytes(KEY_BYTES)
+        answer = self._ask("encrypt", KeyId=self._key_id, Plaintext=probe, EncryptionContext=_KMS_CONTEXT)
+        return str(answer["KeyId"])
+
+    def master_key_of(self, wrapped: str) -> str:
+        return str(self._decrypt(wrapped)["KeyId"])
+
+    def _decrypt(self, wrapped: str) -> Any:
+        """Call Decrypt without a KeyId, so that data still open after an alias was moved to another key."""
         blob = _decoded(_unlabelled("kms", wrapped), "the wrapped key")
-        answer = self._ask("decrypt", CiphertextBlob=blob, EncryptionContext=_KMS_CONTEXT)
-        return _checked_key(answer["Plaintext"], f"KMS key {self._key_id}")
+        return self._ask("decrypt", CiphertextBlob=blob, EncryptionContext=_KMS_CONTEXT)
 
     def renew(self) -> None:
         """KMS has its own rotation: what is wrapped anew gets the newest."""
@@ -237,6 +283,12 @@ class CommandProvider:
 
     def renew(self) -> None:
         """The command knows which key is in use."""
+
+    def current_master_key(self) -> str:
+        return ""
+
+    def master_key_of(self, wrapped: str) -> str:
+        return ""
 
     def _run(self, action: str, line: str) -> str:
         source = f"key command {self._argv[0]}"

@@ -17,7 +17,7 @@ from typing import Final
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.sealing import KEY_BYTES, FileKeys
 from azimuth.cluster.runtime.files import save_atomically
-from azimuth.cluster.runtime.master_keys import KeyUnavailable, provider_of
+from azimuth.cluster.runtime.master_keys import KeyUnavailable, provider_of, why_outdated, wrap_verified
 from azimuth.cluster.types import Log
 
 NAME: Final = "keys.json"
@@ -26,21 +26,21 @@ LOOK_S: Final = 60.0
 
 
 class NodeKeys:
-    def __init__(self, data: Path, key: bytes, wrapped: str, provider: str) -> None:
+    def __init__(self, data: Path, key: bytes, wrapped: str, provider: str, opened_by: str = "") -> None:
+        """`opened_by`: the provider that has unwrapped the key, if that is not the one that wrapped it."""
         self.files = FileKeys(key, os.urandom)
         self.provider = provider  # that wrapped it
         self.lost = ""  # why it does not give the key back, as of the last look
         self._data = data
         self._key = key
         self._wrapped = wrapped
+        self._opened_by = opened_by or provider
 
     def wrap(self, provider: str) -> None:
         """By the master key that this provider uses now. Blocking. Raises ConfigError, OSError."""
-        wrapped = provider_of(provider).wrap(self._key)
-        if provider_of(provider).unwrap(wrapped) != self._key:
-            raise KeyUnavailable(f"{provider}: does not give back the key that it wrapped")
+        wrapped = wrap_verified(provider, self._key)
         _save(self._data, wrapped, provider)
-        self._wrapped, self.provider = wrapped, provider
+        self._wrapped, self.provider, self._opened_by = wrapped, provider, provider
 
     def rewrap(self, provider: str) -> str:
         """The same on a running node: why it is as it was, or ""."""
@@ -54,54 +54,80 @@ class NodeKeys:
         """Until it is cancelled: say when the provider is lost, and when it is back. The node goes on."""
         while True:
             await asyncio.sleep(every_s)
-            before, self.lost = self.lost, await asyncio.to_thread(self.trouble)
+            before, self.lost = self.lost, await asyncio.to_thread(self._why_locked)
             if self.lost and not before:
                 log.error("key_provider_lost", reason=self.lost)
             elif before and not self.lost:
                 log.info("key_provider_back", provider=self.provider)
 
     def trouble(self) -> str:
-        """Why the node could not start again now; "" if it could. Blocking."""
+        """Return why the node could not start again with only the current master key, or "". Blocking."""
         try:
-            same = provider_of(self.provider).unwrap(self._wrapped) == self._key
+            return self._why_locked() or why_outdated(self._opened_by, self._wrapped)
         except KeyUnavailable as error:
             return str(error)
-        return "" if same else f"{self.provider}: gives another key than before"
+
+    def master_key(self) -> str:
+        """Return the name of the master key that the node needs, or "" if it is not known. Blocking."""
+        try:
+            return provider_of(self._opened_by).master_key_of(self._wrapped)
+        except KeyUnavailable:
+            return ""
+
+    def _why_locked(self) -> str:
+        """Return why the node could not start again now, or "". Blocking."""
+        try:
+            same = provider_of(self._opened_by).unwrap(self._wrapped) == self._key
+        except KeyUnavailable as error:
+            return str(error)
+        return "" if same else f"{self._opened_by}: gives another key than before"
 
 
-def open_keys(data: Path, provider: str, *, needed: bool) -> NodeKeys | None:
-    """`provider` as in cluster.toml, "": the data are not encrypted. `needed`: there are encrypted data, so
-    they have a key. Raises ConfigError, OSError."""
+def read_wrapped(data: Path) -> tuple[str, str] | None:
+    """Return the wrapped key in a node's directory and the provider that wrapped it, or None if there is no
+    such file. Raises ConfigError, OSError."""
     path = data / NAME
     try:
         record = json.loads(path.read_bytes())
         version, wrapped, wrapped_by = record["format"], str(record["key"]), str(record["provider"])
     except FileNotFoundError:
-        if needed:
-            raise ConfigError(
-                f"{path} is missing, and the data beside it are encrypted with the key in it: put it back"
-            ) from None
-        if not provider:
-            return None
-        return _make(data, provider)
+        return None
     except (ValueError, KeyError, TypeError):
         raise ConfigError(f"{path} is damaged, and holds the key of the data beside it: restore it") from None
     if version != FORMAT_VERSION:
         raise ConfigError(f"{path} has format {version!r}; this version reads {FORMAT_VERSION}")
+    return wrapped, wrapped_by
+
+
+def open_keys(data: Path, provider: str, *, needed: bool) -> NodeKeys | None:
+    """`provider` as in cluster.toml, "": the data are not encrypted. `needed`: there are encrypted data, so
+    they have a key. Raises ConfigError, OSError."""
+    found = read_wrapped(data)
+    if found is None:
+        if needed:
+            raise ConfigError(
+                f"{data / NAME} is missing, and the data beside it are encrypted with the key in it: "
+                "put it back"
+            )
+        return _make(data, provider) if provider else None
     if not provider:
         raise ConfigError(f"{data}: is encrypted, and cluster.toml names no key provider ([encryption] key)")
-    return NodeKeys(data, *_unwrapped(wrapped, provider, wrapped_by))
+    wrapped, wrapped_by = found
+    # The key is not wrapped again here: this host's cluster.toml may be older than the last rotation.
+    key, opened_by = _unwrapped(wrapped, provider, wrapped_by)
+    return NodeKeys(data, key, wrapped, wrapped_by, opened_by)
 
 
-def _unwrapped(wrapped: str, provider: str, wrapped_by: str) -> tuple[bytes, str, str]:
-    """By the provider that the cluster has now, or by the one before: a change may have been interrupted."""
+def _unwrapped(wrapped: str, provider: str, wrapped_by: str) -> tuple[bytes, str]:
+    """Return the key and the provider that opened it: the cluster's, or else the one that wrapped it, because
+    a rotation may have been interrupted."""
     try:
-        return provider_of(provider).unwrap(wrapped), wrapped, provider
+        return provider_of(provider).unwrap(wrapped), provider
     except KeyUnavailable:
         if wrapped_by == provider:
             raise
         try:
-            return provider_of(wrapped_by).unwrap(wrapped), wrapped, wrapped_by
+            return provider_of(wrapped_by).unwrap(wrapped), wrapped_by
         except ConfigError:
             pass
         raise

@@ -155,7 +155,7 @@ def test_a_running_cluster_is_encrypted_and_its_key_changed_while_clients_write(
         pids = {node: ref.pid for node, ref in cluster.launcher.running().items()}
         other = f"file:{tmp_path / 'b.keys'}"
         for to in (None, other):
-            assert [each.trouble for each in rotate(cluster.launcher, to, quiet)] == [""] * 3
+            assert rotate(cluster.launcher, to, quiet).is_complete
         Path(provider.removeprefix("file:")).unlink()
         more_acked(writers)
         for writer in writers:

@@ -32,4 +32,11 @@ MUTANTS = (
         new='("FUNCTION", "LOAD", "REPLACE", code)',
         test=UNDO + "test_library_of_a_client_is_neither_replaced_nor_removed",
     ),
+    Mutant(
+        why="a key counts as wrapped by the current master key because the provider can unwrap it",
+        file="cluster/runtime/master_keys.py",
+        old="if needed == found.current_master_key() else",
+        new="if needed else",
+        test="tests/snapshots/test_key_rotation.py::test_node_that_was_down_is_reported_until_it_has_the_new_key",
+    ),
 )

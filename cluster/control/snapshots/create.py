@@ -36,6 +36,7 @@ from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.data_files import make_key, writer
 from azimuth.cluster.control.snapshots.repository import SnapshotRepository, open_new
+from azimuth.cluster.control.snapshots.rewrap import check_key, rewrap_set
 from azimuth.cluster.control.snapshots.sets import (
     Listing,
     Piece,
@@ -54,7 +55,7 @@ from azimuth.cluster.control.snapshots.sets import (
 )
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.raft.sealing import FileKeys
-from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig
+from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig, load
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.slot_record import SlotRecord, decode_record
 from azimuth.cluster.shard.snapshot import NO_DIGEST, Snapshot, decode
@@ -72,6 +73,8 @@ class Source(Protocol):
 
     @property
     def config(self) -> ClusterConfig: ...
+    @property
+    def config_path(self) -> Path: ...
     @property
     def directory(self) -> Path:
         """On a disk with room for the data of one shard."""
@@ -106,8 +109,8 @@ def create_set(
     check_free(store, name)
     attempt = new_attempt()
     pieces = []
-    encryption = encryption or config.encryption
-    keys, key = make_key(encryption) if encryption else (None, None)
+    provider = encryption or config.encryption
+    keys, key = make_key(provider) if provider else (None, None)
     with undone_on_error(store, name, attempt):
         for shard in config.topology.shards:
             with _received(source.directory, config, shard, keys, admin, report) as (snapshot, path):
@@ -120,6 +123,11 @@ def create_set(
         )
         check_whole(found)
         publish(store, found)
+        if key is not None and not encryption:
+            # A key rotation that began before this point has not seen the snapshot.
+            current = load(source.config_path).encryption
+            if check_key(found, current):
+                found = rewrap_set(store, found, current, [provider])
     remove_other_attempts(store, name, attempt)
     return found
 

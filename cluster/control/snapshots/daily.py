@@ -29,6 +29,7 @@ class Described:
     """A `Source`: a cluster of which nothing is here but its description."""
 
     config: ClusterConfig
+    config_path: Path
     directory: Path
 
 
@@ -39,7 +40,9 @@ def main(argv: Sequence[str]) -> int:
         config = load(path)
         store = open_repository(config.snapshots.store_in(path.parent))
         with AdminClient(config.topology.nodes, caller(config, path.parent, node)) as admin:
-            done = create_automatic(store, Described(config, scratch), admin, no_report, datetime.now(UTC))
+            done = create_automatic(
+                store, Described(config, path, scratch), admin, no_report, datetime.now(UTC)
+            )
     except AzimuthError as error:
         print(error)
         return 1

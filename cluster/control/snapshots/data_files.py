@@ -7,7 +7,7 @@ provider: so a snapshot outlives its cluster, but not the master key.
 import os
 import secrets
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -90,14 +90,18 @@ def make_key(provider: str) -> tuple[FileKeys, WrappedKey]:
 
 
 def open_key(name: str, key: WrappedKey | None, trusted: str = "") -> FileKeys | None:
-    """Of the snapshot `name`; None if it is not encrypted. `trusted`: the provider of the cluster at hand. A
-    manifest may come from anywhere, so a program that only it names is not run. Raises SnapshotInvalid."""
-    if key is None:
-        return None
+    """Return the keys of the snapshot `name`, or None if it is not encrypted. `trusted` is the provider of
+    the cluster at hand. Raises SnapshotInvalid."""
+    return None if key is None else _keys(unwrap_key(name, key, [trusted]))
+
+
+def unwrap_key(name: str, key: WrappedKey, trusted: Container[str]) -> bytes:
+    """Return the data key of the snapshot `name`. A manifest may come from anywhere, so a key command is run
+    only if it is among the `trusted` providers. Raises SnapshotInvalid."""
     try:
-        if key.provider != trusted and key.provider.startswith("command:"):
+        if key.provider not in trusted and key.provider.startswith("command:"):
             raise KeyUnavailable(f"its key comes from {key.provider!r}, which cluster.toml does not name")
-        return _keys(provider_of(key.provider).unwrap(key.key))
+        return provider_of(key.provider).unwrap(key.key)
     except ConfigError as error:
         raise SnapshotInvalid(f"snapshot {name} is encrypted: {error}") from None
 

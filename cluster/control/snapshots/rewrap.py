@@ -1,0 +1,68 @@
+"""Checks and changes the master key of user snapshots.
+
+A snapshot's data key is in its manifest, wrapped by a master key. Wrapping it again replaces only the
+manifest, in one step. The data files stay as they are.
+"""
+
+from collections.abc import Container
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from azimuth.cluster.control.snapshots.data_files import WrappedKey, unwrap_key
+from azimuth.cluster.control.snapshots.repository import SnapshotRepository
+from azimuth.cluster.control.snapshots.sets import MANIFEST, SnapshotSet, load_set
+from azimuth.cluster.errors import AzimuthError, SnapshotInvalid
+from azimuth.cluster.runtime.master_keys import provider_of, why_outdated, wrap_verified
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotKey:
+    """The state of one encrypted snapshot."""
+
+    store: str
+    name: str  # "" if the store cannot be listed
+    provider: str
+    trouble: str  # "" if the cluster's current master key opens it
+    other_cluster: bool = False  # another cluster made it, so it may use another key
+
+
+def check_key(found: SnapshotSet, provider: str) -> str:
+    """Return why the current master key of `provider` does not open an encrypted snapshot, or ""."""
+    assert found.key is not None
+    if found.key.provider != provider:
+        return f"still needs {found.key.provider}"
+    try:
+        unwrap_key(found.name, found.key, [provider])
+        return why_outdated(provider, found.key.key)
+    except AzimuthError as error:
+        return str(error)
+
+
+def rewrap_set(
+    store: SnapshotRepository, found: SnapshotSet, provider: str, trusted: Container[str]
+) -> SnapshotSet:
+    """Wrap the key of an encrypted snapshot with the current master key of `provider`, and read it back.
+
+    `trusted` is as for `unwrap_key`. Raises AzimuthError."""
+    assert found.key is not None
+    key = unwrap_key(found.name, found.key, trusted)
+    changed = replace(found, key=WrappedKey(wrap_verified(provider, key), provider))
+    with TemporaryDirectory(prefix="azimuth-snapshot-") as directory:
+        path = Path(directory, MANIFEST)
+        path.write_bytes(changed.encode())
+        if load_set(store, found.name) != found:
+            raise SnapshotInvalid(f"snapshot {found.name} was replaced meanwhile")
+        store.put(f"{found.name}/{MANIFEST}", path, lambda count: None)
+    if load_set(store, found.name) != changed:
+        raise SnapshotInvalid(f"snapshot {found.name}: the store does not return the new manifest")
+    return changed
+
+
+def master_key_of(found: SnapshotSet) -> str:
+    """Return the name of the master key of an encrypted snapshot, or "" if it cannot be determined."""
+    assert found.key is not None
+    try:
+        return provider_of(found.key.provider).master_key_of(found.key.key)
+    except AzimuthError:
+        return ""
