@@ -27,7 +27,8 @@ In a [plain cluster](plain.md) `MOVE` and `SWAPDB` work as well, and `CLUSTER` d
 SECTIONS = {
     Disposition.PLAIN: (
         "Executed by the engine",
-        "Arguments and replies are the engine's. Keys decide which shard.",
+        "Arguments and replies are the engine's. Keys decide which shard. A few forms are "
+        "[rewritten](determinism.md).",
     ),
     Disposition.BLOCKING: (
         "Executed by the engine, on a connection of the client's own",

@@ -1,0 +1,38 @@
+"""Bugs that let a replica execute a write differently from its primary."""
+
+from tests.mutants import Mutant
+
+_FILE = "cluster/front/determinism.py"
+_TESTS = "tests/engine/test_determinism.py"
+_SAME_DATA = f"{_TESTS}::test_commands_that_depend_on_the_process_give_the_replica_the_same_data"
+
+MUTANTS = (
+    Mutant(
+        why="SORT … STORE is logged as a command, and each replica orders ties by its own hash seed",
+        file=_FILE,
+        old="(seen.field or seen.by and seen.alpha)",
+        new="seen.field",
+        test=f"{_SAME_DATA}[direct]",
+    ),
+    Mutant(
+        why="a hash command is logged with a field that is expired but not yet removed",
+        file=_FILE,
+        old="redis.pcall('hexists', words[2], words[at]) == 1",
+        new="true",
+        test=f"{_SAME_DATA}[direct]",
+    ),
+    Mutant(
+        why="a replica copies hash fields that the primary's COPY has left out",
+        file=_FILE,
+        old="if #fields == redis.call('hlen', from) then",
+        new="if true then",
+        test=f"{_TESTS}::test_random_writes_leave_the_replica_equal_to_the_primary[valkey-0]",
+    ),
+    Mutant(
+        why="calls in scripts are not rewritten",
+        file="cluster/front/key_guard.py",
+        old="checks += determinism.CHECK_IN_SCRIPT",
+        new="pass",
+        test=f"{_SAME_DATA}[script]",
+    ),
+)
