@@ -243,6 +243,7 @@ def test_what_clients_write_to_a_loaded_shard_stays(
     def library(name: str, version: int) -> str:
         return f"#!lua name={name}\nredis.register_function('{name}', function() return {version} end)"
 
+    monkeypatch.setattr("azimuth.cluster.control.snapshots.data_files.PIECE_BYTES", 1 << 20)
     server, cluster, large = valkey(), make_cluster(shards=2), random.Random(1).randbytes(9 << 20)
     server.client.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 0)
     server.client.mset({"text": "old", "other": "old", "large": large, "other large": large})

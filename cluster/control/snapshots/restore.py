@@ -17,7 +17,7 @@ functions go to every shard.
 """
 
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
@@ -55,7 +55,7 @@ from azimuth.cluster.control.snapshots.target import (
     Target,
     printable,
 )
-from azimuth.cluster.control.up import UpOptions, up
+from azimuth.cluster.control.up import Seed, UpOptions, up
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.valkey_binary import find_engine
@@ -194,6 +194,24 @@ def check_up(launcher: Launcher) -> None:
             raise Unreachable(f"no node of shard {shard.id} answers: run `azimuth up` first")
 
 
+@contextmanager
+def new_cluster(
+    launcher: Launcher,
+    options: UpOptions,
+    report: Report,
+    begin: Seed = lambda: None,
+    has_writes: Callable[[], bool] | None = None,
+) -> Iterator[None]:
+    """Start a new cluster, and remove it as `removed_on_error` does if the block fails. Until the block ends
+    the cluster is marked as one that lacks data, in case this process is killed."""
+    check_vacant(launcher)
+    made_directory = not launcher.directory.exists()
+    up(launcher, options, lambda text: report(f"starting: {text}", 0, 0), seed=begin)
+    with removed_on_error(launcher, made_directory=made_directory, has_writes=has_writes):
+        yield
+        (launcher.directory / RESTORING_NAME).unlink()
+
+
 def restore_set(
     store: SnapshotRepository,
     name: str,
@@ -280,18 +298,18 @@ def _restore_anew(
         if can_seed(launcher):
             files, functions = _seed(sources, launcher, done, report)
 
-    check_vacant(launcher)
-    made_directory = not launcher.directory.exists()
-    # Until the end the cluster is marked as one that lacks data, in case that we are killed.
-    up(launcher, options, lambda text: report(f"starting: {text}", 0, 0), seed=begin)
-    with Target(launcher, undoes=False) as target:
-        has_writes = partial(freeze_and_find_writes, launcher) if files else target.may_have_client_writes
-        with removed_on_error(launcher, made_directory=made_directory, has_writes=has_writes):
-            if files:
-                _check_seeded(target, files, functions, done)
-            else:
-                fill(target, sources, done, report)
-            (launcher.directory / RESTORING_NAME).unlink()
+    target: Target | None = None
+
+    def has_writes() -> bool:
+        # Keys that were written one by one are commits too, so only the engines can tell whose they are.
+        return freeze_and_find_writes(launcher) if files or not target else target.may_have_client_writes()
+
+    with ExitStack() as links, new_cluster(launcher, options, report, begin, has_writes):
+        target = links.enter_context(Target(launcher, undoes=False))
+        if files:
+            _check_seeded(target, files, functions, done)
+        else:
+            fill(target, sources, done, report)
 
 
 def _check_seeded(
