@@ -152,6 +152,11 @@ class Demo:
                 self._launcher = temporary.launcher()
             else:
                 self._launcher = Launcher(self._given_directory)
+                if self._launcher.exists() and self._launcher.config.durability == "async":
+                    raise DemoFailed(
+                        f"the cluster in {self._given_directory} is asynchronous, so killing its zones would "
+                        "lose its clients' writes: leave out --dir"
+                    )
             try:
                 self._bring_up()
                 return self._with_cluster()
