@@ -70,6 +70,11 @@ def complain(text: str) -> None:
     print(f"azimuth: {' '.join(text.split())}", file=sys.stderr)
 
 
+def notes_of(error: BaseException | None) -> str:
+    """Return the notes that a command has added to an error, such as the data that it has left behind."""
+    return " ".join(getattr(error, "__notes__", ()))
+
+
 def open_what_is_closed() -> None:
     """After `>&-` what is said goes nowhere. Otherwise the next file that is opened would take its place."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
@@ -112,7 +117,9 @@ def run_command(ending: Ending) -> int:
         code = cli.main(prog_name="azimuth", standalone_mode=False)
         sys.stdout.flush()
         return code if isinstance(code, int) else 0
-    except click.exceptions.Abort:
+    except click.exceptions.Abort as error:
+        if notes := notes_of(error.__cause__):
+            complain(notes)
         return EXIT_INTERRUPTED
     except asked_for_help as error:
         error.show()
@@ -126,8 +133,13 @@ def run_command(ending: Ending) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_FAILED
     except (AzimuthError, OSError) as error:
-        complain(str(error))
+        notes = notes_of(error)
+        complain(f"{error}. {notes}" if notes else str(error))
         return EXIT_FAILED
+    except SystemExit as error:
+        if notes := notes_of(error):
+            complain(notes)
+        raise
     except Exception as error:
         if os.environ.get("AZIMUTH_DEBUG"):
             import traceback
