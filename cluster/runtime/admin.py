@@ -331,7 +331,12 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             self._process.log.info("key_wrapped_anew", provider=request.provider, trouble=trouble)
         else:
             trouble = await asyncio.to_thread(keys.trouble)
-        return admin_pb2.KeysReply(provider=keys.provider, trouble=trouble)
+        return admin_pb2.KeysReply(
+            provider=keys.provider,
+            trouble=trouble,
+            master_key=await asyncio.to_thread(keys.master_key),
+            configured=self._process.configured_key_provider(),
+        )
 
     async def MoveSlots(
         self, request: admin_pb2.MoveSlotsRequest, context: Context

@@ -493,6 +493,13 @@ class NodeProcess:
         self._serving_after_us = now - self.started_us + self._process_age_us
         self.log.info("serves", role=self.node.replica.serving.value, after_ms=self._serving_after_us // 1000)
 
+    def configured_key_provider(self) -> str:
+        """Return the key provider that cluster.toml names now, or "" if the file cannot be read."""
+        try:
+            return load(self._config_path).encryption
+        except ConfigError:
+            return ""
+
     def isolate(self, azs: Sequence[str]) -> None:
         """Fault injection: cut the links to and from the nodes of these AZs."""
         self.isolated_from = tuple(sorted(azs))

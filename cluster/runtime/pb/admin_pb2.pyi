@@ -298,12 +298,16 @@ class KeysRequest(_message.Message):
     def __init__(self, provider: _Optional[str] = ...) -> None: ...
 
 class KeysReply(_message.Message):
-    __slots__ = ("provider", "trouble")
+    __slots__ = ("provider", "trouble", "master_key", "configured")
     PROVIDER_FIELD_NUMBER: _ClassVar[int]
     TROUBLE_FIELD_NUMBER: _ClassVar[int]
+    MASTER_KEY_FIELD_NUMBER: _ClassVar[int]
+    CONFIGURED_FIELD_NUMBER: _ClassVar[int]
     provider: str
     trouble: str
-    def __init__(self, provider: _Optional[str] = ..., trouble: _Optional[str] = ...) -> None: ...
+    master_key: str
+    configured: str
+    def __init__(self, provider: _Optional[str] = ..., trouble: _Optional[str] = ..., master_key: _Optional[str] = ..., configured: _Optional[str] = ...) -> None: ...
 
 class LoadRequest(_message.Message):
     __slots__ = ("manifest", "piece", "finish", "offset")
