@@ -40,6 +40,8 @@ def engine_problems(node: Node, engine: ValkeyEngine, crash_loop: CrashLoop) -> 
     found = [crash_loop.problem()]
     if node.replica.outdated:
         found.append(f"its engine {node.replica.outdated}")
+    if engine.memory is not None and engine.pid:
+        found.append(engine.memory.problem)
     if engine.busy_reply and engine.pid:
         found.append(
             "a script blocks its engine (SCRIPT KILL or FUNCTION KILL ends one that has not written)"
