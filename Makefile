@@ -9,7 +9,7 @@ MINUTES ?= 10
 FUZZ_SECONDS ?= 120
 BATCH := 1000
 
-.PHONY: demo test nightly nightly-pure nightly-nodes check lock bench chaos sim sweep soak mutants fuzz compat proto wheels clean
+.PHONY: demo test test-python test-in-venv nightly nightly-pure nightly-nodes check lock bench chaos sim sweep soak mutants fuzz compat proto wheels clean
 
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -28,6 +28,10 @@ $(VENV)/.installed-dev: $(VENV)/.installed
 	$(PIP_INSTALL) --no-build-isolation --editable '.[dev]'
 	touch $@
 
+$(VENV)/.installed-test: $(VENV)/.installed
+	$(PIP_INSTALL) --no-build-isolation --editable '.[test]'
+	touch $@
+
 # Renews constraints.txt: read the difference, then run `make check test` before you commit it.
 lock:
 	$(PYTHON) -m venv $(VENV)
@@ -41,6 +45,19 @@ demo: $(VENV)/.installed
 test: $(VENV)/.installed-dev
 	$(BIN)/pytest -n 3 --dist loadgroup --no-loadscope-reorder -m "not nightly"
 
+# The native, TLS and story tests on another interpreter: make test-python PYTHON=python3.15. Each version gets an
+# environment of its own inside .venv. Needs a C compiler.
+test-python:
+	@version=$$($(PYTHON) -c 'import sys; print(sys.implementation.cache_tag)') && \
+		$(MAKE) test-in-venv VENV=$(VENV)/$$version
+
+# Names its files, because other test modules import packages that only `dev` installs.
+test-in-venv: $(VENV)/.installed-test
+	$(BIN)/python --version
+	AZIMUTH_NATIVE=1 $(BIN)/pytest -n 2 --dist loadgroup -m "not nightly" tests/native \
+		$(addprefix tests/runtime/test_,tls.py transport.py door.py admin_port.py)
+	AZIMUTH_NATIVE=1 $(BIN)/pytest -n 2 --dist loadgroup -m story $$(grep -rl --include='test_*.py' mark.story tests)
+
 # What `make test` leaves out, to stay quick.
 nightly: nightly-pure mutants fuzz nightly-nodes
 	AZIMUTH_NATIVE=0 $(MAKE) test
@@ -52,7 +69,7 @@ nightly-pure: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.sim.mutants --seeds 0
 	$(BIN)/python -m tests.mutants --pure
 
-# Real processes: run it before you call an issue resolved.
+# The tests on real nodes that `make test` leaves out. Run them before a release.
 nightly-nodes: $(VENV)/.installed-dev
 	$(BIN)/pytest -n 2 --dist loadgroup -m "nightly and e2e"
 
