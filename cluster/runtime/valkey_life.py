@@ -16,7 +16,7 @@ import asyncio
 import re
 import secrets
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from enum import Enum
 from pathlib import Path
@@ -735,7 +735,7 @@ class Life:
 
         self._spawn_task(dial())
 
-    def _spawn_task(self, work: "asyncio._CoroutineLike[None]") -> None:
+    def _spawn_task(self, work: Coroutine[Any, Any, None]) -> None:
         task = self.loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
