@@ -29,6 +29,7 @@ from azimuth.cluster.errors import EngineError
 from azimuth.cluster.front.lua import PLACE_SETTING
 from azimuth.cluster.runtime import rdb_version
 from azimuth.cluster.runtime.engine_memory import EngineMemory
+from azimuth.cluster.runtime.negative_zero import normalize_as_on_load
 from azimuth.cluster.runtime.parameters import AUTO, PARAMETERS
 from azimuth.cluster.runtime.valkey_binary import EMPTY_RDB, command_line, parse_info, version_in_info
 from azimuth.cluster.runtime.valkey_links import Admin, Feed, LaneLink, Tap
@@ -598,11 +599,15 @@ class Life:
     def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
         """A replica's digest leaves out hash fields from the moment they expire, so that it changes while
         nothing is written. In Valkey's import mode nothing expires, and the client that imports is shown
-        everything. Engines without that mode have no such fields, or count them always."""
+        everything. Engines without that mode have no such fields, or count them always.
+
+        Scores of -0 that a load would turn into 0 are changed first (negative_zero.py)."""
 
         def on_mode(reply: object) -> None:
             if self.state is State.REPLICA and not isinstance(reply, hiredis.ReplyError):
                 self._detach()
+            self._order("CONFIG", "SET", "replica-read-only", "no")  # for engines without import mode
+            self._order(*normalize_as_on_load())
             self.ask_digest(on_digest)
 
         def ask_mode(offset: Offset) -> None:
