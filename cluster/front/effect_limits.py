@@ -9,6 +9,7 @@ the exceptions:
 | XAUTOCLAIM | an XCLAIM for each entry | lowers COUNT; the cursor leads to the rest |
 | XCLAIM | an XCLAIM for each ID | refuses too many IDs |
 | SPOP with a count | the members that it removed | estimates their size first, and refuses too much |
+| HEXPIRE and the like | later, one HDEL for up to 1,024 expired fields | refuses long field names |
 
 Left out: scripts and transactions, whose effects are known only afterwards (shard/cutter.py).
 """
@@ -22,7 +23,10 @@ from azimuth.cluster.front.resp import Command, encode_command, strict_integer
 # Well below the 72 MB of an entry, because the size of SPOP's effects is an estimate.
 EFFECT_BYTES_MAX: Final = 48 << 20
 CLAIM_BYTES: Final = 240  # of the longest XCLAIM effect, without the names of key, group and consumer
+# The C core takes no command that is long enough to exceed this, so it need not check.
+EXPIRING_FIELD_BYTES_MAX: Final = 64 << 10
 _AUTOCLAIM_DEFAULT_COUNT: Final = 100
+_EXPIRY_OPTIONS: Final = frozenset({b"ex", b"px", b"exat", b"pxat"})
 
 # Returns 1 if ARGV[1] random members of the set KEYS[1] have more than ARGV[2] bytes in the log. To pop the
 # whole set is logged as one deletion. The sample grows from one member, so that huge members end it early.
@@ -110,6 +114,21 @@ def _limit_xclaim(args: list[bytes]) -> None:
         raise _too_large("XCLAIM", f"claim at most {ids_max} IDs at a time")
 
 
+def _limit_field_expiry(args: list[bytes]) -> None:
+    name, options = args[0].lower(), [word.lower() for word in args[2:10]]
+    if b"fields" not in options:
+        return
+    options = options[: options.index(b"fields")]
+    if name in (b"hgetex", b"hsetex") and _EXPIRY_OPTIONS.isdisjoint(options):
+        return
+    fields = args[len(options) + 4 :: 2 if name == b"hsetex" else 1]
+    if max(map(len, fields), default=0) > EXPIRING_FIELD_BYTES_MAX:
+        raise Err(
+            f"the name of a hash field that expires exceeds {EXPIRING_FIELD_BYTES_MAX} bytes; "
+            "the command was not executed"
+        )
+
+
 def _claim_bytes(*names: bytes) -> int:
     return CLAIM_BYTES + sum(map(len, names))
 
@@ -128,5 +147,8 @@ _LIMITS: Final[dict[bytes, Callable[[list[bytes]], list[bytes] | None]]] = {
     b"xreadgroup": _limit_xreadgroup,
     b"xautoclaim": _limit_xautoclaim,
     b"xclaim": _limit_xclaim,
+    **dict.fromkeys(b"hexpire hexpireat hpexpire hpexpireat hgetex hsetex".split(), _limit_field_expiry),
 }
-LIMITED_COMMANDS: Final = frozenset(name.decode() for name in _LIMITS)
+LIMITED_COMMANDS: Final = frozenset(
+    {"xreadgroup", "xautoclaim", "xclaim"}
+)  # the C core leaves them to Python

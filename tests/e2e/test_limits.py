@@ -93,6 +93,14 @@ def test_keys_that_expire_together_may_write_any_amount(db: Connection) -> None:
     wait_until(lambda: db.call("DBSIZE") == 0, "the keys expire")
 
 
+def test_keys_that_are_evicted_together_may_write_any_amount(db: Connection) -> None:
+    for number in range(100):
+        assert db.call("SET", b"%d" % number + bytes(MB), 1) == b"OK"
+    assert db.call("CONFIG", "SET", "maxmemory-policy", "allkeys-random", "maxmemory", "1mb") == b"OK"
+    wait_until(lambda: db.call("DBSIZE") == 0, "the keys are evicted")
+    assert db.call("CONFIG", "SET", "maxmemory", "1gb") == b"OK"
+
+
 def test_a_script_that_writes_too_much_is_undone_with_a_definite_error(shard: RunningCluster) -> None:
     db = Connection(shard.address(shard.primary()))
     db.call("SET", "k", "old")

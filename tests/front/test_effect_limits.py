@@ -1,10 +1,13 @@
 """Commands whose effects are much larger than the request are limited or refused."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front import effect_limits
 from azimuth.cluster.front.effect_limits import CLAIM_BYTES, limit_effects, pop_size_check
+from azimuth.cluster.front.express import COMMON_BYTES_MAX
 from azimuth.cluster.front.resp import Command, encode_command
 
 
@@ -65,6 +68,26 @@ def test_small_and_invalid_commands_are_unchanged(line: str) -> None:
 def test_a_command_that_cannot_be_limited_is_refused(line: str) -> None:
     with pytest.raises(Err, match="it was not executed"):
         limited(line)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_refused"),
+    [
+        ("HEXPIRE h 10 NX FIELDS 2 f LONG", True),
+        ("HPEXPIREAT fields 10 FIELDS 1 LONG", True),
+        ("HGETEX h EX 10 FIELDS 1 LONG", True),
+        ("HSETEX h FNX PX 10 FIELDS 2 f v LONG v", True),
+        ("HSETEX h EX 10 FIELDS 1 f LONG", False),
+        ("HSETEX h FIELDS 1 LONG v", False),
+        ("HGETEX h PERSIST FIELDS 1 LONG", False),
+        ("HEXPIRE LONG 10 FIELDS 1 f", False),
+    ],
+)
+def test_a_field_with_a_long_name_gets_no_expiry_time(line: str, is_refused: bool) -> None:
+    assert effect_limits.EXPIRING_FIELD_BYTES_MAX >= COMMON_BYTES_MAX, "the C core would have to check too"
+    line = line.replace("LONG", "x" * (effect_limits.EXPIRING_FIELD_BYTES_MAX + 1))
+    with pytest.raises(Err, match="not executed") if is_refused else nullcontext():
+        assert limited(line) == line
 
 
 def test_only_spop_of_several_members_is_checked() -> None:
