@@ -8,14 +8,14 @@ start option.
 import random
 import secrets
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from azimuth.cluster.az.topology import PEER_PORT_OFFSET, Topology, plan_topology
 from azimuth.cluster.control.engine_trial import try_engine
 from azimuth.cluster.control.launcher import SERVE_S, Launcher, LaunchError, Progress, ShardLost
+from azimuth.cluster.control.new_cluster import removed_on_error
 from azimuth.cluster.control.ports import check_ports_free, once_released, port_is_free
 from azimuth.cluster.control.processes import uninterrupted
 from azimuth.cluster.control.slowness import given, patient
@@ -114,20 +114,6 @@ def make(
             seed()
         started, _ = _start_all(launcher, on_progress, timeout_s=SERVE_S if seed is None else SEEDED_SERVE_S)
     return UpResult(True, started, time.monotonic() - begin, warnings, {})
-
-
-@contextmanager
-def removed_on_error(launcher: Launcher, *, made_directory: bool) -> Iterator[None]:
-    """A new cluster that this block does not complete. Also on Ctrl-C: nothing of it is worth keeping."""
-    try:
-        yield
-    except BaseException:
-        with uninterrupted():
-            launcher.kill(launcher.node_ids())
-            launcher.wipe()
-            if not made_directory:
-                launcher.directory.mkdir(mode=0o700, exist_ok=True)
-        raise
 
 
 def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | None, begin: float) -> UpResult:
