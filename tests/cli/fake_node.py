@@ -61,6 +61,8 @@ def main() -> None:
     stopped = threading.Event()
     signal.signal(signal.SIGTERM, lambda number, frame: stopped.set())
     server = grpc.server(ThreadPoolExecutor(4))
+    # All its data are from a snapshot, unless the test says that a client has written.
+    counters = {} if (failing.parent / "written").exists() else {"snapshot_offset": 10}
     status = {
         "cluster_id": config["cluster_id"],
         "node": spec["id"],
@@ -71,6 +73,7 @@ def main() -> None:
         "leader": primary,
         "commit_offset": 10,
         "applied_offset": 10 if spec["id"] == primary else 8,
+        "counters": counters,
         "engine_pid": engine.pid,
         "engine_version": "Valkey 0",
     }
