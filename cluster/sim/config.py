@@ -88,6 +88,7 @@ class SimConfig:
     snapshot_bytes: int = 0  # of effects behind the last snapshot before the next is due; 0: none are made
     chunk_bytes: int = 500  # pieces in which a snapshot goes to a follower
     restart_us: int = 200_000  # after which a supervisor starts a process again that ended by itself
+    first_start: bool = False  # nodes form their shards themselves, under faults (first_start.py)
     spare_azs: tuple[Az, ...] = ()  # where a machine stands ready to replace a node of each shard
     victim: int = 0  # which AZ's disks may rot: the others keep every datum intact
     leaves_no_doubt: bool = False  # nothing fails in this run, so every operation has a definite end
@@ -116,6 +117,7 @@ class SimConfig:
             "encrypted": self.encrypted,
             "segment_bytes": self.segment_bytes,
             "snapshot_bytes": self.snapshot_bytes,
+            "first_start": self.first_start,
             "drift_percent": self.drift_percent,
             "plot": self.plot,
             "faults": kinds,

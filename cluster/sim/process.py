@@ -19,6 +19,7 @@ from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import AzimuthError, WalCorrupt, WalFailed
 from azimuth.cluster.node import Keeping
+from azimuth.cluster.node.host import HistoryStore
 from azimuth.cluster.raft.journal import Written
 from azimuth.cluster.raft.messages import Entry, HardState, TimeoutNow, VoteResponse
 from azimuth.cluster.raft.recollection import VOTERS_MIN
@@ -96,6 +97,7 @@ class Machine:
         self.corrupt = False  # its disk is rotten, and it refuses to start: only where no snapshots are kept
         self.new = True  # no log was ever opened here
         self.recovering = False  # a durable mark: log and vote were lost, see cluster/raft/recollection.py
+        self.history_store: HistoryStore | None = None  # see first_start.py
         voters = len(sim.topology.shard(spec.shard).nodes)
         self.keeps_snapshots = bool(sim.config.snapshot_bytes) and sim.is_azimuth and voters >= VOTERS_MIN
         self.kill_at: str | None = None  # a kill point at which its process will die
@@ -248,7 +250,7 @@ class SimProcess:
             note_bytes=3 * config.chunk_bytes,
             reserve_bytes=2 * config.segment_bytes,
         )
-        self.keeping = Keeping(self, policy, found, self.machine.recovering)
+        self.keeping = Keeping(self, policy, found, self.machine.recovering, self.machine.history_store)
         if found.install:
             assert found.start is not None
             mark = SnapshotMark(Index(found.start.index), Term(found.start.term))

@@ -28,6 +28,7 @@ from azimuth.cluster.sim.deadlines import (
     serve_deadline_us,
 )
 from azimuth.cluster.sim.expectations import LIVENESS
+from azimuth.cluster.sim.first_start import schedule_first_start
 from azimuth.cluster.sim.history import DIVERGED, LOST_WRITE, STALE_READ, Result, Violation
 from azimuth.cluster.sim.maintenance import finish_upgrades, upgrade_outdated
 from azimuth.cluster.sim.outcome import Outcome
@@ -97,8 +98,11 @@ class Simulation(SimCluster):
 
     def _boot(self) -> None:
         self.trace.phase("boot")
-        for machine in self.machines_in_order:
-            self.world.after(self.fault_rng.randrange(100_000), machine.boot)
+        if self.config.first_start and self.is_azimuth:
+            self.go(schedule_first_start(self))
+        else:
+            for machine in self.machines_in_order:
+                self.world.after(self.fault_rng.randrange(100_000), machine.boot)
         if not self.go(BOOT_US, self.all_serve):
             self._fail_liveness("no primary on every shard after starting with nothing broken")
         if self.setup.users:

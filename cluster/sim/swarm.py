@@ -14,6 +14,7 @@ from azimuth.cluster.sim import loading, moments, plots, resharding
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig, is_native
 from azimuth.cluster.sim.faults import Undo, nothing
+from azimuth.cluster.sim.first_start import draw_first_start
 from azimuth.cluster.sim.members import replace_one
 from azimuth.cluster.sim.process import Machine
 from azimuth.cluster.types import Az
@@ -27,7 +28,7 @@ KINDS = ("register", "list", "counter", "chain", "set", "transaction", "small", 
 
 def draw_config(seed: int) -> SimConfig:
     """The run of this seed."""
-    return plots.thicken(_draw_mix(seed))
+    return draw_first_start(plots.thicken(_draw_mix(seed)))
 
 
 def _draw_mix(seed: int) -> SimConfig:
