@@ -451,9 +451,11 @@ def chaos(
 ) -> None:
     """Break a real cluster at random, then check that nothing was lost.
 
-    The seed decides the faults: killed and paused processes, cut, slow and lossy links, full and slow disks,
-    jumping clocks, dead engines, power cuts. At the end everything is repaired, every key is read, and all
-    operations of all clients are checked. More than 15 minutes are split over several clusters.
+    The seed decides the faults: killed and paused processes, cut, slow and lossy links, full, slow and lost
+    disks, jumping clocks, dead and slow engines, power cuts. It also decides whether the cluster has users
+    and TLS, and whether it is a plain one: four consecutive seeds cover all setups. At the end everything is
+    repaired, every key is read, and all operations of all clients are checked. More than 15 minutes are split
+    over several clusters.
 
     \b
     Examples:

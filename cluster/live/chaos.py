@@ -4,15 +4,21 @@ Every few seconds something breaks, most of the time one thing, now and then two
 mends itself before long, so that a run keeps making progress and keeps being hurt. What is drawn is an
 ordinary `Scenario`: it runs, and is judged, like a file.
 
-Nothing here may lose an acknowledged write, so there is no budget: what destroys synced bytes is not drawn.
+The seed also decides whether the cluster has users and TLS, and whether it is a plain one (`SETUPS`). Its
+limit for commands is always small, and pipelines exceed it now and then.
+
+Nothing here may lose an acknowledged write. Disks are therefore lost in one zone only.
 """
 
 import random
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
+from azimuth.cluster.runtime.config import COMMAND_BYTES_LEAST
 from azimuth.cluster.sim.scenario import (
     Action,
+    ClusterPart,
     Direction,
     Expect,
     Options,
@@ -22,19 +28,32 @@ from azimuth.cluster.sim.scenario import (
     Trigger,
     WorkloadPart,
 )
+from azimuth.cluster.sim.workload import Setup
 
 FIRST_MS: Final = 2_000
 LAST_MS: Final = 6_000  # before the end nothing begins any more
 PAUSE_MS: Final = (800, 5_000)  # from one fault to the next
 OVERLAP_PERCENT: Final = 30
 ACKED_A_SECOND: Final = 3  # so little is asked for: shards are away half of the time
+_SMALL_LIMIT: Final = Setup(command_bytes_max=COMMAND_BYTES_LEAST, oversized_share=0.02)
+SETUPS: Final = (  # by the seed modulo 4
+    _SMALL_LIMIT,
+    replace(_SMALL_LIMIT, users=True, tls=True),
+    replace(_SMALL_LIMIT, users=True, tls=True, plain=True),
+    replace(_SMALL_LIMIT, users=True),
+)
 
 Drawn = tuple[Action, Target, Options, int | None]
 
 
 def draw_chaos(seed: int, duration_ms: int, *, netns: bool = False) -> Scenario:
-    """`duration_ms` of faults on 3 shards × 3 AZs. The same for the same arguments."""
+    """Draws `duration_ms` of faults for 3 AZs and 3 shards, or one shard if the cluster is plain.
+
+    The same arguments give the same scenario."""
     chance = random.Random(f"chaos {seed}")
+    setup = SETUPS[seed % len(SETUPS)]
+    cluster = ClusterPart(shards=1 if setup.plain else len(SHARDS))
+    loses_disks = Target("az", chance.choice(cluster.azs))
     kinds = [kind for kind in KINDS if not (netns and kind in NO_NETNS)]
     steps: list[Step] = []
     at_ms = FIRST_MS
@@ -42,19 +61,31 @@ def draw_chaos(seed: int, duration_ms: int, *, netns: bool = False) -> Scenario:
         action, target, options, for_ms = KINDS[chance.choice(kinds)](chance)
         if netns and action == "isolate":
             target = Target("random_az")
+        elif action == "lose_disk":
+            target = loses_disks
+        elif setup.plain and target.name in SHARDS:
+            target = replace(target, name=SHARDS[0])
         steps.append(Step(len(steps) + 1, Trigger(at_ms), action, target, options, for_ms))
         lasts_ms = for_ms or options.down_ms or options.stall_ms or 0
         pause_ms = chance.randint(*PAUSE_MS)
         at_ms += pause_ms if chance.random() * 100 < OVERLAP_PERCENT else lasts_ms + pause_ms
     return Scenario(
         name="chaos",
-        title=f"Chaos: {len(steps)} faults drawn from seed {seed}",
+        title=f"Chaos: {len(steps)} faults drawn from seed {seed}{_describe(setup)}",
         story="Faults of every kind hit random targets at random times. No acknowledged write may be lost.",
         duration_ms=duration_ms,
+        cluster=cluster,
+        setup=setup,
         workloads=WORKLOADS,
         steps=tuple(steps),
         expect=Expect(acked_min=max(1, duration_ms // 1000 * ACKED_A_SECOND)),
     )
+
+
+def _describe(setup: Setup) -> str:
+    features = {"plain cluster": setup.plain, "users": setup.users, "TLS": setup.tls}
+    names = ", ".join(name for name, is_on in features.items() if is_on)
+    return f" ({names})" if names else ""
 
 
 WORKLOADS: Final = (
@@ -65,6 +96,7 @@ WORKLOADS: Final = (
     WorkloadPart("set", 4, 10, 4),
     WorkloadPart("transaction", 4, 10, 8),
     WorkloadPart("effects", 4, 10, 8),
+    WorkloadPart("pipeline", 4, 15, 6),
 )
 
 
@@ -121,6 +153,10 @@ def _disk_stall(c: random.Random) -> Drawn:
     return "disk_stall", _target(c), Options(stall_ms=c.randint(100, 3_000)), None
 
 
+def _lose_disk(c: random.Random) -> Drawn:
+    return "lose_disk", Target("az"), Options(), c.randint(300, 3_000)  # `draw_chaos` names the zone
+
+
 def _clock_jump(c: random.Random) -> Drawn:
     return "clock_jump", _target(c), Options(jump_ms=c.choice((50, 200, 5_000, 3_600_000))), None
 
@@ -131,6 +167,10 @@ def _engine_kill(c: random.Random) -> Drawn:
 
 def _engine_hang(c: random.Random) -> Drawn:
     return "engine_hang", _target(c), Options(), c.randint(100, 3_000)
+
+
+def _engine_slow(c: random.Random) -> Drawn:
+    return "engine_slow", _target(c), Options(delay_ms=c.choice((50, 200, 500))), c.randint(1_000, 4_000)
 
 
 def _transfer(c: random.Random) -> Drawn:
@@ -147,9 +187,11 @@ KINDS: Final[dict[str, Callable[[random.Random], Drawn]]] = {
     "lossy": _lossy,
     "disk_full": _disk_full,
     "disk_stall": _disk_stall,
+    "lose_disk": _lose_disk,
     "clock_jump": _clock_jump,
     "engine_kill": _engine_kill,
     "engine_hang": _engine_hang,
+    "engine_slow": _engine_slow,
     "transfer": _transfer,
 }
 NO_NETNS: Final = frozenset({"slow", "lossy"})

@@ -31,3 +31,22 @@ def test_what_is_drawn_can_be_done_and_mends_itself(netns: bool) -> None:
             assert step.trigger.at_ms is not None and step.trigger.at_ms + step.lasts_ms < 120_000
         if netns:
             assert not NO_NETNS & {step.action for step in scenario.steps}
+
+
+def test_disks_are_lost_in_one_zone_only() -> None:
+    for seed in range(10):
+        targets = {step.target for step in draw_chaos(seed, 600_000).steps if step.action == "lose_disk"}
+        assert [target.kind for target in targets] == ["az"]
+
+
+def test_four_consecutive_seeds_cover_users_tls_and_plain_clusters() -> None:
+    setups = [draw_chaos(seed, 60_000).setup for seed in range(5, 9)]
+    for feature in ("users", "tls", "plain"):
+        assert {getattr(setup, feature) for setup in setups} == {False, True}
+
+
+def test_steps_name_only_shards_that_the_cluster_has() -> None:
+    for seed in range(4):
+        scenario = draw_chaos(seed, 600_000)
+        named = {step.target.name for step in scenario.steps if step.target.name.isdecimal()}
+        assert named == {shard.id for shard in scenario.cluster.topology().shards}
