@@ -4,6 +4,7 @@ The file is long because it has one short test for each way in which `up` and `d
 """
 
 import errno
+import importlib
 import json
 import os
 import re
@@ -135,6 +136,22 @@ def test_what_fails_half_way_leaves_nothing(make_launcher: MakeLauncher, options
     with pytest.raises(LaunchError):
         up(make_launcher(), options)
     assert list(launcher.directory.iterdir()) == []
+
+
+def test_interrupted_up_keeps_a_new_cluster_with_client_writes(make_launcher, options, monkeypatch):
+    launcher = make_launcher()
+    (launcher.directory.parent / "written").touch()
+    start_all = importlib.import_module(up.__module__)._start_all
+
+    def start_and_interrupt(*arguments, **keywords):
+        start_all(*arguments, **keywords)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(f"{up.__module__}._start_all", start_and_interrupt)
+    with pytest.raises(KeyboardInterrupt) as caught:
+        up(launcher, options)
+    assert "stopped but not deleted" in caught.value.__notes__[0]
+    assert launcher.exists() and not launcher.running()
 
 
 @pytest.mark.skipif(not can_mount(), reason="only root can mount a small disk")
