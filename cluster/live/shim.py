@@ -469,8 +469,15 @@ def _bytes_of(buffers: Sequence[Any]) -> int:
 
 
 def _write_for_core(file: int, data: bytes, position: int, syncs: bool) -> int:
-    """The core has a disk thread only on Linux."""
-    return os.pwritev(file, [data], position, os.RWF_DSYNC if syncs else 0)
+    """Writes for the core's disk thread, which exists only on Linux.
+
+    A Python that was built for an old C library, as conda-forge's is, lacks RWF_DSYNC."""
+    if hasattr(os, "RWF_DSYNC"):
+        return os.pwritev(file, [data], position, os.RWF_DSYNC if syncs else 0)
+    written = os.pwrite(file, data, position)
+    if syncs:
+        os.fdatasync(file)
+    return written
 
 
 def main(argv: Sequence[str] | None = None) -> int:
