@@ -1,6 +1,7 @@
 """`azimuth keys`: encryption at rest."""
 
 import os
+import shlex
 from pathlib import Path
 
 import click
@@ -64,7 +65,8 @@ def keys_rotate(
 ) -> None:
     """Wrap the keys of all nodes and snapshots with a new master key, while the nodes run.
 
-    Keep the old key until the exit code is 0. If a node was down, run the command again when it is back.
+    Keep the old key until the exit code is 0. If a node was down, run the command again when it is back;
+    --to with the present provider does so without making yet another key.
     Copies of snapshots in stores that you do not name still need the old key.
 
     \b
@@ -159,7 +161,7 @@ def _show(launcher: Launcher, found: KeyReport, *, as_json: bool) -> None:
         if provider and not found.is_complete:
             click.echo(
                 "not verified, so do not delete an older master key. Fix the causes above. Where an older "
-                "key is still needed, run `azimuth keys rotate` again."
+                f"key is still needed, run: azimuth keys rotate --to {shlex.quote(provider)}"
             )
     if not found.is_complete:
         raise click.exceptions.Exit(1)

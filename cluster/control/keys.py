@@ -57,16 +57,23 @@ def ask_keys(launcher: Launcher, provider: str = "") -> list[NodeKey]:
     """Return the state of every node's key. With `provider` the nodes first wrap their keys again."""
     with launcher.admin() as admin:
         answers = admin.keys(launcher.node_ids(), provider)
-    return [_check_node(launcher, node, answers.get(node)) for node in launcher.node_ids()]
+    current = _current_master_key(launcher.config.encryption) if launcher.config.encryption else ""
+    return [_check_node(launcher, node, answers.get(node), current) for node in launcher.node_ids()]
 
 
-def _check_node(launcher: Launcher, node: NodeId, answer: KeysReply | None) -> NodeKey:
+def _check_node(launcher: Launcher, node: NodeId, answer: KeysReply | None, current: str) -> NodeKey:
     """Combine a node's answer with its key file, if that is on this machine. The file also shows the key of a
-    node that is down, and version 0.2 may name the wrong provider in its answer."""
+    node that is down, and version 0.2 may name the wrong provider in its answer. `current` is the name of the
+    cluster's master key, or "" if this machine cannot determine it."""
     wanted = launcher.config.encryption
     provider, troubles = "", ["does not answer, or is of a version without encryption"]
     if answer is not None:
         provider, troubles = answer.provider, [answer.trouble]
+        if answer.configured not in ("", wanted):
+            troubles.append(f"cluster.toml on its host still names {answer.configured}: copy the new one")
+        # The node cannot know that its host has an old copy of the key file.
+        if current and provider == wanted and answer.master_key not in ("", current):
+            troubles.append(f"still needs the older master key {answer.master_key}")
     try:
         wrapped, provider = _local_key(launcher, node) or ("", provider)
         if provider not in ("", wanted):
@@ -101,7 +108,8 @@ def rotate(
             raise ConfigError("this cluster is not encrypted; `azimuth keys enable` encrypts it")
         provider = config.encryption if to is None else asked_provider(to, config)
         rotation = _Rotation(config.encryption, _current_master_key(config.encryption), all_snapshots)
-        if provider == config.encryption:
+        # `--to` with the present provider completes a rotation, and must not begin the next one.
+        if provider == config.encryption and to in (None, NEW_KEY_FILE):
             provider_of(provider).renew()
         check_provider(provider)
         if provider != config.encryption:

@@ -28,6 +28,7 @@ class Cluster:
         launcher = make_launcher(directory, encryption=provider)
         self.nodes = launcher.node_ids()[:3]
         self.running = {}
+        self.configured = {}  # by node, where its host has another cluster.toml
         monkeypatch.setattr(Launcher, "node_ids", lambda _: self.nodes)
         monkeypatch.setattr(Launcher, "admin", lambda _: nullcontext(SimpleNamespace(keys=self.answer)))
         for node in self.nodes:
@@ -46,7 +47,12 @@ class Cluster:
         answers = {}
         for node, keys in self.running.items():
             trouble = keys.rewrap(provider) if provider else keys.trouble()
-            answers[node] = KeysReply(provider=keys.provider, trouble=trouble)
+            answers[node] = KeysReply(
+                provider=keys.provider,
+                trouble=trouble,
+                master_key=keys.master_key(),
+                configured=self.configured.get(node, self.launcher.config.encryption),
+            )
         return answers
 
     def keys(self, *words):
@@ -132,6 +138,26 @@ def test_node_that_was_down_is_reported_until_it_has_the_new_key(
     for node in cluster.nodes:
         cluster.start(node)
     assert cluster.keys("status") == {}
+
+
+@pytest.mark.parametrize("change", ["KeyId"], indirect=True)
+def test_host_with_the_old_configuration_is_reported(cluster, change):
+    """Its daily snapshots would still use the old key."""
+    cluster.configured[DOWN] = change.provider
+    assert "cluster.toml on its host still names" in cluster.keys("rotate", *change.begin())[DOWN]
+
+
+@pytest.mark.parametrize("change", ["file"], indirect=True)
+def test_host_with_an_old_copy_of_the_key_file_is_reported(cluster, change, monkeypatch):
+    monkeypatch.setattr(Launcher, "is_supervised", lambda *_: True)
+    with monkeypatch.context() as patch:
+        keys = cluster.running[DOWN]
+        for method in ("rewrap", "trouble"):  # on its host the old key is still the newest
+            patch.setattr(keys, method, lambda *_: "")
+        assert change.old_name in cluster.keys("rotate")[DOWN]
+    others = cluster.running[cluster.nodes[0]].master_key()
+    assert cluster.keys("rotate", "--to", change.provider) == {}
+    assert keys.master_key() == others
 
 
 def test_snapshots_open_without_the_old_key_after_a_rotation(cluster, change, bucket):

@@ -155,7 +155,7 @@ def test_without_a_pause_all_is_written(foreign: Valkey, make_cluster: MakeClust
 @pytest.mark.parametrize("step", ["verifying", "sending the data"])
 def test_a_write_meanwhile_is_not_lost(step: str, foreign: Valkey, make_cluster: MakeCluster) -> None:
     cluster = make_cluster()
-    with pytest.raises(RestoreFailed, match="did another client write"):
+    with pytest.raises(RestoreFailed, match="another client may have written"):
         fill(cluster, foreign, once_at(step, lambda: cluster.client().set("mine", 1)))
     assert cluster.client().get("mine") == "1"
 

@@ -434,7 +434,7 @@ class Target:
             most = least + self.given.passing[shard]
             if not least <= count <= most:
                 raise RestoreFailed(
-                    f"shard {shard} holds {count} keys instead of {most}: did another client write?"
+                    f"shard {shard} holds {count} keys instead of {most}: another client may have written"
                 )
 
     # -- all shards alike
