@@ -24,11 +24,11 @@ OFF_US = 10_000  # how long a machine stays off after a power cut
 
 
 def when(sim: SimCluster, fault: PlannedFault, holds: Callable[[], bool], act: Callable[[], object]) -> None:
-    """`act` once `holds`; never, if that takes longer than the fault lasts."""
+    """Runs `act` as soon as `holds` is true, unless the fault or the phase of faults ends before that."""
     until = sim.world.now + fault.duration_us
 
     def look() -> None:
-        if not sim.accepting or sim.world.now >= until:
+        if not sim.accepting or sim.hostile_for_good or sim.world.now >= until:
             return
         if holds():
             act()

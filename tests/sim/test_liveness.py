@@ -1,6 +1,6 @@
 """How long a healed quorum has until it must serve: three election timeouts, whatever the rest does."""
 
-from azimuth.cluster.sim.config import SimConfig
+from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.deadlines import serve_deadline_us
 from azimuth.cluster.sim.simulation import Simulation
 
@@ -14,3 +14,20 @@ def test_three_election_timeouts_whatever_is_lost_and_with_journal_only_nodes() 
         sim.faults.lossy(rest, 30.0, 0.0)
         sim.faults.slow(rest, 200_000)
         assert 3 * TIMEOUT_US < serve_deadline_us(sim.config) < 3.2 * TIMEOUT_US
+
+
+def test_fault_that_waits_for_its_moment_does_not_strike_in_the_liveness_phase() -> None:
+    """The only writes of this run are those of the liveness probe, and the power cut waits for a write."""
+    config = SimConfig(
+        seed=1,
+        shards=1,
+        sync_min_us=2_000,
+        sync_max_us=5_000,
+        duration_us=200_000,
+        ops_max=0,
+        workloads=(WorkloadConfig("register", clients=1, ops_per_second=1.0, keys=1),),
+        faults=(PlannedFault(199_000, "tear", pick=0.1, duration_us=400_000, amount=0.8),),
+    )
+    sim = Simulation(config)
+    assert sim.run().violations == []
+    assert [machine.lives for machine in sim.machines_in_order] == [1, 1, 1]
