@@ -231,7 +231,7 @@ def change_members(
                 )
         answers = admin.statuses(members)
         newcomer = answers.get(comes[0].id) if comes else None
-        can_serve = all(new.id in answers and answers[new.id].serving in SERVING_ROLES for new in comes)
+        can_serve = all(new.id in answers and can_become_voter(answers[new.id]) for new in comes)
         if newcomer is not None and newcomer.engine_trouble:
             waits_for = f"the engine of {newcomer.node}: {newcomer.engine_trouble}"
         for node, answer in answers.items():
@@ -253,6 +253,13 @@ def change_members(
             raise LaunchError(f"no leader of shard {shard} answers; the same command goes on later")
         on_progress(_how_far(f"waiting for {waits_for}", newcomer, answers.values()))
         time.sleep(POLL_S)
+
+
+def can_become_voter(answer: admin_pb2.StatusReply) -> bool:
+    """Return whether a joining node serves and has stopped recovering.
+
+    A voter that recovers needs an answer from every other voter, which may include a node that is gone."""
+    return answer.serving in SERVING_ROLES and not answer.counters.get("recovering")
 
 
 def _how_far(
