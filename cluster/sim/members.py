@@ -10,7 +10,9 @@ it is stopped afterwards, or left running, or comes back later as if nothing had
 """
 
 import random
+from dataclasses import replace
 
+from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.errors import ConfigError, NotLeader
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.cluster import SimCluster
@@ -25,9 +27,16 @@ BACK_AFTER_US = 700_000
 def can_serve(machine: Machine) -> bool:
     """As the command line asks it. To wait until it is `settled` would be too much: only a primary ends a
     move of slots, and the newcomer may be the only one that can become it."""
+    if machine.history_store is not None and machine.recovering:
+        return False
     node = machine.node
     roles = (Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL)
     return node is not None and node.replica.serving in roles  # type: ignore[attr-defined]  # an Azimuth node's
+
+
+def as_described(newcomer: Machine) -> NodeSpec:
+    """Return a new member's entry in its own description. With a first start it joins as a real node does."""
+    return replace(newcomer.spec, joining=newcomer.history_store is not None)
 
 
 class Replacement:
@@ -48,7 +57,7 @@ class Replacement:
             goes.gone = True
             goes.end(Ending.POWER)
         shard = sim.topology.shard(comes.shard)
-        joining = [*shard.nodes, comes.spec]
+        joining = [*shard.nodes, as_described(comes)]
         comes.description = sim.topology.with_nodes(shard.id, joining)
         sim.enlist(comes)
         comes.engine_version = goes.engine_version

@@ -12,7 +12,7 @@ from azimuth.cluster.az.replicas import Place, plan_replicas
 from azimuth.cluster.az.topology import voters_needed
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.sim.cluster import SimCluster
-from azimuth.cluster.sim.members import can_serve
+from azimuth.cluster.sim.members import as_described, can_serve
 from azimuth.cluster.sim.process import Ending, Machine
 from azimuth.cluster.types import ShardId
 
@@ -68,7 +68,7 @@ class Scaling:
         machine.spec = replace(machine.spec, az=place.az, journal_only=place.journal_only)
         machine.az = place.az
         shard = sim.topology.shard(self._shard)
-        machine.description = sim.topology.with_nodes(shard.id, [*shard.nodes, machine.spec])
+        machine.description = sim.topology.with_nodes(shard.id, [*shard.nodes, as_described(machine)])
         sim.enlist(machine)
         machine.wanted = True
         machine.boot()
