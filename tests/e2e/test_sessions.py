@@ -278,12 +278,14 @@ def test_what_the_node_answers_is_counted(connect: list[Connection]) -> None:
     assert str(one.call("LATENCY", "HISTOGRAM", "client")).startswith("[b'client|id', [b'calls', 1,")
 
 
-def test_no_key_is_removed_during_a_pause(connect: list[Connection]) -> None:
+def test_an_expired_key_that_no_client_reads_is_not_removed_during_a_pause(connect: list[Connection]) -> None:
     one = connect[0]
     try:
-        for words in ("MULTI", "SET {here}k v PX 1", "CLIENT PAUSE 3600000 WRITE", "EXEC"):
+        for words in ("MULTI", "SET {here}k v PX 2000", "SET {here}later v PX 3000"):
             one.call(*words.split())
-        wait_until(lambda: one.call("GET", "{here}k") is None, "its time is over")
+        one.call("CLIENT", "PAUSE", 3600000, "WRITE")
+        one.call("EXEC")
+        wait_until(lambda: one.call("GET", "{here}later") is None, "both keys have expired")
         assert one.call("DBSIZE") == 1
     finally:
         one.call("CLIENT", "UNPAUSE")
