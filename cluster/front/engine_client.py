@@ -23,6 +23,7 @@ from azimuth.cluster.front.connection import INFLIGHT_MAX, OK, Connection, Mark,
 from azimuth.cluster.front.cursors import CURSOR_AT
 from azimuth.cluster.front.effect_limits import pop_refusal, pop_size_check
 from azimuth.cluster.front.lane import ClientLane, LoneRead, Receiver, ReplyTo, ShowsNoData
+from azimuth.cluster.front.leader_front import returned_reply
 from azimuth.cluster.front.pubsub import Subscriptions
 from azimuth.cluster.front.redirecting import CHANNEL, Relay, as_message, redirect_at
 from azimuth.cluster.front.resp import Command, encode_bulk, encode_command, strict_integer
@@ -35,6 +36,7 @@ from azimuth.cluster.front.translating import at_this_port, translated
 from azimuth.cluster.shard.slots import key_slot
 from azimuth.cluster.types import Slot
 
+CONNECT_US = 5_000_000  # the timeout of a connection to the leader of a plain cluster
 _CLIENT_ID = b"*2\r\n$6\r\nCLIENT\r\n$2\r\nID\r\n"
 _FORGET_ALL = b">2\r\n$10\r\ninvalidate\r\n_\r\n"
 
@@ -58,6 +60,7 @@ class EngineClient(Connection):
         self.no_evict = False  # only shown: no client is ended for the memory that it takes in the engine
         self._own: ClientLane | None = None
         self._own_route: Route | None = None
+        self._own_since_us = 0
         self._watching = False
         self._watch_lost = False
         self._watched: set[bytes] = set()  # also before the last EXEC: more than need be
@@ -70,6 +73,8 @@ class EngineClient(Connection):
         self.relays: set[Relay] = set()  # of others, to it
         self._caching = b""  # CLIENT CACHING speaks of the next command
         self._writes: Command | None = None  # an FCALL that has to wait for the end of a pause
+        self.accepts_returns = False  # it is another node's, which takes blocking commands back
+        self._has_returned = False  # such a command; the other node then closes the connection
         self._load_refused: tuple[Command, Busy] | None = None  # its scripts could not be loaded
         self._checked_pop: Command | None = None  # an SPOP whose members fit into a log entry
 
@@ -77,6 +82,10 @@ class EngineClient(Connection):
 
     def _to_leader(self, command: Command, spec: CommandSpec) -> bool:
         """As the client has said it: there it has a session of its own. False if it has to wait."""
+        if self.accepts_returns and "blocking" in spec.flags and spec.is_blocking:
+            self._wait_until_us, self._has_returned = None, True
+            self._reply(returned_reply(self.farewell))
+            return False
         own = self._leader_lane(command)
         if own is None:
             return False
@@ -93,6 +102,17 @@ class EngineClient(Connection):
         self._inflight.append(command if can_be_said_again else Mark.WRITE)
         own.submit_block(receiver, self._caching + raw, skipped=bool(self._caching))
         self._use_caching(spec)
+        return True
+
+    def _maybe_reroute(self, reply: bytes) -> bool:
+        """Dispatches the blocking command again if a former leader has returned it. Returns whether it did."""
+        if self.leader is None or reply != self.leader.returned_reply:
+            return False
+        self._held, self._skips_next = self._blocks, self._skipping
+        self._inflight.clear()
+        self._push_late(INFLIGHT_MAX)
+        self.lanes_lost()
+        self._on_drained()
         return True
 
     def _use_caching(self, spec: CommandSpec) -> None:
@@ -117,7 +137,10 @@ class EngineClient(Connection):
         lane = self._own_lane(Route.LEADER)
         assert self.leader is not None, "its lane leads there"
         if not self.leader.reached:
-            self._wait(command)
+            if self._wait_until_us is not None and self._host.now_us() < self._own_since_us + CONNECT_US:
+                self._hold(command, Stall.UNAVAILABLE)  # there is a leader: it is only slow to accept
+            else:
+                self._wait(command)
             return None
         return lane if self._switch_lane(lane, command) else None
 
@@ -181,11 +204,46 @@ class EngineClient(Connection):
         if self._hears_changes:
             self._transport.write(_FORGET_ALL)
 
+    @property
+    def can_be_recalled(self) -> bool:
+        """Returns whether a command may be blocked in the primary's engine, on a lane whose id is known."""
+        return self._blocks is not None and self.engine_client > 0 and self.awaits_primary
+
     def recall(self) -> int:
-        """A planned failover begins. What the engine calls the connection on which it may block, so that it
-        can be unblocked; 0 if it is not known, or nothing blocks."""
-        self._recalled = self._blocks is not None and self.engine_client > 0
-        return self.engine_client if self._recalled else 0
+        """Notes that the blocked command is about to be unblocked. Returns the id for CLIENT UNBLOCK."""
+        self._recalled = True
+        return self.engine_client
+
+    def _take_back(self, reply: bytes) -> bool:
+        is_taken_back = super()._take_back(reply)
+        if is_taken_back and not (self._watching or self._remembered):
+            self._close_own_lane()  # now, or the node would close thousands at once when it steps down
+        return is_taken_back
+
+    @property
+    def is_connecting(self) -> bool:
+        """Returns whether the session still needs its place in the queue of lane_queue.py."""
+        if self.closed or self._stall is None:
+            return self._has_returned and not self.closed
+        if self._own is None:
+            return self._stall is Stall.TURN
+        return not (self.engine_client or (self.leader is not None and self.leader.reached))
+
+    def _maybe_queue_for_lane(self, command: Command, route: Route) -> bool:
+        """Holds a blocking command until it may open a lane. Returns False if it need not wait."""
+        if self.likeness.is_recalling():
+            self._wait(command)
+            return True
+        own, queue = self._own, self.likeness.lane_queue
+        if own is not None and self._own_route is route:
+            if own.client_id or own.busy or route is Route.LEADER or not self.is_ordinary:
+                return False
+            self._close_own_lane()  # a busy engine refused CLIENT ID, which a planned failover needs
+        if queue is None or queue.admit(self):
+            return False
+        self._wait_until_us = None
+        self._held, self._stall = command, Stall.UNAVAILABLE  # without a timeout: the queue calls `retry`
+        return True
 
     def lanes_lost(self, why: str = "") -> None:
         """The engine serves no client any more: say to each waiting command what is certain about it."""
@@ -433,7 +491,7 @@ class EngineClient(Connection):
             self._close_own_lane()
             pushes_to = self if self.protocol == 3 or self._relay is not None else None
             self._own = self._host.open_own_lane(self, route, self._own_lane_lost, pushes_to)
-            self._own_route = route
+            self._own_route, self._own_since_us = route, self._host.now_us()
             for told in self._remembered.values():
                 for raw in told:
                     self._own.submit(ReplyTo(self._on_told), raw)
@@ -499,6 +557,8 @@ class EngineClient(Connection):
         if route is Route.WAIT:
             if not (spec.name == "fcall" and self._tries_as_read(command, slot, own=own)):
                 self._wait(command)
+            return False
+        if spec.is_blocking and "blocking" in spec.flags and self._maybe_queue_for_lane(command, route):
             return False
         if route is Route.LEADER:
             return self._to_leader(command, spec)

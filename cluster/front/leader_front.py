@@ -6,6 +6,10 @@ the next (WATCH, subscriptions, tracking, its user) it carries over from one lea
 
 Each connection begins with the client's name. Until that is answered nothing else is sent, so that a command
 is in doubt only if the leader may have seen it.
+
+A node that no longer leads passes commands on to its successor, except blocking ones: these would keep a
+chain of connections open, and count twice against the connection limit. It returns them to the client's own
+node, which sends them to the new leader.
 """
 
 import hashlib
@@ -16,11 +20,18 @@ from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.types import NodeId
 
 INTRODUCTION = b"AZIMUTH.CLIENT"  # token, id, address, name, library, its version
+# Before the id: this node accepts returned commands. Version 0.2 allows no further argument, but a sign.
+ACCEPTS_RETURNS = b"+"
 
 
 def farewell_of(token: bytes) -> bytes:
     """A reply that no client can have made up."""
     return b"-" + token + b"\r\n"
+
+
+def returned_reply(farewell: bytes) -> bytes:
+    """Returns the reply for a blocking command that was not executed and belongs at another node."""
+    return farewell.removesuffix(b"\r\n") + b" returned\r\n"
 
 
 Connect = Callable[[NodeId, Callable[[bytes], None], Callable[[], None]], Lane]
@@ -58,6 +69,7 @@ class LeaderFront:
         self.node = node
         self.reached = False
         self.is_left = False  # it does not lead any more
+        self.returned_reply = returned_reply(farewell)
         self._connect = connect
         self._guest = guest
         self._greeting = greeting

@@ -229,6 +229,8 @@ class Session(EngineClient):
         return self._state_change if self._stall is Stall.DRAIN and self._held is None else None
 
     def deliver(self, data: bytes, count: int) -> None:
+        if self._blocks is not None and self._inflight and self._maybe_reroute(data):
+            return
         if self._state_change is not None and count == len(self._inflight) == 1 and is_transient(data):
             command = self._pending_state_change
             if command is not None and command_name(command.args) == "select":

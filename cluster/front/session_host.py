@@ -15,6 +15,7 @@ from azimuth.cluster.front.commands import CommandSpec, CommandTable
 from azimuth.cluster.front.express import Express
 from azimuth.cluster.front.info import Answered, Replication
 from azimuth.cluster.front.lane import Blocking, ClientLane, Receiver
+from azimuth.cluster.front.lane_queue import LaneQueue
 from azimuth.cluster.front.monitors import Monitors
 from azimuth.cluster.front.parameters import Parameters
 from azimuth.cluster.front.redirecting import Listener
@@ -232,3 +233,5 @@ class Likeness:
     script_loader: ScriptLoader | None = None  # None: only the engine keeps scripts
     # Runs an encoded command in a database of the primary, with the node's own rights.
     execute_in: Callable[[int, bytes, Callable[[bytes], None]], None] | None = None
+    lane_queue: LaneQueue | None = None  # None: blocking commands open their lanes at once
+    is_recalling: Callable[[], bool] = lambda: False  # blocking commands wait, though others are executed

@@ -197,10 +197,6 @@ class EngineUsers:
         self.request([b"SETRANGE", _PROBE.encode(), b"0", b""], on_reply)
         self._send(["DISCARD"], lambda reply: None)
 
-    def configure(self, name: bytes, value: bytes, on_reply: OnReply) -> None:
-        """No answer if it dies before."""
-        self._write([b"CONFIG", b"SET", name, value], on_reply)
-
     def set_active_expiry(self, is_on: bool, on_reply: OnReply) -> None:
         """Switch the search for expired keys on or off. There is no reply if the engine dies first."""
         self._write([b"DEBUG", b"SET-ACTIVE-EXPIRE", b"%d" % is_on], on_reply)

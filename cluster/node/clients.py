@@ -15,11 +15,11 @@ from azimuth.cluster.front.clients import ask_leader_too, describe
 from azimuth.cluster.front.commands import PLAIN_DATABASES, CommandSpec, CommandTable
 from azimuth.cluster.front.express import Express
 from azimuth.cluster.front.lane import ClientLane
-from azimuth.cluster.front.leader_front import Connect, farewell_of
+from azimuth.cluster.front.lane_queue import LaneQueue
+from azimuth.cluster.front.leader_front import ACCEPTS_RETURNS, Connect, farewell_of
 from azimuth.cluster.front.monitors import Monitors
 from azimuth.cluster.front.parameters import TIMEOUT
 from azimuth.cluster.front.pausing import Pause, Standstill
-from azimuth.cluster.front.resp import encode_command
 from azimuth.cluster.front.rewriting import Rewrite
 from azimuth.cluster.front.script_loader import ScriptLoader
 from azimuth.cluster.front.scripts import Scripts
@@ -35,6 +35,7 @@ from azimuth.cluster.node.held import HeldClients
 from azimuth.cluster.node.lanes import Lanes
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.passing import Passing
+from azimuth.cluster.node.recalls import Recalls
 from azimuth.cluster.node.replicas import Replicas
 from azimuth.cluster.node.unblocking import unblock
 from azimuth.cluster.shard.access import Access
@@ -45,6 +46,10 @@ SILENT_US = 100_000  # an engine that has not answered for so long may have a sc
 # Of replies that wait for a commit, and effects without one; meanwhile no more commands are executed.
 PARKED_BYTES_MAX = 64 << 20
 NAME_CHARS_MAX = 200  # of a refused login
+SWEPT_PER_TURN_MAX = 512
+# Work that grows with the number of sessions asks for a grace (grace.py), as for so many bytes each.
+RECALL_BYTES_PER_SESSION = 2048
+INFO_BYTES_PER_SESSION = 512
 
 
 class Clients:
@@ -94,9 +99,14 @@ class Clients:
         self._pause = Pause()
         self.info = Facts(context, self.sessions, self._pause, self.commands_seen, plain=connect is not None)
         self.totals, self.errors, self.answered = self.info.totals, self.info.errors, self.info.answered
-        self.facts, self.reset_statistics = self.info.now, self.info.reset
+        self.reset_statistics = self.info.reset
         self._waiting = HeldClients(self._conditions)
         self.retry_waiting = self._waiting.retry
+        self._no_timeout_until_us = 0  # for commands that wait: blocked clients are being recalled
+        self._recalls = Recalls(
+            self.sessions, partial(self.lanes.shared, Route.PRIMARY, 2, None), self._on_recalled
+        )
+        self.lane_queue = LaneQueue(self.now_us, context.host.call_later)
         self._unsubscribed: dict[int, Client] = {}  # the engine has forgotten their subscriptions
         scripts = Scripts(self.info.place, lambda: self.table, self.info.slots, plain=connect is not None)
         self.library_editor = scripts.library_editor
@@ -106,7 +116,14 @@ class Clients:
         if users.engine is not None:
             loader = ScriptLoader(context.script_cache, scripts, users.engine, self.call_soon)
         self._likeness = Likeness(
-            scripts, self.answered, self._logs_all, self._memory_check, loader, self.lanes.execute_in
+            scripts,
+            self.answered,
+            self._logs_all,
+            self._memory_check,
+            loader,
+            self.lanes.execute_in,
+            self.lane_queue,
+            self._is_recalling,
         )
 
     # -- sessions --------------------------------------------------------------------------------------
@@ -154,18 +171,26 @@ class Clients:
         )
 
     def sweep(self) -> None:
-        timeout_s = int(self.parameters.values.get(TIMEOUT, 0))
-        for session in list(self.sessions.values()):
-            session.sweep()
-            if session.login_ends_us and self.now_us() > session.login_ends_us:
-                session.disconnect()
-            if timeout_s and session.usage().seconds_idle > timeout_s and not session.is_owed_something:
-                session.disconnect()
+        self._sweep_sessions(list(self.sessions.values()))
         self._follow_scripts()
         if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
             self.standstill.tell(paused=self.is_paused)
         if self.express is not None:
             self.express.sweep()
+
+    def _sweep_sessions(self, sessions: list[Session]) -> None:
+        """Applies the timeouts of sessions, a part of them in each turn of the event loop."""
+        timeout_s = int(self.parameters.values.get(TIMEOUT, 0))
+        for session in sessions[:SWEPT_PER_TURN_MAX]:
+            if session.closed:
+                continue
+            session.sweep()
+            if session.login_ends_us and self.now_us() > session.login_ends_us:
+                session.disconnect()
+            if timeout_s and session.usage().seconds_idle > timeout_s and not session.is_owed_something:
+                session.disconnect()
+        if len(sessions) > SWEPT_PER_TURN_MAX:
+            self.call_soon(partial(self._sweep_sessions, sessions[SWEPT_PER_TURN_MAX:]))
 
     def disconnect_strangers(self, *, all_clients: bool) -> None:
         """Clients that could not come in now; and when names begin or cease to matter, all others: their
@@ -221,6 +246,7 @@ class Clients:
         session.address = address.decode()
         self._count_host(session.address, 1)
         session.farewell = farewell_of(self.passing.token)
+        session.accepts_returns = number.startswith(ACCEPTS_RETURNS)
         session.name, session.library = name, {b"lib-name": library, b"lib-ver": version}
         return True
 
@@ -265,6 +291,10 @@ class Clients:
         engine = self._context.replica.engine
         known = engine is not None and bool(engine.busy_reply)
         return known or self.lanes.waits_since(self.now_us() - SILENT_US)
+
+    def facts(self) -> Mapping[str, object]:
+        self.turns.expect(len(self.sessions) * INFO_BYTES_PER_SESSION)
+        return self.info.now()
 
     def _memory_check(self) -> HostAnswer | None:
         has_limit = self.is_primary and self.parameters.values.get("maxmemory", "0") != "0"
@@ -327,7 +357,8 @@ class Clients:
         if context.installing or (moving and (readonly or replica.serving is Serving.PRIMARY)):
             return Route.WAIT  # what served a moment ago is gone, or on its way to another shard
         if replica.serving is Serving.PRIMARY:
-            return Route.PRIMARY if replica.draining_to is None and knows_users else Route.WAIT
+            serves = replica.draining_to is None or self._is_recalling()
+            return Route.PRIMARY if serves and knows_users else Route.WAIT
         if not write and (slot is None or readonly):
             if replica.serving is Serving.REPLICA:
                 return Route.REPLICA if knows_users else Route.WAIT
@@ -344,6 +375,11 @@ class Clients:
         if node is None or node.journal_only:  # it came while we were away, and we shall hear where it is
             return Route.WAIT
         raise _moved(slot, node)
+
+    def _is_recalling(self) -> bool:
+        """Returns whether a planned failover still has many blocked clients to recall. That takes a while,
+        and meanwhile only blocking commands wait."""
+        return self._recalls.is_busy and self._context.replica.draining_to not in (None, self.node_id)
 
     def _holds_back(self, *, write: bool) -> bool:
         """Commands that could be executed wait: for the end of a pause, or because too many replies wait for
@@ -408,7 +444,7 @@ class Clients:
 
     def wait_deadline_us(self, so_far_us: int | None) -> int:
         if so_far_us is not None and not self.is_paused and not self._context.awaits_file:
-            return so_far_us
+            return max(so_far_us, self._no_timeout_until_us)
         return max(self.now_us(), self._pause.until_us) + self._context.settings.unavailable_wait_us
 
     def add_waiting(self, session: Client) -> None:
@@ -427,13 +463,15 @@ class Clients:
     def awaits_tick(self) -> bool:
         """A client waits for what is looked at in a tick."""
         passing = self.passing is not None and self.passing.awaits_tick
-        return passing or bool(self._waiting or self._replicas.are_awaited)
+        return passing or bool(self._waiting or self.lane_queue or self._replicas.are_awaited)
 
     def on_tick(self, now_us: int) -> None:
         if self._unsubscribed:
             self._renew_subscriptions()
         if self._waiting:
-            self._waiting.retry_due(now_us)
+            self._waiting.retry_due(now_us, may_time_out=now_us >= self._no_timeout_until_us)
+        if self.lane_queue:
+            self.turns.expect(len(self.sessions) * RECALL_BYTES_PER_SESSION)
         if self._replicas.are_awaited:
             self._replicas.look()
         if self.passing is not None:
@@ -469,6 +507,7 @@ class Clients:
     def lose_lanes(self) -> None:
         context = self._context
         self.lanes.close()
+        self._recalls.forget()
         why, context.replica.lost_because = context.replica.lost_because, ""
         if self.express is not None:
             self.express.lose(why, breaks=not self.cluster_enabled)
@@ -484,17 +523,23 @@ class Clients:
                 session.lanes_lost(why)
 
     def lanes_busy(self) -> bool:
-        shared = any(lane.busy for lane in self.lanes.of_primary())
+        shared = self._recalls.is_busy or any(lane.busy for lane in self.lanes.of_primary())
         shared = shared or (self.express is not None and self.express.busy)
         return shared or any(session.awaits_primary for session in self.sessions.values())
 
     def recall_blocked(self, slots: frozenset[Slot] | None = None) -> None:
         """A planned failover need not leave clients in doubt: commands that block are taken back. Nor need a
         move of slots."""
-        for session in list(self.sessions.values()):
-            if (slots is None or session.blocks_in(slots)) and (client := session.recall()):
-                words = [b"CLIENT", b"UNBLOCK", b"%d" % client, b"ERROR"]
-                self.lanes.shared(Route.PRIMARY, 2, None).submit_unheard(encode_command(words))
+        self.turns.expect(len(self.sessions) * RECALL_BYTES_PER_SESSION)
+        if slots is None:
+            self._recalls.start(lambda session: self._context.replica.draining_to is not None)
+        else:
+            self._recalls.start(lambda session: session.blocks_in(slots))
+
+    def _on_recalled(self) -> None:
+        """Postpones the timeouts of the failover and of waiting commands while the recall makes progress."""
+        self._no_timeout_until_us = self.now_us() + self._context.settings.unavailable_wait_us
+        self._context.replica.extend_drain()
 
     def settle(self, slots: frozenset[Slot], on_settled: Callable[[bool], None]) -> Settling:
         self._context.raft.take_back()  # the log's holder does not tell when replies have left

@@ -44,6 +44,7 @@ class NodeContext(ABC):
         self.spec = topology.node(node_id)
         self.shard_map = ShardMap(topology)
         self.roster = Roster(topology, node_id, log)
+        self.gossip_heard_us: dict[NodeId, int] = {}  # when each peer last sent gossip
         self.script_cache = ScriptCache()
         self.installing = False  # a snapshot, in place of log and data: nothing is handled meanwhile
         self.file_due_us = 0  # see `awaits_file`

@@ -25,11 +25,13 @@ class HeldClients:
         for client in clients:
             client.retry()  # one that must wait on adds itself again
 
-    def retry_due(self, now_us: int) -> None:
+    def retry_due(self, now_us: int, *, may_time_out: bool) -> None:
         """Thousands may wait, and to find out for each that nothing has changed is no work for a node without
         a primary."""
         if self._held_under != self._conditions():
             self.retry()
+            return
+        if not may_time_out:
             return
         clients, self._clients = self._clients, []
         for client in clients:

@@ -9,7 +9,14 @@ from collections.abc import Mapping
 from typing import Final
 
 from azimuth.cluster.front.client import Client
-from azimuth.cluster.front.leader_front import INTRODUCTION, Connect, LeaderFront, farewell_of, token_of
+from azimuth.cluster.front.leader_front import (
+    ACCEPTS_RETURNS,
+    INTRODUCTION,
+    Connect,
+    LeaderFront,
+    farewell_of,
+    token_of,
+)
 from azimuth.cluster.front.resp import encode_command
 from azimuth.cluster.front.session import Session
 from azimuth.cluster.front.session_host import Route
@@ -18,6 +25,8 @@ from azimuth.cluster.shard.health import Health
 from azimuth.cluster.types import NodeId
 
 SHUT_US: Final = 20_000  # after it could not be reached
+FORMER_LEADER_US: Final = 10_000_000  # for the replies of a former leader that is known to be alive
+SESSIONS_PER_TICK_MAX: Final = 256  # closing thousands of connections at once would delay heartbeats
 
 
 class Passing:
@@ -67,7 +76,7 @@ class Passing:
         words = [
             INTRODUCTION,
             self.token,
-            b"%d" % session.id,
+            ACCEPTS_RETURNS + b"%d" % session.id,
             session.address.encode(),
             session.name,
             *library,
@@ -89,7 +98,7 @@ class Passing:
             self._left = [one for one in self._sessions.values() if one.leader is not None]
         if not self._left:
             return
-        left, self._left = self._left, []
+        left, self._left = self._left[:SESSIONS_PER_TICK_MAX], self._left[SESSIONS_PER_TICK_MAX:]
         waited = now_us - self._changed_us >= self._context.settings.unavailable_wait_us
         health, shard = self._context.shard_map.health, self._context.shard.id
         for session in left:
@@ -99,7 +108,9 @@ class Passing:
                 self._left.append(session)
                 continue
             silent = health.of(session.leader.node, shard) is Health.FAIL
-            if session.is_idle or silent or (waited and not session.only_blocks):
+            is_alive = self._context.gossip_heard_us.get(session.leader.node, 0) > self._changed_us
+            is_late = now_us - self._changed_us >= FORMER_LEADER_US if is_alive else waited
+            if session.is_idle or silent or (is_late and not session.only_blocks):
                 session.lanes_lost()
             else:
                 session.leader.is_left = True

@@ -1,0 +1,103 @@
+"""A planned failover with many blocked clients, up to the connection limit."""
+
+from dataclasses import replace
+
+import pytest
+
+from azimuth.cluster.front.lane_queue import CONNECTING_MAX
+from azimuth.cluster.node.recalls import BATCH_CLIENTS_MAX
+from tests.node.world import Client, FrontLane, Member, World, text_code
+
+SECOND = 1_000_000
+CLIENTS = 300
+
+
+class PlainWorld(World):
+    plain = True
+
+
+def block(world: World, members: list[Member]) -> list[Client]:
+    """Blocks CLIENTS clients, which leaves room for two more connections on the primary."""
+    world.converge()
+    for member in world.members.values():
+        member.node.settings = replace(member.node.settings, sessions_max=CLIENTS + 2)
+    clients = [world.client(members[n % len(members)], f"127.0.0.1:{n}") for n in range(CLIENTS)]
+    for client in clients:
+        client.send("BLPOP", "queue", 0)
+    world.run(SECOND)
+    return clients
+
+
+def slow_down(member: Member, delay_us: int) -> None:
+    """Makes everything that the member's engine does take so long."""
+    member.engine._defer = lambda act: member.host.after(delay_us, act)
+
+
+def test_slow_recall_times_out_neither_the_failover_nor_the_clients() -> None:
+    world = World()
+    primary = world.primary()
+    clients = block(world, [primary])
+    slow_down(primary, 200_000)
+    primary.node.transfer(None)
+    assert sum(client.session._recalled for client in clients) == BATCH_CLIENTS_MAX
+    assert world.client(primary).call("INCR", "n") == 1, "other commands are served meanwhile"
+    world.primary(but=primary.id)
+    world.run(SECOND)
+    assert [text_code(reply) for client in clients for reply in client.replies] == ["MOVED"] * CLIENTS
+
+
+@pytest.fixture
+def loopback_links(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("azimuth.cluster.node.clients.is_loopback", lambda host: True)
+
+
+@pytest.mark.usefixtures("loopback_links")
+def test_blocked_clients_of_a_plain_cluster_follow_the_leader_at_the_connection_limit() -> None:
+    world = PlainWorld()
+    primary = world.primary()
+    clients = block(world, list(world.members.values()))
+    for _ in range(3):
+        primary.node.transfer(None)
+        primary = world.primary(but=primary.id)
+        world.run(2 * SECOND)
+        for member in world.members.values():
+            assert len(member.node.clients.sessions) == (CLIENTS if member is primary else CLIENTS // 3)
+    assert world.client(primary).call("RPUSH", "queue", *range(CLIENTS)) == CLIENTS
+    world.run(SECOND)
+    assert sorted(int(reply[1]) for client in clients for reply in client.replies) == list(range(CLIENTS))
+    assert not any(client.closed for client in clients)
+
+
+@pytest.mark.usefixtures("loopback_links")
+def test_clients_of_an_older_follower_are_passed_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("azimuth.cluster.node.passing.ACCEPTS_RETURNS", b"")
+    world = PlainWorld()
+    primary = world.primary()
+    world.converge()
+    second, third = (member for member in world.members.values() if member is not primary)
+    client = world.client(third)
+    client.send("BLPOP", "queue", 0)
+    world.run(SECOND)
+    primary.node.transfer(second.id)
+    world.run(2 * SECOND)
+    assert client.session.leader.node == primary.id
+    world.client(second).call("RPUSH", "queue", "x")
+    world.run(SECOND)
+    assert client.replies == [[b"queue", b"x"]]
+
+
+@pytest.mark.usefixtures("loopback_links")
+def test_blocking_commands_wait_their_turn_for_a_slow_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = PlainWorld()
+    primary = world.primary()
+    follower = next(member for member in world.members.values() if member is not primary)
+
+    def write(lane: FrontLane, data: bytes) -> None:
+        lane._to.host.after(3 * SECOND // 2, lambda: lane._arrive(data))
+
+    monkeypatch.setattr(FrontLane, "write", write)
+    monkeypatch.setattr("azimuth.cluster.front.lane_queue.CONNECT_TIMEOUT_US", 5 * SECOND)
+    clients = block(world, [follower])
+    assert sum(client.session.engine_links for client in clients) == CONNECTING_MAX
+    world.run(20 * SECOND)
+    assert all(client.session.only_blocks and not client.replies for client in clients)
