@@ -105,7 +105,7 @@ class EngineClient(Connection):
         return True
 
     def _maybe_reroute(self, reply: bytes) -> bool:
-        """Dispatches the blocking command again if a former leader has returned it. Returns whether it did."""
+        """Dispatches a blocking command again that a former leader has returned. Returns whether it did."""
         if self.leader is None or reply != self.leader.returned_reply:
             return False
         self._held, self._skips_next = self._blocks, self._skipping

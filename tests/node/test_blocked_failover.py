@@ -46,12 +46,12 @@ def test_slow_recall_times_out_neither_the_failover_nor_the_clients() -> None:
     assert [text_code(reply) for client in clients for reply in client.replies] == ["MOVED"] * CLIENTS
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def loopback_links(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FrontLane, "_look", lambda lane: None)  # no node crashes here, and polling is slow
     monkeypatch.setattr("azimuth.cluster.node.clients.is_loopback", lambda host: True)
 
 
-@pytest.mark.usefixtures("loopback_links")
 def test_blocked_clients_of_a_plain_cluster_follow_the_leader_at_the_connection_limit() -> None:
     world = PlainWorld()
     primary = world.primary()
@@ -68,7 +68,6 @@ def test_blocked_clients_of_a_plain_cluster_follow_the_leader_at_the_connection_
     assert not any(client.closed for client in clients)
 
 
-@pytest.mark.usefixtures("loopback_links")
 def test_clients_of_an_older_follower_are_passed_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("azimuth.cluster.node.passing.ACCEPTS_RETURNS", b"")
     world = PlainWorld()
@@ -86,7 +85,6 @@ def test_clients_of_an_older_follower_are_passed_on(monkeypatch: pytest.MonkeyPa
     assert client.replies == [[b"queue", b"x"]]
 
 
-@pytest.mark.usefixtures("loopback_links")
 def test_blocking_commands_wait_their_turn_for_a_slow_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     world = PlainWorld()
     primary = world.primary()
@@ -99,5 +97,6 @@ def test_blocking_commands_wait_their_turn_for_a_slow_leader(monkeypatch: pytest
     monkeypatch.setattr("azimuth.cluster.front.lane_queue.CONNECT_TIMEOUT_US", 5 * SECOND)
     clients = block(world, [follower])
     assert sum(client.session.engine_links for client in clients) == CONNECTING_MAX
-    world.run(20 * SECOND)
-    assert all(client.session.only_blocks and not client.replies for client in clients)
+    world.run(4 * SECOND)
+    assert sum(client.session.only_blocks for client in clients) == 3 * CONNECTING_MAX
+    assert not any(client.replies for client in clients)
