@@ -34,6 +34,7 @@ import msgpack
 
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.sim.history import Op, Result
+from azimuth.cluster.sim.pipelines import PIPELINE
 from azimuth.cluster.sim.workload import Request
 from azimuth.cluster.types import ShardId
 
@@ -182,11 +183,11 @@ def _result(path: Path, word: str) -> Result:
 
 
 def _finish(op: Op, result: Result, reply: object, ended_us: int) -> None:
-    """As in the simulator, an operation in doubt has no end time."""
+    """As in the simulator, an operation in doubt has no end time, and a pipeline keeps its replies."""
     op.result = result
     if result is not Result.DOUBT:
         op.ended_us = ended_us
-    if result is Result.OK:
+    if result is Result.OK or op.command == PIPELINE:
         op.reply = reply
 
 

@@ -91,7 +91,10 @@ def test_the_raw_client_knows_which_node_answered(standing_cluster: RunningClust
     acked = [op.number for op in history if op.result is Result.OK and op.workload != "broadcast"]
     assert {nodes[by[number]] == shards[number] for number in acked} == {True}
     assert len({by[number] for number in acked}) >= 3  # each shard's primary, and the one that took over
-    assert answered_by(logs[:1]) == {}
+    of_stock_worker = read_history(logs[:1])
+    assert {of_stock_worker[number].workload for number in answered_by(logs[:1])} == {
+        "pipeline"
+    }  # always raw
 
 
 def test_every_final_read_is_answered(logs: list[Path]) -> None:

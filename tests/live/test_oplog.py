@@ -68,6 +68,14 @@ def test_what_was_written_is_read(tmp_path: Path) -> None:
     assert log.totals() == {Result.OK: 1, Result.FAIL: 1, Result.DOUBT: 0}
 
 
+@pytest.mark.parametrize("result", [Result.FAIL, Result.DOUBT])
+def test_pipeline_keeps_its_replies_whatever_its_result(tmp_path: Path, result: Result) -> None:
+    log = OpLog(tmp_path / "log")
+    pipeline = Request(SHARD, "PIPELINE", "k", (("RPUSH", "a"),), (("RPUSH", "k", "a"),))
+    log.end(log.begin(0, "pipeline", pipeline, final=False), result, ["-TRYAGAIN"])
+    assert [op.reply for op in read_history([tmp_path / "log"])] == [["-TRYAGAIN"]]
+
+
 def test_an_operation_in_doubt_has_no_end(tmp_path: Path) -> None:
     log = OpLog(tmp_path / "log")
     log.end(log.begin(0, "set", request("a"), final=False), Result.DOUBT, None)
