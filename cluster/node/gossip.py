@@ -57,6 +57,7 @@ class Gossiping:
 
     def hear(self, sender: NodeId, gossip: Gossip) -> None:
         context, shard_map = self._context, self._context.shard_map
+        context.gossip_heard_us[sender] = context.host.now_us()
         if gossip.grace_us:
             context.raft.grant_grace(sender, gossip.grace_us, context.host.now_us())
         for shard, term, leader in gossip.leaderships:
