@@ -105,7 +105,8 @@ class Bootstrap:
         return [voter for voter in self._others() if voter not in self._answers]
 
     def on_answer(self, from_node: NodeId, answer: RecallAnswer) -> None:
-        if answer.life != self._life or from_node not in self._others():
+        """Take an answer into account, also from a voter that has joined since our description."""
+        if answer.life != self._life:
             return
         self._answers[from_node] = answer
         if _phase_of(answer) is BootstrapPhase.NONE and answer.term and not answer.recovering:

@@ -16,8 +16,8 @@ MUTANTS = (
     Mutant(
         why="a delayed answer from the first start counts after a disk is lost",
         file=BOOTSTRAP,
-        old="answer.life != self._life or ",
-        new="",
+        old="if answer.life != self._life:",
+        new="if False:",
         test=TESTS + "test_answers_from_the_first_start_do_not_count_after_a_disk_is_lost",
     ),
     Mutant(

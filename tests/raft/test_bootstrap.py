@@ -217,6 +217,19 @@ def test_learner_that_was_promoted_before_it_lost_its_disk_needs_every_voter() -
     assert recollection.missing() == [E]
 
 
+def test_member_recovers_although_all_voters_of_its_description_were_replaced() -> None:
+    node = RaftNode(
+        node_id=A, membership=Membership(frozenset({A, B, C})), config=RaftConfig(), storage=MemoryStorage(),
+        rng=random.Random(1), now_us=0, log=NullLog(), recovering=True, history=ShardHistory(),
+    )  # fmt: skip
+    voters = frozenset({A, D, E})
+    node.learn_membership(Membership(voters), Index(9))
+    answer = RecallAnswer(Term(6), node.recollection.life, voters=voters, since=Index(9), decided=True)
+    for peer in (D, E):
+        node.step(peer, answer, 0)
+    assert node.term == 6 and node.recovering
+
+
 def run_restored(seeded: set[NodeId], *, needs_seed: bool) -> set[NodeId]:
     """Start three members, of which `seeded` have a seed. Return those that ask for votes."""
     nodes, storages, candidates = {}, {}, set()
