@@ -3,6 +3,7 @@
 from tests.mutants import Mutant
 
 UNDO = "tests/snapshots/test_import_undo.py::"
+ROTATION = "tests/snapshots/test_key_rotation.py::"
 MUTANTS = (
     Mutant(
         why="the undo of an import removes keys although a client has written",
@@ -33,10 +34,10 @@ MUTANTS = (
         test=UNDO + "test_library_of_a_client_is_neither_replaced_nor_removed",
     ),
     Mutant(
-        why="a key counts as wrapped by the current master key because the provider can unwrap it",
+        why="a snapshot counts as wrapped by the current master key because the KMS can unwrap it",
         file="cluster/runtime/master_keys.py",
         old="if needed == found.current_master_key() else",
         new="if needed else",
-        test="tests/snapshots/test_key_rotation.py::test_node_that_was_down_is_reported_until_it_has_the_new_key",
+        test=ROTATION + "test_snapshots_open_without_the_old_key_after_a_rotation[moved alias]",
     ),
 )
