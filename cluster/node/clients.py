@@ -376,6 +376,11 @@ class Clients:
             return Route.WAIT
         raise _moved(slot, node)
 
+    @property
+    def is_moving_blocked(self) -> bool:
+        """Returns whether many blocked clients are being recalled or sent on, which takes seconds."""
+        return self._recalls.is_busy or bool(self.lane_queue)
+
     def _is_recalling(self) -> bool:
         """Returns whether a planned failover still has many blocked clients to recall. That takes a while,
         and meanwhile only blocking commands wait."""

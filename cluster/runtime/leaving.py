@@ -21,6 +21,7 @@ from azimuth.cluster.node.clients import Clients
 from azimuth.cluster.runtime.door import Door
 
 HAND_OVER_S: Final = 5.0
+BLOCKED_CLIENTS_S: Final = 60.0  # to recall thousands of blocked clients, and again to send them on
 QUIET_S: Final = 0.3
 FAREWELL_S: Final = 3.0  # for clients that never wait for a reply
 GOODBYE_S: Final = 1.0  # until the last connections have ended
@@ -34,6 +35,7 @@ async def leave(node: Node, door: Door | None, *, is_asked: bool) -> None:
         is_asked = True
         if not await _hand_over(node):
             return
+        await _until_blocked_clients_moved(clients)
     clients.dismiss_all()
     if is_asked:
         await _until_quiet(clients)
@@ -51,6 +53,14 @@ async def leave(node: Node, door: Door | None, *, is_asked: bool) -> None:
     clients.disconnect_all()
 
 
+async def _until_blocked_clients_moved(clients: Clients) -> None:
+    await asyncio.sleep(POLL_S)  # the clients that waited for the new leader are looked at first
+    for _ in range(round(BLOCKED_CLIENTS_S / POLL_S)):
+        if not clients.is_moving_blocked:
+            return
+        await asyncio.sleep(POLL_S)
+
+
 async def _until_quiet(clients: Clients) -> None:
     for _ in range(round(FAREWELL_S / QUIET_S)):
         seen = clients.commands_seen()
@@ -63,12 +73,15 @@ async def _until_quiet(clients: Clients) -> None:
 async def _hand_over(node: Node) -> bool:
     """Whether another could take over."""
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + HAND_OVER_S
+    deadline, has_waited = loop.time() + HAND_OVER_S, False
     while node.is_primary and loop.time() < deadline:
         if node.replica.draining_to is None:
             try:
                 node.transfer(None)
             except ValueError:
                 return False
+        if node.clients.is_moving_blocked and not has_waited:
+            await _until_blocked_clients_moved(node.clients)
+            deadline, has_waited = loop.time() + HAND_OVER_S, True
         await asyncio.sleep(POLL_S)
     return not node.is_primary

@@ -100,3 +100,18 @@ def test_blocking_commands_wait_their_turn_for_a_slow_leader(monkeypatch: pytest
     world.run(4 * SECOND)
     assert sum(client.session.only_blocks for client in clients) == 3 * CONNECTING_MAX
     assert not any(client.replies for client in clients)
+
+
+def test_write_at_a_slow_former_leader_is_not_left_in_doubt() -> None:
+    world = PlainWorld()
+    primary = world.primary()
+    world.converge()
+    second, third = (member for member in world.members.values() if member is not primary)
+    client = world.client(third)
+    client.call("GET", "n")
+    lane = client.session._own._lane
+    lane.write = lambda data: primary.host.after(2 * SECOND, lambda: lane._arrive(data))
+    client.send("INCR", "n")
+    primary.node.transfer(second.id)
+    world.run(3 * SECOND)
+    assert client.replies == [None, 1] and not client.closed

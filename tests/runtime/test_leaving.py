@@ -20,6 +20,7 @@ class Ending:
         self.clients = SimpleNamespace(
             sessions={1: SimpleNamespace(disconnect_if_silent=self.disconnect_if_silent)},
             totals=SimpleNamespace(sessions_opened=1),
+            is_moving_blocked=False,
             commands_seen=self.commands_seen,
             dismiss_all=lambda: self.did.append("dismiss"),
             disconnect_all=lambda: self.did.append("disconnect"),
@@ -62,3 +63,19 @@ def test_a_replica_waits_only_for_clients_that_are_at_work() -> None:
 
 def test_where_no_node_could_take_over_a_primary_goes_at_once() -> None:
     assert Ending(leads=True, successors=0, commands=3).leave(is_asked=True).commands_left == 3
+
+
+def test_a_primary_stays_until_its_blocked_clients_have_moved() -> None:
+    node = Ending(leads=True, successors=2)
+    node.clients.is_moving_blocked = True
+
+    def finish() -> None:
+        node.did.append("moved")
+        node.clients.is_moving_blocked = False
+
+    async def run() -> None:
+        asyncio.get_running_loop().call_later(0.1, finish)
+        await leave(node, node, is_asked=False)
+
+    asyncio.run(run())
+    assert node.did[:2] == ["moved", "dismiss"]
