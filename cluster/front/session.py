@@ -476,15 +476,17 @@ class Session(EngineClient):
         """The commands as they are sent, and by their places what becomes of the replies. `here`: to our own
         engine, else to the node that leads, which does the rest."""
         commands, rewritten = [], dict[int, Rewrite]()
+        # The leader checks ROLE against the user's own rules. A queued UNWATCH is allowed and has no effect.
+        placeholder = _STANDS_IN if here else _UNWATCH
         for place, (command, spec) in enumerate(transaction.queued):
             raw = command.raw
             rewrite: Rewrite | None = None
             if place in transaction.found:
-                raw, rewrite = _STANDS_IN, partial(_instead, transaction.found[place])
+                raw, rewrite = placeholder, partial(_instead, transaction.found[place])
             elif spec.full_name in kinds.REMEMBERED or self._selects(spec):
                 rewrite = partial(self._remember_in_turn, command, spec)
             elif spec.disposition is Disposition.LOCAL and (here or spec.full_name in kinds.ON_THE_SPOT):
-                raw, rewrite = _STANDS_IN, partial(self._own_answer, command, spec)
+                raw, rewrite = placeholder, partial(self._own_answer, command, spec)
             elif here:
                 raw, rewrite = self._translated(command, spec)
             elif spec.name == "info":

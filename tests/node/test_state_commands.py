@@ -218,3 +218,12 @@ def test_multi_takes_effect_before_the_engine_boots() -> None:
     world.run_until(lambda: bool(client.replies))
     clients.table = table
     assert pipeline(client, "INCR n", "EXEC") == [b"QUEUED", [1]]
+
+
+def test_follower_needs_no_extra_permission_for_commands_that_it_answers_in_a_transaction() -> None:
+    world, primary, follower = started(PlainWorld, "~* -@all +set +ping +watch +multi +exec")
+    client = world.client(follower)
+    assert pipeline(client, "MULTI", "SET k 1", "PING", "EXEC")[-1] == [b"OK", b"PONG"]
+    pipeline(client, "WATCH k")
+    pipeline(world.client(primary), "SET k 2")
+    assert pipeline(client, "MULTI", "PING", "SET k 3", "EXEC")[-1] is None
