@@ -111,7 +111,7 @@ def layer_of(module: str) -> str:
 
 
 def is_pure(module: str) -> bool:
-    return any(within(module, package) for package in (*PURE, "cluster.sim.model", "cluster.sim.twin"))
+    return any(within(module, package) for package in (*PURE, "cluster.sim.model"))
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:

@@ -52,7 +52,7 @@ class Standing(NamedTuple):
 
 
 class Core(Protocol):
-    """`Front` of cluster/native, or the simulator's twin of it. Clients are numbers."""
+    """`Front` of cluster/native. Clients are numbers."""
 
     def learn(
         self, name: bytes, arity: int, first_key: int, last_key: int, step: int, flags: int, /

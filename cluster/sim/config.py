@@ -8,6 +8,7 @@ that holds two entries, so that the rare paths behind them are common.
 from dataclasses import dataclass, field
 from typing import Literal
 
+from azimuth.cluster import native
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.types import Az
 
@@ -94,6 +95,11 @@ class SimConfig:
     leaves_no_doubt: bool = False  # nothing fails in this run, so every operation has a definite end
     plot: str = ""  # what this run plays on (cluster/sim/plots.py), for people
 
+    @property
+    def uses_native_path(self) -> bool:
+        """Whether nodes run the C core: the configuration asks for it, and the extension is built."""
+        return self.native and native.core is not None
+
     def summary(self) -> dict[str, object]:
         """For people: what was drawn."""
         kinds: dict[str, int] = {}
@@ -104,7 +110,7 @@ class SimConfig:
             "replicas": self.replicas,
             "azs": len(self.azs),
             "read_mode": self.read_mode,
-            "path": "native" if self.native else "Python",
+            "path": "native" if self.uses_native_path else "Python",
             "users": self.users,
             "plain": self.plain,
             "tick_ms": self.raft.tick_ms,

@@ -1,5 +1,5 @@
 """`python -m tests.native.log_seeds SEED …`: these simulated runs, all on the native path. One JSON object:
-what went wrong, the traces, and how often leaders and followers lent the log and got it back."""
+what went wrong, and how often leaders and followers lent the log and got it back."""
 
 import json
 import sys
@@ -29,4 +29,4 @@ def on_recall(self: Lending) -> None:
 Lending.on_calm, Lending.recall = on_calm, on_recall
 runs = {seed: run_config(replace(draw_config(int(seed)), native=True)) for seed in sys.argv[1:]}
 broken = {seed: str(run.violations[0]) for seed, run in runs.items() if run.violations}
-print(json.dumps({"broken": broken, "traces": {seed: run.trace_hash for seed, run in runs.items()}, **times}))
+print(json.dumps({"broken": broken, **times}))

@@ -15,10 +15,9 @@ LATE += [pytest.param(range(first, first + 25), marks=pytest.mark.nightly) for f
 
 @pytest.mark.apart
 @pytest.mark.parametrize("seeds", [SEEDS, *LATE])
-def test_nothing_is_lost_while_the_log_is_lent_and_the_twin_does_the_same(seeds: tuple[int, ...]) -> None:
+def test_nothing_is_lost_while_the_log_is_lent(seeds: tuple[int, ...]) -> None:
     told = json_of("tests.native.log_seeds", *seeds, native="1")
     assert told["broken"] == {}, "again: python -m tests.native.log_seeds SEED"
     assert told["by leaders"] > 0
     assert told["by followers"] > 0
     assert told["taken back"] > 0
-    assert json_of("tests.native.log_seeds", *seeds, native="0") == told

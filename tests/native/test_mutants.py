@@ -88,14 +88,6 @@ def test_a_broken_rule_of_the_log_is_noticed(name: str, tmp_path: Path) -> None:
     assert done.returncode == 1, f"no test noticed: {name}\n{done.stdout[-2_000:]}"
 
 
-@pytest.mark.nightly
-@pytest.mark.skipif(native.core is None, reason="the native path is not built")
-def test_the_twin_notices_a_change_that_breaks_no_rule(tmp_path: Path) -> None:
-    changed = "log.c", "log->usual_bytes * 3", "log->usual_bytes * 2"
-    done = run_built(tmp_path, "tests/native/test_log.py", changed=changed)
-    assert done.returncode == 1 and "'traces'" in done.stdout, done.stdout[-2_000:]
-
-
 @pytest.mark.e2e
 @pytest.mark.skipif(native.core is None, reason="the native path is not built")
 def test_a_power_cut_notices_a_disk_thread_that_does_not_sync(tmp_path: Path) -> None:

@@ -1,14 +1,14 @@
-"""The simulator shows the same on both builds, and on both paths.
+"""The simulator gives the same replies and logs on the native path and on the Python path.
 
 The native path gathers commands and entries at other moments than the Python path. So here no result
 depends on a moment: an operation begins when the last one has ended, and machines fail between two of them.
-The C and its twin are compared under all faults, in test_log.py.
 """
 
 import random
 
 import pytest
 
+from azimuth.cluster.native import core
 from azimuth.cluster.sim.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.history import Result
 from azimuth.cluster.sim.process import Ending
@@ -16,6 +16,8 @@ from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.swarm import draw_config
 from azimuth.cluster.sim.workloads import KINDS
 from tests.native.building import json_of
+
+pytestmark = pytest.mark.skipif(core is None, reason="the native path is not built")
 
 TIMED = {"effects", "session", "stream", "message", "broadcast"}  # their replies tell a time or a node
 ROUNDS, OPERATIONS = 4, 60
@@ -81,10 +83,10 @@ def test_the_same_steps_give_the_same_replies_and_logs(seed):
     assert native.lent > ROUNDS * OPERATIONS / 4
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize(("seed", "native"), [(3, True), (10, False)])
-def test_a_seed_is_the_same_run_with_the_extension_and_without(seed, native):
-    command = ("azimuth.cli.main", "sim", "run", "--seed", seed, "--json")
-    without, installed = (json_of(*command, native=choice) for choice in ("0", ""))
-    assert without["trace_hash"] == installed["trace_hash"]
-    assert draw_config(seed).native == native
+def test_a_run_reports_the_path_that_it_used():
+    assert draw_config(3).native
+    command = ("azimuth.cli.main", "sim", "run", "--seed", 3, "--json")
+    assert [json_of(*command, native=choice)["config"]["path"] for choice in ("0", "1")] == [
+        "Python",
+        "native",
+    ]

@@ -24,11 +24,7 @@ _SETTLED = frozenset({Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL})
 
 
 def _express(command_bytes_max: int, host: ExpressHost) -> Express:
-    if native.core is not None:
-        return Express(native.make_core(command_bytes_max), host)
-    from azimuth.cluster.sim.twin import TwinCore
-
-    return Express(TwinCore(command_bytes_max), host)
+    return Express(native.make_core(command_bytes_max), host)
 
 
 class _Timer:
@@ -72,13 +68,13 @@ class AzimuthNode:
             rng=process.rng,
             log=process.log,
             keeping=process.keeping,
-            make_express=partial(_express, command_bytes_max) if config.native else None,
+            make_express=partial(_express, command_bytes_max) if config.uses_native_path else None,
             connect=partial(FrontLink, process) if config.plain else None,
         )
         self.refresh()
         self.start = self.inner.start
         self.on_tick: Callable[[], None] = self.inner.on_tick
-        if config.native:
+        if config.uses_native_path:
             self._rest_between_ticks(process)
         if self.inner.clients.express is not None:
             self._lend_log(process)
