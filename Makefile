@@ -14,7 +14,7 @@ BATCH := 1000
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
 
-$(VENV)/.installed: pyproject.toml constraints.txt setup.py cluster/native/build.py $(wildcard cluster/native/*.[ch])
+$(VENV)/.installed: pyproject.toml constraints.txt setup.py cluster/native/build.py $(wildcard cluster/native/*/*.[ch])
 	$(PYTHON) -m venv $(VENV)
 	$(PIP_INSTALL) setuptools cffi
 	$(PIP_INSTALL) --no-build-isolation --editable .
@@ -55,7 +55,7 @@ test-python:
 test-in-venv: $(VENV)/.installed-test
 	$(BIN)/python --version
 	AZIMUTH_NATIVE=1 $(BIN)/pytest -n 2 --dist loadgroup -m "not nightly" tests/native \
-		$(addprefix tests/runtime/test_,tls.py transport.py door.py admin_port.py)
+		$(addprefix tests/runtime/test_,runtime/security/tls.py runtime/net/peer_transport.py runtime/net/listener.py runtime/net/admin_proxy.py)
 	AZIMUTH_NATIVE=1 $(BIN)/pytest -n 2 --dist loadgroup -m story $$(grep -rl --include='test_*.py' mark.story tests)
 
 # What `make test` leaves out, to stay quick.

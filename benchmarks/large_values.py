@@ -14,7 +14,7 @@ from statistics import median
 
 import hiredis
 
-from azimuth.cluster.live.bench.ours import OurCluster, our_cluster
+from azimuth.cluster.live.bench.azimuth import OurCluster, our_cluster
 
 MB = 1 << 20
 AFTER_S = 0.4  # replicas apply later, and an election that is due takes a timeout to begin

@@ -33,14 +33,14 @@ from redis import RedisCluster
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.up import DEFAULT_AZS, DEFAULT_REPLICAS, down, free_base_port
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_AZS, DEFAULT_REPLICAS, down, free_base_port
+from azimuth.cluster.live.bench.azimuth import OurCluster, our_cluster
 from azimuth.cluster.live.bench.failover import GapProbe
 from azimuth.cluster.live.bench.generator import encode, key_name
-from azimuth.cluster.live.bench.ours import OurCluster, our_cluster
-from azimuth.cluster.live.record import percentile
-from azimuth.cluster.shard.shard_map import ShardMap
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.live.harness.result import percentile
+from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.shard.routing.slots import key_slot
 
 CONNECTIONS, PIPELINE, VALUE_BYTES = 17, 16, 100  # to each of three shards: the load of P4
 SYNC_EVERY_S, READ_EVERY_S, LONG_MS = 0.01, 0.01, 50

@@ -1,4 +1,4 @@
-"""Every command that changes a cluster leaves a line (cluster/control/acts.py).
+"""Every command that changes a cluster leaves a line (cluster/control/audit.py).
 
 One place decides: all commands are acts but those that are known to change nothing here.
 """
@@ -12,8 +12,8 @@ import click
 from click.core import ParameterSource
 
 from azimuth.cli.options import DEFAULT_DIRECTORY
-from azimuth.cluster.control.acts import act
-from azimuth.cluster.runtime.audit import without_secrets
+from azimuth.cluster.control.audit import act
+from azimuth.cluster.runtime.logs.audit import without_secrets
 
 # By full name, or by that of a whole group. `node run` is a node, not a person.
 CHANGE_NOTHING: Final = frozenset(

@@ -8,10 +8,10 @@ from typing import Any
 import click
 
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.control.up import NEW_KEY_FILE
+from azimuth.cluster.control.local.up import NEW_KEY_FILE
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.config import load
-from azimuth.cluster.runtime.files import expanded
+from azimuth.cluster.runtime.system.directory import expanded
 
 DEFAULT_DIRECTORY = Path(".azimuth")
 

@@ -139,7 +139,7 @@ def clusters_of_up() -> list[Path]:
 def host_of_clusters(host: str, names: tuple[str, ...]) -> str:
     """Where new clusters listen if others reach us. "every address" tells no client where to go: then it is
     one of the names."""
-    from azimuth.cluster.control.ports import is_here
+    from azimuth.cluster.control.local.ports import is_here
 
     found = next((each for each in (host, *names) if each not in EVERY_ADDRESS and is_here(each)), "")
     if not found:

@@ -9,7 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.control.up import counted
+from azimuth.cluster.control.local.up import counted
 
 STATE_STYLES = {"paused": "yellow", "silent": "yellow", "dead": "red"}
 VERDICT_STYLES = {"ok": "bold green", "degraded": "bold yellow", "down": "bold red"}

@@ -18,8 +18,8 @@ ROOT = Path(__file__).resolve().parent.parent
 if __name__ == "__main__":
     sys.path.insert(0, str(ROOT / "src"))
 
-from azimuth.cluster.live.report_text import number_text  # noqa: E402  # after the path, for a plain checkout
-from azimuth.cluster.live.totals import totals  # noqa: E402
+from azimuth.cluster.live.report.text import number_text  # noqa: E402  # after the path, for a plain checkout
+from azimuth.cluster.live.report.totals import totals  # noqa: E402
 
 SCENARIOS = ROOT / "docs" / "scenarios.md"
 BEGIN, END = "<!-- live runs -->", "<!-- end of live runs -->"

@@ -2,7 +2,7 @@
 
 import random
 
-from azimuth.cluster.raft.sealing import KEY_BYTES, FileKeys
+from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 
 
 def file_keys(seed: int = 1) -> FileKeys:

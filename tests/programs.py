@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from azimuth.cluster.live.bench.peers import free_ports
+from azimuth.cluster.live.bench.baselines import free_ports
 
 AZIMUTH = (sys.executable, "-P", "-m", "azimuth.cli.main")
 

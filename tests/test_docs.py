@@ -212,7 +212,7 @@ def test_the_described_configuration_is_valid_and_has_every_key(tmp_path: Path) 
 
 
 def test_exit_codes_are_those_of_the_node() -> None:
-    source = text_of("cluster/runtime/process_setup.py")
+    source = text_of("cluster/runtime/system/process_setup.py")
     constants = {int(value) for value in re.findall(r"^EXIT_\w+ = (\d+)$", source, re.M)}
     said = {int(row[0]) for row in table_rows(text_of("docs/recovery.md"), "Exit codes of a node")}
     assert said == constants | {0}

@@ -13,7 +13,15 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-PURE = ("cluster.raft", "cluster.az", "cluster.engine", "cluster.shard", "cluster.front", "cluster.node")
+PURE = (
+    "cluster.raft",
+    "cluster.az",
+    "cluster.engine",
+    "cluster.wal",
+    "cluster.shard",
+    "cluster.front",
+    "cluster.node",
+)
 NEUTRAL = ("cluster.types", "cluster.errors", "cluster.strict_toml", "cluster.ticks")
 
 # What each of our packages may import, besides itself and the neutral modules. A longer name counts first.
@@ -25,23 +33,24 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "cluster.strict_toml": (),
     "cluster.ticks": (),
     "cluster.raft": (),
+    "cluster.wal": ("cluster.raft",),
     "cluster.az": (),
     "cluster.engine": (),
-    "cluster.shard": ("cluster.raft", "cluster.az", "cluster.engine"),
+    "cluster.shard": ("cluster.raft", "cluster.wal", "cluster.az", "cluster.engine"),
     "cluster.front": (
-        "cluster.shard.slots",
-        "cluster.shard.health",
-        "cluster.shard.shard_map",
-        "cluster.shard.access",
+        "cluster.shard.routing.slots",
+        "cluster.shard.routing.health",
+        "cluster.shard.routing.shard_map",
+        "cluster.shard.acl",
         "cluster.az.topology",
         "cluster.engine.protocol",
     ),
     "cluster.node": PURE,
-    "cluster.native": ("cluster.front.express",),
+    "cluster.native": ("cluster.front.engine.native_path",),
     "cluster.sim": (*PURE, "cluster.native"),
     # The native path speaks gRPC's bytes.
-    "cluster.sim.frames": (*PURE, "cluster.runtime.codec"),
-    "cluster.sim.lending": (*PURE, "cluster.sim", "cluster.runtime.codec"),
+    "cluster.sim.native.frames": (*PURE, "cluster.runtime.net.codec"),
+    "cluster.sim.native.handoff": (*PURE, "cluster.sim", "cluster.runtime.net.codec"),
     "cluster.sim.model": ("cluster.engine",),
     "cluster.runtime": (*PURE, "cluster.native"),
     "cluster.control": (*PURE, "cluster.runtime"),
@@ -222,21 +231,22 @@ def test_every_package_has_its_line_in_the_table() -> None:
 
 
 def test_the_runtime_holds_only_what_a_node_process_loads() -> None:
-    paths = list((ROOT / "cluster" / "runtime").glob("*.py"))
+    paths = [path for path in (ROOT / "cluster" / "runtime").rglob("*.py") if "pb" not in path.parts]
     imported = {
-        name.split(".")[2]
+        prefix
         for path in paths
         for _, name in imports(ast.parse(path.read_bytes()), module_name(path, ROOT), package=False)
-        if name.startswith("cluster.runtime.")
+        for prefix in (name, name.rpartition(".")[0])
     }
-    programs = {"main", "async_node", "nursery", "guard"}  # each becomes a node, or its engine
-    assert {path.stem for path in paths} - imported - {"__init__"} <= programs
+    modules = {module_name(path, ROOT) for path in paths if path.stem != "__init__"}
+    programs = {"main", "async_node", "fork_server", "guard"}  # each becomes a node, or its engine
+    assert modules - imported <= {f"cluster.runtime.{name}" for name in programs}
 
 
 PLANTED = {
     "cluster/raft/node.py": ("import time", "cluster.raft.node is pure and may not import time"),
     "cluster/raft/log.py": (
-        "from azimuth.cluster.shard.slots import key_slot",
+        "from azimuth.cluster.shard.routing.slots import key_slot",
         "cluster.raft may not import cluster.shard",
     ),
     "cluster/raft/deep.py": ("def f():\n    import os.path", "deep is pure and may not import os"),
@@ -249,36 +259,36 @@ PLANTED = {
     ),
     "cluster/shard/__init__.py": ("from .. import front", "cluster.shard may not import cluster.front"),
     "cluster/shard/order.py": ("sorted([1], key=lambda x: hash(x))", "hash() has no place in a pure package"),
-    "cluster/front/session.py": (
+    "cluster/front/session/session.py": (
         "from azimuth.cluster.shard import replica",
         "may not import cluster.shard.replica",
     ),
     "cluster/front/dump.py": ("open('x')", "open() has no place in a pure package"),
     "cluster/front/both.py": ("import socket as s, grpc", "both is pure and may not import grpc"),
     "cluster/sim/model/engine.py": ("from azimuth.cluster import raft", "may not import cluster.raft"),
-    "cluster/runtime/daily.py": (
+    "cluster/runtime/daily_snapshot.py": (
         "from azimuth.cluster.control import launcher",
         "cluster.runtime may not import cluster.control.launcher",
     ),
     "cluster/node/node.py": (
-        "from azimuth.cluster.runtime.wal import Wal",
-        "cluster.node may not import cluster.runtime.wal",
+        "from azimuth.cluster.runtime.storage.wal_thread import Wal",
+        "cluster.node may not import cluster.runtime.storage",
     ),
     "cluster/runtime/main.py": (
-        "import azimuth.cluster.sim.clock",
-        "cluster.runtime may not import cluster.sim.clock",
+        "import azimuth.cluster.sim.kernel.clock",
+        "cluster.runtime may not import cluster.sim.kernel",
     ),
     "cluster/sim/net.py": (
         "from azimuth.cluster.runtime import main",
         "cluster.sim may not import cluster.runtime.main",
     ),
-    "cluster/control/up.py": (
+    "cluster/control/local/up.py": (
         "from azimuth.cluster.live import links",
         "cluster.control may not import cluster.live.links",
     ),
-    "cluster/sim/faults.py": (
-        "import azimuth.cluster.live.hop",
-        "cluster.sim may not import cluster.live.hop",
+    "cluster/sim/faults/basic.py": (
+        "import azimuth.cluster.live.faults.proxy",
+        "cluster.sim may not import cluster.live.faults",
     ),
     "cluster/live/old.py": ("from cluster.raft import log", "somebody else's cluster.raft"),
     "cluster/types.py": ("from azimuth.cluster import raft", "cluster.types may not import cluster.raft"),
@@ -299,10 +309,10 @@ def test_planted_breach_is_found(name: str, tmp_path: Path) -> None:
 CLEAN = {
     "cluster/raft/node.py": "import random\nfrom azimuth.cluster.types import Term\ndef f(rng: random.Random): ...",
     "cluster/shard/replica.py": "from azimuth.cluster.raft.messages import Entry\nfrom . import slots",
-    "cluster/front/lane.py": "from azimuth.cluster.engine.protocol import Engine\nfrom azimuth.cluster.shard import slots",
+    "cluster/front/engine/lane.py": "from azimuth.cluster.engine.protocol import Engine\nfrom azimuth.cluster.shard.routing import slots",
     "cluster/runtime/main.py": "import os, time, asyncio\nfrom azimuth.cluster.node import Node\nopen('x')",
-    "cluster/live/links.py": "import socket\nfrom azimuth.cluster.control import up\nfrom azimuth.cluster.sim import history",
-    "cli/main.py": "from azimuth.cluster.runtime.config import load\nfrom azimuth.cluster.live.links import Links",
+    "cluster/live/faults/links.py": "import socket\nfrom azimuth.cluster.control import up\nfrom azimuth.cluster.sim import history",
+    "cli/main.py": "from azimuth.cluster.runtime.config import load\nfrom azimuth.cluster.live.faults.links import Links",
 }
 
 

@@ -27,13 +27,13 @@ os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 import grpc
 
 from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.control.acts import metadata
+from azimuth.cluster.control.audit import metadata
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
-from azimuth.cluster.runtime.tls import Identity
-from azimuth.cluster.shard.gossip import MembersRecord
-from azimuth.cluster.shard.members import members_of
+from azimuth.cluster.runtime.security.tls import Identity
+from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.types import NodeId, ShardId
 
 CLOSE_TIMEOUT_S = 2.0
@@ -66,7 +66,7 @@ class _CallThread:
 
     def begin(self, function: Callable[[], Any]) -> "Future[Any]":
         answer: Future[Any] = Future()
-        self._jobs.put((partial(copy_context().run, function), answer))  # it says on whose behalf (acts.py)
+        self._jobs.put((partial(copy_context().run, function), answer))  # it says on whose behalf (audit.py)
         return answer
 
     def call(self, function: Callable[[], Any], timeout_s: float | None = None) -> Any:

@@ -1,4 +1,5 @@
-"""Making the certificates of a cluster, and saying when they end. What they say is in runtime/tls.py.
+"""Making the certificates of a cluster, and saying when they end. What they say is in
+runtime/security/tls.py.
 
 Files of an authority of one's own fit as well, if they have these names, in the directory and inside.
 """
@@ -18,8 +19,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.files import make_directories, save_atomically
-from azimuth.cluster.runtime.tls import ADMIN, AUTHORITY, identity, load_certificate, load_chain
+from azimuth.cluster.runtime.security.tls import ADMIN, AUTHORITY, identity, load_certificate, load_chain
+from azimuth.cluster.runtime.system.directory import make_directories, save_atomically
 
 AUTHORITY_DAYS, LEAF_DAYS, RENEW_DAYS = 3650, 398, 30
 CLOCKS_APART: Final = timedelta(hours=1)

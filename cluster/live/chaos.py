@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import Final
 
 from azimuth.cluster.runtime.config import COMMAND_BYTES_LEAST
-from azimuth.cluster.sim.scenario import (
+from azimuth.cluster.sim.scenario.schema import (
     Action,
     ClusterPart,
     Direction,
@@ -28,7 +28,7 @@ from azimuth.cluster.sim.scenario import (
     Trigger,
     WorkloadPart,
 )
-from azimuth.cluster.sim.workload import Setup
+from azimuth.cluster.sim.workloads.base import Setup
 
 FIRST_MS: Final = 2_000
 LAST_MS: Final = 6_000  # before the end nothing begins any more

@@ -3,11 +3,11 @@
 The story, told by `Demo.run`:
 
  1. a cluster of 3 shards × 3 AZs, in a temporary directory on free ports unless one is given;
- 2. three writing processes (cluster/live/demo_worker.py), nine clients, every kind of data;
+ 2. three writing processes (cluster/live/clients/demo_worker.py), nine clients, every kind of data;
  3. SIGKILL every process of one AZ while they write, go on writing, start it again, wait until it has caught
    up;
  4. the same with another AZ; both times the AZ with the most primaries among those not yet killed;
- 5. stop writing, read everything back through the client, judge it (cluster/live/demo_check.py), and
+ 5. stop writing, read everything back through the client, judge it (cluster/live/clients/demo_check.py), and
    compare
     the digests of all replicas of each shard at equal offset.
 
@@ -31,22 +31,22 @@ import redis
 
 from azimuth.cluster.az.topology import check_placement
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.processes import uninterrupted
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.up import (
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.processes import uninterrupted
+from azimuth.cluster.control.local.up import (
     DEFAULT_SHARDS,
     UpOptions,
     down,
     up,
 )
+from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.live.client_processes import ClientProcesses
-from azimuth.cluster.live.demo_check import Final, Kind, Outcome, Verdict, check, longest_gaps_ms
-from azimuth.cluster.live.demo_client import connect
-from azimuth.cluster.live.demo_worker import read_history
-from azimuth.cluster.live.oplog import now_us
-from azimuth.cluster.live.temporary import TemporaryClusters, make_anywhere
+from azimuth.cluster.live.clients.client_processes import ClientProcesses
+from azimuth.cluster.live.clients.demo_check import Final, Kind, Outcome, Verdict, check, longest_gaps_ms
+from azimuth.cluster.live.clients.demo_worker import read_history
+from azimuth.cluster.live.clients.oplog import now_us
+from azimuth.cluster.live.clients.redis_py import connect
+from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import Az, NodeId, ShardId
 
@@ -56,7 +56,7 @@ WARM_UP_S = 2.0
 DOWN_S = 4.0  # an AZ stays dead
 AFTER_S = 1.0  # after catching up
 PAUSE_MS = 4  # between the operations of one client
-ARGV = (sys.executable, "-P", "-m", "azimuth.cluster.live.demo_worker")
+ARGV = (sys.executable, "-P", "-m", "azimuth.cluster.live.clients.demo_worker")
 CATCH_UP_TIMEOUT_S = 40.0
 READ_TIMEOUT_S = 40.0
 DIGEST_TIMEOUT_S = 30.0

@@ -31,8 +31,8 @@ from dataclasses import asdict, dataclass, field
 from importlib import resources
 from typing import Any, Final, Protocol
 
+from azimuth.cluster.control.local.up import DEFAULT_AZS
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.up import DEFAULT_AZS
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 

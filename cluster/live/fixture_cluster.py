@@ -1,7 +1,8 @@
 """The cluster that the pytest plugin provides. Its real nodes belong to one process and end with it.
 
-Its directory is a temporary one, its ports are free ones, and all is gone after `close` (temporary.py).
-Methods that change the cluster are for one thread; `az_of`, `primary` and `client` may be called from any.
+Its directory is a temporary one, its ports are free ones, and all is gone after `close`
+(live/harness/temporary.py). Methods that change the cluster are for one thread; `az_of`, `primary` and
+`client` may be called from any.
 
 Left out: links. `azimuth az isolate --dir` works on `directory`.
 """
@@ -19,17 +20,17 @@ import redis
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.launcher import LaunchError
-from azimuth.cluster.control.overview import collect, has_caught_up
-from azimuth.cluster.control.processes import uninterrupted
-from azimuth.cluster.control.replacing import replace_node
+from azimuth.cluster.control.local.launcher import LaunchError
+from azimuth.cluster.control.local.processes import uninterrupted
+from azimuth.cluster.control.local.status import collect, has_caught_up
+from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions
+from azimuth.cluster.control.operations.replace_node import replace_node
 from azimuth.cluster.control.slowness import given, measured, patient, slowness
-from azimuth.cluster.control.up import DEFAULT_AZS, UpOptions
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.live.demo_client import connect
-from azimuth.cluster.live.temporary import TemporaryClusters, make_anywhere
+from azimuth.cluster.live.clients.redis_py import connect
+from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId
 
 FLUSH_TIMEOUT_S = 120.0

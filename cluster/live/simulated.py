@@ -2,21 +2,21 @@
 
 The simulator tells its events one by one (`Sink`); a `Listener` keeps what a report shows. Times are virtual
 microseconds. A fault's end is known where the file or the plan says how long it lasts; otherwise the report
-looks for the step that ends it (`report_lanes.py`). There is no recovery time: a run ends with drills of its
-own.
+looks for the step that ends it (`live/report/node_states.py`). There is no recovery time: a run ends with
+drills of its own.
 """
 
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from azimuth.cluster.live.record import Record, StepDone
-from azimuth.cluster.shard.slots import key_slot
-from azimuth.cluster.sim.config import SimConfig
-from azimuth.cluster.sim.expectations import EXPECTATION
-from azimuth.cluster.sim.history import NEVER_US
+from azimuth.cluster.live.harness.result import Record, StepDone
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.sim.kernel.config import SimConfig
+from azimuth.cluster.sim.kernel.trace import Sink
 from azimuth.cluster.sim.outcome import Outcome
-from azimuth.cluster.sim.scenario import Action, Scenario, Step, Trigger
-from azimuth.cluster.sim.trace import Sink
+from azimuth.cluster.sim.scenario.expectations import EXPECTATION
+from azimuth.cluster.sim.scenario.schema import Action, Scenario, Step, Trigger
+from azimuth.cluster.sim.workloads.history import NEVER_US
 from azimuth.cluster.types import NodeId
 
 

@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Final
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.express import COMMON_BYTES_MAX, Express, ExpressHost, ThreadCore
+from azimuth.cluster.front.engine.native_path import COMMON_BYTES_MAX, Express, ExpressHost, ThreadCore
 
 SWITCH: Final = "AZIMUTH_NATIVE"
 

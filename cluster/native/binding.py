@@ -1,4 +1,4 @@
-"""The core in C as a Python object: `Core` of cluster/front/express.py.
+"""The core in C as a Python object: `Core` of cluster/front/engine/native_path.py.
 
 C has what the threads do for each command and each entry. What happens once for a process, a connection or a
 loan is done here, on C's fields: the headers say what each is for. The core keeps no object of Python's, and

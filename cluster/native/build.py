@@ -6,7 +6,7 @@ from pathlib import Path
 from cffi import FFI
 
 # Each header comes after those that it includes.
-HEADERS = ("bytes", "commands", "uncommitted", "openssl", "secure", "seal", "messages", "front", "log",
+HEADERS = ("bytes", "commands", "uncommitted", "openssl", "tls", "encrypt", "messages", "front", "log",
            "disk", "thread", "faults")  # fmt: skip
 # Called under the data thread's lock. Python's own would let go of the interpreter's, and wait for it again.
 SYSTEM = """
@@ -38,13 +38,13 @@ def declarations(header: Path) -> str:
 
 def builder(sources: Path = Path("cluster/native")) -> FFI:
     ffi = FFI()
-    ffi.cdef(SYSTEM + "".join(declarations(sources / f"{name}.h") for name in HEADERS))
+    ffi.cdef(SYSTEM + "".join(declarations(sources / "include" / f"{name}.h") for name in HEADERS))
     ffi.set_source(
         "azimuth.cluster.native._native",
         PREAMBLE,
-        sources=sorted(map(str, sources.glob("*.c"))),
-        depends=sorted(map(str, sources.glob("*.h"))),
-        include_dirs=[str(sources)],
+        sources=sorted(map(str, sources.glob("c/*.c"))),
+        depends=sorted(map(str, sources.glob("include/*.h"))),
+        include_dirs=[str(sources / "include")],
         extra_compile_args=["-std=gnu11", "-O2", "-Wall", "-fvisibility=hidden"],
         optional=True,
         py_limited_api=False,

@@ -1,4 +1,4 @@
-"""The log's part of the core in C (log.h, disk.h) as methods. cluster/node/lending.py calls them."""
+"""The log's part of the core in C (log.h, disk.h) as methods. cluster/node/native_handoff.py calls them."""
 
 import os
 from typing import Any

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from azimuth.cluster.az.balance import better_place
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.shard.health import Health
+from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.types import NodeId, Term
 
 

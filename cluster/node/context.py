@@ -6,16 +6,16 @@ from functools import partial
 from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.front.script_cache import ScriptCache
+from azimuth.cluster.front.commands.script_cache import ScriptCache
 from azimuth.cluster.node.host import Host, NodeSettings
 from azimuth.cluster.node.users import Admission
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.shard.functions import ClusterFunctions
+from azimuth.cluster.shard.migration.manager import SlotMoves
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
-from azimuth.cluster.shard.roster import Roster
-from azimuth.cluster.shard.shard_map import ShardMap
-from azimuth.cluster.shard.slot_moves import SlotMoves
+from azimuth.cluster.shard.routing.member_directory import Roster
+from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Term
 
 
@@ -54,7 +54,7 @@ class NodeContext(ABC):
         self._use(topology)
 
     def refresh(self) -> None:
-        """Know what the core knows that has our log (lending.py)."""
+        """Know what the core knows that has our log (native_handoff.py)."""
         if self.lender is not None:
             self.lender.refresh()
 
@@ -69,7 +69,7 @@ class NodeContext(ABC):
 
     @property
     def awaits_file(self) -> bool:
-        """The shard loads one, and commands wait for that (bulk_load.py, rule 6)."""
+        """The shard loads one, and commands wait for that (shard/snapshot/bulk_load.py, rule 6)."""
         return self.host.now_us() < self.file_due_us
 
     def served_term(self) -> Term | None:

@@ -5,17 +5,17 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from azimuth.cluster.errors import NoPermission
-from azimuth.cluster.front.client import Client
-from azimuth.cluster.front.lane import Receiver, ScriptReply
-from azimuth.cluster.front.resp import encode_integer
-from azimuth.cluster.front.session import Session
+from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.lane import Receiver, ScriptReply
+from azimuth.cluster.front.protocol.resp import encode_integer
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.lanes import Lanes
 from azimuth.cluster.shard.cross_shard_writes import CrossShardWrites
-from azimuth.cluster.shard.gossip import Publication
+from azimuth.cluster.shard.migration.source import DELETING
 from azimuth.cluster.shard.publications import publications_in
-from azimuth.cluster.shard.slot_export import DELETING
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.shard.routing.gossip import Publication
+from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Slot
 
@@ -103,7 +103,7 @@ class CrossShardEffects:
         return ScriptReply(receiver, self._strays.on_executed, apart=self._strays.found)
 
     def _is_ours(self, key: bytes, command: bytes) -> bool:
-        """Or is that command one of slot_moves.py, for a slot on its way, here or from here?"""
+        """Or is that command one of shard/migration/manager.py, for a slot on its way, here or from here?"""
         moves = self._context.moves
         slot, record, export = key_slot(key), moves.record, moves.export
         if command in DELETING and slot in record.leftovers:

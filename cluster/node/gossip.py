@@ -4,9 +4,9 @@ how new their records of users, slots and members are."""
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.script_replication import ScriptReplication
-from azimuth.cluster.shard.gossip import AccessRecord, Gossip
-from azimuth.cluster.shard.health import Roll
-from azimuth.cluster.shard.members import shard_of
+from azimuth.cluster.shard.routing.gossip import AccessRecord, Gossip
+from azimuth.cluster.shard.routing.health import Roll
+from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.types import NodeId
 
 

@@ -9,7 +9,7 @@ falls silent just then is replaced so much later. Safety does not depend on it, 
 from collections.abc import Callable
 from typing import Final
 
-from azimuth.cluster.front.turns import LARGE_BYTES
+from azimuth.cluster.front.engine.work_budget import LARGE_BYTES
 from azimuth.cluster.raft.election_clock import GRACE_US_MAX
 
 BYTES_A_US: Final = 8  # 8 MB a second, for copies, network and disk together

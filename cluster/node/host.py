@@ -6,14 +6,14 @@ from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.engine.protocol import Engine, EngineEvents
-from azimuth.cluster.front.resp import COMMAND_BYTES_MAX
+from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.storage import SnapshotMark
-from azimuth.cluster.shard.peer import PeerMessage
-from azimuth.cluster.shard.snapshot_store import Opened, SnapshotFiles
-from azimuth.cluster.shard.snapshots import SnapshotPolicy
+from azimuth.cluster.shard.messages import PeerMessage
+from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
+from azimuth.cluster.shard.snapshot.store import Opened, SnapshotFiles
 from azimuth.cluster.types import Index, NodeId
 
 
@@ -96,7 +96,7 @@ class Keeping:
     shell: SnapshotShell
     policy: SnapshotPolicy
     found: Opened
-    recovering: bool = False  # its disk was lost: cluster/raft/recollection.py
+    recovering: bool = False  # its disk was lost: cluster/raft/recovery.py
     history_store: HistoryStore | None = None  # None: the shell has formed the shard itself
 
 
@@ -108,5 +108,5 @@ class NodeSettings:
     sessions_max: int = 10_000
     command_bytes_max: int = COMMAND_BYTES_MAX
     primaries_return_after_us: int = 30_000_000  # see balancing.py; 0: never
-    auto_replace_after_us: int = 0  # see caretaking.py; 0: never
+    auto_replace_after_us: int = 0  # see auto_replace.py; 0: never
     needs_users: bool = False  # others than this machine can reach us: only users may come in

@@ -21,16 +21,16 @@ from functools import partial
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.errors import NotLeader
-from azimuth.cluster.front.commands import CommandTable
-from azimuth.cluster.front.cursors import mark_of
-from azimuth.cluster.front.express import Express, ExpressHost
-from azimuth.cluster.front.leader_front import Connect
-from azimuth.cluster.front.users import EngineUsers
+from azimuth.cluster.front.engine.cursors import mark_of
+from azimuth.cluster.front.engine.forwarding import Connect
+from azimuth.cluster.front.engine.native_path import Express, ExpressHost
+from azimuth.cluster.front.engine.users import EngineUsers
+from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.node.auto_replace import Caretaking
 from azimuth.cluster.node.balancing import Balancing
-from azimuth.cluster.node.caretaking import Caretaking
-from azimuth.cluster.node.clients import Clients
+from azimuth.cluster.node.bootstrap import Forming
+from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.forming import Forming
 from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.node.host import Host, Keeping, NodeSettings, SnapshotShell
@@ -40,11 +40,15 @@ from azimuth.cluster.raft import LogStorage, RaftNode, Ready, Role
 from azimuth.cluster.raft.membership import decode_membership
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.raft.storage import SnapshotMark
-from azimuth.cluster.shard.access import Access
-from azimuth.cluster.shard.access import decode as decode_access
-from azimuth.cluster.shard.bulk_load import Assembly, Upload, decode_load, patience_us
+from azimuth.cluster.shard.acl import Access
+from azimuth.cluster.shard.acl import decode as decode_access
 from azimuth.cluster.shard.functions import ClusterFunctions
-from azimuth.cluster.shard.gossip import (
+from azimuth.cluster.shard.messages import PeerMessage, SnapshotChunk, SnapshotFetch, SnapshotOffer
+from azimuth.cluster.shard.migration.manager import SlotMoves
+from azimuth.cluster.shard.migration.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotNews
+from azimuth.cluster.shard.replica import ShardReplica
+from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.shard.routing.gossip import (
     AccessRecord,
     FunctionsChange,
     FunctionsChanged,
@@ -54,20 +58,16 @@ from azimuth.cluster.shard.gossip import (
     MembersRecord,
     Publication,
 )
-from azimuth.cluster.shard.members import next_step
-from azimuth.cluster.shard.peer import PeerMessage, SnapshotChunk, SnapshotFetch, SnapshotOffer
-from azimuth.cluster.shard.replica import ShardReplica
-from azimuth.cluster.shard.replica_host import Serving
-from azimuth.cluster.shard.slot_messages import MoveAnswer, MoveQuestion, MoveRequest, SlotNews
-from azimuth.cluster.shard.slot_moves import SlotMoves
-from azimuth.cluster.shard.snapshot import Snapshot
-from azimuth.cluster.shard.snapshot_job import Origin
-from azimuth.cluster.shard.snapshots import ShardSnapshots
+from azimuth.cluster.shard.routing.members import next_step
+from azimuth.cluster.shard.snapshot.bulk_load import Assembly, Upload, decode_load, patience_us
+from azimuth.cluster.shard.snapshot.job import Origin
+from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
+from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.types import Index, Log, NodeId, Offset, Term
 
 GOSSIP_INTERVAL_US = 500_000
 TIMER_SLACK_US = 2_000  # by which a timer may come early
-LENT_REST_US = 150_000  # while the log is lent (lending.py), which calls if something cannot wait
+LENT_REST_US = 150_000  # while the log is lent (native_handoff.py), which calls if something cannot wait
 LEND_AFTER_US = 2_000  # a tick comes with a heartbeat, which needs the log until it is answered
 MAKE_WAY_US = 500_000
 FAREWELL_US = 1_000_000
@@ -94,7 +94,7 @@ class Node(NodeContext):
         connect: Connect | None = None,
     ) -> None:
         """Without `keeping` the log is kept from its beginning. Without `make_express` all commands are
-        Python's. With `connect` the cluster is a plain one (leader_front.py)."""
+        Python's. With `connect` the cluster is a plain one (front/engine/forwarding.py)."""
         super().__init__(node_id, topology, settings, host, log)
         self._rng = rng
         self._storage = storage
@@ -321,8 +321,8 @@ class Node(NodeContext):
         self._mark_installed(snapshot)
 
     def begin_upload(self, manifest: Snapshot, seen: Offset) -> Upload:
-        """Of a file that is to replace the data as they were at `seen` (bulk_load.py). ValueError says why
-        not. `touch` is due after each of its steps."""
+        """Of a file that is to replace the data as they were at `seen` (shard/snapshot/bulk_load.py).
+        ValueError says why not. `touch` is due after each of its steps."""
         if self.snapshots is None or self.moves.busy:
             raise ValueError("this node keeps no snapshots, or slots are moving")
         return Upload(self.raft, self.replica, self.snapshots.adopt(manifest), seen)
@@ -495,7 +495,8 @@ class Node(NodeContext):
                 self._gossip.tell(leader)  # it may be about to hand over to us
         self.clients.retry_waiting()  # also if gossip was faster: they are sent where Raft's leader is
 
-    # -- members (cluster/shard/members.py, roster.py) -------------------------------------------------
+    # -- members (cluster/shard/routing/members.py, shard/routing/member_directory.py)
+    # -------------------------------------------------
 
     def _follow_members(self) -> None:
         self.roster.follow(self.raft.membership, self.raft.membership_index)
@@ -597,7 +598,7 @@ class Node(NodeContext):
         self.replica.drain_and_transfer(to)
         return to
 
-    # -- users (cluster/shard/access.py) ---------------------------------------------------------------
+    # -- users (cluster/shard/acl.py) ---------------------------------------------------------------
 
     def _learn_access(self, data: bytes) -> None:
         """A committed record."""

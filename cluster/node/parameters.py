@@ -7,9 +7,9 @@ else about the same parameter, or when all nodes have been down, as a restart en
 
 from collections.abc import Callable, Iterable, Mapping
 
-from azimuth.cluster.front.parameters import TIMEOUT
+from azimuth.cluster.front.commands.config import TIMEOUT
 from azimuth.cluster.node.shard_memory import ShardMemory
-from azimuth.cluster.shard.gossip import Said
+from azimuth.cluster.shard.routing.gossip import Said
 
 OnChange = Callable[[Mapping[str, str], bool], None]
 

@@ -1,4 +1,5 @@
-"""Replicates the script cache (front/script_cache.py) between the members of a shard, inside their gossip.
+"""Replicates the script cache (front/commands/script_cache.py) between the members of a shard, inside their
+gossip.
 
 Each node sends each other member the changes of its cache, one batch at a time, and the member acknowledges
 the position that it has reached. A member that restarts has a new incarnation and gets everything again.
@@ -14,7 +15,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from azimuth.cluster.front.script_cache import Script
+from azimuth.cluster.front.commands.script_cache import Script
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.types import NodeId
 

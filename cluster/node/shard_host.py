@@ -3,19 +3,19 @@
 
 from functools import partial
 
-from azimuth.cluster.node.clients import Clients
+from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.raft.messages import EntryKind
-from azimuth.cluster.shard.gossip import (
+from azimuth.cluster.shard.messages import FunctionsMessage
+from azimuth.cluster.shard.migration.messages import SlotMessage, SlotNews
+from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.shard.routing.gossip import (
     FunctionsChange,
     FunctionsChanged,
     FunctionsReply,
     FunctionsRequest,
 )
-from azimuth.cluster.shard.members import shard_of
-from azimuth.cluster.shard.peer import FunctionsMessage
-from azimuth.cluster.shard.replica_host import Serving
-from azimuth.cluster.shard.slot_messages import SlotMessage, SlotNews
+from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.types import NodeId, Offset, Slot
 
 

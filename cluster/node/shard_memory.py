@@ -8,8 +8,8 @@ counts from its first message until it leaves the shard.
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from azimuth.cluster.front.resp import strict_integer
-from azimuth.cluster.shard.gossip import Said
+from azimuth.cluster.front.protocol.resp import strict_integer
+from azimuth.cluster.shard.routing.gossip import Said
 from azimuth.cluster.types import NodeId
 
 GOSSIP_NAME: Final = "member-maxmemory"

@@ -1,16 +1,23 @@
-"""Logins: the users of the newest record that is committed here (cluster/shard/access.py)."""
+"""Logins: the users of the newest record that is committed here (cluster/shard/acl.py)."""
 
 import hashlib
 import hmac
 from collections.abc import Callable
 from functools import partial
 
-from azimuth.cluster.front.client import Client
-from azimuth.cluster.front.commands import CommandSpec
-from azimuth.cluster.front.resp import encode_null
-from azimuth.cluster.front.users import DEFAULT, EngineUsers, OnReply, as_described, engine_name, known_users
-from azimuth.cluster.shard.access import Access, User
-from azimuth.cluster.shard.access import decode as decode_access
+from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.users import (
+    DEFAULT,
+    EngineUsers,
+    OnReply,
+    as_described,
+    engine_name,
+    known_users,
+)
+from azimuth.cluster.front.protocol.command_table import CommandSpec
+from azimuth.cluster.front.protocol.resp import encode_null
+from azimuth.cluster.shard.acl import Access, User
+from azimuth.cluster.shard.acl import decode as decode_access
 from azimuth.cluster.types import Log
 
 

@@ -46,10 +46,11 @@ a higher term it deposes the leader.
 **TimeoutNow** (leader → its successor). Everything you need you have: campaign now.
 
 **Recall, RecallAnswer** (a member that lost its memory → all voters, and back). What have I forgotten? See
-recollection.py. The same messages form a new group: see bootstrap.py.
+recovery.py. The same messages form a new group: see bootstrap.py.
 """
 
 from azimuth.cluster.raft.config import RaftConfig
+from azimuth.cluster.raft.leader.progress import ProgressState
 from azimuth.cluster.raft.messages import (
     AppendEntries,
     AppendResponse,
@@ -65,7 +66,6 @@ from azimuth.cluster.raft.messages import (
     VoteResponse,
 )
 from azimuth.cluster.raft.node import RaftNode
-from azimuth.cluster.raft.progress import ProgressState
 from azimuth.cluster.raft.quorum import Quorum, VoteResult
 from azimuth.cluster.raft.ready import PersistToken, Ready
 from azimuth.cluster.raft.roles import TRANSITIONS, Role, RoleEvent

@@ -1,7 +1,7 @@
 """How a new group forms, without a clock and without a flag from the operator.
 
 A member without a log cannot tell a first start from a lost disk, so it starts as recovering
-(recollection.py) and asks the other voters. The group forms in three steps. Each step is durable before it is
+(recovery.py) and asks the other voters. The group forms in three steps. Each step is durable before it is
 reported, and each needs an answer from **every** other voter:
 
     EMPTY ──no voter has started──> PREPARED ──all are prepared──> STARTED ──all have started──> may campaign

@@ -14,7 +14,7 @@ import random
 from azimuth.cluster.raft.config import RaftConfig
 
 GRACE_US_MAX = 4_000_000
-_SILENCE_MAX = 3  # heartbeats that did not come before the log's borrower calls us (loan.py)
+_SILENCE_MAX = 3  # heartbeats that did not come before the log's borrower calls us (native_handoff.py)
 
 
 class ElectionClock:

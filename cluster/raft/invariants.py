@@ -13,8 +13,8 @@
 9. An uncommitted entry of our own term exists only after the no-op of that term.
 """
 
-from azimuth.cluster.raft.leadership import Leadership
-from azimuth.cluster.raft.progress import ProgressState
+from azimuth.cluster.raft.leader.leadership import Leadership
+from azimuth.cluster.raft.leader.progress import ProgressState
 from azimuth.cluster.raft.roles import Role
 from azimuth.cluster.raft.state import RaftState
 

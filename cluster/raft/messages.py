@@ -1,6 +1,6 @@
 """What Raft nodes remember and say: entries, hard state, membership, messages.
 
-Own types; protobuf is met only in `cluster/runtime/codec.py`. Everything here is frozen. What is made for
+Own types; protobuf is met only in `cluster/runtime/net/codec.py`. Everything here is frozen. What is made for
 each heartbeat is a tuple: making it takes 0.4 µs, a frozen dataclass of as many fields takes 1.0.
 Section numbers are those of Ongaro's thesis (2014).
 
@@ -127,7 +127,7 @@ class TimeoutNow:
 
 @dataclass(frozen=True, slots=True)
 class Recall:
-    """A member that lost its memory asks what the others know (recollection.py). `life` is drawn anew each
+    """A member that lost its memory asks what the others know (recovery.py). `life` is drawn anew each
     time it starts. `remembers`: the sender has lost nothing, and only asks for the `BootstrapPhase`."""
 
     term: Term

@@ -2,7 +2,7 @@
 
 Here are the changes of role, what a follower does (3.5), and what is to be done outside. Term, vote, log and
 membership are in state.py; how a member comes to lead, in elections.py; what exists only while it does, in
-leadership.py.
+raft/leader/leadership.py.
 
 Rules worth knowing before reading on
 * **Promise and patience** decide which member may be elected when: election_clock.py.
@@ -11,16 +11,16 @@ Rules worth knowing before reading on
   pre-votes (they promise nothing).
 * **Prompt.** A reply that is already true leaves at once. A heartbeat is answered with what is durable *now*,
   so a slow disk does not cost the leader its lease.
-* **Lost messages** are found by heartbeats, see progress.py.
+* **Lost messages** are found by heartbeats, see raft/leader/progress.py.
 * **News.** Followers hear of a commit with the next entries; if there are none, with a heartbeat: at once
   after a pause, else with the next tick.
 * **Memory.** A member whose disk was lost is `recovering`: no votes until it has learned what it may have
-  promised (recollection.py). A new member starts the same way, until its group has formed (bootstrap.py).
+  promised (recovery.py). A new member starts the same way, until its group has formed (bootstrap.py).
 * **Membership** is what the log says (membership.py). A leader that is to go does not finish the change: it
   hands over first (`must_hand_over`), so that the leader always votes.
 
 Left out: sending snapshots (a peer that needs one is put into SNAPSHOT and gets heartbeats; the sender is
-cluster/shard/install.py), forwarding of proposals (clients are redirected instead).
+cluster/shard/snapshot/transfer.py), forwarding of proposals (clients are redirected instead).
 """
 
 import random
@@ -33,7 +33,8 @@ from azimuth.cluster.raft.bootstrap import Bootstrap, ShardHistory
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.raft.election_clock import GRACE_US_MAX
 from azimuth.cluster.raft.elections import Elections
-from azimuth.cluster.raft.leadership import Leadership
+from azimuth.cluster.raft.leader.leadership import Leadership
+from azimuth.cluster.raft.leader.progress import ProgressState
 from azimuth.cluster.raft.membership import MembershipLog, decode_membership
 from azimuth.cluster.raft.messages import (
     AppendEntries,
@@ -50,9 +51,8 @@ from azimuth.cluster.raft.messages import (
     TimeoutNow,
     VoteResponse,
 )
-from azimuth.cluster.raft.progress import ProgressState
 from azimuth.cluster.raft.ready import PersistQueue, PersistToken, Ready, add_reply
-from azimuth.cluster.raft.recollection import Recollection
+from azimuth.cluster.raft.recovery import Recollection
 from azimuth.cluster.raft.roles import Role, RoleEvent
 from azimuth.cluster.raft.state import RaftState
 from azimuth.cluster.raft.storage import LogStorage
@@ -84,11 +84,13 @@ class RaftNode(RaftState):
         """Starts as a follower with what `storage` holds. `applied`: everything up to there is in a snapshot
         and is not handed out again. `membership`: what holds until the log says otherwise behind `applied`;
         `membership_index`: of the entry that said so, as far as that is known. `recovering`: see
-        recollection.py. `history`: see bootstrap.py; without it the caller has formed the group, by starting
+        recovery.py. `history`: see bootstrap.py; without it the caller has formed the group, by starting
         its members as not recovering. ValueError if `membership` has no voter."""
         memberships = MembershipLog(membership, membership_index)
         super().__init__(node_id, memberships, config, storage, applied, rng, now_us, log)
-        self.recall: Callable[[], None] | None = None  # while the log is lent (loan.py): what takes it back …
+        self.recall: Callable[[], None] | None = (
+            None  # while the log is lent (native_handoff.py): what takes it back …
+        )
         self.lent_lease_until_us: Callable[[], int] = lambda: 0  # … and until when we lead for certain
         self.leader_commit_index = Index(0)  # highest that any leader told in this life of ours
         self._elections = Elections(self, self._become_leader, self._become_follower)
@@ -177,8 +179,8 @@ class RaftNode(RaftState):
         executed.
 
         False for the rest of a term in which a transfer got as far as TimeoutNow and was then given up
-        (lease.py says why): a caller that finds it False asks `read_round` instead, which works in every term
-        and renews the lease where there is one.
+        (raft/leader/lease.py says why): a caller that finds it False asks `read_round` instead, which works
+        in every term and renews the lease where there is one.
         """
         return self.lease_until_us() > now_us
 

@@ -13,7 +13,7 @@ from azimuth.cluster.raft.messages import (
     Message,
 )
 from azimuth.cluster.raft.quorum import Quorum
-from azimuth.cluster.raft.recollection import Recollection
+from azimuth.cluster.raft.recovery import Recollection
 from azimuth.cluster.raft.roles import TRANSITIONS, Role, RoleEvent
 from azimuth.cluster.raft.storage import LogStorage
 from azimuth.cluster.types import Index, Log, NodeId, Term
@@ -80,7 +80,7 @@ class RaftState:
 
     @property
     def recovering(self) -> bool:
-        """It lost its memory: it neither votes nor campaigns (recollection.py)."""
+        """It lost its memory: it neither votes nor campaigns (recovery.py)."""
         return self.recollection is not None
 
     def may_vote_for(self, candidate: NodeId) -> bool:

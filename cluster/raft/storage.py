@@ -1,4 +1,5 @@
-"""The stable part of the log as the core sees it. `runtime/wal.py` and the simulator's disk implement it.
+"""The stable part of the log as the core sees it. `runtime/storage/wal_thread.py` and the simulator's disk
+implement it.
 
 The core only *reads* through this Protocol. It writes by handing entries out in `Ready`; the caller makes
 them durable and says so with `RaftNode.persisted`. It asks only for what it was told is durable and has not

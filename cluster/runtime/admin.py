@@ -22,23 +22,23 @@ import grpc
 
 from azimuth import __version__
 from azimuth.cluster.errors import AzimuthError, ConfigError, NotLeader
-from azimuth.cluster.runtime.audit import Audited
 from azimuth.cluster.runtime.consistency.checker import PassResult, to_messages
 from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed
 from azimuth.cluster.runtime.consistency.members import CheckInterrupted, serve_reads
-from azimuth.cluster.runtime.event_file import read_events
-from azimuth.cluster.runtime.log_reading import labels_of, read_files, slow_lines
+from azimuth.cluster.runtime.logs.audit import Audited
+from azimuth.cluster.runtime.logs.events import read_events
+from azimuth.cluster.runtime.logs.reader import labels_of, read_files, slow_lines
 from azimuth.cluster.runtime.node_process import NodeProcess
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
-from azimuth.cluster.runtime.valkey_snapshot import open_data_file
-from azimuth.cluster.shard import access as users
-from azimuth.cluster.shard.bulk_load import Upload
-from azimuth.cluster.shard.gossip import MembersRecord
-from azimuth.cluster.shard.members import decode_nodes
+from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
+from azimuth.cluster.shard import acl as users
+from azimuth.cluster.shard.migration.manager import HOLD_US, HOLD_US_MAX
 from azimuth.cluster.shard.replica_host import Serving
-from azimuth.cluster.shard.slot_moves import HOLD_US, HOLD_US_MAX
-from azimuth.cluster.shard.slots import parse_slot_range
-from azimuth.cluster.shard.snapshot import decode as decode_manifest
+from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.members import decode_nodes
+from azimuth.cluster.shard.routing.slots import parse_slot_range
+from azimuth.cluster.shard.snapshot.bulk_load import Upload
+from azimuth.cluster.shard.snapshot.manifest import decode as decode_manifest
 from azimuth.cluster.types import NodeId, Offset, ShardId, Slot
 
 if TYPE_CHECKING:

@@ -27,7 +27,7 @@ import hiredis
 from azimuth.cluster.az.topology import NodeSpec, Topology, redis_node_id, redis_shard_id
 from azimuth.cluster.errors import ConfigError, EngineError
 from azimuth.cluster.runtime.config import bus_port
-from azimuth.cluster.runtime.valkey_binary import parse_info, version_in_info
+from azimuth.cluster.runtime.valkey.binary import parse_info, version_in_info
 from azimuth.cluster.types import NodeId, Offset, Term
 
 # How long a node is silent before its peers suspect it; an election begins half a second to a second later.

@@ -17,14 +17,14 @@ import tomli_w
 
 from azimuth.cluster.az.topology import PORT_MAX, NodeSpec, ShardSpec, Topology, check_placement
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.resp import COMMAND_BYTES_MAX
+from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.raft.config import RaftConfig
-from azimuth.cluster.runtime.files import expanded, save_atomically
-from azimuth.cluster.runtime.master_keys import checked_provider
-from azimuth.cluster.runtime.network import checked_network, sorted_networks
-from azimuth.cluster.runtime.parameters import checked
-from azimuth.cluster.runtime.valkey_binary import BULK_BYTES_MAX
-from azimuth.cluster.shard.slots import parse_slot_range
+from azimuth.cluster.runtime.security.allowlist import checked_network, sorted_networks
+from azimuth.cluster.runtime.security.master_keys import checked_provider
+from azimuth.cluster.runtime.system.directory import expanded, save_atomically
+from azimuth.cluster.runtime.valkey.binary import BULK_BYTES_MAX
+from azimuth.cluster.runtime.valkey.parameters import checked
+from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.strict_toml import Table, TomlError, read_file, read_toml
 from azimuth.cluster.types import Az, NodeId, ShardId
 
@@ -145,12 +145,14 @@ class ClusterConfig:
     snapshots: SnapshotSettings = SnapshotSettings()
     tls: str = ""  # directory of the certificates; "": no TLS
     allow_insecure_network: bool = False
-    engine_parameters: Mapping[str, str] = field(default_factory=dict)  # parameters.py
+    engine_parameters: Mapping[str, str] = field(default_factory=dict)  # runtime/valkey/parameters.py
     plain: bool = False  # clients see one Redis without a cluster, at every node
     consistency_check: bool = True  # in the background
     primaries_return_after_s: int = RETURN_AFTER_S  # to a zone that was lost; 0: never
-    network_allow: tuple[str, ...] | None = None  # from where clients may connect (network.py)
-    encryption: str = ""  # the key provider (master_keys.py); "": data are not encrypted
+    network_allow: tuple[str, ...] | None = (
+        None  # from where clients may connect (runtime/security/allowlist.py)
+    )
+    encryption: str = ""  # the key provider (runtime/security/master_keys.py); "": data are not encrypted
     auto_replace_after_s: int = 0  # a node that stays away (control/caretaker.py); 0: never
     new_until: str = ""  # written by `node plan` of version 0.2.0; it now only implies `supervised`
     supervised: bool = False  # a supervisor runs every node, so no command starts one

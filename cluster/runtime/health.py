@@ -3,7 +3,7 @@
 from typing import Final
 
 from azimuth.cluster.node import Node
-from azimuth.cluster.runtime.valkey import ValkeyEngine
+from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.shard.replica_host import Serving
 
 CRASH_LOOP_DEATHS: Final = 3

@@ -21,7 +21,7 @@ from azimuth.cluster.runtime.config import (
     load,
 )
 from azimuth.cluster.runtime.node_process import NodeProcess
-from azimuth.cluster.runtime.process_setup import Stderr, exit_code_of, keep_memory
+from azimuth.cluster.runtime.system.process_setup import Stderr, exit_code_of, keep_memory
 from azimuth.cluster.types import NodeId
 
 WAY_OUT: Final = "; see 'A lost or damaged disk' in docs/recovery.md"

@@ -5,11 +5,11 @@ Rules kept here:
 1. Any exception that reaches the event loop ends the process, after the engine. A node that has broken an
    assertion must not go on acknowledging.
 2. A failed write or fsync ends the process (exit code 74). A log that is lost or corrupt is never gone on
-   with: the node recovers, or does not start (65); see opening.py.
+   with: the node recovers, or does not start (65); see runtime/storage/data_directory.py.
 3. The clock is CLOCK_BOOTTIME: it goes on while the process is stopped and while the machine is suspended,
    so a lease cannot outlive either. Elsewhere than on Linux it is the monotonic clock.
 4. SIGTERM, SIGINT and SIGHUP end the engine, seal the log and exit 0. At SIGTERM a primary hands over first
-   (leaving.py).
+   (shutdown.py).
 """
 
 import asyncio
@@ -34,39 +34,44 @@ from azimuth.cluster.errors import (
     WalCorrupt,
     WalFailed,
 )
-from azimuth.cluster.front.express import Express, ExpressHost
-from azimuth.cluster.front.key_guard import slots_text
-from azimuth.cluster.front.lua import place_text
+from azimuth.cluster.front.commands.key_guard import slots_text
+from azimuth.cluster.front.engine.native_path import Express, ExpressHost
+from azimuth.cluster.front.protocol.lua import place_text
 from azimuth.cluster.node import Keeping, Node, NodeSettings
-from azimuth.cluster.node.lending import Lending
+from azimuth.cluster.node.native_handoff import Lending
 from azimuth.cluster.raft.messages import Entry, HardState
-from azimuth.cluster.raft.sealing import FileKeys
 from azimuth.cluster.raft.storage import SnapshotMark
-from azimuth.cluster.runtime.admin_port import AdminPort
-from azimuth.cluster.runtime.caretaker import Caretaker
-from azimuth.cluster.runtime.client_connection import ClientConnection
-from azimuth.cluster.runtime.client_thread import ThreadExpress
+from azimuth.cluster.runtime.auto_replace import Caretaker
 from azimuth.cluster.runtime.config import (
     ClusterConfig,
     SnapshotSettings,
     load,
 )
 from azimuth.cluster.runtime.consistency.checker import ConsistencyChecker
-from azimuth.cluster.runtime.daily import DailySnapshots
-from azimuth.cluster.runtime.door import Door, bind, listen
-from azimuth.cluster.runtime.event_file import History
-from azimuth.cluster.runtime.front_links import FrontLinks
+from azimuth.cluster.runtime.daily_snapshot import DailySnapshots
 from azimuth.cluster.runtime.health import CrashLoop, engine_problems, snapshot_problems
-from azimuth.cluster.runtime.iam import verifies
-from azimuth.cluster.runtime.iam_keys import KeyFile
-from azimuth.cluster.runtime.leaving import leave
-from azimuth.cluster.runtime.network import Admitted
-from azimuth.cluster.runtime.node_keys import NodeKeys
-from azimuth.cluster.runtime.node_memory import NodeMemory
-from azimuth.cluster.runtime.opening import SNAPSHOTS_NAME, OpenedData, open_data
-from azimuth.cluster.runtime.parameters import ParameterFile, complete, for_engine
-from azimuth.cluster.runtime.process_facts import process_facts
-from azimuth.cluster.runtime.process_setup import (
+from azimuth.cluster.runtime.info_fields import process_facts
+from azimuth.cluster.runtime.logs.events import History
+from azimuth.cluster.runtime.memory.node import NodeMemory
+from azimuth.cluster.runtime.net.admin_proxy import AdminPort
+from azimuth.cluster.runtime.net.client_connection import ClientConnection
+from azimuth.cluster.runtime.net.forwarding import FrontLinks
+from azimuth.cluster.runtime.net.listener import Door, bind, listen
+from azimuth.cluster.runtime.net.native_clients import ThreadExpress
+from azimuth.cluster.runtime.net.peer_transport import CONNECTIONS_A_PEER, PeerTransport
+from azimuth.cluster.runtime.security.allowlist import Admitted
+from azimuth.cluster.runtime.security.iam import verifies
+from azimuth.cluster.runtime.security.iam_keys import KeyFile
+from azimuth.cluster.runtime.security.node_keys import NodeKeys
+from azimuth.cluster.runtime.security.tls import Reloaded, caller
+from azimuth.cluster.runtime.security.tls_layer import Tls
+from azimuth.cluster.runtime.shutdown import leave
+from azimuth.cluster.runtime.storage.data_directory import SNAPSHOTS_NAME, OpenedData, open_data
+from azimuth.cluster.runtime.storage.shard_history import HistoryFiles
+from azimuth.cluster.runtime.storage.snapshot_files import SnapshotWorker
+from azimuth.cluster.runtime.storage.snapshot_io import ProcessSnapshots
+from azimuth.cluster.runtime.storage.wal_thread import Wal
+from azimuth.cluster.runtime.system.process_setup import (
     BOOTTIME,
     EXIT_BUG,
     EXIT_DISK,
@@ -76,21 +81,16 @@ from azimuth.cluster.runtime.process_setup import (
     process_age_us,
     raise_descriptors,
 )
-from azimuth.cluster.runtime.shard_history import HistoryFiles
-from azimuth.cluster.runtime.snapshot_files import SnapshotWorker
-from azimuth.cluster.runtime.snapshot_shell import ProcessSnapshots
-from azimuth.cluster.runtime.tls import Reloaded, caller
-from azimuth.cluster.runtime.tls_layer import Tls
-from azimuth.cluster.runtime.transport import CONNECTIONS_A_PEER, PeerTransport
-from azimuth.cluster.runtime.valkey import ValkeyEngine
-from azimuth.cluster.runtime.valkey_binary import find_engine
-from azimuth.cluster.runtime.wal import Wal
-from azimuth.cluster.shard.peer import PeerMessage
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
+from azimuth.cluster.runtime.valkey.parameters import ParameterFile, complete, for_engine
+from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
-from azimuth.cluster.shard.snapshot import DATA_SUFFIX, Snapshot
-from azimuth.cluster.shard.snapshots import SnapshotPolicy
+from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
+from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
 from azimuth.cluster.ticks import Ticks
 from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.wal.encryption import FileKeys
 
 TICK_LATE_WARNING_US = 200_000
 # An idle log says that its last batch was synced, so that rot in it can be told from a tear.

@@ -7,7 +7,7 @@
     service.py    the registry, and the jobs that change its clusters
     records.py    what is remembered, in SQLite
     jobs.py       long work, one piece after the other for a cluster
-    work.py       what that work is: functions of cluster/control/ under a name
+    operations.py       what that work is: functions of cluster/control/ under a name
     api/          MemoryDB's operations
     console/      the page
 

@@ -1,7 +1,7 @@
 """The service's users and ACLs in a cluster's own record of them.
 
 Here they belong to no single cluster, as at MemoryDB, and a cluster names one ACL. There each cluster has
-a record of its own (cluster/shard/access.py), which this brings in line. Users that were made there with
+a record of its own (cluster/shard/acl.py), which this brings in line. Users that were made there with
 `azimuth user` stay; they are on no list of ours, so they cannot log in.
 """
 
@@ -9,15 +9,15 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
-from azimuth.cluster.control.access_change import change_access, read_access
-from azimuth.cluster.control.acts import RECORDS_NAME
-from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.audit import RECORDS_NAME
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.operations.users import change_access, read_access
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime import iam_keys
-from azimuth.cluster.runtime.iam import IamKey
+from azimuth.cluster.runtime.security import iam_keys
+from azimuth.cluster.runtime.security.iam import IamKey
 from azimuth.cluster.service.records import Records
 from azimuth.cluster.service.registry import Registry
-from azimuth.cluster.shard.access import OPEN_ACCESS
+from azimuth.cluster.shard.acl import OPEN_ACCESS
 
 
 def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[str]) -> None:

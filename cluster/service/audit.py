@@ -1,6 +1,6 @@
 """The requests that the service carried out, and those that it refused: `audit.jsonl` and `refused.jsonl` in
 its directory. What came of it in a cluster is in that cluster's audit log, with the same number
-(cluster/control/acts.py).
+(cluster/control/audit.py).
 
 An access key and a login are what the request says; as long as the service has no keys and no password,
 they are not checked.
@@ -16,10 +16,10 @@ from typing import Any, Final
 
 from starlette.datastructures import Address
 
-from azimuth.cluster.control.acts import Asker
-from azimuth.cluster.runtime.audit import without_secrets
-from azimuth.cluster.runtime.event_file import AUDIT_BYTES_MAX, REFUSED_NAME
-from azimuth.cluster.runtime.line_file import LineFile
+from azimuth.cluster.control.audit import Asker
+from azimuth.cluster.runtime.logs.audit import without_secrets
+from azimuth.cluster.runtime.logs.events import AUDIT_BYTES_MAX, REFUSED_NAME
+from azimuth.cluster.runtime.logs.rotating_file import LineFile
 
 ASKED: Final = "asked"  # among the arguments of long work: the requesting user
 ITEMS_MAX: Final = 50

@@ -1,7 +1,7 @@
 """Long work on clusters: in the background, one piece after the other for each cluster, remembered.
 
 A job is a row before it begins. If the service dies, the next one finds the row and does the work again from
-the start. That is right because everything in work.py can be repeated: what is done is not done twice.
+the start. That is right because everything in operations.py can be repeated: what is done is not done twice.
 """
 
 import logging

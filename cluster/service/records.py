@@ -58,7 +58,7 @@ class Job:
 
     number: int
     cluster: str
-    work: str  # a name in work.py
+    work: str  # a name in operations.py
     arguments: Mapping[str, Any]
     state: str  # "waiting", "running", "done", "failed"
     said: str  # how far it is; of a failed one, why

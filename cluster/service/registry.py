@@ -33,17 +33,17 @@ from typing import Any, Final
 
 import psutil
 
-from azimuth.cluster.control.acts import RECORDS_NAME
-from azimuth.cluster.control.cluster_directory import CONFIG_NAME, STATE_NAME
-from azimuth.cluster.control.events import Event
-from azimuth.cluster.control.launcher import NODE_COMMAND, Launcher
-from azimuth.cluster.control.up import HOST, UpOptions, free_base_port
+from azimuth.cluster.control.audit import RECORDS_NAME
+from azimuth.cluster.control.local.cluster_directory import CONFIG_NAME, STATE_NAME
+from azimuth.cluster.control.local.launcher import NODE_COMMAND, Launcher
+from azimuth.cluster.control.local.up import HOST, UpOptions, free_base_port
+from azimuth.cluster.control.monitoring.events import Event
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import TLS_NAME
-from azimuth.cluster.runtime.files import make_directories
-from azimuth.cluster.runtime.tls import AUTHORITY
-from azimuth.cluster.service.look import Look
+from azimuth.cluster.runtime.security.tls import AUTHORITY
+from azimuth.cluster.runtime.system.directory import make_directories
 from azimuth.cluster.service.records import ClusterRecord, Records
+from azimuth.cluster.service.status_cache import Look
 
 log = logging.getLogger(__name__)
 

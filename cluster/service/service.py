@@ -5,14 +5,14 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from azimuth.cluster.control.acts import Asker, act, asker, on_behalf
-from azimuth.cluster.control.up import UpOptions
+from azimuth.cluster.control.audit import Asker, act, asker, on_behalf
+from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.service.audit import ASKED, without_passwords
 from azimuth.cluster.service.jobs import Jobs, Progress
+from azimuth.cluster.service.operations import SNAPSHOTS, WORK, Task
 from azimuth.cluster.service.records import ClusterRecord, Job, now_ms
 from azimuth.cluster.service.registry import Cluster, Registry, check_name
-from azimuth.cluster.service.work import SNAPSHOTS, WORK, Task
 
 
 class Busy(AzimuthError):
@@ -66,8 +66,8 @@ class Service(Registry):
     def begin(
         self, name: str, work: str, arguments: Mapping[str, Any] | None = None, *, alone: bool = False
     ) -> int:
-        """Long work (work.py) in the background; returns the job's number. Raises NoSuchCluster, and with
-        `alone` Busy if anything else is being done to the cluster."""
+        """Long work (operations.py) in the background; returns the job's number. Raises NoSuchCluster, and
+        with `alone` Busy if anything else is being done to the cluster."""
         with self.records.changing():
             if name != SNAPSHOTS:
                 cluster = self.cluster(name)

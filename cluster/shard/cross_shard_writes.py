@@ -5,7 +5,7 @@ shard's slots is one that no client finds again: a client that asks for it is se
 Cluster the engine refuses such a key. Ours run by themselves and do not know that there are other shards, so
 it would be an acknowledged write that is lost, and a key that a snapshot holds twice.
 
-Most such calls are refused beforehand (front/key_guard.py). This is for those that it cannot see.
+Most such calls are refused beforehand (front/commands/key_guard.py). This is for those that it cannot see.
 
 The effects of each script are looked at once they are committed, before its reply leaves. What belongs to
 another shard is removed again, and the reply is INDOUBT: the script's other writes stay, as those of a script

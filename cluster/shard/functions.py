@@ -14,8 +14,8 @@ executed on all shards before it is answered.
    all.
 4. A client that goes round asks the second shard for what the first has just done everywhere. An error would
    be wrong: each shard is asked for the same once more within a minute, and answers the same.
-5. The sequencer edits libraries (front/lua.py). It *reviews* all of them, and loads those again that lack an
-   edit: when it begins to serve, when shards come or go, and after RESTORE.
+5. The sequencer edits libraries (front/protocol/lua.py). It *reviews* all of them, and loads those again that
+   lack an edit: when it begins to serve, when shards come or go, and after RESTORE.
 """
 
 import hashlib
@@ -27,8 +27,13 @@ from typing import Any, Final, Protocol
 import hiredis
 
 from azimuth.cluster.errors import ClusterDown, InDoubt
-from azimuth.cluster.shard.gossip import FunctionsChange, FunctionsChanged, FunctionsReply, FunctionsRequest
-from azimuth.cluster.shard.peer import FunctionsMessage
+from azimuth.cluster.shard.messages import FunctionsMessage
+from azimuth.cluster.shard.routing.gossip import (
+    FunctionsChange,
+    FunctionsChanged,
+    FunctionsReply,
+    FunctionsRequest,
+)
 from azimuth.cluster.types import NodeId, ShardId, Term
 
 AGAIN_US: Final = 250_000

@@ -22,7 +22,7 @@ Rules that are kept here:
 3. Nothing is proposed but what the tap delivered in this very term of service.
 4. An engine that executed anything uncommitted is never fed on; the decision is by (index, term), not by
    offset.
-5. An engine is fed nothing that a newer one wrote (engine_series.py): it is taken out of service until the
+5. An engine is fed nothing that a newer one wrote (engine_version.py): it is taken out of service until the
    node starts with another.
 
 A rebuild begins with the newest snapshot, or with nothing while there is none (`start_from`).
@@ -39,11 +39,12 @@ from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.shard.cutter import ENTRY_BYTES_MAX, EffectCutter, StreamEnd
-from azimuth.cluster.shard.engine_series import UNKNOWN, can_apply, selecting, series_of, series_text
+from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX, EffectCutter, StreamEnd
+from azimuth.cluster.shard.engine_version import UNKNOWN, can_apply, selecting, series_of, series_text
 from azimuth.cluster.shard.gate import ReplyGate
+from azimuth.cluster.shard.leader_transfer import RETRY_US, Succession
 from azimuth.cluster.shard.replica_host import TRANSITIONS, ReplicaHost, Serving
-from azimuth.cluster.shard.snapshot import DATA_SUFFIX, Snapshot
+from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
 from azimuth.cluster.shard.stream import (
     HEADER_BYTES,
     CommittedStream,
@@ -51,7 +52,6 @@ from azimuth.cluster.shard.stream import (
     decode_header,
     series_in,
 )
-from azimuth.cluster.shard.succession import RETRY_US, Succession
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Clock, Index, Log, NodeId, Offset, Term
 

@@ -4,7 +4,7 @@ An EFFECTS payload is a 16-byte header and then the effect bytes `[start, end)` 
 them:
 
     byte 0      format version (1)
-    bytes 1–3   series of the engine that wrote them (engine_series.py); zero: unknown
+    bytes 1–3   series of the engine that wrote them (engine_version.py); zero: unknown
     bytes 4–7   crc32c of the whole stream before `start`, little-endian
     bytes 8–15  start offset, little-endian
 
@@ -21,8 +21,8 @@ import google_crc32c
 
 from azimuth.cluster.errors import WalFailed
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.shard.engine_series import SERIES_BYTES, UNKNOWN
-from azimuth.cluster.shard.snapshot import StreamPoint
+from azimuth.cluster.shard.engine_version import SERIES_BYTES, UNKNOWN
+from azimuth.cluster.shard.snapshot.manifest import StreamPoint
 from azimuth.cluster.types import Index, Offset
 
 FORMAT_VERSION = 1
@@ -61,7 +61,7 @@ def decode_header(payload: bytes) -> tuple[Offset, int, Offset]:
 
 
 def check_passable(entry: Entry) -> None:
-    """For whoever feeds an engine: rule 5 of bulk_load.py."""
+    """For whoever feeds an engine: rule 5 of shard/snapshot/bulk_load.py."""
     if entry.kind is EntryKind.LOAD:
         raise WalFailed(f"the snapshot of the restore at entry {entry.index} is gone: start the node again")
 

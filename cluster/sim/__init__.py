@@ -1,6 +1,6 @@
 """The deterministic simulator: the product's own code in a world with one seed, one clock and one queue.
 
-    outcome = Simulation(draw_config(seed)).run()      # simulation.py, swarm.py
+    outcome = Simulation(draw_config(seed)).run()      # simulation.py, sim/faults/swarm.py
     outcome = run_scenario(scenario, seed)             # scenario_run.py
 
 What is real: `cluster/node/` and everything that it imports (Raft core, shard, front), the journal's format

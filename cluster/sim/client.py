@@ -10,7 +10,8 @@ once:
 | `INDOUBT`, the connection ends or nothing comes in time | DOUBT |
 | any other error | a violation: nothing in the workloads may cause one |
 
-A pipeline (pipelines.py) is never sent again, and the reply to each of its commands is recorded.
+A pipeline (sim/workloads/pipelines.py) is never sent again, and the reply to each of its commands is
+recorded.
 
 A connection is TCP: in order, late, in pieces, and when the node's process dies either reset or silent. The
 bytes are RESP both ways, through the product's own parser and front. Where there are users, a connection
@@ -25,15 +26,15 @@ from typing import Any, Protocol
 import hiredis
 
 from azimuth.cluster.sim.cluster import SimCluster
-from azimuth.cluster.sim.history import Op, Result
-from azimuth.cluster.sim.model.reading import pack
-from azimuth.cluster.sim.pipelines import PIPELINE, needs_reconnect, result_of
-from azimuth.cluster.sim.process import Machine, SimProcess
-from azimuth.cluster.sim.splitting import split_at_random
+from azimuth.cluster.sim.faults.splitting import split_at_random
+from azimuth.cluster.sim.machine.process import Machine, SimProcess
+from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.subjects import ClientSession
-from azimuth.cluster.sim.users import PASSWORD, WRITER
-from azimuth.cluster.sim.workload import DEFINITE, REDIRECTS_MAX, RETRY_US, Request, Workload
-from azimuth.cluster.sim.workloads import LISTEN, LISTEN_S, MESSAGES
+from azimuth.cluster.sim.workloads.base import DEFINITE, REDIRECTS_MAX, RETRY_US, Request, Workload
+from azimuth.cluster.sim.workloads.history import Op, Result
+from azimuth.cluster.sim.workloads.kinds import LISTEN, LISTEN_S, MESSAGES
+from azimuth.cluster.sim.workloads.pipelines import PIPELINE, needs_reconnect, result_of
+from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.types import NodeId, ShardId
 
 LOGIN = pack([b"AUTH", WRITER.encode(), PASSWORD.encode()])

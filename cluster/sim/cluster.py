@@ -7,20 +7,20 @@ import random
 from functools import partial
 
 from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.sim.availability import Availability
 from azimuth.cluster.sim.checkers.sessions import CLOCKS_APART_US
-from azimuth.cluster.sim.clock import NodeClock
-from azimuth.cluster.sim.config import SimConfig
-from azimuth.cluster.sim.disk import SimDisk
-from azimuth.cluster.sim.environment import Environment
-from azimuth.cluster.sim.faults import Faults
-from azimuth.cluster.sim.history import Op, Violation
-from azimuth.cluster.sim.process import Machine, Subject, Watcher
-from azimuth.cluster.sim.safety import Safety
-from azimuth.cluster.sim.slot_owners import SlotOwners
-from azimuth.cluster.sim.trace import Sink
-from azimuth.cluster.sim.workload import Request, Setup, Workload
-from azimuth.cluster.sim.workloads import find_tags
+from azimuth.cluster.sim.faults.basic import Faults
+from azimuth.cluster.sim.invariants.availability import Availability
+from azimuth.cluster.sim.invariants.safety import Safety
+from azimuth.cluster.sim.invariants.slot_owners import SlotOwners
+from azimuth.cluster.sim.kernel.clock import NodeClock
+from azimuth.cluster.sim.kernel.config import SimConfig
+from azimuth.cluster.sim.kernel.disk import SimDisk
+from azimuth.cluster.sim.kernel.environment import Environment
+from azimuth.cluster.sim.kernel.trace import Sink
+from azimuth.cluster.sim.machine.process import Machine, Subject, Watcher
+from azimuth.cluster.sim.workloads.base import Request, Setup, Workload
+from azimuth.cluster.sim.workloads.history import Op, Violation
+from azimuth.cluster.sim.workloads.kinds import find_tags
 from azimuth.cluster.types import NodeId, ShardId
 
 UNEXPECTED_ERROR = "unexpected_error"

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.sim.history import Op, Violation
+from azimuth.cluster.sim.workloads.history import Op, Violation
 
 
 @dataclass(slots=True)

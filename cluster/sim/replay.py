@@ -13,10 +13,10 @@ from dataclasses import MISSING, asdict, fields, is_dataclass
 from typing import Any, Final, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
 from azimuth.cluster.errors import ConfigError, shown
-from azimuth.cluster.sim import swarm
-from azimuth.cluster.sim.config import SimConfig
-from azimuth.cluster.sim.scenario import Subject
-from azimuth.cluster.sim.workloads import KINDS
+from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.kernel.config import SimConfig
+from azimuth.cluster.sim.scenario.schema import Subject
+from azimuth.cluster.sim.workloads.kinds import KINDS
 
 FORMAT: Final = 1
 T = TypeVar("T")

@@ -1,4 +1,5 @@
-"""Runs a scenario file in the simulator: its steps on the faults of `faults.py`, its expectations at the end.
+"""Runs a scenario file in the simulator: its steps on the faults of `sim/faults/basic.py`, its expectations
+at the end.
 
 The seed draws what the file leaves open: random targets, delays, the order of what happens at once. So one
 file is as many runs as there are seeds. There is no separate liveness phase: a file says itself what is
@@ -8,17 +9,17 @@ healed and when; at its end everything is healed, replicas must agree, and every
 import random
 from collections.abc import Callable, Sequence
 
-from azimuth.cluster.sim import maintenance, resharding
-from azimuth.cluster.sim import scenario as files
-from azimuth.cluster.sim.config import SimConfig, WorkloadConfig, is_native
-from azimuth.cluster.sim.expectations import Shown, allowed, unmet
-from azimuth.cluster.sim.faults import Undo, nothing
+from azimuth.cluster.sim.faults import maintenance, resharding
+from azimuth.cluster.sim.faults.basic import Undo, nothing
+from azimuth.cluster.sim.faults.change_replicas import SPARES, scale
+from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig, is_native
+from azimuth.cluster.sim.kernel.trace import Sink
+from azimuth.cluster.sim.machine.process import Machine, Subject
 from azimuth.cluster.sim.outcome import Outcome
-from azimuth.cluster.sim.process import Machine, Subject
-from azimuth.cluster.sim.scaling import SPARES, scale
+from azimuth.cluster.sim.scenario import schema as files
+from azimuth.cluster.sim.scenario.expectations import Shown, allowed, unmet
+from azimuth.cluster.sim.scenario.steps import StepRunner
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.steps import StepRunner
-from azimuth.cluster.sim.trace import Sink
 from azimuth.cluster.types import NodeId, ShardId
 
 POLL_US = 5_000

@@ -4,7 +4,7 @@ Phases
 1. **boot**: all nodes start; every shard must get a serving primary.
 2. **safety**: clients work, faults happen, invariants are checked after every event.
 3. **liveness**: no new faults; a random quorum of AZs is healed, the rest stays as hostile as it is for good.
-   The healed part must take a write on every shard in time (deadlines.py).
+   The healed part must take a write on every shard in time (sim/invariants/deadlines.py).
 4. **healing**: everything is healed; replicas converge, all nodes name the primaries, every key is read once
    (`Op.final`), the digests are compared.
 
@@ -16,29 +16,29 @@ import random
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from azimuth.cluster.sim import swarm
 from azimuth.cluster.sim.checkers import check_digests, check_history
 from azimuth.cluster.sim.client import Driver, SimClient
 from azimuth.cluster.sim.cluster import SimCluster
-from azimuth.cluster.sim.config import SimConfig
-from azimuth.cluster.sim.deadlines import (
+from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.faults.first_start import schedule_first_start
+from azimuth.cluster.sim.faults.maintenance import finish_upgrades, upgrade_outdated
+from azimuth.cluster.sim.invariants.deadlines import (
     PROBE_TIMEOUT_US,
     find_deadline_us,
     install_deadline_us,
     serve_deadline_us,
 )
-from azimuth.cluster.sim.expectations import LIVENESS
-from azimuth.cluster.sim.first_start import schedule_first_start
-from azimuth.cluster.sim.history import DIVERGED, LOST_WRITE, STALE_READ, Result, Violation
-from azimuth.cluster.sim.maintenance import finish_upgrades, upgrade_outdated
+from azimuth.cluster.sim.kernel.config import SimConfig
+from azimuth.cluster.sim.kernel.trace import Sink
+from azimuth.cluster.sim.machine.process import Machine, Subject
 from azimuth.cluster.sim.outcome import Outcome
-from azimuth.cluster.sim.process import Machine, Subject
 from azimuth.cluster.sim.replica_reader import ReplicaReader
+from azimuth.cluster.sim.scenario.expectations import LIVENESS
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode, AzimuthSubject
-from azimuth.cluster.sim.trace import Sink
-from azimuth.cluster.sim.users import ACCESS
-from azimuth.cluster.sim.workload import Request, Workload
-from azimuth.cluster.sim.workloads import KINDS, LISTEN
+from azimuth.cluster.sim.workloads.base import Request, Workload
+from azimuth.cluster.sim.workloads.history import DIVERGED, LOST_WRITE, STALE_READ, Result, Violation
+from azimuth.cluster.sim.workloads.kinds import KINDS, LISTEN
+from azimuth.cluster.sim.workloads.users import ACCESS
 from azimuth.cluster.types import NodeId, ShardId
 
 CONVERGE_US = 60_000_000

@@ -1,7 +1,7 @@
 """Parses lists of seeds, runs them, and summarizes each result.
 
 The caller hands out seeds to worker processes, which call `run_summarized`, and gathers `Summary`
-objects. The processes, the progress bar and every wall clock are the caller's (`cli/sim_pool.py`).
+objects. The processes, the progress bar and every wall clock are the caller's (`cli/sim/pool.py`).
 
 A run of which the *simulator* breaks is a failing seed too (`SIMULATOR_ERROR`): it must neither end a sweep
 of ten thousand nor hide in it.
@@ -13,15 +13,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from azimuth.cluster.errors import ConfigError, shown
-from azimuth.cluster.sim import swarm
-from azimuth.cluster.sim.config import SimConfig
-from azimuth.cluster.sim.history import Violation
+from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.kernel.config import SimConfig
+from azimuth.cluster.sim.kernel.trace import Sink
+from azimuth.cluster.sim.machine.process import Subject
 from azimuth.cluster.sim.outcome import Outcome
-from azimuth.cluster.sim.process import Subject
-from azimuth.cluster.sim.scenario import Scenario
+from azimuth.cluster.sim.scenario.schema import Scenario
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.subjects.registry import SUBJECTS
-from azimuth.cluster.sim.trace import Sink
+from azimuth.cluster.sim.workloads.history import Violation
 
 SIMULATOR_ERROR: Final = "simulator_error"
 LISTED_SEEDS_MAX: Final = 1_000_000  # a list is kept in memory; a single range is not

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.processes import ProcessRef, family, kill_families
-from azimuth.cluster.control.up import UpOptions, free_base_port
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.processes import ProcessRef, family, kill_families
+from azimuth.cluster.control.local.up import UpOptions, free_base_port
 
 MakeLauncher = Callable[[], Launcher]
 

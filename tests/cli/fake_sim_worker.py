@@ -1,4 +1,4 @@
-"""Stands in for `cli/sim_worker.py`: answers at once, and badly where a test wants it.
+"""Stands in for `cli/sim/worker.py`: answers at once, and badly where a test wants it.
 
 Seeds 13, 113 and so on break a promise, 666 kills the process, the trace of 5 depends on PYTHONHASHSEED.
 999 and 1999 never answer, but leave a file in the working directory to say that they have begun.
@@ -9,9 +9,9 @@ import signal
 import sys
 from pathlib import Path
 
-from azimuth.cli import sim_worker
-from azimuth.cluster.sim.history import LOST_WRITE, Violation
+from azimuth.cli.sim import worker
 from azimuth.cluster.sim.sweep import Summary
+from azimuth.cluster.sim.workloads.history import LOST_WRITE, Violation
 
 
 def answer(seed: int, subject: str, scenario: object) -> Summary:
@@ -29,4 +29,4 @@ def answer(seed: int, subject: str, scenario: object) -> Summary:
 
 if __name__ == "__main__":
     assert Path(sys.argv[0]).name == Path(__file__).name
-    sim_worker.main(answer)
+    worker.main(answer)

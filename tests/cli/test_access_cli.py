@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from azimuth.cli import access as command
 from azimuth.cli.commands import cli
-from azimuth.cluster.control.access_change import Changed
-from azimuth.cluster.shard.access import OPEN_ACCESS, Access, change
+from azimuth.cli.security import users as command
+from azimuth.cluster.control.operations.users import Changed
+from azimuth.cluster.shard.acl import OPEN_ACCESS, Access, change
 from tests.front.engine import stock_engine, valkey_binary
 
 ROOT = Path(__file__).resolve().parent.parent.parent

@@ -15,9 +15,9 @@ import pytest
 from azimuth.cli.audit import is_act, leaves
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.up import UpOptions, plan
+from azimuth.cluster.control.local.up import UpOptions, plan
 from azimuth.cluster.runtime.config import save
-from azimuth.cluster.runtime.event_file import AUDIT_NAME
+from azimuth.cluster.runtime.logs.events import AUDIT_NAME
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.types import Az
 from tests.cli.test_cli import azimuth

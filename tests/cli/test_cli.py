@@ -17,9 +17,9 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cli.main import Ending, run_command
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.overview import judge
-from azimuth.cluster.control.up import UpOptions, plan, up
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.status import judge
+from azimuth.cluster.control.local.up import UpOptions, plan, up
 from tests.cli.conftest import FAKE_NODE, MakeLauncher
 from tests.programs import AZIMUTH
 from tests.waiting import DEADLINE_S
@@ -222,8 +222,8 @@ def test_status_as_json_goes_on_while_it_is_watched(monkeypatch: pytest.MonkeyPa
             return next(looks)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("azimuth.cli.cluster.collect", collect)
-    monkeypatch.setattr("azimuth.cli.cluster.WATCH_INTERVAL_S", 0)
+    monkeypatch.setattr("azimuth.cli.cluster.lifecycle.collect", collect)
+    monkeypatch.setattr("azimuth.cli.cluster.lifecycle.WATCH_INTERVAL_S", 0)
     monkeypatch.setattr(Launcher, "admin", lambda *_, **__: nullcontext())
     shown = CliRunner().invoke(cli, ["status", "--watch", "--json"]).stdout
     assert [json.loads(line) for line in shown.splitlines()] == [{"look": 1}, {"look": 2}]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.control.cost import HOURS, PRICES, SECONDS, Usage, bills, read_prices
+from azimuth.cluster.control.monitoring.cost import HOURS, PRICES, SECONDS, Usage, bills, read_prices
 from azimuth.cluster.errors import ConfigError
 
 SMALL = Usage(

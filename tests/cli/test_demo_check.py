@@ -4,7 +4,15 @@ those.
 
 import pytest
 
-from azimuth.cluster.live.demo_check import Final, Kind, Op, Outcome, check, geo_score, longest_gaps_ms
+from azimuth.cluster.live.clients.demo_check import (
+    Final,
+    Kind,
+    Op,
+    Outcome,
+    check,
+    geo_score,
+    longest_gaps_ms,
+)
 
 OK, REFUSED, IN_DOUBT = Outcome.OK, Outcome.REFUSED, Outcome.IN_DOUBT
 

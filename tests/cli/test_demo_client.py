@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 import redis
 
-from azimuth.cluster.live.demo_check import Outcome
-from azimuth.cluster.live.demo_client import classify, connect
+from azimuth.cluster.live.clients.demo_check import Outcome
+from azimuth.cluster.live.clients.redis_py import classify, connect
 from tests.live.playing import FakeNode, in_turn
 
 

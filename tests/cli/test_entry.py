@@ -115,10 +115,12 @@ def test_a_group_without_a_command_shows_its_help() -> None:
 
 def test_a_group_is_loaded_with_all_its_commands() -> None:
     """A module that adds to the group of another one is where the group is found."""
-    for path in Path(commands.__file__).parent.glob("*.py"):
+    root = Path(commands.__file__).parent
+    for path in root.rglob("*.py"):
+        module = ".".join(path.relative_to(root).with_suffix("").parts)
         source = path.read_text(encoding="utf-8")
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("azimuth.cli."):
                 for name in (alias.name for alias in node.names):
                     if re.search(rf"\b{name}\.(command|add_command|group)\(", source):
-                        assert f"{path.stem}:{name}" in commands.PLACES.values()
+                        assert f"{module}:{name}" in commands.PLACES.values()

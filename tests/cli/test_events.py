@@ -5,10 +5,10 @@ import json
 import random
 from pathlib import Path
 
-from azimuth.cluster.control.events import parsed, tell
-from azimuth.cluster.runtime import event_file
-from azimuth.cluster.runtime.event_file import read_events
-from azimuth.cluster.runtime.line_file import LineFile
+from azimuth.cluster.control.monitoring.events import parsed, tell
+from azimuth.cluster.runtime.logs import events
+from azimuth.cluster.runtime.logs.events import read_events
+from azimuth.cluster.runtime.logs.rotating_file import LineFile
 from azimuth.cluster.types import Az
 from tests.topologies import make_topology
 
@@ -62,7 +62,7 @@ def test_a_lost_zone_is_told_once_though_each_new_leader_says_it() -> None:
 
 
 def test_what_is_written_is_read_after_a_torn_line(tmp_path: Path) -> None:
-    path = tmp_path / event_file.NAME
+    path = tmp_path / events.NAME
     LineFile(path, 1000).add(json.dumps(line(1, A, "node_stopped", exit_code=0)))
     with open(path, "ab") as file:
         file.write(b'{"timestamp": "20')

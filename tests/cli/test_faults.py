@@ -5,9 +5,9 @@ import os
 import pytest
 
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.overview import collect
-from azimuth.cluster.control.processes import ProcessRef, family, is_alive, is_stopped
-from azimuth.cluster.control.up import UpOptions, down, up
+from azimuth.cluster.control.local.processes import ProcessRef, family, is_alive, is_stopped
+from azimuth.cluster.control.local.status import collect
+from azimuth.cluster.control.local.up import UpOptions, down, up
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.types import NodeId
 from tests.cli.conftest import MakeLauncher

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
-from azimuth.cluster.control.ports import node_here
+from azimuth.cluster.control.local.ports import node_here
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import check_exposure, check_survives_a_zone, load
 

@@ -24,20 +24,28 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cluster.control import certificates
-from azimuth.cluster.control.access_change import read_access
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.launcher import Launcher, LaunchError, tail
-from azimuth.cluster.control.overview import collect
-from azimuth.cluster.control.ports import once_released, port_is_free
-from azimuth.cluster.control.processes import family, is_alive
-from azimuth.cluster.control.scaling import _check_databases, add_shard, remove_shard
-from azimuth.cluster.control.snapshots.restore import new_cluster
-from azimuth.cluster.control.up import UpOptions, check_agrees, down, free_base_port, plan, ports_apart, up
+from azimuth.cluster.control.local.launcher import Launcher, LaunchError, tail
+from azimuth.cluster.control.local.ports import once_released, port_is_free
+from azimuth.cluster.control.local.processes import family, is_alive
+from azimuth.cluster.control.local.status import collect
+from azimuth.cluster.control.local.up import (
+    UpOptions,
+    check_agrees,
+    down,
+    free_base_port,
+    plan,
+    ports_apart,
+    up,
+)
+from azimuth.cluster.control.operations.shards import _check_databases, add_shard, remove_shard
+from azimuth.cluster.control.operations.users import read_access
+from azimuth.cluster.control.snapshots.restore.run import new_cluster
 from azimuth.cluster.errors import ConfigError, EngineError
-from azimuth.cluster.live.tmpfs import SmallDisk, can_mount
+from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
 from azimuth.cluster.runtime.config import ClusterConfig, bus_port
-from azimuth.cluster.runtime.socket_directory import make_socket_directory
-from azimuth.cluster.shard.members import newcomer_like
+from azimuth.cluster.runtime.system.socket_directory import make_socket_directory
+from azimuth.cluster.shard.routing.members import newcomer_like
 from azimuth.cluster.types import Az, NodeId
 from tests.cli.conftest import AZS, FAKE_NODE, MakeLauncher
 from tests.topologies import make_topology
@@ -269,7 +277,9 @@ def test_a_port_that_ended_connections_hold_is_waited_for(
 
     def hear(text: str) -> None:
         said.append(text)
-        monkeypatch.setattr("azimuth.cluster.control.ports.port_is_free", lambda host, port: True)  # in time
+        monkeypatch.setattr(
+            "azimuth.cluster.control.local.ports.port_is_free", lambda host, port: True
+        )  # in time
 
     with pytest.raises(
         ConfigError, match=f"just ended hold port {options.port} for up to a minute: try again"
@@ -529,7 +539,7 @@ def test_tail_reads_the_last_lines(tmp_path: Path) -> None:
 def test_clusters_side_by_side_have_no_port_in_common_whichever_is_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("azimuth.cluster.control.up.port_is_free", lambda host, port: True)
+    monkeypatch.setattr("azimuth.cluster.control.local.up.port_is_free", lambda host, port: True)
     taken: set[int] = set()
     for within in ports_apart(32):
         base = free_base_port(16, 5, AZS, within)  # the largest cluster that a scenario may have
@@ -564,7 +574,7 @@ def test_a_newcomer_is_described_when_it_has_all_that_it_needs(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt), launcher.locked():
-        patched.setattr("azimuth.cluster.control.cluster_directory.ensure_certificates", killed)
+        patched.setattr("azimuth.cluster.control.local.cluster_directory.ensure_certificates", killed)
         launcher.add(comes)
     assert comes.id not in make_launcher().node_ids()
     with launcher.locked():
@@ -586,7 +596,7 @@ def outdated(make_launcher: MakeLauncher, options: UpOptions) -> Launcher:
 
 
 def test_up_renews_certificates_that_have_ended(outdated: Launcher, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("azimuth.cluster.control.up._start_all", lambda *_, **__: ([], {}))
+    monkeypatch.setattr("azimuth.cluster.control.local.up._start_all", lambda *_, **__: ([], {}))
     up(outdated, UpOptions())
     ends = certificates.expiries(outdated.directory / "tls", outdated.topology)
     assert min(ends.values()) > datetime.now(UTC)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.control.aws import NotSent
-from azimuth.cluster.control.log_delivery import EVENTS_BYTES_MAX, Destination, destination
+from azimuth.cluster.control.monitoring.log_delivery import EVENTS_BYTES_MAX, Destination, destination
 from azimuth.cluster.errors import ConfigError
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 import psutil
 import pytest
 
-from azimuth.cluster.control.processes import (
+from azimuth.cluster.control.local.processes import (
     ProcessRef,
     family,
     identify,

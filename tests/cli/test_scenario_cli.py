@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-import azimuth.cli.scenario as subject
+import azimuth.cli.testing.scenario as subject
 from azimuth.cli.commands import cli
 from azimuth.cluster.errors import ConfigError
 

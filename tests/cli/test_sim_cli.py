@@ -15,12 +15,12 @@ import psutil
 import pytest
 from click.testing import CliRunner, Result
 
-from azimuth.cli import sim_pool
 from azimuth.cli.commands import cli
+from azimuth.cli.sim import pool
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.sim import swarm
-from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig
-from azimuth.cluster.sim.process import SimProcess
+from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
+from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.replay import dump
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode, AzimuthSubject
 from tests.waiting import DEADLINE_S
@@ -79,7 +79,7 @@ def sabotaged(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def fake_worker(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sim_pool, "WORKER_COMMAND", FAKE_WORKER)
+    monkeypatch.setattr(pool, "WORKER_COMMAND", FAKE_WORKER)
 
 
 def sim(*arguments: str) -> Result:
@@ -153,7 +153,7 @@ def test_several_subjects_stand_in_one_table_and_azimuth_decides(small: None, sa
 def test_a_lost_write_is_shown_with_the_operations_that_prove_it(
     small: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from azimuth.cluster.sim.history import LOST_WRITE, Violation
+    from azimuth.cluster.sim.workloads.history import LOST_WRITE, Violation
 
     monkeypatch.setattr(
         "azimuth.cluster.sim.simulation.check_history",

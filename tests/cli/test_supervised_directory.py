@@ -8,9 +8,9 @@ import pytest
 from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
-from azimuth.cluster.control.hosts import pack, plan_hosts, write_out
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.control.operations.plan_hosts import pack, plan_hosts, write_out
 from azimuth.cluster.errors import AzimuthError
 
 PLANS = {

@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.control.upgrade import Upgraded, check_no_step_back, is_old
+from azimuth.cluster.control.operations.upgrade import Upgraded, check_no_step_back, is_old
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
 

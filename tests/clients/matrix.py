@@ -23,8 +23,8 @@ from typing import Any, Final
 from rich.console import Console
 from rich.table import Table
 
-from azimuth.cluster.live.demo_client import connect
-from azimuth.cluster.live.stock_client import BareCluster
+from azimuth.cluster.live.clients.redis_py import connect
+from azimuth.cluster.live.clients.stock_client import BareCluster
 from tests.e2e.running import Cluster
 
 HERE: Final = Path(__file__).resolve().parent

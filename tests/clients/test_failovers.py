@@ -23,9 +23,9 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.ports import port_is_free
-from azimuth.cluster.control.up import DEFAULT_AZS
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.ports import port_is_free
+from azimuth.cluster.control.local.up import DEFAULT_AZS
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from tests.clients.watching import (
     Seen,

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.processes import kill_families
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.processes import kill_families
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from tests.clients.watching import Writer, check, ioredis_writer, key_in, python_writer, tell
 from tests.e2e.working import azimuth, said

@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from azimuth.cluster.front.resp import ReplySplitter, encode_command
+from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
 from tests.e2e.raw import Connection as NodeConnection
 from tests.e2e.running import Cluster
 from tests.engine.test_differential import TEMPLATES, WORDS, without_times

@@ -26,8 +26,8 @@ from xml.etree import ElementTree
 from rich.console import Console
 from rich.table import Table
 
-from azimuth.cluster.control.up import UpOptions
-from azimuth.cluster.live.temporary import TemporaryClusters, make_anywhere
+from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 
 SHARDS, REPLICAS = 3, 1  # the cluster that the tests have in mind
 FILES: Final = (

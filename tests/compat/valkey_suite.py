@@ -17,8 +17,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
-from azimuth.cluster.live.temporary import TemporaryClusters
+from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from tests.e2e.running import RunningCluster
 from tests.front.engine import stock_engine, valkey_binary
 from tests.waiting import wait_until

@@ -16,10 +16,10 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from azimuth.cluster.control.processes import identify, kill_families
+from azimuth.cluster.control.local.processes import identify, kill_families
+from azimuth.cluster.live.faults.netns import NetnsNetwork
 from azimuth.cluster.live.fixture_cluster import connect
-from azimuth.cluster.live.netns import NetnsNetwork
-from azimuth.cluster.live.temporary import TemporaryClusters
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import load
 from azimuth.cluster.types import Az
 from tests.deploy.remote import command_of_unit

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.live.temporary import TemporaryClusters
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from tests.e2e.running import NO_RETRY, RunningCluster
 from tests.waiting import DEADLINE_S, wait_until
 

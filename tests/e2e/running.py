@@ -8,12 +8,12 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.overview import collect
-from azimuth.cluster.control.processes import ProcessRef, family, is_alive, kill_families
-from azimuth.cluster.control.up import DEFAULT_REPLICAS, UpOptions, up
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.processes import ProcessRef, family, is_alive, kill_families
+from azimuth.cluster.control.local.status import collect
+from azimuth.cluster.control.local.up import DEFAULT_REPLICAS, UpOptions, up
 from azimuth.cluster.live.fixture_cluster import wait_for_client
-from azimuth.cluster.live.temporary import make_anywhere
+from azimuth.cluster.live.harness.temporary import make_anywhere
 from azimuth.cluster.types import NodeId
 from tests.e2e.raw import Client
 from tests.waiting import DEADLINE_S, wait_until

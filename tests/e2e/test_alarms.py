@@ -24,7 +24,7 @@ import redis
 
 from azimuth.cluster.control import certificates
 from azimuth.cluster.control.admin_client import Unreachable
-from azimuth.cluster.live.tmpfs import SmallDisk, can_mount
+from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
 from tests.e2e.sabotage import crash_engine, write_on_replica_only

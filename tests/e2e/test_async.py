@@ -15,12 +15,12 @@ import pytest
 from redis.exceptions import MovedError
 
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.launcher import ASYNC_NODE_COMMAND, Launcher, LaunchError
-from azimuth.cluster.control.processes import family, identify, is_alive, send_signal
-from azimuth.cluster.control.up import DEFAULT_AZS, UpOptions, down, free_base_port, plan, up
+from azimuth.cluster.control.local.launcher import ASYNC_NODE_COMMAND, Launcher, LaunchError
+from azimuth.cluster.control.local.processes import family, identify, is_alive, send_signal
+from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, down, free_base_port, plan, up
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.live.hop import Listener
-from azimuth.cluster.live.links import HopLinks
+from azimuth.cluster.live.faults.links import HopLinks
+from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.runtime.config import bus_port
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import RunningCluster, wait_until

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 import redis
 
-from azimuth.cluster.control.hosts import plan_hosts, write_out
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.overview import collect
-from azimuth.cluster.control.processes import identify, kill_families
-from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.processes import identify, kill_families
+from azimuth.cluster.control.local.status import collect
+from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.control.operations.plan_hosts import plan_hosts, write_out
 from tests.e2e.conftest import DEADLINE_S, RunningCluster, wait_until
 from tests.programs import AZIMUTH, run_azimuth
 

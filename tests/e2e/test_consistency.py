@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import pytest
 import redis
 
-from azimuth.cluster.control.events import read_history
+from azimuth.cluster.control.monitoring.events import read_history
 from tests.e2e.conftest import wait_until
 from tests.e2e.sabotage import write_on_replica_only
 from tests.programs import run_azimuth

@@ -12,7 +12,7 @@ import pytest
 import redis
 from rq import Queue, SimpleWorker
 
-from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import Connection

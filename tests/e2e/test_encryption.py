@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.control.keys import ask_keys, enable, rotate
-from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, down, free_base_port, up
+from azimuth.cluster.control.operations.keys import ask_keys, enable, rotate
+from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.create import create_set
-from azimuth.cluster.control.snapshots.places import open_repository
-from azimuth.cluster.control.snapshots.restore import restore_set
-from azimuth.cluster.control.snapshots.sets import no_report
-from azimuth.cluster.control.up import DEFAULT_AZS, UpOptions, down, free_base_port, up
+from azimuth.cluster.control.snapshots.locations import open_repository
+from azimuth.cluster.control.snapshots.restore.run import restore_set
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.master_keys import FileProvider
+from azimuth.cluster.runtime.security.master_keys import FileProvider
 from tests.e2e.running import Cluster, RunningCluster
 from tests.e2e.test_durability import Writer, more_acked
 from tests.e2e.test_snapshots import NODES, SmallLogs

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import redis
 
-from azimuth.cluster.live.demo_client import connect as connect_to
+from azimuth.cluster.live.clients.redis_py import connect as connect_to
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.programs import AZIMUTH
 from tests.waiting import DEADLINE_S

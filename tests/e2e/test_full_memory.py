@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.runtime.valkey_binary import find_engine
+from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import Client, InDoubtError, code
 from tests.programs import run_azimuth

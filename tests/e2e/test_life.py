@@ -16,9 +16,9 @@ import psutil
 import pytest
 import redis
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.processes import is_alive
-from azimuth.cluster.control.up import UpOptions, down, up
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.processes import is_alive
+from azimuth.cluster.control.local.up import UpOptions, down, up
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.programs import AZIMUTH
 from tests.waiting import DEADLINE_S

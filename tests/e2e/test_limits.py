@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 import hiredis
 import pytest
 
-from azimuth.cluster.front.unread_replies import UNREAD_BYTES_MAX
+from azimuth.cluster.front.session.unread_replies import UNREAD_BYTES_MAX
 from tests.e2e.conftest import DEADLINE_S, RunningCluster, wait_until
 from tests.e2e.raw import Connection, code
 

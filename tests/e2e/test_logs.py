@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 import redis
 
-from azimuth.cluster.runtime.line_file import old_of
-from azimuth.cluster.runtime.valkey_process import LOG_BYTES_MAX
+from azimuth.cluster.runtime.logs.rotating_file import old_of
+from azimuth.cluster.runtime.valkey.process import LOG_BYTES_MAX
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
 from tests.programs import AZIMUTH, run_azimuth
 

@@ -9,8 +9,8 @@ from contextlib import closing
 
 import pytest
 
-from azimuth.cluster.control.events import read_history
-from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.monitoring.events import read_history
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from azimuth.cluster.runtime.config import load
 from azimuth.cluster.types import NodeId

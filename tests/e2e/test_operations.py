@@ -11,11 +11,11 @@ from contextlib import closing
 
 import pytest
 
-from azimuth.cluster.control import zones
-from azimuth.cluster.control.launcher import Launcher, LaunchError, Progress
-from azimuth.cluster.control.upgrade import upgrade
+from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.operations import drain
+from azimuth.cluster.control.operations.upgrade import upgrade
+from azimuth.cluster.live.clients.raw_client import Connection
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
-from azimuth.cluster.live.raw_client import Connection
 from azimuth.cluster.types import NodeId
 from tests.e2e.running import RunningCluster
 from tests.e2e.working import Worker, azimuth, said
@@ -58,7 +58,7 @@ def test_a_zone_is_emptied_and_comes_back_without_an_error(cluster: AzimuthClust
         assert said(azimuth(cluster, "az", "drain", "az-a"))["stopped"] == [], "it is empty already"
         assert said(azimuth(cluster, "az", "undrain", "az-a"))["started"] == ["0001-001"]
         back = said(azimuth(cluster, "status"))["shards"][0]["nodes"][0]
-        assert back["uptime_ms"] >= 1000 * zones.RECONNECT_S, "clients may still pause before they connect"
+        assert back["uptime_ms"] >= 1000 * drain.RECONNECT_S, "clients may still pause before they connect"
         assert said(azimuth(cluster, "az", "drain", "az-b"))["stopped"] == ["0001-002"]
         worker.go_on()
     worker.check(cluster.client())
@@ -152,9 +152,9 @@ def test_no_node_relies_on_nodes_that_may_not_vote(
         shutil.rmtree(launcher.node_directory(node))
     launcher.start(lost)
     wait_until(lambda: azimuth(cluster, "status").stdout.count("may not vote yet") == 2, "both serve")
-    monkeypatch.setattr(zones, "STAND_S", 0.0)
+    monkeypatch.setattr(drain, "STAND_S", 0.0)
     with pytest.raises(LaunchError, match="needs 0001-001, "):
-        zones.drain(launcher, "az-b", lambda text: None)
+        drain.drain(launcher, "az-b", lambda text: None)
     said(azimuth(cluster, "node", "replace", lost[0]))
     wait_until(lambda: '"ok"' in azimuth(cluster, "status").stdout, "all may vote")
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import redis
 
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.waiting import DEADLINE_S

@@ -6,11 +6,11 @@ from contextlib import closing
 
 import pytest
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.scaling import GONE_VERSION
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.operations.shards import GONE_VERSION
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
-from azimuth.cluster.shard.gossip import MembersRecord
-from azimuth.cluster.shard.members import Members
+from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.members import Members
 from azimuth.cluster.types import ShardId
 from tests.e2e.conftest import wait_until
 from tests.e2e.working import Worker, azimuth, said

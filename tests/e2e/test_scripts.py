@@ -13,7 +13,7 @@ from tests.programs import run_azimuth
 
 pytestmark = pytest.mark.e2e
 
-# front/key_guard.py does not look at what GEORADIUS stores.
+# front/commands/key_guard.py does not look at what GEORADIUS stores.
 SET_ALL = """redis.call('GEOADD', '{b}', 1, 1, 'place')
 for _, key in ipairs(ARGV) do
   redis.call('GEORADIUS', '{b}', 1, 1, 1, 'km', 'STORE', key) redis.pcall('SET', key, 'x')

@@ -17,15 +17,15 @@ import psutil
 import pytest
 import redis
 
-from azimuth.cluster.control.processes import family
-from azimuth.cluster.control.snapshots.places import open_repository
-from azimuth.cluster.control.snapshots.sets import list_sets, no_report
+from azimuth.cluster.control.local.processes import family
+from azimuth.cluster.control.local.up import UpOptions, down
+from azimuth.cluster.control.snapshots.catalog import list_sets, no_report
+from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.verify import verify_set
-from azimuth.cluster.control.up import UpOptions, down
-from azimuth.cluster.live.temporary import make_anywhere
+from azimuth.cluster.live.harness.temporary import make_anywhere
 from azimuth.cluster.runtime.config import SnapshotSettings
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
-from azimuth.cluster.shard.snapshot import decode
+from azimuth.cluster.shard.snapshot.manifest import decode
 from azimuth.cluster.types import NodeId
 from tests.e2e.running import ANSWER_S, Cluster
 from tests.e2e.test_durability import Writer, more_acked

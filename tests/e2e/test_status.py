@@ -8,7 +8,7 @@ import pytest
 import redis
 
 from azimuth.cluster.control.admin_client import Unreachable
-from azimuth.cluster.runtime.opening import SNAPSHOT_ENGINE_NAME
+from azimuth.cluster.runtime.storage.data_directory import SNAPSHOT_ENGINE_NAME
 from tests.e2e.conftest import wait_until
 from tests.e2e.sabotage import crash_engine
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.control.processes import family, identify, is_alive, kill_families
-from azimuth.cluster.control.up import DEFAULT_AZS, DEFAULT_REPLICAS, UpOptions, free_base_port, plan
+from azimuth.cluster.control.local.processes import family, identify, is_alive, kill_families
+from azimuth.cluster.control.local.up import DEFAULT_AZS, DEFAULT_REPLICAS, UpOptions, free_base_port, plan
 from azimuth.cluster.runtime.config import load, save
 from tests.e2e.conftest import wait_until
 from tests.programs import AZIMUTH, run_azimuth

@@ -10,7 +10,7 @@ import pytest
 import redis
 from prometheus_client.parser import text_string_to_metric_families
 
-from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.programs import AZIMUTH
 from tests.waiting import DEADLINE_S

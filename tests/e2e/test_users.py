@@ -13,8 +13,8 @@ import pytest
 import redis
 from redis.exceptions import AuthenticationError, NoPermissionError
 
-from azimuth.cluster.control.processes import is_alive
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.control.local.processes import is_alive
+from azimuth.cluster.shard.routing.slots import key_slot
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
 from tests.programs import AZIMUTH
 from tests.waiting import DEADLINE_S

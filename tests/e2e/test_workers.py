@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.live.oplog import answered_by, read_log
+from azimuth.cluster.live.clients.oplog import answered_by, read_log
 from azimuth.cluster.sim.checkers import check_history
-from azimuth.cluster.sim.history import LOST_WRITE, Op, Result
-from azimuth.cluster.sim.workloads import KINDS
+from azimuth.cluster.sim.workloads.history import LOST_WRITE, Op, Result
+from azimuth.cluster.sim.workloads.kinds import KINDS
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.live.playing import Worker, job, read_history
 from tests.waiting import DEADLINE_S

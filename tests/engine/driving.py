@@ -13,8 +13,8 @@ import uvloop
 
 from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.runtime.valkey import ValkeyEngine
-from azimuth.cluster.runtime.valkey_binary import check_engine, find_engine
+from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import NullLog, Offset
 from tests.waiting import DEADLINE_S

@@ -8,7 +8,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from tests.front.engine import Connection, stock_engine
 from tests.waiting import wait_until
 

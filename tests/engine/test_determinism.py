@@ -7,11 +7,12 @@ from collections.abc import Iterator
 import hiredis
 import pytest
 
-from azimuth.cluster.front import determinism, lua
-from azimuth.cluster.front.commands import CommandTable, Disposition
-from azimuth.cluster.front.key_guard import guarded
-from azimuth.cluster.front.resp import Command, encode_command
-from azimuth.cluster.front.scripts import Scripts
+from azimuth.cluster.front.commands import determinism
+from azimuth.cluster.front.commands.key_guard import guarded
+from azimuth.cluster.front.commands.scripts import Scripts
+from azimuth.cluster.front.protocol import lua
+from azimuth.cluster.front.protocol.command_table import CommandTable, Disposition
+from azimuth.cluster.front.protocol.resp import Command, encode_command
 from tests.engine.random_writes import EXPIRE_FIELDS, GROUPS, KEYS, SETUP, expand
 from tests.engine.replica_pair import ReplicaPair, replica_pair, value_of
 from tests.front.engine import Connection, StockEngine, redis_binary, stock_engine, valkey_binary

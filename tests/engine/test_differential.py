@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from azimuth.cluster.engine.protocol import Engine
-from azimuth.cluster.runtime.valkey import ValkeyEngine
+from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import Offset
 from tests.engine.driving import (

@@ -9,9 +9,9 @@ from collections.abc import Callable
 import pytest
 
 from azimuth.cluster.engine.protocol import Engine
-from azimuth.cluster.runtime.valkey import ValkeyEngine
-from azimuth.cluster.runtime.valkey_life import Life
-from azimuth.cluster.runtime.valkey_links import Feed
+from azimuth.cluster.runtime.valkey.connections import Feed
+from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
+from azimuth.cluster.runtime.valkey.instance import Life
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import Offset
 from tests.engine.driving import (

@@ -13,7 +13,7 @@ from azimuth.cluster.sim.model import snapshot as model_snapshot
 from azimuth.cluster.sim.model.commands import COMMAND_TABLE
 from azimuth.cluster.sim.model.data import HANDLERS
 from azimuth.cluster.sim.model.engine import ModelEngine
-from azimuth.cluster.sim.model.reading import CommandReader, cut_whole, pack
+from azimuth.cluster.sim.model.parser import CommandReader, cut_whole, pack
 from azimuth.cluster.sim.model.replies import encode
 from azimuth.cluster.types import Offset
 from tests.engine.driving import Maker

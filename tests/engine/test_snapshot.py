@@ -7,7 +7,7 @@ import pytest
 
 from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.runtime.valkey import ValkeyEngine
+from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import Offset
 from tests.engine.driving import (

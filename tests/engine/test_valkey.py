@@ -12,9 +12,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from azimuth.cluster.runtime.valkey import ValkeyEngine
-from azimuth.cluster.runtime.valkey_binary import find_engine
-from azimuth.cluster.runtime.valkey_process import SOCKET_NAME
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
+from azimuth.cluster.runtime.valkey.process import SOCKET_NAME
 from azimuth.cluster.types import NullLog, Offset
 from tests.engine.driving import (
     DEADLINE_S,

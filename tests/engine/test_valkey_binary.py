@@ -6,9 +6,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from azimuth.cluster.control.engine_trial import try_engine
+from azimuth.cluster.control.local.engine_check import try_engine
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.runtime.valkey_binary import check_engine, checked_version, find_engine
+from azimuth.cluster.runtime.valkey.binary import check_engine, checked_version, find_engine
 from tests.engine.driving import fake_engine
 
 

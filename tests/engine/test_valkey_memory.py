@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.runtime import valkey_process
-from azimuth.cluster.runtime.memory_limits import MemoryPool
-from azimuth.cluster.runtime.node_memory import MB, MemoryBudget, NodeMemory
-from azimuth.cluster.runtime.parameters import complete, for_engine
+from azimuth.cluster.runtime.memory.limits import MemoryPool
+from azimuth.cluster.runtime.memory.node import MB, MemoryBudget, NodeMemory
+from azimuth.cluster.runtime.valkey import process
+from azimuth.cluster.runtime.valkey.parameters import complete, for_engine
 from tests.engine.driving import (
     Client,
     Maker,
@@ -161,7 +161,7 @@ async def test_sigkill_is_blamed_on_memory_only_if_the_kernel_counted_a_kill(
     make_valkey: Maker, monkeypatch: pytest.MonkeyPatch, kernel_killed: bool
 ) -> None:
     counter = itertools.count(7, int(kernel_killed))
-    monkeypatch.setattr(valkey_process, "oom_kills", lambda: next(counter))
+    monkeypatch.setattr(process, "oom_kills", lambda: next(counter))
     engine, recorder = await make_valkey()
     os.kill(engine.pid, signal.SIGKILL)
     _, reason = await recorder.until_event("died")
@@ -178,7 +178,7 @@ async def test_the_snapshot_engine_goes_first_under_memory_pressure(
         Path(f"/proc/{pid}/oom_score_adj").read_bytes() for pid in (os.getpid(), serving.pid, snapshot.pid)
     ]
     assert scores == [scores[0], scores[0], b"1000\n"]
-    monkeypatch.setattr(valkey_process, "memory_pools", lambda: [MemoryPool("/box", 1 << 30, MB)])
+    monkeypatch.setattr(process, "memory_pools", lambda: [MemoryPool("/box", 1 << 30, MB)])
     _, reason = await recorder.until_event("died")
     assert reason.startswith("ran out of memory") and "cgroup /box" in reason
     assert await client.call("PING") == b"PONG"

@@ -18,10 +18,10 @@ import hiredis
 import pytest
 
 from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.runtime import valkey_snapshot
-from azimuth.cluster.runtime.valkey import ValkeyEngine
-from azimuth.cluster.runtime.valkey_binary import find_engine
-from azimuth.cluster.runtime.valkey_snapshot import PIECE_BYTES, move
+from azimuth.cluster.runtime.valkey import rdb_transfer
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
+from azimuth.cluster.runtime.valkey.rdb_transfer import PIECE_BYTES, move
 from azimuth.cluster.types import Offset
 from tests.engine.driving import (
     DEADLINE_S,
@@ -60,7 +60,7 @@ async def populated(make: Maker, count: int, size: int, **options: Any) -> tuple
 def sending(by: Callable[[Send], Send]) -> Iterator[None]:
     """Snapshots are sent `by` something around the original, in its thread."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(valkey_snapshot, "_sendfile", by(os.sendfile))
+        patch.setattr(rdb_transfer, "_sendfile", by(os.sendfile))
         yield
 
 

@@ -15,7 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 
-from azimuth.cluster.front.resp import (
+from azimuth.cluster.front.protocol.resp import (
     CommandParser,
     CommandTooLarge,
     ParserLimits,

@@ -3,7 +3,7 @@
 import itertools
 import random
 
-from azimuth.cluster.front.resp import (
+from azimuth.cluster.front.protocol.resp import (
     CommandParser,
     CommandTooLarge,
     ParserLimits,

@@ -11,9 +11,9 @@ from redis._parsers import helpers
 
 from azimuth.cluster.az.topology import SlotRange, Topology, plan_topology, redis_node_id, redis_shard_id
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front import cluster_replies
-from azimuth.cluster.shard.shard_map import ShardMap
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.front.commands import cluster
+from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT, Az, NodeId, ShardId, Slot, Term
 from tests.front.engine import Connection, stock_engine, valkey_binary
 from tests.programs import free_port
@@ -51,7 +51,7 @@ def shard_map(topology: Topology) -> ShardMap:
 def ask(shard_map: ShardMap, *args: bytes, protocol: int = 2) -> Any:
     reader = hiredis.Reader()
     reader.feed(
-        cluster_replies.answer(
+        cluster.answer(
             [b"CLUSTER", *args],
             topology=shard_map.topology,
             shard_map=shard_map,

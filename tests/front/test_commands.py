@@ -8,10 +8,10 @@ import hiredis
 import pytest
 
 from azimuth.cluster.errors import CrossSlot, EngineError, Err
-from azimuth.cluster.front import commands
-from azimuth.cluster.front.commands import CommandSpec, CommandTable, Disposition
-from azimuth.cluster.front.resp import encode_command
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.front.protocol import command_table
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
+from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.shard.routing.slots import key_slot
 from tests.front import command_docs
 from tests.front.engine import StockEngine, redis_binary, stock_engine
 
@@ -295,8 +295,14 @@ def is_served(spec: CommandSpec) -> bool:
 
 
 def test_each_command_is_classified_once_and_every_one_of_valkey_9_is(table: CommandTable) -> None:
-    groups = [commands.LOCAL, commands.TRANSACTION, commands.PUBSUB, commands.BLOCKING, commands.PLAIN]
-    groups.append(frozenset(commands.REFUSED))
+    groups = [
+        command_table.LOCAL,
+        command_table.TRANSACTION,
+        command_table.PUBSUB,
+        command_table.BLOCKING,
+        command_table.PLAIN,
+    ]
+    groups.append(frozenset(command_table.REFUSED))
     names = [name for group in groups for name in group]
     assert sorted(names) == sorted(set(names))
     unknown = [

@@ -5,10 +5,10 @@ from contextlib import nullcontext
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front import effect_limits
-from azimuth.cluster.front.effect_limits import CLAIM_BYTES, limit_effects, pop_size_check
-from azimuth.cluster.front.express import COMMON_BYTES_MAX
-from azimuth.cluster.front.resp import Command, encode_command
+from azimuth.cluster.front.engine.native_path import COMMON_BYTES_MAX
+from azimuth.cluster.front.protocol.resp import Command, encode_command
+from azimuth.cluster.front.session import effect_limits
+from azimuth.cluster.front.session.effect_limits import CLAIM_BYTES, limit_effects, pop_size_check
 
 
 @pytest.fixture(autouse=True)

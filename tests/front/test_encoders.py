@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from azimuth.cluster.front import resp
+from azimuth.cluster.front.protocol import resp
 
 
 def read(data: bytes) -> object:

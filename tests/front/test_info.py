@@ -2,9 +2,9 @@
 
 import pytest
 
-from azimuth.cluster.front import info
-from azimuth.cluster.front.info import ReplicaInfo, Replication, of_clients
-from azimuth.cluster.front.resp import reply_end
+from azimuth.cluster.front.commands import info
+from azimuth.cluster.front.commands.info import ReplicaInfo, Replication, of_clients
+from azimuth.cluster.front.protocol.resp import reply_end
 
 ENGINE = (
     b"# Server\r\nserver_name:valkey\r\nserver_mode:standalone\r\nredis_mode:standalone\r\nos:x\r\n"

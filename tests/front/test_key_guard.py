@@ -8,13 +8,14 @@ from contextlib import ExitStack
 import hiredis
 import pytest
 
-from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
-from azimuth.cluster.front import cursors, lua
-from azimuth.cluster.front.commands import CommandTable
-from azimuth.cluster.front.key_guard import TEXT_BYTES_MAX, guarded
-from azimuth.cluster.front.resp import CommandParser, encode_bulk, encode_command
-from azimuth.cluster.front.scripts import Scripts
-from azimuth.cluster.shard.slots import SlotRange, parse_slot_range
+from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.front.commands.key_guard import TEXT_BYTES_MAX, guarded
+from azimuth.cluster.front.commands.scripts import Scripts
+from azimuth.cluster.front.engine import cursors
+from azimuth.cluster.front.protocol import lua
+from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.front.protocol.resp import CommandParser, encode_bulk, encode_command
+from azimuth.cluster.shard.routing.slots import SlotRange, parse_slot_range
 from tests.front.engine import StockEngine, redis_binary, stock_engine, valkey_binary
 from tests.waiting import wait_until
 
@@ -181,7 +182,7 @@ def test_a_script_follows_the_number_of_shards(ours: Server) -> None:
 
 
 def test_eval_evicts_no_loaded_script(ours: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("azimuth.cluster.front.scripts.KNOWN_MAX", 2)
+    monkeypatch.setattr("azimuth.cluster.front.commands.scripts.KNOWN_MAX", 2)
     server = Server(ours.engine, "0-8191")
     digest = server("SCRIPT", "LOAD", GET).split()[1].decode()
     for number in range(3):
@@ -199,7 +200,7 @@ def test_on_another_server_a_library_has_all_keys() -> None:
 def test_a_script_that_was_forgotten_does_not_run_unguarded(
     ours: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("azimuth.cluster.front.scripts.KNOWN_MAX", 1)
+    monkeypatch.setattr("azimuth.cluster.front.commands.scripts.KNOWN_MAX", 1)
     server = Server(ours.engine, None)
     digest = server("SCRIPT", "LOAD", GET).split()[1].decode()
     server("SCRIPT", "LOAD", f"{GET} -- another")

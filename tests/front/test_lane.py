@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from azimuth.cluster.front.lane import (
+from azimuth.cluster.front.engine.lane import (
     STEP_BYTES,
     STEP_WORK,
     ClientLane,
@@ -20,8 +20,8 @@ from azimuth.cluster.front.lane import (
     ShowsNoData,
     role_offset,
 )
-from azimuth.cluster.front.rewriting import Rewritten
-from azimuth.cluster.front.turns import TURN_WORK
+from azimuth.cluster.front.engine.reply_rewriting import Rewritten
+from azimuth.cluster.front.engine.work_budget import TURN_WORK
 from azimuth.cluster.types import Offset
 
 

@@ -1,6 +1,6 @@
 """MONITOR's lines."""
 
-from azimuth.cluster.front.monitors import quoted
+from azimuth.cluster.front.commands.monitor import quoted
 
 
 def test_arguments_are_printed_as_valkey_prints_them() -> None:

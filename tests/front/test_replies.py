@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from azimuth.cluster.front.resp import (
+from azimuth.cluster.front.protocol.resp import (
     ReplySplitter,
     reply_end,
 )

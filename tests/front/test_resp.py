@@ -11,9 +11,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from azimuth.cluster.front import resp
-from azimuth.cluster.front.commands import unknown_command
-from azimuth.cluster.front.resp import (
+from azimuth.cluster.front.protocol import resp
+from azimuth.cluster.front.protocol.command_table import unknown_command
+from azimuth.cluster.front.protocol.resp import (
     Command,
     CommandParser,
     CommandTooLarge,

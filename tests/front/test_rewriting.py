@@ -3,10 +3,10 @@
 import hiredis
 import pytest
 
-from azimuth.cluster.front import cursors
-from azimuth.cluster.front.acl_log import RefusedLogins
-from azimuth.cluster.front.resp import encode_command
-from azimuth.cluster.front.rewriting import rewrite_elements
+from azimuth.cluster.front.commands.acl_log import RefusedLogins
+from azimuth.cluster.front.engine import cursors
+from azimuth.cluster.front.engine.reply_rewriting import rewrite_elements
+from azimuth.cluster.front.protocol.resp import encode_command
 
 SCANNED = b"*2\r\n$2\r\n26\r\n*1\r\n$1\r\nk\r\n"
 

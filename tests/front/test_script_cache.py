@@ -1,6 +1,6 @@
 """The script cache: its bounds, and the order of scripts and flushes."""
 
-from azimuth.cluster.front.script_cache import (
+from azimuth.cluster.front.commands.script_cache import (
     EVALUATED_MAX,
     LOADED_MAX,
     POOL_BYTES_MAX,

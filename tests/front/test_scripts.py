@@ -5,10 +5,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from azimuth.cluster.front import lua
-from azimuth.cluster.front.commands import CommandTable
-from azimuth.cluster.front.resp import CommandParser, encode_bulk, encode_command
-from azimuth.cluster.front.scripts import Scripts
+from azimuth.cluster.front.commands.scripts import Scripts
+from azimuth.cluster.front.protocol import lua
+from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.front.protocol.resp import CommandParser, encode_bulk, encode_command
 from tests.front.engine import stock_engine, valkey_binary
 
 Call = Callable[..., bytes]

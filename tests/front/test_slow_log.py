@@ -2,8 +2,8 @@
 
 import hiredis
 
-from azimuth.cluster.front.resp import encode_array, encode_bulk, encode_integer
-from azimuth.cluster.front.slow_log import SlowClients, _fits, _words, for_engine
+from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk, encode_integer
+from azimuth.cluster.front.session.slow_log import SlowClients, _fits, _words, for_engine
 
 
 def test_commands_are_known_again_although_the_engine_shortens_them() -> None:

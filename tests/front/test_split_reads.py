@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from azimuth.cluster.front.resp import CommandParser, CommandTooLarge, ParserLimits, encode_command
+from azimuth.cluster.front.protocol.resp import CommandParser, CommandTooLarge, ParserLimits, encode_command
 from tests.front import fuzz
 from tests.front.streams import TINY, parse_reads, random_reads, random_values
 from tests.seeds import seeds

@@ -1,6 +1,6 @@
 """Only a client that stops reading is disconnected for its unsent replies."""
 
-from azimuth.cluster.front.unread_replies import UNREAD_BYTES_MAX, SendProgress, UnreadReplies
+from azimuth.cluster.front.session.unread_replies import UNREAD_BYTES_MAX, SendProgress, UnreadReplies
 
 SECOND = 1_000_000
 HUGE = 4 * UNREAD_BYTES_MAX

@@ -14,7 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from azimuth.cluster.front.resp import encode_command
+from azimuth.cluster.front.protocol.resp import encode_command
 from tests.front.streams import random_values
 from tests.fuzz import SPLIT_BYTES
 
@@ -40,11 +40,11 @@ def native_fuzzer(scratch: Path) -> list[str]:
     if shutil.which("clang") is None:
         raise MissingToolError("clang is not installed; on Debian, install clang and libclang-rt-dev")
     program = scratch / "native_parser"
-    sources = [NATIVE / f"{name}.c" for name in ("bytes", "commands", "front", "uncommitted")]
+    sources = [NATIVE / "c" / f"{name}.c" for name in ("bytes", "commands", "front", "uncommitted")]
     flags = ["-std=gnu11", "-g", "-O1", "-fsanitize=fuzzer,address,undefined", "-fno-sanitize-recover=all"]
     target = Path(__file__).with_name("native_parser.c")
     if subprocess.run(
-        ["clang", *flags, f"-I{NATIVE}", target, *sources, "-o", program], check=False
+        ["clang", *flags, f"-I{NATIVE / 'include'}", target, *sources, "-o", program], check=False
     ).returncode:
         raise MissingToolError("clang could not build the fuzzer; on Debian, libFuzzer is in libclang-rt-dev")
     return [str(program)]

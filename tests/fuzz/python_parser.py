@@ -5,7 +5,7 @@ import sys
 
 import atheris
 
-from azimuth.cluster.front import resp
+from azimuth.cluster.front.protocol import resp
 from tests.front.streams import TINY, parse_reads
 from tests.fuzz import SPLIT_BYTES
 

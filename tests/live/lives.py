@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from azimuth.cluster.live.shim import Shim
+from azimuth.cluster.live.faults.shim import Shim
 
 MEMORY = Path("/dev/shm")  # where it exists, a sync costs nothing
 

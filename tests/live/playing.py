@@ -12,8 +12,8 @@ from typing import IO, Any
 
 import hiredis
 
-from azimuth.cluster.live.oplog import read_log
-from azimuth.cluster.sim.history import Op
+from azimuth.cluster.live.clients.oplog import read_log
+from azimuth.cluster.sim.workloads.history import Op
 from tests.waiting import DEADLINE_S
 
 # What a node does with a command: answers, closes the connection (None), or says nothing (b"").
@@ -118,7 +118,7 @@ def job(**changes: object) -> dict[str, Any]:
     }
 
 
-COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.worker")
+COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.clients.worker")
 
 
 @dataclass

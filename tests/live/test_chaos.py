@@ -3,8 +3,8 @@
 import pytest
 
 from azimuth.cluster.live.chaos import KINDS, NO_NETNS, draw_chaos
-from azimuth.cluster.live.cluster import fault_tools_for
-from azimuth.cluster.sim.scenario import ACTIONS
+from azimuth.cluster.live.harness.cluster import fault_tools_for
+from azimuth.cluster.sim.scenario.schema import ACTIONS
 
 
 def test_a_seed_draws_the_same_again_and_another_seed_something_else() -> None:

@@ -10,11 +10,11 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.live.raw_client import Answer, Caller, RawClient
-from azimuth.cluster.live.stock_client import StockClient
-from azimuth.cluster.shard.slots import key_slot
-from azimuth.cluster.sim.history import Result
-from azimuth.cluster.sim.workload import Request
+from azimuth.cluster.live.clients.raw_client import Answer, Caller, RawClient
+from azimuth.cluster.live.clients.stock_client import StockClient
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.sim.workloads.base import Request
+from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import ShardId
 from tests.e2e.conftest import wait_until
 from tests.live.playing import FakeNode, in_turn

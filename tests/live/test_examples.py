@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from azimuth.cli.commands import cli
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.example import ADDRESS, ExampleResult, constants, names, opened, run_example
-from azimuth.cluster.runtime.valkey_binary import find_engine
+from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.programs import AZIMUTH
 from tests.waiting import wait_until
 

@@ -23,13 +23,13 @@ import pytest
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.launcher import NODE_COMMAND, Launcher
-from azimuth.cluster.control.processes import identify, is_alive
-from azimuth.cluster.control.up import UpOptions, free_base_port, plan
-from azimuth.cluster.live.flow import BUFFER_BYTES_MAX, RETRANSMIT_S, Chunk, Flow, Link, Side
-from azimuth.cluster.live.hop import Listener
-from azimuth.cluster.live.links import HopLinks, LinksError, Pair
-from azimuth.cluster.live.temporary import TemporaryClusters
+from azimuth.cluster.control.local.launcher import NODE_COMMAND, Launcher
+from azimuth.cluster.control.local.processes import identify, is_alive
+from azimuth.cluster.control.local.up import UpOptions, free_base_port, plan
+from azimuth.cluster.live.faults.links import HopLinks, LinksError, Pair
+from azimuth.cluster.live.faults.proxy import Listener
+from azimuth.cluster.live.faults.proxy_stream import BUFFER_BYTES_MAX, RETRANSMIT_S, Chunk, Flow, Link, Side
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import ClusterConfig, load
 from azimuth.cluster.types import Az, NodeId
 from tests.e2e.conftest import RunningCluster, wait_until
@@ -456,7 +456,7 @@ def test_a_hop_that_died_is_noticed_by_the_next_order(peers: Peers) -> None:
 
 PARENT = """
 import time
-from azimuth.cluster.live.links import HopLinks
+from azimuth.cluster.live.faults.links import HopLinks
 from tests.live.test_links import a_topology
 links = HopLinks(a_topology())
 links.start()

@@ -19,15 +19,15 @@ from pathlib import Path
 
 import pytest
 
-import azimuth.cluster.live.netns as netns
+import azimuth.cluster.live.faults.netns as netns
 from azimuth.cluster.az.topology import Topology, plan_topology
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.launcher import NODE_COMMAND, Launcher
-from azimuth.cluster.control.processes import identify, is_alive
+from azimuth.cluster.control.local.launcher import NODE_COMMAND, Launcher
+from azimuth.cluster.control.local.processes import identify, is_alive
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.live.links import LinksError, Pair
-from azimuth.cluster.live.netns import CLIENTS, NetnsLinks, NetnsNetwork, check_possible, leftovers
-from azimuth.cluster.live.temporary import TemporaryClusters
+from azimuth.cluster.live.faults.links import LinksError, Pair
+from azimuth.cluster.live.faults.netns import CLIENTS, NetnsLinks, NetnsNetwork, check_possible, leftovers
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.types import Az, NodeId
 from tests.e2e.conftest import RunningCluster, wait_until
@@ -323,7 +323,7 @@ def test_two_networks_do_not_meet_and_are_removed_one_by_one(network: NetnsNetwo
 
 MAKER = """
 import sys, time
-from azimuth.cluster.live.netns import NetnsNetwork
+from azimuth.cluster.live.faults.netns import NetnsNetwork
 network = NetnsNetwork(["az-a", "az-b", "az-c"])
 network.create()
 print(network.name, flush=True)

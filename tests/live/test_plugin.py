@@ -120,7 +120,7 @@ def test_a_cluster_that_does_not_start_fails_in_one_line(
     pytester.makepyfile("def test_a(azimuth_cluster): pass")
     monkeypatch.setenv("TMPDIR", str(pytester.mkdir("tmp")))
     pytester.makeconftest(
-        "import azimuth.cluster.control.up as up\n"
+        "import azimuth.cluster.control.local.up as up\n"
         "from azimuth.cluster.errors import EngineError\n"
         "def refuse(path): raise EngineError('no engine here')\n"
         "up.find_engine = refuse\n"

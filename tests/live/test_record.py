@@ -2,9 +2,25 @@
 
 from typing import Any
 
-from azimuth.cluster.live.record import Record, StepDone, is_read, longest_gap, percentile
-from azimuth.cluster.sim.history import DIVERGED, LOST_WRITE, NEVER_US, STALE_READ, Op, Result, Violation
-from azimuth.cluster.sim.scenario import Expect, Scenario, Step, SubjectExpect, Target, Trigger, WorkloadPart
+from azimuth.cluster.live.harness.result import Record, StepDone, is_read, longest_gap, percentile
+from azimuth.cluster.sim.scenario.schema import (
+    Expect,
+    Scenario,
+    Step,
+    SubjectExpect,
+    Target,
+    Trigger,
+    WorkloadPart,
+)
+from azimuth.cluster.sim.workloads.history import (
+    DIVERGED,
+    LOST_WRITE,
+    NEVER_US,
+    STALE_READ,
+    Op,
+    Result,
+    Violation,
+)
 from azimuth.cluster.types import NodeId, ShardId
 
 MS = 1000

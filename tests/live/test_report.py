@@ -16,13 +16,13 @@ from typing import Any
 import plotly.graph_objects as go  # type: ignore[import-untyped]
 import pytest
 
-from azimuth.cluster.live import report_lanes as lanes
-from azimuth.cluster.live import report_plots as plots
-from azimuth.cluster.live import report_sheet
-from azimuth.cluster.live.report import page, write_report
-from azimuth.cluster.live.report_html import Html, escaped, json_for_script, tag
-from azimuth.cluster.live.report_latency import latency
-from azimuth.cluster.live.report_text import value_at, verdict
+from azimuth.cluster.live.report import figure as report_sheet
+from azimuth.cluster.live.report import node_states as lanes
+from azimuth.cluster.live.report import plots
+from azimuth.cluster.live.report.html import Html, escaped, json_for_script, tag
+from azimuth.cluster.live.report.latency import latency
+from azimuth.cluster.live.report.page import page, write_report
+from azimuth.cluster.live.report.text import value_at, verdict
 from tests.live.report_samples import SAMPLE, samples
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")

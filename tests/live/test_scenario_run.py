@@ -17,9 +17,9 @@ import pytest
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.live.netns import check_possible
-from azimuth.cluster.live.netns import leftovers as namespaces
-from azimuth.cluster.live.tmpfs import leftovers
+from azimuth.cluster.live.faults.netns import check_possible
+from azimuth.cluster.live.faults.netns import leftovers as namespaces
+from azimuth.cluster.live.faults.tmpfs import leftovers
 from tests.programs import AZIMUTH
 
 DEADLINE_S = 800.0  # below pytest's own limit, so that processes are ended

@@ -17,12 +17,12 @@ from typing import Any
 import hiredis
 import pytest
 
-import azimuth.cluster.runtime.files
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.up import DEFAULT_AZS, UpOptions, free_base_port, plan
+import azimuth.cluster.runtime.system.directory
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, plan
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.live.shim import READS, WRITES, Shim, ShimControl, lose_unsynced
-from azimuth.cluster.live.tmpfs import SmallDisk, can_mount, leftovers
+from azimuth.cluster.live.faults.shim import READS, WRITES, Shim, ShimControl, lose_unsynced
+from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount, leftovers
 from azimuth.cluster.types import NodeId
 from tests.e2e.raw import Client, Connection, InDoubtError, NotSentError
 from tests.e2e.running import Cluster
@@ -30,7 +30,7 @@ from tests.e2e.test_durability import more_acked, writers
 from tests.live.test_unsynced import NothingSurvives
 from tests.waiting import DEADLINE_S, wait_until
 
-COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.shim")
+COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.faults.shim")
 BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 HOUR_MS = 3_600_000
 
@@ -163,7 +163,7 @@ def test_what_the_model_does_not_know_stops_the_node(shim: Shim, tmp_path: Path)
 
 def test_the_log_calls_nothing_that_would_slip_past() -> None:
     """By reading its code: a change that makes it call another function of `os` must teach the shim first."""
-    tree = ast.parse(Path(azimuth.cluster.runtime.files.__file__).read_text(encoding="utf-8"))
+    tree = ast.parse(Path(azimuth.cluster.runtime.system.directory.__file__).read_text(encoding="utf-8"))
     called = {
         node.func.attr
         for node in ast.walk(tree)

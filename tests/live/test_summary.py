@@ -5,8 +5,8 @@ from typing import Any
 
 from rich.console import Console
 
-from azimuth.cluster.live.report_text import number_text, verdict, with_unit
-from azimuth.cluster.live.summary import summary
+from azimuth.cluster.live.report.summary import summary
+from azimuth.cluster.live.report.text import number_text, verdict, with_unit
 from tests.live.report_samples import run, samples
 
 

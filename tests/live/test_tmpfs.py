@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.live.tmpfs import SmallDisk, can_mount, leftovers
+from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount, leftovers
 
 needs_root = pytest.mark.skipif(not can_mount(), reason="mounting needs root on Linux")
 

@@ -4,7 +4,7 @@ from typing import Any
 
 from rich.console import Console
 
-from azimuth.cluster.live.totals import totals, totals_table
+from azimuth.cluster.live.report.totals import totals, totals_table
 from tests.live.report_samples import run, samples
 
 

@@ -17,13 +17,13 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.errors import ConfigError, WalCorrupt
-from azimuth.cluster.live import unsynced
-from azimuth.cluster.live.shim import Shim, ShimControl
-from azimuth.cluster.live.unsynced import SECTOR_BYTES, SIDE_NAME, Lost, lose_unsynced, read_record
-from azimuth.cluster.raft.journal import Journal
+from azimuth.cluster.live.faults import power_cut
+from azimuth.cluster.live.faults.power_cut import SECTOR_BYTES, SIDE_NAME, Lost, lose_unsynced, read_record
+from azimuth.cluster.live.faults.shim import Shim, ShimControl
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
-from azimuth.cluster.runtime.files import RealDirectory
+from azimuth.cluster.runtime.system.directory import RealDirectory
 from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.wal.writer import Journal
 from tests.live.lives import Lives, data_directory, listing, made, sync, write
 from tests.waiting import DEADLINE_S
 
@@ -361,7 +361,7 @@ def test_a_record_that_does_not_fit_on_the_disk_leaves_no_half_of_itself(
 
     with Shim(tmp_path):
         made(tmp_path / "log", old)
-        monkeypatch.setattr(unsynced, "_pwrite", half)
+        monkeypatch.setattr(power_cut, "_pwrite", half)
         with pytest.raises(OSError, match="No space left"):
             write(tmp_path / "log", 0, b"n" * 5000)
         monkeypatch.undo()
@@ -375,7 +375,7 @@ WRITER = """
 import os, sys
 from pathlib import Path
 from azimuth.cluster.live import unsynced
-from azimuth.cluster.live.shim import Shim, ShimControl
+from azimuth.cluster.live.faults.shim import Shim, ShimControl
 data = Path(sys.argv[1])
 with Shim(data):
     log = os.open(data / "log", os.O_RDWR | os.O_CREAT)

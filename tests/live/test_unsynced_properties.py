@@ -6,8 +6,8 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from azimuth.cluster.live.shim import Shim
-from azimuth.cluster.live.unsynced import SECTOR_BYTES, lose_unsynced
+from azimuth.cluster.live.faults.power_cut import SECTOR_BYTES, lose_unsynced
+from azimuth.cluster.live.faults.shim import Shim
 from tests.live.lives import Lives, data_directory, listing, made, sync, write
 
 SIZE = 4 * SECTOR_BYTES

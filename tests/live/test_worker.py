@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.live.oplog import read_log
-from azimuth.cluster.live.worker import BadJob, Job, Scene
-from azimuth.cluster.shard.slots import key_slot
-from azimuth.cluster.sim.history import Result
+from azimuth.cluster.live.clients.oplog import read_log
+from azimuth.cluster.live.clients.worker import BadJob, Job, Scene
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import ShardId
 from tests.e2e.conftest import wait_until
 from tests.live.playing import COMMAND, FakeNode, Worker, in_turn, job, read_history

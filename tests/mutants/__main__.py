@@ -38,10 +38,10 @@ def build_extension(sources: Path) -> None:
     """Compiles the C extension from the sources in this folder, and replaces the copied one."""
     for copied in sources.glob("*.so"):
         copied.unlink()
-    builder(sources).emit_c_code(str(sources / "_native.c"))
+    builder(sources).emit_c_code(str(sources / "c" / "_native.c"))
     built = sources / f"_native{sysconfig.get_config_var('EXT_SUFFIX')}"
     options = ["-std=gnu11", "-shared", "-fPIC", "-pthread", "-O1", f"-I{sysconfig.get_paths()['include']}"]
-    files = sorted(map(str, sources.glob("*.c")))
+    files = [f"-I{sources / 'include'}", *sorted(map(str, sources.glob("c/*.c")))]
     subprocess.run([os.environ.get("CC", "cc"), *options, *files, "-o", str(built)], check=True)
 
 

@@ -22,7 +22,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a replica is fed past the offset at which it is to be read",
-        file="cluster/runtime/feed_pause.py",
+        file="cluster/runtime/valkey/feed_pause.py",
         old="self._held[: self._limit - self._written]",
         new="self._held",
         test="tests/runtime/test_feed_pause.py",

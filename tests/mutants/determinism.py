@@ -2,7 +2,7 @@
 
 from tests.mutants import Mutant
 
-_FILE = "cluster/front/determinism.py"
+_FILE = "cluster/front/commands/determinism.py"
 _TESTS = "tests/engine/test_determinism.py"
 _SAME_DATA = f"{_TESTS}::test_commands_that_depend_on_the_process_give_the_replica_the_same_data"
 
@@ -30,7 +30,7 @@ MUTANTS = (
     ),
     Mutant(
         why="calls in scripts are not rewritten",
-        file="cluster/front/key_guard.py",
+        file="cluster/front/commands/key_guard.py",
         old="checks += determinism.CHECK_IN_SCRIPT",
         new="pass",
         test=f"{_SAME_DATA}[script]",

@@ -7,14 +7,14 @@ _TESTS = "tests/engine/test_valkey_memory.py"
 MUTANTS = (
     Mutant(
         why="a promotion evicts existing data down to the automatic limit",
-        file="cluster/runtime/engine_memory.py",
+        file="cluster/runtime/memory/engine.py",
         old='self._send("0", None)',
         new="pass",
         test=f"{_TESTS}::test_existing_data_above_the_budget_survive_replay_and_promotion",
     ),
     Mutant(
         why="a primary commits a script whose result no replica can hold",
-        file="cluster/runtime/engine_memory.py",
+        file="cluster/runtime/memory/engine.py",
         old="self._set_ceiling(budget.ceiling if self._is_primary else None)",
         new="self._set_ceiling(None)",
         test=f"{_TESTS}::test_a_script_above_the_ceiling_ends_the_primary_before_it_has_effects",

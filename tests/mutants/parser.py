@@ -5,7 +5,7 @@ from tests.mutants import Mutant
 MUTANTS = (
     Mutant(
         why="the parser forgets a command that it discards when a read ends inside it",
-        file="cluster/front/resp.py",
+        file="cluster/front/protocol/resp.py",
         old="            self._buffer += data\n\n    def next(",
         new="            self._state = self._state if self._buffer else _COMMAND\n"
         "            self._buffer += data\n\n    def next(",
@@ -13,21 +13,21 @@ MUTANTS = (
     ),
     Mutant(
         why="the C parser takes a connection over in the middle of a discarded command",
-        file="cluster/front/resp.py",
+        file="cluster/front/protocol/resp.py",
         old="len(self._buffer) or int(self._state is not _COMMAND)",
         new="len(self._buffer)",
         test="tests/node/test_split_reads.py::test_values_are_never_executed_however_the_reads_are_split",
     ),
     Mutant(
         why="new bytes overtake those that the C parser has handed back",
-        file="cluster/front/express.py",
+        file="cluster/front/engine/native_path.py",
         old="if client in self._returned:",
         new="if False:",
         test="tests/node/test_split_reads.py::test_bytes_that_arrive_during_the_hand_over_to_python_stay_in_order",
     ),
     Mutant(
         why="the C parser does not check that an argument ends where its length says",
-        file="cluster/native/bytes.c",
+        file="cluster/native/c/bytes.c",
         old="if (at[length] != '\\r' || at[length + 1] != '\\n')",
         new="if (false)",
         test="tests/native/test_split_reads.py::test_a_split_stream_with_errors_is_read_as_python_reads_the_unsplit_stream",
@@ -41,7 +41,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a committed write is reported as undone together with an oversized transaction",
-        file="cluster/front/lane.py",
+        file="cluster/front/engine/lane.py",
         old="self._gate is not None and begin >= offset",
         new="self._gate is not None",
         test="tests/front/test_lane.py::test_a_lane_knows_the_offset_before_its_oldest_undelivered_reply",

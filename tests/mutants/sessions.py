@@ -2,7 +2,7 @@
 
 from tests.mutants import Mutant
 
-SESSION = "cluster/front/session.py"
+SESSION = "cluster/front/session/session.py"
 TESTS = "tests/node/test_state_commands.py::"
 
 MUTANTS = (
@@ -36,7 +36,7 @@ MUTANTS = (
     ),
     Mutant(
         why="BUSY is cached as a denied permission",
-        file="cluster/front/users.py",
+        file="cluster/front/engine/users.py",
         old="            if is_transient(reply):\n                del rights[command]",
         new="            if False:\n                del rights[command]",
         test=TESTS + "test_busy_is_not_cached_as_a_denied_permission",

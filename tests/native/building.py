@@ -22,7 +22,7 @@ def run_built(
     environment: Mapping[str, str] | None = None,
     changed: tuple[str, str, str] | None = None,
 ) -> subprocess.CompletedProcess[str]:
-    """`changed`: in this file of cluster/native, this text becomes that."""
+    """`changed`: in this file of cluster/native/c, this text becomes that."""
     package = place / "azimuth"
     shutil.copytree(
         Path(azimuth.__file__).parent, package, ignore=shutil.ignore_patterns("__pycache__", "*.so")
@@ -30,14 +30,16 @@ def run_built(
     sources = package / "cluster" / "native"
     if changed is not None:
         name, old, new = changed
-        text = (sources / name).read_text()
+        text = (sources / "c" / name).read_text()
         assert text.count(old) == 1, f"{name} has changed: {old}"
-        (sources / name).write_text(text.replace(old, new))
-    builder(sources).emit_c_code(str(sources / "_native.c"))
+        (sources / "c" / name).write_text(text.replace(old, new))
+    builder(sources).emit_c_code(str(sources / "c" / "_native.c"))
     built = sources / f"_native{sysconfig.get_config_var('EXT_SUFFIX')}"
     include = f"-I{sysconfig.get_paths()['include']}"
-    options = ["-std=gnu11", "-shared", "-fPIC", "-pthread", *flags, include]
-    subprocess.run([COMPILER, *options, *sorted(map(str, sources.glob("*.c"))), "-o", str(built)], check=True)
+    options = ["-std=gnu11", "-shared", "-fPIC", "-pthread", *flags, include, f"-I{sources / 'include'}"]
+    subprocess.run(
+        [COMPILER, *options, *sorted(map(str, sources.glob("c/*.c"))), "-o", str(built)], check=True
+    )
     chosen = {
         **os.environ,
         "PYTHONPATH": os.pathsep.join((str(place), str(Path.cwd()))),

@@ -6,8 +6,8 @@ import sys
 from collections import Counter
 from dataclasses import replace
 
-from azimuth.cluster.node.lending import Lending
-from azimuth.cluster.sim.swarm import draw_config
+from azimuth.cluster.node.native_handoff import Lending
+from azimuth.cluster.sim.faults.swarm import draw_config
 from azimuth.cluster.sim.sweep import run_config
 
 times: Counter[str] = Counter()

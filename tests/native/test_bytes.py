@@ -5,7 +5,7 @@ import random
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.shard.routing.slots import key_slot
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 

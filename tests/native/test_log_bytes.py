@@ -6,11 +6,11 @@ import random
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.express import IS_COMMON, MAY_WRITE
-from azimuth.cluster.raft.journal_format import decode_records
+from azimuth.cluster.front.engine.native_path import IS_COMMON, MAY_WRITE
 from azimuth.cluster.raft.messages import AppendEntries, AppendResponse, Entry, EntryKind, TimeoutNow
-from azimuth.cluster.runtime.codec import decode_frame, encode_frame, encode_message
+from azimuth.cluster.runtime.net.codec import decode_frame, encode_frame, encode_message
 from azimuth.cluster.types import Index, Term
+from azimuth.cluster.wal.format import decode_records
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 SEED, TERM, POSITION = 77, Term(5), 4096

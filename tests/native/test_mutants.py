@@ -59,12 +59,12 @@ LOG_MUTANTS = {
     ),
     "a lease lasts too long": ("log.c", "+ log->lease_us;", "+ 100 * log->lease_us;"),
     "a record is not bound to its place": (
-        "seal.c",
+        "encrypt.c",
         "memcpy(nonce, record + 16, 4);",
         "memset(nonce, 0, 4);",
     ),
     "two records have one nonce": ("calls.py", "secrets.randbits(8 * lib.SEAL_SALT_BYTES)", "0"),
-    "two batches have one salt": ("seal.c", "    seal->salt++;\n", ""),
+    "two batches have one salt": ("encrypt.c", "    seal->salt++;\n", ""),
 }
 
 

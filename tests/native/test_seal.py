@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.raft.durable_log import DurableLog
-from azimuth.cluster.raft.journal import Journal, Place
-from azimuth.cluster.raft.journal_format import RECORD_HEADER_BYTES, Record, segment_name
 from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind, HardState
-from azimuth.cluster.runtime.files import RealDirectory, RealFile
-from azimuth.cluster.runtime.process_setup import BOOTTIME
+from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
+from azimuth.cluster.runtime.system.process_setup import BOOTTIME
 from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.wal.format import RECORD_HEADER_BYTES, Record, segment_name
+from azimuth.cluster.wal.storage import DurableLog
+from azimuth.cluster.wal.writer import Journal, Place
 from tests.keys import file_keys
 from tests.native.test_log_bytes import framed
 from tests.runtime.memory_disk import MemoryDisk

@@ -5,7 +5,7 @@ import struct
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.express import IS_COMMON
+from azimuth.cluster.front.engine.native_path import IS_COMMON
 from azimuth.cluster.types import SLOT_COUNT
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")

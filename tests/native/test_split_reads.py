@@ -5,8 +5,8 @@ import random
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.express import IS_COMMON, MAY_WRITE
-from azimuth.cluster.front.resp import encode_command
+from azimuth.cluster.front.engine.native_path import IS_COMMON, MAY_WRITE
+from azimuth.cluster.front.protocol.resp import encode_command
 from tests.front import fuzz
 from tests.front.streams import TINY, parse_reads, random_reads, random_values
 from tests.seeds import seeds

@@ -19,9 +19,9 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.control.certificates import ensure_certificates
-from azimuth.cluster.front.express import IS_COMMON, MAY_WRITE, READS_A_KEY, Core
-from azimuth.cluster.runtime.tls import Identity
-from azimuth.cluster.runtime.tls_layer import Tls
+from azimuth.cluster.front.engine.native_path import IS_COMMON, MAY_WRITE, READS_A_KEY, Core
+from azimuth.cluster.runtime.security.tls import Identity
+from azimuth.cluster.runtime.security.tls_layer import Tls
 from azimuth.cluster.types import SLOT_COUNT
 from tests.runtime.test_tls import planned
 from tests.waiting import DEADLINE_S, wait_until

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.runtime.tls_layer import Tls
+from azimuth.cluster.runtime.security.tls_layer import Tls
 
 pytestmark = pytest.mark.skipif(
     native.core is None or not native.core.HAS_OPENSSL, reason="the core or Python's OpenSSL is missing"

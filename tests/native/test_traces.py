@@ -9,12 +9,12 @@ import random
 import pytest
 
 from azimuth.cluster.native import core
-from azimuth.cluster.sim.config import SimConfig, WorkloadConfig
-from azimuth.cluster.sim.history import Result
-from azimuth.cluster.sim.process import Ending
+from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
+from azimuth.cluster.sim.machine.process import Ending
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.swarm import draw_config
-from azimuth.cluster.sim.workloads import KINDS
+from azimuth.cluster.sim.workloads.history import Result
+from azimuth.cluster.sim.workloads.kinds import KINDS
 from tests.native.building import json_of
 
 pytestmark = pytest.mark.skipif(core is None, reason="the native path is not built")

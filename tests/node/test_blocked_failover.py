@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.front.lane_queue import CONNECTING_MAX
-from azimuth.cluster.node.recalls import BATCH_CLIENTS_MAX
+from azimuth.cluster.front.engine.lane_queue import CONNECTING_MAX
+from azimuth.cluster.node.clients.unblock_queue import BATCH_CLIENTS_MAX
 from tests.node.world import Client, FrontLane, Member, World, text_code
 
 SECOND = 1_000_000
@@ -49,7 +49,7 @@ def test_slow_recall_times_out_neither_the_failover_nor_the_clients() -> None:
 @pytest.fixture(autouse=True)
 def loopback_links(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FrontLane, "_look", lambda lane: None)  # no node crashes here, and polling is slow
-    monkeypatch.setattr("azimuth.cluster.node.clients.is_loopback", lambda host: True)
+    monkeypatch.setattr("azimuth.cluster.node.clients.manager.is_loopback", lambda host: True)
 
 
 def test_blocked_clients_of_a_plain_cluster_follow_the_leader_at_the_connection_limit() -> None:
@@ -69,7 +69,7 @@ def test_blocked_clients_of_a_plain_cluster_follow_the_leader_at_the_connection_
 
 
 def test_clients_of_an_older_follower_are_passed_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("azimuth.cluster.node.passing.ACCEPTS_RETURNS", b"")
+    monkeypatch.setattr("azimuth.cluster.node.clients.forwarding.ACCEPTS_RETURNS", b"")
     world = PlainWorld()
     primary = world.primary()
     world.converge()
@@ -94,7 +94,7 @@ def test_blocking_commands_wait_their_turn_for_a_slow_leader(monkeypatch: pytest
         lane._to.host.after(3 * SECOND // 2, lambda: lane._arrive(data))
 
     monkeypatch.setattr(FrontLane, "write", write)
-    monkeypatch.setattr("azimuth.cluster.front.lane_queue.CONNECT_TIMEOUT_US", 5 * SECOND)
+    monkeypatch.setattr("azimuth.cluster.front.engine.lane_queue.CONNECT_TIMEOUT_US", 5 * SECOND)
     clients = block(world, [follower])
     assert sum(client.session.engine_links for client in clients) == CONNECTING_MAX
     world.run(4 * SECOND)

@@ -6,7 +6,7 @@ import pytest
 
 from azimuth.cluster.node import Node
 from azimuth.cluster.raft.roles import RoleEvent
-from azimuth.cluster.shard.peer import PeerMessage
+from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.model.replies import Refused

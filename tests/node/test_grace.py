@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from azimuth.cluster.front.resp import encode_command
+from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.raft.election_clock import GRACE_US_MAX
 from tests.node.world import Client, Member, World
 

@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from azimuth.cluster.shard.gossip import MembersRecord
-from azimuth.cluster.shard.members import members_of
+from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.types import Az
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.connection import TURN_WORK
-from azimuth.cluster.front.turns import COMMAND_WORK
-from azimuth.cluster.front.turns import TURN_WORK as TURN_WORK_OF_ALL
+from azimuth.cluster.front.engine.work_budget import COMMAND_WORK
+from azimuth.cluster.front.engine.work_budget import TURN_WORK as TURN_WORK_OF_ALL
+from azimuth.cluster.front.session.connection import TURN_WORK
 from tests.node.world import World, text, text_code
 
 
@@ -85,7 +85,7 @@ def test_a_client_that_sends_half_a_command_and_no_more_has_to_go() -> None:
 
 
 def test_no_command_may_take_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("azimuth.cluster.front.connection.WHOLE_COMMAND_S", 50)
+    monkeypatch.setattr("azimuth.cluster.front.session.connection.WHOLE_COMMAND_S", 50)
     world = World(seed=3)
     one, other = (world.client(world.primary()) for _ in range(2))
     one.session.receive(b"*2\r\n$3\r\nGET\r\n$90\r\n")
@@ -153,7 +153,7 @@ def test_connections_to_the_engine_are_limited_too() -> None:
 def test_no_more_commands_are_executed_while_too_many_replies_wait_for_their_commit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("azimuth.cluster.node.clients.PARKED_BYTES_MAX", 10_000)
+    monkeypatch.setattr("azimuth.cluster.node.clients.manager.PARKED_BYTES_MAX", 10_000)
     world = World(seed=4)
     primary = world.primary()
     client = world.client(primary)

@@ -5,12 +5,12 @@ from collections.abc import Callable, Iterator, Sequence
 import hiredis
 import pytest
 
-from azimuth.cluster.front.commands import CommandTable
-from azimuth.cluster.shard.access import Access, User
-from azimuth.cluster.shard.gossip import MembersRecord
-from azimuth.cluster.shard.members import Members
-from azimuth.cluster.shard.slot_export import Phase
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.shard.acl import Access, User
+from azimuth.cluster.shard.migration.source import Phase
+from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.members import Members
+from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.model import connection_commands
 from azimuth.cluster.sim.model import data as model_data
 from azimuth.cluster.sim.model.commands import COMMAND_TABLE
@@ -54,15 +54,15 @@ def is_in_doubt(reply: object) -> bool:
 
 @pytest.fixture
 def writes_unnamed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The model engine learns STRAY, which writes a key that it does not name. key_guard.py misses it, as in
-    the cases of docs/limits.md."""
+    """The model engine learns STRAY, which writes a key that it does not name. front/commands/key_guard.py
+    misses it, as in the cases of docs/limits.md."""
 
     def twin(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> object:
         call([b"SET", args[0], b"by script"])
         return call([b"INCR", keys[0]])
 
     monkeypatch.setitem(SCRIPTS, STRAY, twin)
-    monkeypatch.setattr("azimuth.cluster.front.scripts.guarded", lambda text, *_, **__: text)
+    monkeypatch.setattr("azimuth.cluster.front.commands.scripts.guarded", lambda text, *_, **__: text)
 
 
 def test_a_key_that_was_deleted_does_not_come_back_with_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,7 +110,7 @@ def test_a_move_ends_though_users_begin_to_matter(after_us: int) -> None:
 
 def test_a_planned_failover_while_what_is_left_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
     """That takes as long as there are keys, here 3 s."""
-    monkeypatch.setattr("azimuth.cluster.shard.slot_moves.SCAN_KEYS", 1)
+    monkeypatch.setattr("azimuth.cluster.shard.migration.manager.SCAN_KEYS", 1)
     world = with_shards()
     first = world.primary("0001")
     key, other = key_of(world, FIRST), key_of(world, FIRST, "o")

@@ -6,14 +6,14 @@ from functools import partial
 
 import pytest
 
-from azimuth.cluster.front.session import Session
+from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node import Node
-from azimuth.cluster.shard.gossip import Gossip, MembersRecord
-from azimuth.cluster.shard.members import members_of
-from azimuth.cluster.shard.peer import PeerMessage
+from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
-from azimuth.cluster.shard.slot_record import Ownership, Run, Since
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.shard.routing.gossip import Gossip, MembersRecord
+from azimuth.cluster.shard.routing.members import members_of
+from azimuth.cluster.shard.routing.slot_ownership import Ownership, Run, Since
+from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import NodeId, ShardId
 from tests.node.world import Member, World, text, text_code
 from tests.seeds import seeds

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import hiredis
 import pytest
 
-from azimuth.cluster.front.resp import strict_integer
+from azimuth.cluster.front.protocol.resp import strict_integer
 from tests.node.world import Client, Member, World
 from tests.seeds import seeds
 

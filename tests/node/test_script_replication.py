@@ -5,7 +5,7 @@ import random
 import msgpack
 import pytest
 
-from azimuth.cluster.front.script_cache import ScriptCache
+from azimuth.cluster.front.commands.script_cache import ScriptCache
 from azimuth.cluster.node.script_replication import decode_update
 from tests.node.world import World
 

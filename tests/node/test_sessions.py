@@ -8,7 +8,7 @@ import hashlib
 import hiredis
 import pytest
 
-from azimuth.cluster.shard.access import BY_TOKEN, Access, User
+from azimuth.cluster.shard.acl import BY_TOKEN, Access, User
 from azimuth.cluster.sim.model import connection_commands
 from azimuth.cluster.sim.model.engine import ModelEngine, ModelLane, _State
 from azimuth.cluster.sim.model.replies import OK, Refused, Reply
@@ -148,7 +148,7 @@ def test_a_transaction_of_too_many_commands_is_refused_whole(
     world: World, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Hundreds of thousands of small ones keep a node busy for longer than an election."""
-    monkeypatch.setattr("azimuth.cluster.front.transaction.TRANSACTION_COMMANDS_MAX", 3)
+    monkeypatch.setattr("azimuth.cluster.front.session.transaction.TRANSACTION_COMMANDS_MAX", 3)
     increment = ("INCR", "n")
     assert heard(world, client, ("MULTI",), *[increment] * 3, ("EXEC",))[-1] == [1, 2, 3]
     *_, refusal, ended = heard(world, client, ("MULTI",), *[increment] * 4, ("EXEC",))

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.express import Express
-from azimuth.cluster.front.resp import encode_command
+from azimuth.cluster.front.engine.native_path import Express
+from azimuth.cluster.front.protocol.resp import encode_command
 from tests.front.streams import TINY, random_reads, random_values
 from tests.node.world import World, text
 from tests.seeds import seeds

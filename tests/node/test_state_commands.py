@@ -4,7 +4,7 @@ import hiredis
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.shard.access import Access, User
+from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.replica_host import Serving
 from tests.node.world import Client, Member, World, text_code
 

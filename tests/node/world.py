@@ -14,11 +14,11 @@ import hiredis
 
 from azimuth.cluster import native
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.front.session import Session
+from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node import Node, NodeSettings
 from azimuth.cluster.raft import MemoryStorage, RaftConfig
 from azimuth.cluster.raft.messages import Entry, HardState
-from azimuth.cluster.shard.peer import PeerMessage
+from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.ticks import Ticks

@@ -8,7 +8,7 @@ import pytest
 from azimuth.cluster.raft import EntryKind, Membership, MemoryStorage, RaftConfig, RaftNode, RecallAnswer
 from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.raft.messages import BootstrapPhase, Recall
-from azimuth.cluster.raft.recollection import Recollection
+from azimuth.cluster.raft.recovery import Recollection
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.types import Index, NodeId, NullLog, Term
 from tests.raft.harness import Cluster, Member, Packet

@@ -4,14 +4,14 @@ from dataclasses import dataclass
 
 import pytest
 
-from azimuth.cluster.raft.durable_log import DurableLog
-from azimuth.cluster.raft.journal import Journal, Written
-from azimuth.cluster.raft.journal_reader import JournalReader
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
-from azimuth.cluster.raft.recent import RecentEntries
-from azimuth.cluster.raft.sealing import FileKeys
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.wal.cache import RecentEntries
+from azimuth.cluster.wal.encryption import FileKeys
+from azimuth.cluster.wal.reader import JournalReader
+from azimuth.cluster.wal.storage import DurableLog
+from azimuth.cluster.wal.writer import Journal, Written
 from tests.keys import file_keys
 from tests.runtime.memory_disk import MemoryDisk
 

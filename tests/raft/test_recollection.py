@@ -15,7 +15,7 @@ from azimuth.cluster.raft import (
     RecallAnswer,
     VoteResponse,
 )
-from azimuth.cluster.raft.recollection import Recollection
+from azimuth.cluster.raft.recovery import Recollection
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.types import Index, NodeId, NullLog, Term
 from tests.raft.harness import Cluster, FixedRng, Member

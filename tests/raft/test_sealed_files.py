@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from azimuth.cluster.raft.sealed_files import (
+from azimuth.cluster.wal.encrypted_files import (
     HEAD_BYTES,
     SealedDirectory,
     is_sealed,

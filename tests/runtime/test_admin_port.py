@@ -9,9 +9,9 @@ import pytest
 from grpc import aio
 
 from azimuth.cluster.control import certificates
-from azimuth.cluster.runtime import tls
-from azimuth.cluster.runtime.admin_port import AdminPort
-from azimuth.cluster.runtime.transport import PeerTransport
+from azimuth.cluster.runtime.net.admin_proxy import AdminPort
+from azimuth.cluster.runtime.net.peer_transport import PeerTransport
+from azimuth.cluster.runtime.security import tls
 from azimuth.cluster.types import Az, NodeId, NullLog
 from tests.topologies import make_topology
 

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cluster.az.topology import Topology, redis_node_id
-from azimuth.cluster.control.up import UpOptions, check_agrees, without_journals
+from azimuth.cluster.control.local.up import UpOptions, check_agrees, without_journals
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.async_failover import FAILED, Survey, may_come_up_empty, takes_over
 from azimuth.cluster.runtime.async_node import run, serving_of

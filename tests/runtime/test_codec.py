@@ -20,7 +20,7 @@ from azimuth.cluster.raft.messages import (
     TimeoutNow,
     VoteResponse,
 )
-from azimuth.cluster.runtime.codec import (
+from azimuth.cluster.runtime.net.codec import (
     _FLAT,
     NUMBER_MAX,
     Hello,
@@ -32,8 +32,8 @@ from azimuth.cluster.runtime.codec import (
     encode_message,
 )
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
-from azimuth.cluster.shard.gossip import Gossip
-from azimuth.cluster.shard.peer import SnapshotChunk, SnapshotFetch, SnapshotOffer
+from azimuth.cluster.shard.messages import SnapshotChunk, SnapshotFetch, SnapshotOffer
+from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.types import Index, NodeId, ShardId, Term
 
 MEMBERSHIP = encode_membership(Membership(frozenset({NodeId("0001-001")})))

@@ -14,8 +14,8 @@ from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.config import ClusterConfig, Limits, SnapshotSettings, load, render, save
-from azimuth.cluster.runtime.valkey_binary import find_engine
-from azimuth.cluster.shard.slots import ranges_of
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.types import SLOT_COUNT, Az, NodeId
 from tests.topologies import make_topology
 

@@ -4,7 +4,7 @@ import asyncio
 import socket
 import ssl
 
-from azimuth.cluster.runtime.door import Door
+from azimuth.cluster.runtime.net.listener import Door
 from azimuth.cluster.types import NullLog
 
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from azimuth.cluster.runtime.feed_pause import HELD_BYTES_MAX, FeedPause
+from azimuth.cluster.runtime.valkey.feed_pause import HELD_BYTES_MAX, FeedPause
 
 
 @given(st.lists(st.binary(max_size=20)), st.lists(st.binary(max_size=20)), st.integers(0, 100))

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime import files
-from azimuth.cluster.runtime.files import SPARE_DESCRIPTORS, RealDirectory, make_directories
+from azimuth.cluster.runtime.system import directory as files
+from azimuth.cluster.runtime.system.directory import SPARE_DESCRIPTORS, RealDirectory, make_directories
 
 LARGE = 20 << 20
 

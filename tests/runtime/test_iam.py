@@ -11,8 +11,8 @@ from botocore.model import ServiceId
 from botocore.signers import RequestSigner
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime import iam_keys
-from azimuth.cluster.runtime.iam import IamKey, verifies
+from azimuth.cluster.runtime.security import iam_keys
+from azimuth.cluster.runtime.security.iam import IamKey, verifies
 
 KEYS = {"AKID": IamKey("secret", "eu-west-1"), "AKONLY": IamKey("other", "eu-west-1", ("app",))}
 

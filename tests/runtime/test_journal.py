@@ -9,8 +9,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from azimuth.cluster.errors import ConfigError, WalCorrupt
-from azimuth.cluster.raft.journal import Journal
-from azimuth.cluster.raft.journal_format import (
+from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
+from azimuth.cluster.raft.storage import MemoryStorage
+from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.wal.cache import RecentEntries
+from azimuth.cluster.wal.encryption import Altered, FileKeys
+from azimuth.cluster.wal.format import (
     RECORD_HEADER_BYTES,
     decode_record,
     encode_record,
@@ -19,13 +23,9 @@ from azimuth.cluster.raft.journal_format import (
     segment_seed,
     used_bytes,
 )
-from azimuth.cluster.raft.journal_index import LogPositions
-from azimuth.cluster.raft.journal_reader import JournalReader
-from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
-from azimuth.cluster.raft.recent import RecentEntries
-from azimuth.cluster.raft.sealing import Altered, FileKeys
-from azimuth.cluster.raft.storage import MemoryStorage
-from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.wal.index import LogPositions
+from azimuth.cluster.wal.reader import JournalReader
+from azimuth.cluster.wal.writer import Journal
 from tests.keys import file_keys
 from tests.runtime.memory_disk import MemoryDisk, MemoryFile, PowerCut
 from tests.seeds import seeds

@@ -10,11 +10,16 @@ import pytest
 
 from azimuth.cluster.errors import ConfigError, WalCorrupt
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
-from azimuth.cluster.runtime import opening
-from azimuth.cluster.runtime.markers import RECOVERING_NAME, unmark
-from azimuth.cluster.runtime.master_keys import FileProvider, KeyUnavailable, checked_provider, provider_of
-from azimuth.cluster.runtime.node_keys import NAME, open_keys
-from azimuth.cluster.runtime.opening import OpenedData, open_data
+from azimuth.cluster.runtime.security.master_keys import (
+    FileProvider,
+    KeyUnavailable,
+    checked_provider,
+    provider_of,
+)
+from azimuth.cluster.runtime.security.node_keys import NAME, open_keys
+from azimuth.cluster.runtime.storage import data_directory
+from azimuth.cluster.runtime.storage.data_directory import OpenedData, open_data
+from azimuth.cluster.runtime.system.markers import RECOVERING_NAME, unmark
 from azimuth.cluster.types import Index, Log, NodeId, NullLog, Term
 
 KEY = bytes(range(32))
@@ -244,7 +249,11 @@ def test_a_start_that_encrypts_may_be_interrupted(
     data, calls = tmp_path / "data", 0
     filled(data)
     name = call.split(".")[1]
-    target = opening if call.startswith("opening") else getattr(opening, call.split(".", maxsplit=1)[0])
+    target = (
+        data_directory
+        if call.startswith("opening")
+        else getattr(data_directory, call.split(".", maxsplit=1)[0])
+    )
     original = getattr(target, name)
 
     class Killed(BaseException): ...

@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
-from azimuth.cluster.runtime.leaving import leave
+from azimuth.cluster.runtime.shutdown import leave
 
 
 class Ending:

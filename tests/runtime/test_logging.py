@@ -13,7 +13,7 @@ FULL = Path("/dev/full")  # every write to it fails with ENOSPC
 
 SAY = """
 import sys
-from azimuth.cluster.runtime.process_setup import JsonLog
+from azimuth.cluster.runtime.system.process_setup import JsonLog
 log = JsonLog(node="0001-001")
 for number in range(3000):
     log.error("disk_failed", number=number)

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.front.slow_log import SlowClients
-from azimuth.cluster.runtime.audit import ACT, BY, Audited, without_secrets
-from azimuth.cluster.runtime.event_file import AUDIT_NAME, REFUSED_NAME, History
-from azimuth.cluster.runtime.line_file import LineFile, old_of, read_after
-from azimuth.cluster.runtime.log_reading import engine_lines, read_files, slow_lines
+from azimuth.cluster.front.session.slow_log import SlowClients
+from azimuth.cluster.runtime.logs.audit import ACT, BY, Audited, without_secrets
+from azimuth.cluster.runtime.logs.events import AUDIT_NAME, REFUSED_NAME, History
+from azimuth.cluster.runtime.logs.reader import engine_lines, read_files, slow_lines
+from azimuth.cluster.runtime.logs.rotating_file import LineFile, old_of, read_after
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.process_setup import JsonLog
+from azimuth.cluster.runtime.system.process_setup import JsonLog
 
 LABELS = {"node": "0001-001"}
 

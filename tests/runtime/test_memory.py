@@ -8,7 +8,7 @@ import pytest
 
 FAULTS = """
 import resource, sys
-from azimuth.cluster.runtime.process_setup import keep_memory
+from azimuth.cluster.runtime.system.process_setup import keep_memory
 
 if sys.argv[1] == "keep":
     keep_memory()

@@ -7,9 +7,9 @@ import pytest
 
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.shard_memory import GOSSIP_NAME, ShardMemory
-from azimuth.cluster.runtime.memory_limits import MemoryPool, exhausted_pool, memory_pools
-from azimuth.cluster.runtime.node_memory import COMMAND_BYTES, MB, NODE_PROCESS_BYTES, memory_budget
-from azimuth.cluster.shard.gossip import Said
+from azimuth.cluster.runtime.memory.limits import MemoryPool, exhausted_pool, memory_pools
+from azimuth.cluster.runtime.memory.node import COMMAND_BYTES, MB, NODE_PROCESS_BYTES, memory_budget
+from azimuth.cluster.shard.routing.gossip import Said
 from tests.topologies import make_topology
 
 GB = 1 << 30

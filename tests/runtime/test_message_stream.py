@@ -13,10 +13,10 @@ from grpc import aio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from azimuth.cluster.runtime import message_stream as module
-from azimuth.cluster.runtime.admin_port import _Pipe, _WithoutAcknowledgement
-from azimuth.cluster.runtime.message_stream import PREFACE, MessageStream, Status
-from azimuth.cluster.runtime.wire import CallEnded, Wire
+from azimuth.cluster.runtime.net import grpc_stream as module
+from azimuth.cluster.runtime.net.admin_proxy import _Pipe, _WithoutAcknowledgement
+from azimuth.cluster.runtime.net.grpc_connection import CallEnded, Wire
+from azimuth.cluster.runtime.net.grpc_stream import PREFACE, MessageStream, Status
 
 PATH, MOST = "/azimuth.raft.Peer/Exchange", 40 << 20
 

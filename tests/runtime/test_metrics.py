@@ -12,13 +12,13 @@ from prometheus_client.core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import Collector
 
-from azimuth.cluster.control import watching
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.memorydb_metrics import METRICS, Look, calls_in, measure
-from azimuth.cluster.control.metrics import ENGINE, HOST, NODE, families
-from azimuth.cluster.control.up import UpOptions
-from azimuth.cluster.control.up import plan as plan_cluster
-from azimuth.cluster.control.watching import Sight, Watcher
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.control.local.up import plan as plan_cluster
+from azimuth.cluster.control.monitoring import poller
+from azimuth.cluster.control.monitoring.memorydb_metrics import METRICS, Look, calls_in, measure
+from azimuth.cluster.control.monitoring.metrics import ENGINE, HOST, NODE, families
+from azimuth.cluster.control.monitoring.poller import Sight, Watcher
 from azimuth.cluster.runtime.config import save
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import NodeId
@@ -217,9 +217,7 @@ def test_a_replica_is_behind_since_it_lacks_something(
     """Also while its engine is filled again, which begins at 0."""
     save(plan_cluster(UpOptions(shards=1, port=7001)), tmp_path / "cluster.toml")
     clock = iter(range(1000))
-    monkeypatch.setattr(
-        watching, "time", SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None)
-    )
+    monkeypatch.setattr(poller, "time", SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None))
     monkeypatch.setattr(
         Launcher, "admin", lambda *_, **__: nullcontext(SimpleNamespace(engine_reports=lambda nodes: {}))
     )
@@ -233,7 +231,7 @@ def test_a_replica_is_behind_since_it_lacks_something(
                 node=SECOND, serving="replica", commit_offset=committed, applied_offset=applied
             ),
         }
-        monkeypatch.setattr(watching, "ask", lambda *_, answers=answers: answers)
+        monkeypatch.setattr(poller, "ask", lambda *_, answers=answers: answers)
         lags.append(watcher.look().now[SECOND].lag_s)
     assert lags[0] == lags[1] == lags[-1] == 0
     assert 0 < lags[2] < lags[3] < lags[4]

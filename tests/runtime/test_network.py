@@ -3,7 +3,12 @@
 import pytest
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.network import Admitted, checked_network, sorted_networks, without_network
+from azimuth.cluster.runtime.security.allowlist import (
+    Admitted,
+    checked_network,
+    sorted_networks,
+    without_network,
+)
 
 
 def test_networks_are_taken_as_people_write_them() -> None:

@@ -9,8 +9,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from azimuth.cluster.control.processes import command_line
-from azimuth.cluster.runtime.nursery import PYTHON, Birth, is_possible, nursery
+from azimuth.cluster.control.local.processes import command_line
+from azimuth.cluster.runtime.fork_server import PYTHON, Birth, is_possible, nursery
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(not is_possible([PYTHON]), reason="only Linux lets a process rename itself")

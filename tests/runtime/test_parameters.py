@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.parameters import PARAMETERS, ParameterFile, checked, complete
+from azimuth.cluster.runtime.valkey.parameters import PARAMETERS, ParameterFile, checked, complete
 
 
 def test_values_are_taken_as_people_write_them() -> None:

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.runtime.files import STEP_BYTES
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.runtime.system.directory import STEP_BYTES
 from azimuth.cluster.types import NodeId
 
 

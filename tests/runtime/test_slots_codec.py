@@ -2,9 +2,9 @@
 
 import pytest
 
-from azimuth.cluster.runtime.codec import ProtocolError, decode_message, encode_message
+from azimuth.cluster.runtime.net.codec import ProtocolError, decode_message, encode_message
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
-from azimuth.cluster.shard.slot_messages import (
+from azimuth.cluster.shard.migration.messages import (
     Item,
     MoveAnswer,
     MoveGiven,
@@ -16,7 +16,7 @@ from azimuth.cluster.shard.slot_messages import (
     SlotMessage,
     SlotNews,
 )
-from azimuth.cluster.shard.slot_record import MoveId, Ownership
+from azimuth.cluster.shard.routing.slot_ownership import MoveId, Ownership
 from azimuth.cluster.types import ShardId, Slot, Term
 
 MOVED = Ownership().given(map(Slot, (1, 2, 3)), ShardId("0002"))

@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control import certificates
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime import tls
 from azimuth.cluster.runtime.config import ClusterConfig, check_exposure
+from azimuth.cluster.runtime.security import tls
 from azimuth.cluster.types import Az, NullLog
 from tests.topologies import make_topology
 

@@ -14,13 +14,13 @@ import uvloop
 from grpc import aio
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.live.bench.peers import free_ports
+from azimuth.cluster.live.bench.baselines import free_ports
 from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind, TimeoutNow
-from azimuth.cluster.runtime import transport as module
-from azimuth.cluster.runtime.codec import Hello, decode_frame, encode_frame, encode_hello, encode_message
-from azimuth.cluster.runtime.transport import Link, PeerTransport
-from azimuth.cluster.shard.gossip import Gossip
-from azimuth.cluster.shard.peer import PeerMessage
+from azimuth.cluster.runtime.net import peer_transport as module
+from azimuth.cluster.runtime.net.codec import Hello, decode_frame, encode_frame, encode_hello, encode_message
+from azimuth.cluster.runtime.net.peer_transport import Link, PeerTransport
+from azimuth.cluster.shard.messages import PeerMessage
+from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.types import Index, NodeId, Term
 
 A, B = NodeId("0001-001"), NodeId("0001-002")
@@ -238,7 +238,7 @@ async def test_a_newer_stream_replaces_the_older_one_and_the_older_one_is_not_he
 async def test_the_wrong_cluster_version_or_node_is_refused_with_one_line(
     hello: Hello, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("azimuth.cluster.runtime.transport.FAREWELL_S", 0)
+    monkeypatch.setattr("azimuth.cluster.runtime.net.peer_transport.FAREWELL_S", 0)
     ports = dict(zip((A, B, NodeId("0001-003")), free_ports(3), strict=True))
     b = Peer(B, {B: ports[B], A: 1, NodeId("0001-003"): 2})
     await b.transport.start()
@@ -466,7 +466,7 @@ async def test_close_while_dialing_a_dead_peer_leaves_no_task() -> None:
 
 CHILD = """
 import asyncio, sys
-from azimuth.cluster.runtime.transport import PeerTransport
+from azimuth.cluster.runtime.net.peer_transport import PeerTransport
 from azimuth.cluster.types import NullLog
 async def main():
     me, my_port, other, other_port = sys.argv[1:]

@@ -3,7 +3,7 @@
 import asyncio
 import socket
 
-from azimuth.cluster.runtime.valkey_links import LaneLink
+from azimuth.cluster.runtime.valkey.connections import LaneLink
 
 
 async def test_the_engine_sees_the_end_of_a_lane_in_the_same_turn():

@@ -15,13 +15,13 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster.errors import ConfigError, WalCorrupt, WalFailed
-from azimuth.cluster.raft.journal_format import segment_name
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
-from azimuth.cluster.raft.recent import RecentEntries
 from azimuth.cluster.raft.storage import MemoryStorage
-from azimuth.cluster.runtime.files import RealDirectory, RealFile
-from azimuth.cluster.runtime.wal import Wal
+from azimuth.cluster.runtime.storage.wal_thread import Wal
+from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
 from azimuth.cluster.types import Index, NodeId, NullLog, Term
+from azimuth.cluster.wal.cache import RecentEntries
+from azimuth.cluster.wal.format import segment_name
 from tests.runtime.memory_disk import MemoryDisk, MemoryFile
 
 IDENTITY = "c/0001-001"
@@ -369,7 +369,7 @@ CHILD = """
 import sys, threading
 from pathlib import Path
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
-from azimuth.cluster.runtime.wal import Wal
+from azimuth.cluster.runtime.storage.wal_thread import Wal
 from azimuth.cluster.types import NullLog
 wal = Wal.open(Path(sys.argv[1]), identity="c/0001-001", segment_bytes=16384, log=NullLog())
 wal.start(lambda callback, *args: callback(*args), lambda error: print("failed", error, flush=True))

@@ -16,8 +16,8 @@ import uvicorn
 from botocore.config import Config
 from starlette.applications import Starlette
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.live.temporary import TemporaryClusters
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.service.app import make_app
 from azimuth.cluster.service.guards import Entry

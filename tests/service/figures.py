@@ -15,12 +15,12 @@ from unittest.mock import patch
 
 from playwright.sync_api import Browser, Page, expect
 
-from azimuth.cluster.control.cluster_directory import STATE_NAME, State
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.processes import family
+from azimuth.cluster.control.local.cluster_directory import STATE_NAME, State
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.processes import family
+from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.up import UpOptions
-from azimuth.cluster.live.temporary import TemporaryClusters, make_anywhere
+from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.service.console import watch
 from azimuth.cluster.service.service import Service
 from tests.service.browser import chromium

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from botocore.exceptions import ClientError
 
-from azimuth.cluster.control.acts import asker
-from azimuth.cluster.runtime import iam_keys
+from azimuth.cluster.control.audit import asker
+from azimuth.cluster.runtime.security import iam_keys
+from azimuth.cluster.service.operations import WORK, Task, Work
 from azimuth.cluster.service.service import Service
-from azimuth.cluster.service.work import WORK, Task, Work
 from tests.cli.test_cli import azimuth
 from tests.service.conftest import client_of, serving
 from tests.service.test_console_routes import ask

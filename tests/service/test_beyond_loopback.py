@@ -18,8 +18,8 @@ from botocore.exceptions import ClientError
 from playwright.sync_api import Error, expect
 
 from azimuth.cluster.control.certificates import ensure_certificates
-from azimuth.cluster.control.hosts import plan_hosts
-from azimuth.cluster.live.netns import NetnsNetwork
+from azimuth.cluster.control.operations.plan_hosts import plan_hosts
+from azimuth.cluster.live.faults.netns import NetnsNetwork
 from azimuth.cluster.types import Az
 from tests.live.test_netns import needs_root
 from tests.service.browser import chromium, in_browser

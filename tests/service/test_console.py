@@ -12,9 +12,9 @@ import pytest
 import redis
 from playwright.sync_api import Page, expect
 
-from azimuth.cluster.control.cluster_directory import CONFIG_NAME
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.up import down
+from azimuth.cluster.control.local.cluster_directory import CONFIG_NAME
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import down
 from tests.service.browser import chromium, count, in_browser, opened
 from tests.waiting import wait_until
 

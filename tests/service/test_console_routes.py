@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.control.up import NEW_KEY_FILE
+from azimuth.cluster.control.local.up import NEW_KEY_FILE
 from azimuth.cluster.service.console import scenarios
 from azimuth.cluster.service.console.routes import PLACE
 from azimuth.cluster.service.console.scenarios import Scenarios

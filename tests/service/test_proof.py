@@ -11,7 +11,7 @@ from typing import IO, Any
 import pytest
 import redis
 
-from azimuth.cluster.runtime.valkey_binary import find_engine
+from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.service.console.proof import KEYS
 from tests.programs import free_port
 from tests.waiting import DEADLINE_S, wait_until
@@ -67,7 +67,7 @@ def job_for(valkey: Any, pause_ms: int = 5, **options: str) -> str:
 @contextmanager
 def proving(valkey: Any) -> Iterator[tuple[Iterator[dict[str, Any]], IO[str]]]:
     """Its reports as they come, and where it is told of changes. At the end it removes its keys."""
-    command = [sys.executable, "-P", "-m", "azimuth.cluster.service.console.prover"]
+    command = [sys.executable, "-P", "-m", "azimuth.cluster.service.console.proof_worker"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdin is not None and process.stdout is not None
         tell(process.stdin, job_for(valkey))

@@ -11,15 +11,15 @@ import psutil
 import pytest
 from click.testing import CliRunner
 
-from azimuth.cli.iam import key_group
-from azimuth.cluster.control.launcher import NODE_COMMAND
-from azimuth.cluster.control.up import UpOptions, down
+from azimuth.cli.security.iam import key_group
+from azimuth.cluster.control.local.launcher import NODE_COMMAND
+from azimuth.cluster.control.local.up import UpOptions, down
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.runtime import iam_keys
+from azimuth.cluster.runtime.security import iam_keys
+from azimuth.cluster.service.operations import SNAPSHOTS, WORK, Task, Work
 from azimuth.cluster.service.records import ClusterRecord, Records
 from azimuth.cluster.service.registry import running_clusters
 from azimuth.cluster.service.service import NameTaken, Service
-from azimuth.cluster.service.work import SNAPSHOTS, WORK, Task, Work
 from tests.waiting import DEADLINE_S, wait_until
 
 

@@ -13,8 +13,8 @@ import pytest
 from botocore.exceptions import ClientError
 from redis.exceptions import NoPermissionError
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.up import DEFAULT_AZS, UpOptions, free_base_port, up
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, up
 from azimuth.cluster.types import NodeId
 from tests.service.conftest import client_of
 from tests.service.running import db_of, described, served

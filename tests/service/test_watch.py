@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.service.console import watch
 from azimuth.cluster.service.console.watch import History, Rates, zones_of
 from azimuth.cluster.service.service import Service

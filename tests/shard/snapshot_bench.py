@@ -9,15 +9,15 @@ from typing import Any, TypeVar
 import google_crc32c
 
 from azimuth.cluster.errors import SnapshotInvalid
-from azimuth.cluster.raft.journal_format import Directory, File
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.shard import snapshot_store as store
-from azimuth.cluster.shard.snapshot import DATA_SUFFIX, Snapshot, StreamPoint
+from azimuth.cluster.shard.snapshot import store
+from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot, StreamPoint
 from azimuth.cluster.shard.stream import HEADER_BYTES, CommittedStream, encode_effects
-from azimuth.cluster.sim.disk import SimDisk, SimFile
-from azimuth.cluster.sim.model.reading import pack
-from azimuth.cluster.sim.world import World
+from azimuth.cluster.sim.kernel.disk import SimDisk, SimFile
+from azimuth.cluster.sim.kernel.scheduler import World
+from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.types import Index, Offset, Term
+from azimuth.cluster.wal.format import Directory, File
 
 CLUSTER, SHARD = "c1", "0001"
 _T = TypeVar("_T")

@@ -6,7 +6,7 @@ import pytest
 
 from azimuth.cluster.shard.cross_shard_writes import LOOK_BYTES_MAX, CrossShardWrites
 from azimuth.cluster.shard.stream import encode_effects
-from azimuth.cluster.sim.model.reading import pack
+from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.types import Offset
 
 

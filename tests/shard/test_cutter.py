@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from azimuth.cluster.shard.cutter import EffectCutter
+from azimuth.cluster.shard.batcher import EffectCutter
 from azimuth.cluster.shard.stream import HEADER_BYTES, CommittedStream, decode_header
 from azimuth.cluster.types import Index, Offset, Term
 

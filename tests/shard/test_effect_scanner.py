@@ -5,8 +5,8 @@ import random
 
 import pytest
 
-from azimuth.cluster.front.resp import encode_command
-from azimuth.cluster.shard.cutter import EffectCutter
+from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.shard.batcher import EffectCutter
 from azimuth.cluster.shard.effect_scanner import STEP_BYTES, EffectScanner
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.types import Offset

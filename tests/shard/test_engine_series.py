@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.shard.engine_series import UNKNOWN, can_apply, selecting, series_of, series_text
+from azimuth.cluster.shard.engine_version import UNKNOWN, can_apply, selecting, series_of, series_text
 
 
 @pytest.mark.parametrize(

@@ -6,10 +6,15 @@ from functools import partial
 
 import pytest
 
-from azimuth.cluster.front.resp import encode_array, encode_command
+from azimuth.cluster.front.protocol.resp import encode_array, encode_command
 from azimuth.cluster.shard.functions import ClusterFunctions
-from azimuth.cluster.shard.gossip import FunctionsChange, FunctionsChanged, FunctionsReply, FunctionsRequest
-from azimuth.cluster.shard.peer import FunctionsMessage
+from azimuth.cluster.shard.messages import FunctionsMessage
+from azimuth.cluster.shard.routing.gossip import (
+    FunctionsChange,
+    FunctionsChanged,
+    FunctionsReply,
+    FunctionsRequest,
+)
 from azimuth.cluster.types import NodeId, ShardId, Term
 
 SHARDS = [ShardId(name) for name in "123"]

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.shard.gate import ReplyGate
-from azimuth.cluster.sim.model.reading import pack
+from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.types import Offset
 
 

@@ -7,9 +7,10 @@ from dataclasses import replace
 import google_crc32c
 import pytest
 
-from azimuth.cluster.shard import install
-from azimuth.cluster.shard import snapshot_store as store
-from azimuth.cluster.shard.install import (
+from azimuth.cluster.shard.messages import SnapshotChunk, SnapshotFetch, SnapshotMessage, SnapshotOffer
+from azimuth.cluster.shard.snapshot import store, transfer
+from azimuth.cluster.shard.snapshot.manifest import Snapshot
+from azimuth.cluster.shard.snapshot.transfer import (
     GIVE_UP_US,
     PAUSE_US,
     RETRY_US,
@@ -18,9 +19,7 @@ from azimuth.cluster.shard.install import (
     SnapshotSender,
     decoded_offer,
 )
-from azimuth.cluster.shard.peer import SnapshotChunk, SnapshotFetch, SnapshotMessage, SnapshotOffer
-from azimuth.cluster.shard.snapshot import Snapshot
-from azimuth.cluster.sim.world import World
+from azimuth.cluster.sim.kernel.scheduler import World
 from azimuth.cluster.types import Index, NodeId, NullLog, Term
 from tests.shard.snapshot_bench import (
     CLUSTER,
@@ -565,7 +564,7 @@ def test_whatever_it_is_asked_for_a_sender_gives_little_or_nothing(fetch: Snapsh
     bench.leader.on_message(FOLLOWER, fetch)
     bench.world.run_until(bench.world.now + 1_000_000)
     sent = [message for _, _, _, message in bench.network.log if isinstance(message, SnapshotChunk)]
-    assert all(len(chunk.data) <= install.ANSWER_BYTES_MAX for chunk in sent)
+    assert all(len(chunk.data) <= transfer.ANSWER_BYTES_MAX for chunk in sent)
     assert bench.leader.troubles == 0
 
 

@@ -9,9 +9,16 @@ from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft import Membership
 from azimuth.cluster.raft.membership import decode_membership, encode_membership
-from azimuth.cluster.shard.gossip import MembersRecord
-from azimuth.cluster.shard.members import Members, Step, decode_nodes, members_of, newcomer_like, next_step
-from azimuth.cluster.shard.roster import Roster
+from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.member_directory import Roster
+from azimuth.cluster.shard.routing.members import (
+    Members,
+    Step,
+    decode_nodes,
+    members_of,
+    newcomer_like,
+    next_step,
+)
 from azimuth.cluster.types import Index, NodeId, NullLog, ShardId
 from tests.topologies import make_topology
 

@@ -2,7 +2,7 @@
 
 from azimuth.cluster.shard.publications import publications_in
 from azimuth.cluster.shard.stream import encode_effects
-from azimuth.cluster.sim.model.reading import pack
+from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.types import Offset
 
 

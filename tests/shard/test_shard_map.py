@@ -3,7 +3,7 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from azimuth.cluster.shard.shard_map import KnownLeader, ShardMap
+from azimuth.cluster.shard.routing.shard_map import KnownLeader, ShardMap
 from azimuth.cluster.types import NodeId, ShardId, Term
 from tests.topologies import make_topology
 

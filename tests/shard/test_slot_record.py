@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from azimuth.cluster.shard.shard_map import ShardMap
-from azimuth.cluster.shard.slot_record import (
+from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.shard.routing.slot_ownership import (
     Incoming,
     MoveId,
     Ownership,

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.shard.slots import (
+from azimuth.cluster.shard.routing.slots import (
     SlotRange,
     check_coverage,
     even_slot_ranges,

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.errors import SnapshotInvalid
-from azimuth.cluster.shard.snapshot import CHECKSUM, Snapshot, StreamPoint, checksum, decode, newest
+from azimuth.cluster.shard.snapshot.manifest import CHECKSUM, Snapshot, StreamPoint, checksum, decode, newest
 from azimuth.cluster.types import Index, Offset, Term
 
 SNAPSHOT = Snapshot(

@@ -8,11 +8,11 @@ import pytest
 
 from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.raft.messages import Entry
-from azimuth.cluster.shard import snapshot_store as store
-from azimuth.cluster.shard.snapshot import Snapshot, StreamPoint
-from azimuth.cluster.shard.snapshot_job import STALL_US, Origin, Phase, SnapshotJob
+from azimuth.cluster.shard.snapshot import store
+from azimuth.cluster.shard.snapshot.job import STALL_US, Origin, Phase, SnapshotJob
+from azimuth.cluster.shard.snapshot.manifest import Snapshot, StreamPoint
+from azimuth.cluster.sim.kernel.scheduler import World
 from azimuth.cluster.sim.model.engine import ModelEngine, _State
-from azimuth.cluster.sim.world import World
 from azimuth.cluster.types import Index, NullLog, Offset
 from tests.shard.snapshot_bench import (
     CLUSTER,

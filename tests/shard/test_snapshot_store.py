@@ -6,13 +6,13 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.errors import SnapshotInvalid, WalCorrupt
-from azimuth.cluster.raft.journal_format import Directory
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.raft.storage import MemoryStorage, SnapshotMark
-from azimuth.cluster.shard import snapshot_store as store
-from azimuth.cluster.shard.snapshot import Snapshot
-from azimuth.cluster.sim.disk import SimFile
+from azimuth.cluster.shard.snapshot import store
+from azimuth.cluster.shard.snapshot.manifest import Snapshot
+from azimuth.cluster.sim.kernel.disk import SimFile
 from azimuth.cluster.types import Index, NullLog, Term
+from azimuth.cluster.wal.format import Directory
 from tests.shard.snapshot_bench import (
     CLUSTER,
     SHARD,

@@ -1,7 +1,7 @@
 """What a node keeps, what its log may forget, and what its engine is filled from: a follower, told by hand.
 
-The rules are those of `cluster/shard/snapshots.py`. Making a snapshot, sending one and keeping its files
-have tests of their own."""
+The rules are those of `cluster/shard/snapshot/manager.py`. Making a snapshot, sending one and keeping its
+files have tests of their own."""
 
 import random
 from collections.abc import Callable, Sequence
@@ -16,11 +16,11 @@ from azimuth.cluster.node import Keeping, Node, NodeSettings
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.messages import AppendEntries, Entry, HardState
 from azimuth.cluster.raft.storage import MemoryStorage, SnapshotMark
-from azimuth.cluster.shard import snapshot_store as store
-from azimuth.cluster.shard.peer import PeerMessage
+from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
-from azimuth.cluster.shard.snapshot import DATA_SUFFIX, Snapshot, snapshot_name
-from azimuth.cluster.shard.snapshots import ShardSnapshots, SnapshotPolicy
+from azimuth.cluster.shard.snapshot import store
+from azimuth.cluster.shard.snapshot.manager import ShardSnapshots, SnapshotPolicy
+from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot, snapshot_name
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import Az, Index, NodeId, Term
 from tests.shard.snapshot_bench import CLUSTER, Files, effects_log, files_of, new_disk, point_of

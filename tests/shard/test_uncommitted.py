@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from azimuth.cluster.shard import uncommitted
 from azimuth.cluster.shard.uncommitted import UncommittedKeys
-from azimuth.cluster.sim.model.reading import pack
+from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.types import Offset
 
 

@@ -113,7 +113,7 @@ def run_regression(number: int) -> dict[str, Any]:
 
 
 def run_sweep(seeds: int) -> dict[str, Any]:
-    from azimuth.cluster.sim import swarm
+    from azimuth.cluster.sim.faults import swarm
     from azimuth.cluster.sim.simulation import Simulation
 
     for seed in range(seeds):

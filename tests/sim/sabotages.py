@@ -5,18 +5,18 @@ The file is long because it is one table, with a row for each rule.
 
 from dataclasses import dataclass
 
-LEADERSHIP, ELECTIONS = "cluster/raft/leadership.py", "cluster/raft/elections.py"
+LEADERSHIP, ELECTIONS = "cluster/raft/leader/leadership.py", "cluster/raft/elections.py"
 NODE, LOG = "cluster/raft/node.py", "cluster/raft/log.py"
-JOURNAL, DURABLE_LOG = "cluster/raft/journal.py", "cluster/raft/durable_log.py"
-REPLICA, CUTTER, GATE = "cluster/shard/replica.py", "cluster/shard/cutter.py", "cluster/shard/gate.py"
-SNAPSHOTS, SNAPSHOT_STORE = "cluster/shard/snapshots.py", "cluster/shard/snapshot_store.py"
-RECOLLECTION, INSTALL = "cluster/raft/recollection.py", "cluster/shard/install.py"
-STREAM, SHARD_MAP = "cluster/shard/stream.py", "cluster/shard/shard_map.py"
-SLOT_MOVES, SLOT_EXPORT = "cluster/shard/slot_moves.py", "cluster/shard/slot_export.py"
-SLOT_IMPORT, SLOT_LEDGER = "cluster/shard/slot_import.py", "cluster/shard/slot_ledger.py"
-SEALING, STATE = "cluster/raft/sealing.py", "cluster/raft/state.py"
-BULK_LOAD = "cluster/shard/bulk_load.py"
-SESSION, LANES = "cluster/front/session.py", "cluster/node/lanes.py"
+JOURNAL, DURABLE_LOG = "cluster/wal/writer.py", "cluster/wal/storage.py"
+REPLICA, CUTTER, GATE = "cluster/shard/replica.py", "cluster/shard/batcher.py", "cluster/shard/gate.py"
+SNAPSHOTS, SNAPSHOT_STORE = "cluster/shard/snapshot/manager.py", "cluster/shard/snapshot/store.py"
+RECOLLECTION, INSTALL = "cluster/raft/recovery.py", "cluster/shard/snapshot/transfer.py"
+STREAM, SHARD_MAP = "cluster/shard/stream.py", "cluster/shard/routing/shard_map.py"
+SLOT_MOVES, SLOT_EXPORT = "cluster/shard/migration/manager.py", "cluster/shard/migration/source.py"
+SLOT_IMPORT, SLOT_LEDGER = "cluster/shard/migration/target.py", "cluster/shard/migration/context.py"
+SEALING, STATE = "cluster/wal/encryption.py", "cluster/raft/state.py"
+BULK_LOAD = "cluster/shard/snapshot/bulk_load.py"
+SESSION, LANES = "cluster/front/session/session.py", "cluster/node/clients/lanes.py"
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         2,
-        "cluster/raft/journal_format.py",
+        "cluster/wal/format.py",
         "data[at + _PREFIX.size : start]), payload) != crc:",
         "data[at + _PREFIX.size : start]), payload) == 0:",
         "records are believed without their checksum",
@@ -99,7 +99,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         6,
-        "cluster/raft/journal_format.py",
+        "cluster/wal/format.py",
         "    directory.rename(temporary_name(number), segment_name(number))\n    directory.sync_dir()",
         "    directory.rename(temporary_name(number), segment_name(number))",
         "a segment's name is not synced",
@@ -113,7 +113,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         7,
-        "cluster/raft/journal_recovery.py",
+        "cluster/wal/recovery.py",
         "            if later is not None and later.batch > position:",
         "            if later is not None:",
         "a torn last batch is taken for rot, and the node refuses to start",
@@ -134,7 +134,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         8,
-        "cluster/raft/journal_recovery.py",
+        "cluster/wal/recovery.py",
         "            if later is not None and later.batch > position:",
         "            if later is None and position < 0:",
         "rot in the middle of the log is cut off like a torn tail",
@@ -327,7 +327,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         19,
-        "cluster/raft/journal_index.py",
+        "cluster/wal/index.py",
         "            return mark.index <= self.last_index and self.term(mark.index) == mark.term",
         "            return mark.index <= self.last_index",
         "an entry that conflicts with an installed snapshot stays",
@@ -369,7 +369,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         23,
-        "cluster/front/connection.py",
+        "cluster/front/session/connection.py",
         "    return in_doubt if mark == Mark.WRITE else try_again",
         "    return try_again",
         "a write that was under way is answered as if it had not happened",
@@ -589,7 +589,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         38,
-        "cluster/raft/journal_format.py",
+        "cluster/wal/format.py",
         """            raise corrupt(self.number, record.position, "the record was altered") from None""",
         "            return record._replace(payload=record.payload[8:-16])",
         "a record that was altered with its checksum is believed",
@@ -598,7 +598,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         38,
-        "cluster/raft/journal_copy.py",
+        "cluster/wal/copy.py",
         "    target.write([(source.hard_state, [])])\n",
         "",
         "a node whose log becomes an encrypted one has forgotten its vote",
@@ -607,7 +607,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         38,
-        "cluster/raft/journal_copy.py",
+        "cluster/wal/copy.py",
         "        target.mark_snapshot(source.snapshot.index, source.snapshot.term)",
         "        pass",
         "a node whose log becomes an encrypted one has forgotten which snapshot covers what was cut",
@@ -616,7 +616,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         39,
-        "cluster/az/lost.py",
+        "cluster/az/auto_replace.py",
         "    return lost.id if any(node not in silent for node in zone) else None",
         "    return lost.id",
         "nodes are replaced while their zone as a whole is away",
@@ -625,7 +625,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         39,
-        "cluster/az/lost.py",
+        "cluster/az/auto_replace.py",
         "    if len(away) != 1:",
         "    if not away:",
         "two members of a shard are replaced at a time",
@@ -634,7 +634,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         40,
-        "cluster/shard/succession.py",
+        "cluster/shard/leader_transfer.py",
         "            if loads and self._all_load(successors):",
         "            if False:",
         "leaders whose engines load hand over to others whose engines load",
@@ -761,7 +761,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         43,
-        "cluster/front/resp.py",
+        "cluster/front/protocol/resp.py",
         "            self._buffer += data\n\n    def next(",
         "            self._state = self._state if self._buffer else _COMMAND\n            self._buffer += data\n\n    def next(",
         "the parser forgets an oversized command when a read ends inside it, and executes its data",

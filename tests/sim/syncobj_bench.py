@@ -12,11 +12,11 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from azimuth.cluster.raft import RaftConfig
-from azimuth.cluster.sim.config import SimConfig
-from azimuth.cluster.sim.disk import SimDisk
-from azimuth.cluster.sim.process import ProcessKilled, SimProcess
-from azimuth.cluster.sim.subjects.pysyncobj_ import PySyncObjNode, PySyncObjSubject, Store
-from azimuth.cluster.sim.world import World
+from azimuth.cluster.sim.kernel.config import SimConfig
+from azimuth.cluster.sim.kernel.disk import SimDisk
+from azimuth.cluster.sim.kernel.scheduler import World
+from azimuth.cluster.sim.machine.process import ProcessKilled, SimProcess
+from azimuth.cluster.sim.subjects.syncobj_node import PySyncObjNode, PySyncObjSubject, Store
 from azimuth.cluster.types import Az
 from tests.topologies import make_topology
 

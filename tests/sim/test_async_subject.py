@@ -10,16 +10,16 @@ from functools import cache
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig
-from azimuth.cluster.sim.environment import BUG
-from azimuth.cluster.sim.expectations import LIVENESS
-from azimuth.cluster.sim.history import DIVERGED, LOST_WRITE
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
+from azimuth.cluster.sim.kernel.environment import BUG
 from azimuth.cluster.sim.outcome import Outcome
+from azimuth.cluster.sim.scenario.expectations import LIVENESS
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.subjects.async_messages import AsyncConfig
+from azimuth.cluster.sim.subjects.async_node import AsyncNode, AsyncSubject
 from azimuth.cluster.sim.subjects.async_stream import NOTHING, EffectStream
-from azimuth.cluster.sim.subjects.asynchronous import AsyncNode, AsyncSubject
 from azimuth.cluster.sim.subjects.azimuth import AzimuthSubject
+from azimuth.cluster.sim.workloads.history import DIVERGED, LOST_WRITE
 from azimuth.cluster.types import ShardId
 
 SHARD = ShardId("0001")

@@ -1,7 +1,7 @@
 """The final comparison of replicas waits for commits that are under way, and still reports divergence."""
 
-from azimuth.cluster.sim.history import Result
-from azimuth.cluster.sim.workload import command
+from azimuth.cluster.sim.workloads.base import command
+from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import Offset
 from tests.sim.regressions.stage import MS, SHARD, Stage
 

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.front.lane import ClientLane
+from azimuth.cluster.front.engine.lane import ClientLane
 from azimuth.cluster.shard.replica import ShardReplica
-from azimuth.cluster.sim import swarm
+from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.simulation import Simulation
 
 SNAPSHOTS = [seed for seed in range(300) if 0 < swarm.draw_config(seed).snapshot_bytes <= 1_000]
@@ -29,7 +29,7 @@ def test_writes_stay_in_their_database(seed: int, monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(ClientLane, "__init__", in_another_database)
     monkeypatch.setattr(ShardReplica, "__init__", with_databases)
-    monkeypatch.setattr("azimuth.cluster.sim.loading.DATABASE", 3)
+    monkeypatch.setattr("azimuth.cluster.sim.faults.restore.DATABASE", 3)
     outcome = Simulation(replace(swarm.draw_config(seed), native=False)).run()  # it has database 0 only
     assert outcome.violations == []
     assert outcome.acked > 0, "or it shows nothing"

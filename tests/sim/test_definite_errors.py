@@ -1,6 +1,6 @@
 """The simulator notices a failed write that was committed, even if no client ever reads it."""
 
-from azimuth.cluster.sim.history import Result
+from azimuth.cluster.sim.workloads.history import Result
 from tests.sim.regressions.stage import Stage
 
 

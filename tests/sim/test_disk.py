@@ -5,18 +5,18 @@ import random
 import pytest
 
 from azimuth.cluster.errors import WalCorrupt
-from azimuth.cluster.raft.journal import Journal
-from azimuth.cluster.raft.journal_format import (
+from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
+from azimuth.cluster.sim.kernel.disk import SimDisk
+from azimuth.cluster.sim.kernel.scheduler import World
+from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.wal.format import (
     KIND_HARD_STATE,
     RECORD_HEADER_BYTES,
     encode_record,
     segment_name,
     segment_seed,
 )
-from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
-from azimuth.cluster.sim.disk import SimDisk
-from azimuth.cluster.sim.world import World
-from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.wal.writer import Journal
 
 IDENTITY = "c/0001-001"
 

@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from azimuth.cluster.sim.expectations import LIVENESS, Shown, allowed
-from azimuth.cluster.sim.history import CYCLE, LOST_WRITE, NOT_LINEARIZABLE
-from azimuth.cluster.sim.scenario import Expect, Scenario
+from azimuth.cluster.sim.scenario.expectations import LIVENESS, Shown, allowed
+from azimuth.cluster.sim.scenario.schema import Expect, Scenario
+from azimuth.cluster.sim.workloads.history import CYCLE, LOST_WRITE, NOT_LINEARIZABLE
 
 
 def test_what_a_file_does_not_ask_for_is_no_failure() -> None:

@@ -2,9 +2,9 @@
 
 import pytest
 
-from azimuth.cluster.sim.config import SimConfig
+from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.swarm import draw_config
 
 
 @pytest.mark.parametrize("seed", range(4))

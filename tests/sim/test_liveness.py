@@ -1,7 +1,7 @@
 """How long a healed quorum has until it must serve: three election timeouts, whatever the rest does."""
 
-from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig
-from azimuth.cluster.sim.deadlines import serve_deadline_us
+from azimuth.cluster.sim.invariants.deadlines import serve_deadline_us
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
 
 TIMEOUT_US = SimConfig(seed=1).raft.election_timeout_max_ms * 1000

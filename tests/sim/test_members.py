@@ -6,12 +6,12 @@ from functools import partial
 
 import pytest
 
-from azimuth.cluster.shard.slot_export import Phase
-from azimuth.cluster.sim import maintenance, swarm
+from azimuth.cluster.shard.migration.source import Phase
 from azimuth.cluster.sim.client import Connection, SimClient
-from azimuth.cluster.sim.members import Replacement
+from azimuth.cluster.sim.faults import maintenance, swarm
+from azimuth.cluster.sim.faults.change_replicas import SPARES, scale
+from azimuth.cluster.sim.faults.replace_node import Replacement
 from azimuth.cluster.sim.model.engine import NEWER_VERSION
-from azimuth.cluster.sim.scaling import SPARES, scale
 from azimuth.cluster.sim.simulation import Simulation
 from tests.seeds import seeds
 from tests.sim.regressions.slots import TARGET, Move

@@ -13,10 +13,10 @@ been mended: remove its test here.
 import pytest
 
 from azimuth.cluster.errors import WalCorrupt
-from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.outcome import Outcome
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.subjects.pysyncobj_ import PySyncObjSubject
+from azimuth.cluster.sim.subjects.syncobj_node import PySyncObjSubject
 from tests.sim.syncobj_bench import Bench, KeepData, KeepSectors
 
 OK = [("OK", 0)]

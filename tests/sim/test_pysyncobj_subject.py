@@ -14,18 +14,18 @@ import pysyncobj.syncobj
 import pytest
 from pysyncobj import FAIL_REASON
 
-from azimuth.cluster.sim.config import PlannedFault, SimConfig, WorkloadConfig
-from azimuth.cluster.sim.disk import SimDisk
-from azimuth.cluster.sim.history import LOST_WRITE
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
+from azimuth.cluster.sim.kernel.disk import SimDisk
+from azimuth.cluster.sim.kernel.scheduler import World
 from azimuth.cluster.sim.outcome import Outcome
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.subjects import ClientTransport
-from azimuth.cluster.sim.subjects.pysyncobj_ import Member, PySyncObjSubject
 from azimuth.cluster.sim.subjects.syncobj_files import PageFile
 from azimuth.cluster.sim.subjects.syncobj_links import TcpLinks
+from azimuth.cluster.sim.subjects.syncobj_node import Member, PySyncObjSubject
 from azimuth.cluster.sim.subjects.syncobj_session import Command, Done, SyncObjSession
 from azimuth.cluster.sim.subjects.syncobj_store import Data, Refused, run
-from azimuth.cluster.sim.world import World
+from azimuth.cluster.sim.workloads.history import LOST_WRITE
 from azimuth.cluster.types import NodeId
 from tests.sim.syncobj_bench import Bench, KeepNothing
 

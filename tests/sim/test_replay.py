@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.sim.config import PlannedFault, SimConfig
+from azimuth.cluster.sim.faults.swarm import FAULTS, draw_config
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig
 from azimuth.cluster.sim.replay import dump, load
-from azimuth.cluster.sim.swarm import FAULTS, draw_config
 
 
 def test_every_drawn_run_comes_back_as_it_was() -> None:

@@ -1,10 +1,10 @@
 """Clients that read from replicas, as the simulator plays them."""
 
 from azimuth.cluster.sim.client import Pending
-from azimuth.cluster.sim.config import SimConfig
-from azimuth.cluster.sim.history import Op
+from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.replica_reader import ReplicaReader
 from azimuth.cluster.sim.simulation import Simulation
+from azimuth.cluster.sim.workloads.history import Op
 from azimuth.cluster.types import ShardId
 
 

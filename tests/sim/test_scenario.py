@@ -12,7 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from azimuth.cluster.errors import ConfigError, one_line, shown
-from azimuth.cluster.sim.scenario import (
+from azimuth.cluster.sim.scenario.parser import parse_scenario
+from azimuth.cluster.sim.scenario.schema import (
     ACTIONS,
     CONDITIONS,
     TARGETS,
@@ -27,7 +28,6 @@ from azimuth.cluster.sim.scenario import (
     WorkloadKind,
     times_of,
 )
-from azimuth.cluster.sim.scenario_reader import parse_scenario
 from azimuth.cluster.strict_toml import read_toml
 from tests.sim.toml_documents import values
 

@@ -1,4 +1,4 @@
-"""docs/scenarios.md and scenarios/README.md say what the tables of `azimuth.cluster.sim.scenario` say.
+"""docs/scenarios.md and scenarios/README.md say what the tables of `azimuth.cluster.sim.scenario.schema` say.
 
 Whatever can be printed from the tables is: `pytest tests/sim/test_scenario_docs.py --rewrite` writes it.
 """
@@ -13,7 +13,8 @@ import pytest
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.config import RaftConfig
-from azimuth.cluster.sim.scenario import (
+from azimuth.cluster.sim.scenario.parser import parse_scenario
+from azimuth.cluster.sim.scenario.schema import (
     ACTIONS,
     CONDITIONS,
     NODES,
@@ -26,7 +27,6 @@ from azimuth.cluster.sim.scenario import (
     Scenario,
     Target,
 )
-from azimuth.cluster.sim.scenario_reader import parse_scenario
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 REFERENCE = ROOT / "docs" / "scenarios.md"

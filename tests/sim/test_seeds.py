@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cli.scenario import load
-from azimuth.cluster.sim import swarm
+from azimuth.cli.testing.scenario import load
+from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.scenario_run import run_scenario
 from azimuth.cluster.sim.simulation import Simulation
 from tests.seeds import seeds

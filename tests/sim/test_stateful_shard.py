@@ -8,7 +8,7 @@ steps that hypothesis draws and shrinks.
 Judges: `Durable` compares every read with what had been acknowledged before it began, as soon as its client
 has it; the simulator's own `Safety` and the reply watch end the run at the first broken promise; at the end
 everything is healed, replicas must converge within a minute of virtual time, and the checkers get the whole
-history. Nothing here rots: destroyed synced bytes need a budget (`cluster/sim/faults.py`).
+history. Nothing here rots: destroyed synced bytes need a budget (`cluster/sim/faults/basic.py`).
 """
 
 from collections.abc import Callable
@@ -21,10 +21,10 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.sim.client import Driver
-from azimuth.cluster.sim.faults import Undo
-from azimuth.cluster.sim.history import Op, Result
-from azimuth.cluster.sim.process import KILL_POINTS, Machine
+from azimuth.cluster.sim.faults.basic import Undo
+from azimuth.cluster.sim.machine.process import KILL_POINTS, Machine
 from azimuth.cluster.sim.simulation import Broken
+from azimuth.cluster.sim.workloads.history import Op, Result
 from azimuth.cluster.types import NodeId
 from tests.sim.regressions.stage import MS, SECOND, SHARD, ScriptClient, Stage
 from tests.sim.stateful import budget

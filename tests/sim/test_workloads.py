@@ -11,18 +11,18 @@ import hiredis
 import msgpack
 import pytest
 
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.checkers import check_history
 from azimuth.cluster.sim.checkers.sessions import CLOCKS_APART_US
-from azimuth.cluster.sim.config import SimConfig, WorkloadConfig
-from azimuth.cluster.sim.history import Op, Result
+from azimuth.cluster.sim.faults.swarm import KINDS as SWARM_KINDS
+from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.model.engine import ModelEngine
-from azimuth.cluster.sim.model.reading import CommandReader
-from azimuth.cluster.sim.scenario import WORKLOADS
+from azimuth.cluster.sim.model.parser import CommandReader
+from azimuth.cluster.sim.scenario.schema import WORKLOADS
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.swarm import KINDS as SWARM_KINDS
-from azimuth.cluster.sim.workload import Request, Setup
-from azimuth.cluster.sim.workloads import KINDS, find_tags
+from azimuth.cluster.sim.workloads.base import Request, Setup
+from azimuth.cluster.sim.workloads.history import Op, Result
+from azimuth.cluster.sim.workloads.kinds import KINDS, find_tags
 from azimuth.cluster.types import Offset, ShardId
 from tests.topologies import make_topology
 

@@ -17,10 +17,7 @@ import pytest
 import redis
 
 from azimuth.cluster.az.topology import plan_topology
-from azimuth.cluster.control.snapshots import shard_link
-from azimuth.cluster.control.snapshots.places import open_repository
-from azimuth.cluster.control.snapshots.repository import DirectoryRepository, SnapshotRepository
-from azimuth.cluster.control.snapshots.sets import (
+from azimuth.cluster.control.snapshots.catalog import (
     Piece,
     SnapshotSet,
     new_attempt,
@@ -28,10 +25,13 @@ from azimuth.cluster.control.snapshots.sets import (
     publish,
     put_piece,
 )
+from azimuth.cluster.control.snapshots.locations import open_repository
+from azimuth.cluster.control.snapshots.restore import shard_link
+from azimuth.cluster.control.snapshots.store import DirectoryRepository, SnapshotRepository
 from azimuth.cluster.runtime.config import SnapshotSettings
-from azimuth.cluster.runtime.valkey_binary import find_engine
-from azimuth.cluster.shard.slots import even_slot_ranges, key_slot
-from azimuth.cluster.shard.snapshot import Snapshot
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.shard.routing.slots import even_slot_ranges, key_slot
+from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.types import Az
 
 CLUSTER_ID = "0123456789abcdef"

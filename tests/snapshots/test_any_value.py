@@ -5,12 +5,12 @@ from contextlib import closing
 import hiredis
 import pytest
 
-from azimuth.cluster.control.snapshots import large, restore
+from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.scratch import loaded
-from azimuth.cluster.control.snapshots.sets import no_report
-from azimuth.cluster.control.snapshots.shard_link import ask_raw
-from azimuth.cluster.runtime.valkey_binary import find_engine
+from azimuth.cluster.control.snapshots.restore import large_values, run
+from azimuth.cluster.control.snapshots.restore.shard_link import ask_raw
+from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.types import Offset
 from tests.e2e.conftest import make_cluster
 from tests.engine.driving import KINDS, digest_of, dumped, engines, feed_empty, pack, until_offset
@@ -127,10 +127,10 @@ def test_import_by_key_accepts_any_value(seed, command_bytes_max, expired, valke
     for kind in ("zset", "hash", "set"):
         cluster.client.config_set(f"{kind}-max-listpack-entries", 1000 * (seed % 2))
     use_as_cluster(cluster, monkeypatch)
-    monkeypatch.setattr(large, "PART_BYTES", 4000)
-    with restore.Target(fake_launcher(tmp_path, tmp_path, command_bytes_max)) as target:
-        sources = [restore.file_source(source.directory / "dump.rdb")]
-        restore.fill(target, sources, restore.Restored(), no_report)
+    monkeypatch.setattr(large_values, "PART_BYTES", 4000)
+    with run.Target(fake_launcher(tmp_path, tmp_path, command_bytes_max)) as target:
+        sources = [run.file_source(source.directory / "dump.rdb")]
+        run.fill(target, sources, run.Restored(), no_report)
     if not expired:
         assert contents(cluster.client) == contents(source.client)
 

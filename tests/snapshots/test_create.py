@@ -14,16 +14,16 @@ import pytest
 
 from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.control.admin_client import Unreachable
-from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots import create
+from azimuth.cluster.control.snapshots.catalog import delete_set, list_sets, load_set, no_report
 from azimuth.cluster.control.snapshots.create import OnReply, create_automatic, create_set, preferred
-from azimuth.cluster.control.snapshots.repository import DirectoryRepository, SnapshotRepository
-from azimuth.cluster.control.snapshots.room import Room
-from azimuth.cluster.control.snapshots.sets import delete_set, list_sets, load_set, no_report
+from azimuth.cluster.control.snapshots.restore.disk_space import Room
+from azimuth.cluster.control.snapshots.store import DirectoryRepository, SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig, SnapshotSettings, save
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.shard.snapshot import NO_DIGEST, Snapshot
+from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot
 from azimuth.cluster.types import Az, NodeId
 
 NOW = datetime(2026, 11, 29, 12, 0, tzinfo=UTC)
@@ -202,7 +202,7 @@ def changed(**changes: Any) -> ReplyHook:
     def change(node: NodeId, replies: list[admin_pb2.SnapshotReply]) -> list[admin_pb2.SnapshotReply]:
         if not node.startswith("0002"):
             return replies
-        from azimuth.cluster.shard.snapshot import decode
+        from azimuth.cluster.shard.snapshot.manifest import decode
 
         manifest = replace(decode(replies[1].manifest), **changes)
         return [replies[0], admin_pb2.SnapshotReply(manifest=manifest.encode()), *replies[2:]]

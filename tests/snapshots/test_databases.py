@@ -7,12 +7,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from azimuth.cluster.control.snapshots import restore
+from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.scratch import loaded
-from azimuth.cluster.control.snapshots.sets import no_report
+from azimuth.cluster.control.snapshots.restore import run
+from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.runtime.valkey_binary import find_engine
+from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.snapshots.conftest import Valkey, connect, fake_launcher, fill_with_everything, use_as_cluster
 from tests.snapshots.test_large import COMMAND_BYTES_MAX
 
@@ -37,9 +37,9 @@ def source(valkey: Callable[..., Valkey]) -> Valkey:
 def fill(target: Valkey, source: Valkey, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     use_as_cluster(target, monkeypatch)
     launcher = fake_launcher(tmp_path, tmp_path / "elsewhere", COMMAND_BYTES_MAX, plain=True)
-    with restore.Target(launcher) as place:
-        done = restore.Restored()
-        restore.fill(place, [restore.file_source(source.directory / "dump.rdb")], done, no_report)
+    with run.Target(launcher) as place:
+        done = run.Restored()
+        run.fill(place, [run.file_source(source.directory / "dump.rdb")], done, no_report)
     assert done.keys == sum(said["keys"] for said in source.client.info("keyspace").values())
 
 
@@ -59,8 +59,8 @@ def test_after_an_error_it_is_removed_from_all_of_them(
     source: Valkey, valkey: Callable[..., Valkey], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target = valkey("target")
-    monkeypatch.setattr(restore, "_finish", Mock(side_effect=restore.RestoreFailed("at the end")))
-    with pytest.raises(restore.RestoreFailed, match="at the end"):
+    monkeypatch.setattr(run, "_finish", Mock(side_effect=run.RestoreFailed("at the end")))
+    with pytest.raises(run.RestoreFailed, match="at the end"):
         fill(target, source, tmp_path, monkeypatch)
     assert target.client.info("keyspace") == {}
 
@@ -71,4 +71,4 @@ def test_a_cluster_that_has_one_database_takes_no_others(source: Valkey) -> None
         loaded(find_engine(None), rdb, "it") as scratch,
         pytest.raises(ConfigError, match="keys in db3, db15;"),
     ):
-        restore.check_databases(scratch, "it", plain=False)
+        run.check_databases(scratch, "it", plain=False)

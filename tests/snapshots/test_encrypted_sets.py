@@ -10,9 +10,7 @@ from pathlib import Path
 import google_crc32c
 import pytest
 
-from azimuth.cluster.control.snapshots.data_files import make_key, open_key
-from azimuth.cluster.control.snapshots.repository import DirectoryRepository, open_new
-from azimuth.cluster.control.snapshots.sets import (
+from azimuth.cluster.control.snapshots.catalog import (
     Piece,
     SnapshotSet,
     check_present,
@@ -25,11 +23,13 @@ from azimuth.cluster.control.snapshots.sets import (
     publish,
     put_piece,
 )
+from azimuth.cluster.control.snapshots.data_files import make_key, open_key
+from azimuth.cluster.control.snapshots.store import DirectoryRepository, open_new
 from azimuth.cluster.errors import SnapshotInvalid
-from azimuth.cluster.raft.sealed_files import SealedFile
-from azimuth.cluster.runtime.files import RealFile
-from azimuth.cluster.runtime.master_keys import FileProvider
-from azimuth.cluster.shard.snapshot import Snapshot
+from azimuth.cluster.runtime.security.master_keys import FileProvider
+from azimuth.cluster.runtime.system.directory import RealFile
+from azimuth.cluster.shard.snapshot.manifest import Snapshot
+from azimuth.cluster.wal.encrypted_files import SealedFile
 
 TEXT = b"REDIS0011 a marked value " * 10_000  # several blocks
 

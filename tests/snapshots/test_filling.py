@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.control.snapshots import restore
-from azimuth.cluster.control.snapshots.repository import DirectoryRepository
-from azimuth.cluster.control.snapshots.seeding import Source
-from azimuth.cluster.control.snapshots.sets import fetched, no_report
+from azimuth.cluster.control.snapshots.catalog import fetched, no_report
+from azimuth.cluster.control.snapshots.restore import run
+from azimuth.cluster.control.snapshots.restore.new_cluster import Source
+from azimuth.cluster.control.snapshots.store import DirectoryRepository
 from azimuth.cluster.errors import SnapshotInvalid
 from tests.snapshots.conftest import Valkey, fake_launcher, fill_with_everything, make_set, use_as_cluster
 
@@ -38,16 +38,16 @@ def test_all_of_it_arrives_or_nothing(
         digests.append(client.execute_command("DEBUG", "DIGEST"))
 
     def fill(*some: Source) -> None:
-        with restore.Target(fake_launcher(tmp_path, tmp_path / "elsewhere")) as target:
-            restore.fill(target, some, restore.Restored(), no_report)
+        with run.Target(fake_launcher(tmp_path, tmp_path / "elsewhere")) as target:
+            run.fill(target, some, run.Restored(), no_report)
 
     pieces = make_set(store, "it", valkey("source"), tmp_path, 3, make_data).pieces
     sources = [
         Source("it", it.snapshot.size, partial(fetched, store, "it", it), it.snapshot) for it in pieces
     ]
     use_as_cluster(server, monkeypatch)
-    monkeypatch.setattr(restore, "memory_bytes", lambda: free_bytes)
-    assert len(list(restore.side_by_side(sources, free_bytes))) == (1 if free_bytes else 3)
+    monkeypatch.setattr(run, "memory_bytes", lambda: free_bytes)
+    assert len(list(run.side_by_side(sources, free_bytes))) == (1 if free_bytes else 3)
 
     with pytest.raises(SnapshotInvalid, match="digest"):
         fill(*sources[:2], sources[2]._replace(manifest=replace(pieces[2].snapshot, digest="1" * 40)))

@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.functions import make_portable
-from azimuth.cluster.control.snapshots.scratch import loaded
-from azimuth.cluster.front.lua import library_for_engine
-from azimuth.cluster.runtime.valkey_binary import find_engine
+from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.front.protocol.lua import library_for_engine
+from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.snapshots.conftest import Valkey
 
 LIBRARIES = {

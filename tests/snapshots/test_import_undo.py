@@ -8,8 +8,9 @@ import hiredis
 import pytest
 import redis
 
-from azimuth.cluster.control.snapshots import large, restore, shard_link, target
-from azimuth.cluster.control.snapshots.sets import no_report
+from azimuth.cluster.control.snapshots.catalog import no_report
+from azimuth.cluster.control.snapshots.restore import key_writer, large_values, shard_link
+from azimuth.cluster.control.snapshots.restore import run as restore
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from tests.snapshots.conftest import LIBRARY, fake_launcher, use_as_cluster
 
@@ -39,9 +40,9 @@ def run_import(valkey, tmp_path, monkeypatch):
     source.client.rpush("large list", *(os.urandom(100) for _ in range(30)))
     source.client.function_load(LIBRARY)
     source.client.save()
-    monkeypatch.setattr("azimuth.cluster.control.snapshots.scratch.BATCH_KEYS", 50)
-    monkeypatch.setattr(target, "BATCH_KEYS", 20)
-    monkeypatch.setattr(large, "PART_BYTES", 1000)
+    monkeypatch.setattr("azimuth.cluster.control.snapshots.scratch_engine.BATCH_KEYS", 50)
+    monkeypatch.setattr(key_writer, "BATCH_KEYS", 20)
+    monkeypatch.setattr(large_values, "PART_BYTES", 1000)
 
     def run(report=no_report):
         with restore.Target(fake_launcher(tmp_path, tmp_path, 2000)) as run.target:
@@ -190,7 +191,7 @@ def test_retry_after_a_lost_reply_does_not_bring_back_a_deleted_key(write, clien
         assert client.delete(*deleted) == 1
         raise redis.exceptions.ConnectionError("lost")
 
-    monkeypatch.setattr("azimuth.cluster.control.snapshots.scratch.BATCH_KEYS", 4096)
+    monkeypatch.setattr("azimuth.cluster.control.snapshots.scratch_engine.BATCH_KEYS", 4096)
     after_pipeline(monkeypatch, lambda words: words[0] == write, delete_and_disconnect)
     with pytest.raises(restore.RestoreFailed, match="is not there or has another value"):
         run_import()

@@ -11,12 +11,12 @@ import pytest
 from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
-from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.snapshots.catalog import export_set, no_report
 from azimuth.cluster.control.snapshots.create import create_set
-from azimuth.cluster.control.snapshots.places import open_repository
-from azimuth.cluster.control.snapshots.sets import export_set, no_report
-from azimuth.cluster.runtime.node_keys import open_keys
+from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
+from azimuth.cluster.runtime.security.node_keys import open_keys
 from tests.snapshots.test_create import NOW, FakeNodes, make_launcher
 
 DOWN = "0001-003"

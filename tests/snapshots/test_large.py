@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.control.snapshots import large, restore
-from azimuth.cluster.control.snapshots.sets import no_report
+from azimuth.cluster.control.snapshots.catalog import no_report
+from azimuth.cluster.control.snapshots.restore import large_values, run
 from tests.snapshots.conftest import Valkey, fake_launcher, fill_with_everything, use_as_cluster
 
 COMMAND_BYTES_MAX = 2000  # every type has a key that is larger
@@ -33,16 +33,16 @@ def source(valkey: Callable[..., Valkey]) -> Valkey:
 
 
 def fill(server: Valkey, source: Valkey, tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr(large, "PART_BYTES", COMMAND_BYTES_MAX // 2)
+    monkeypatch.setattr(large_values, "PART_BYTES", COMMAND_BYTES_MAX // 2)
     use_as_cluster(server, monkeypatch, loses_replies=True)
     launcher = fake_launcher(tmp_path, tmp_path / "elsewhere", COMMAND_BYTES_MAX)
     rdb = source.directory / "dump.rdb"
-    in_parts, write_large = set(), restore.Target.write_large
+    in_parts, write_large = set(), run.Target.write_large
     monkeypatch.setattr(
-        restore.Target, "write_large", lambda *words: in_parts.add(words[2]) or write_large(*words)
+        run.Target, "write_large", lambda *words: in_parts.add(words[2]) or write_large(*words)
     )
-    with restore.Target(launcher) as target:
-        restore.fill(target, [restore.file_source(rdb)], restore.Restored(), no_report)
+    with run.Target(launcher) as target:
+        run.fill(target, [run.file_source(rdb)], run.Restored(), no_report)
     assert {b"bytes", b"list", b"set", b"hash", b"ranks", b"stream", b"passing"} <= in_parts
 
 
@@ -70,8 +70,8 @@ def test_a_large_key_of_another_client_stays_and_the_temporary_key_is_removed(
     source: Valkey, valkey: Callable[..., Valkey], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = valkey("target")
-    monkeypatch.setattr(restore.Target, "check_empty", lambda self: server.client.set("ranks", "acked"))
-    with pytest.raises(restore.RestoreFailed, match="key 'ranks' is there already"):
+    monkeypatch.setattr(run.Target, "check_empty", lambda self: server.client.set("ranks", "acked"))
+    with pytest.raises(run.RestoreFailed, match="key 'ranks' is there already"):
         fill(server, source, tmp_path, monkeypatch)
     assert server.client.get("ranks") == b"acked"
     assert server.client.keys("azimuth-restore-*") == []

@@ -16,15 +16,16 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from azimuth.cluster.control.launcher import Launcher
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.snapshots import loading, restore
-from azimuth.cluster.control.snapshots.repository import DirectoryRepository
-from azimuth.cluster.control.snapshots.restore import import_file, restore_set
-from azimuth.cluster.control.snapshots.sets import Report, no_report
-from azimuth.cluster.control.snapshots.target import RestoreFailed
-from azimuth.cluster.control.up import DEFAULT_AZS, free_base_port
-from azimuth.cluster.runtime.valkey_binary import find_engine
+from azimuth.cluster.control.snapshots.catalog import Report, no_report
+from azimuth.cluster.control.snapshots.restore import bulk_load
+from azimuth.cluster.control.snapshots.restore import run as restore
+from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed
+from azimuth.cluster.control.snapshots.restore.run import import_file, restore_set
+from azimuth.cluster.control.snapshots.store import DirectoryRepository
+from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import RunningCluster, make_cluster, wait_until
 from tests.snapshots.conftest import Valkey, connect, make_set
@@ -37,7 +38,7 @@ MakeCluster = Callable[..., RunningCluster]
 
 @pytest.fixture(autouse=True)
 def small_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loading, "LOAD_BYTES_MIN", 0)
+    monkeypatch.setattr(bulk_load, "LOAD_BYTES_MIN", 0)
     monkeypatch.setattr("azimuth.cluster.control.snapshots.data_files.PIECE_BYTES", 4096)
 
 
@@ -51,7 +52,7 @@ def loads(launcher: Launcher) -> dict[str, int]:
 
 
 def fill(cluster: RunningCluster, foreign: Valkey, report: Report = no_report) -> restore.Restored:
-    wait_until(lambda: bool(loading.plan(cluster.launcher, 1)), "all shards serve")
+    wait_until(lambda: bool(bulk_load.plan(cluster.launcher, 1)), "all shards serve")
     return import_file(foreign.directory / "dump.rdb", cluster.launcher, None, report)
 
 
@@ -173,13 +174,13 @@ def test_a_shard_whose_primary_dies_is_written_to(foreign: Valkey, make_cluster:
 def test_the_last_step_for_one_shard_is_in_doubt(
     is_done: bool, foreign: Valkey, make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, step = make_cluster(shards=2), loading.Loading._step
+    cluster, step = make_cluster(shards=2), bulk_load.Loading._step
 
     def unsure(self: Any, admin: Any, shard: Any, **what: Any) -> bool:
         is_lost = shard == "0002" and "finish" in what
         return ((is_done or not is_lost) and step(self, admin, shard, **what)) and not is_lost
 
-    monkeypatch.setattr(loading.Loading, "_step", unsure)
+    monkeypatch.setattr(bulk_load.Loading, "_step", unsure)
     assert fill(cluster, foreign).keys == KEYS
     assert loads(cluster.launcher) == {"0001": 1, "0002": int(is_done)}
     check_holds(cluster.launcher, foreign.client)
@@ -200,12 +201,12 @@ def test_an_interruption_leaves_it_empty(step: str, foreign: Valkey, make_cluste
 def test_an_interruption_takes_back_both_files_and_writes(
     foreign: Valkey, make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, step = make_cluster(shards=2), loading.Loading._step
+    cluster, step = make_cluster(shards=2), bulk_load.Loading._step
 
     def only_the_first(self: Any, admin: Any, shard: Any, **what: Any) -> bool:
         return (shard == "0001" or "finish" not in what) and step(self, admin, shard, **what)
 
-    monkeypatch.setattr(loading.Loading, "_step", only_the_first)
+    monkeypatch.setattr(bulk_load.Loading, "_step", only_the_first)
     with pytest.raises(KeyboardInterrupt):
         fill(cluster, foreign, once_at("writing the data for shard 0002", interrupt))
     assert loads(cluster.launcher) == {"0001": 1, "0002": 0}
@@ -218,7 +219,7 @@ def test_a_snapshot_that_was_cut_is_written_if_a_client_publishes(
 ) -> None:
     make_set(store, "it", valkey(), tmp_path, fill=lambda client: client.mset(dict.fromkeys("abcd", 1)))
     cluster = make_cluster()
-    wait_until(lambda: bool(loading.plan(cluster.launcher, 1)), "the shard serves")
+    wait_until(lambda: bool(bulk_load.plan(cluster.launcher, 1)), "the shard serves")
     publish = once_at("verifying", lambda: cluster.client().publish("news", "early"))
     restore_set(store, "it", cluster.launcher, None, publish)
     assert loads(cluster.launcher) == {"0001": 0}
@@ -226,13 +227,13 @@ def test_a_snapshot_that_was_cut_is_written_if_a_client_publishes(
 
 
 def after_the_load(monkeypatch: pytest.MonkeyPatch, act: Callable[[], None]) -> None:
-    run = loading.Loading.run
+    run = bulk_load.Loading.run
 
     def run_and_act(*arguments: Any) -> None:
         run(*arguments)
         act()
 
-    monkeypatch.setattr(loading.Loading, "run", run_and_act)
+    monkeypatch.setattr(bulk_load.Loading, "run", run_and_act)
 
 
 @pytest.mark.nightly
@@ -340,7 +341,7 @@ def test_a_cluster_of_format_1_opens_and_its_log_takes_a_file(tmp_path: Path) ->
             assert client.mget_nonatomic("before", "after") == ["snapshot"] * 2
             assert client.expiretime("hash") == 35184372088
             client.flushall()
-        wait_until(lambda: bool(loading.plan(cluster.launcher, 1)), "the shard serves")
+        wait_until(lambda: bool(bulk_load.plan(cluster.launcher, 1)), "the shard serves")
         restore_set(DirectoryRepository(directory / "snapshots"), "old", cluster.launcher, None, no_report)
         assert loads(cluster.launcher) == {"0001": 1}
         for az in cluster.launcher.topology.azs:

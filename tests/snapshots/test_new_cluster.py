@@ -2,10 +2,10 @@
 
 import pytest
 
-from azimuth.cluster.control.snapshots import restore
-from azimuth.cluster.control.snapshots.sets import no_report
-from azimuth.cluster.control.up import UpOptions
-from azimuth.cluster.live.temporary import TemporaryClusters
+from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.control.snapshots.catalog import no_report
+from azimuth.cluster.control.snapshots.restore import run
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from tests.e2e.conftest import RunningCluster
 from tests.snapshots.test_story import KEYS, foreign, port_of
 
@@ -24,7 +24,7 @@ def new():
 
 def import_into(cluster, source):
     options = UpOptions(shards=1, port=int(port_of(1)))
-    return restore.import_file(source.directory / "dump.rdb", cluster.launcher, options, no_report)
+    return run.import_file(source.directory / "dump.rdb", cluster.launcher, options, no_report)
 
 
 @pytest.mark.parametrize("writes", [True, pytest.param(False, marks=nightly)])
@@ -37,8 +37,8 @@ def test_interrupted_restore_keeps_the_cluster_only_if_a_client_wrote(
             new.try_until_acked(new.client(), "SET", "key:1", "of the client")
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(restore, "can_seed", lambda launcher: seeded)
-    monkeypatch.setattr(restore, "_finish", write_and_interrupt)
+    monkeypatch.setattr(run, "can_seed", lambda launcher: seeded)
+    monkeypatch.setattr(run, "_finish", write_and_interrupt)
     with pytest.raises(KeyboardInterrupt) as caught:
         import_into(new, foreign)
     assert new.launcher.exists() == writes
@@ -50,13 +50,13 @@ def test_interrupted_restore_keeps_the_cluster_only_if_a_client_wrote(
 
 @nightly
 def test_restore_succeeds_if_a_client_writes_as_soon_as_the_cluster_serves(new, foreign, monkeypatch):
-    up, library = restore.up, "#!lua name=mylib\nredis.register_function('one', function() return 2 end)"
+    up, library = run.up, "#!lua name=mylib\nredis.register_function('one', function() return 2 end)"
 
     def start_and_write(*arguments, **options):
         up(*arguments, **options)
         new.try_until_acked(new.client(), "SET", "mine", "1")
         new.try_until_acked(new.client(), "FUNCTION LOAD", "REPLACE", library)
 
-    monkeypatch.setattr(restore, "up", start_and_write)
+    monkeypatch.setattr(run, "up", start_and_write)
     assert import_into(new, foreign).keys == KEYS
     assert (new.client().get("mine"), new.client().fcall("one", 1, "mine")) == ("1", 2)

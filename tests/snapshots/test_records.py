@@ -10,17 +10,18 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.snapshots import records, seeding
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.snapshots import rdb_records
+from azimuth.cluster.control.snapshots.catalog import Piece, fetched
 from azimuth.cluster.control.snapshots.data_files import writer
-from azimuth.cluster.control.snapshots.records import Reader, Unknown
-from azimuth.cluster.control.snapshots.repository import DirectoryRepository
-from azimuth.cluster.control.snapshots.restore import file_source
-from azimuth.cluster.control.snapshots.seeding import Source
-from azimuth.cluster.control.snapshots.sets import Piece, fetched
-from azimuth.cluster.control.snapshots.target import RestoreFailed
-from azimuth.cluster.runtime.valkey_binary import check_engine, find_engine
-from azimuth.cluster.shard.snapshot import NO_DIGEST
+from azimuth.cluster.control.snapshots.rdb_records import Reader, Unknown
+from azimuth.cluster.control.snapshots.restore import new_cluster
+from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed
+from azimuth.cluster.control.snapshots.restore.new_cluster import Source
+from azimuth.cluster.control.snapshots.restore.run import file_source
+from azimuth.cluster.control.snapshots.store import DirectoryRepository
+from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
 from tests.snapshots.conftest import Valkey, connect, fill_with_everything, make_set, write_piece
 from tests.snapshots.test_seeding import options, seed
 from tests.waiting import wait_until
@@ -118,9 +119,9 @@ def test_shards_are_made_of_records_or_of_dumps_if_the_reader_gives_up_halfway(
     pieces = make_set(store, "it", server, tmp_path, fill=make_data).pieces
     monkeypatch.setattr("azimuth.cluster.control.snapshots.data_files.PIECE_BYTES", 1000)
     if knows_streams:
-        monkeypatch.delattr("azimuth.cluster.control.snapshots.scratch.Scratch.everything")
+        monkeypatch.delattr("azimuth.cluster.control.snapshots.scratch_engine.Scratch.everything")
     else:
-        monkeypatch.delitem(records._VALUES, 21)
+        monkeypatch.delitem(rdb_records._VALUES, 21)
     files = seed(Launcher(tmp_path / "new"), options(3), *sources_of(store, pieces, "Valkey 9.0.0"))
     assert NO_DIGEST not in {file.manifest.digest for file in files}
     assert [sum(file.counts[0][0] for file in files)] == counts
@@ -140,7 +141,7 @@ def test_records_that_this_engine_has_rehearsed_need_no_digest(
     wait_until(lambda: time.time() > over, "their time is over")
     manifest = write_piece(server, path, "0001", ("0-16383",))
     manifest = replace(manifest, engine_version=check_engine(find_engine(None)))
-    monkeypatch.delattr("azimuth.cluster.control.snapshots.scratch.Scratch.digest")
+    monkeypatch.delattr("azimuth.cluster.control.snapshots.scratch_engine.Scratch.digest")
     files = seed(Launcher(tmp_path / "new"), options(3), file_source(path)._replace(manifest=manifest))
     assert sum(keys for file in files for keys, _ in file.counts.values()) == 4
 
@@ -153,14 +154,14 @@ def seed_letters(store: DirectoryRepository, valkey: Callable[..., Valkey], tmp_
 
 
 def test_a_lost_record_is_missed_without_a_digest(seed_letters: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    keys = records._keys
+    keys = rdb_records._keys
 
-    def all_but_one(data: bytes, begin: int, found: records.Records) -> int:
+    def all_but_one(data: bytes, begin: int, found: rdb_records.Records) -> int:
         end = keys(data, begin, found)
         del found.keys[-1:], found.records[-1:]
         return end
 
-    monkeypatch.setattr(records, "_keys", all_but_one)
+    monkeypatch.setattr(rdb_records, "_keys", all_but_one)
     with pytest.raises(RestoreFailed, match="another number of keys than their source"):
         seed_letters()
 
@@ -169,6 +170,6 @@ def test_a_changed_value_is_seen_without_a_digest(seed_letters: Any, monkeypatch
     def spoiling(*where: Any) -> Callable[[bytes], None]:
         return lambda data: writer(*where)(data.replace(b"value", b"Value"))
 
-    monkeypatch.setattr(seeding, "writer", spoiling)
+    monkeypatch.setattr(new_cluster, "writer", spoiling)
     with pytest.raises(RestoreFailed, match="does not hold what was written to it"):
         seed_letters()

@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.control.snapshots import repository, s3
-from azimuth.cluster.control.snapshots.places import file_from, open_repository
-from azimuth.cluster.control.snapshots.repository import (
+from azimuth.cluster.control.snapshots import s3, store
+from azimuth.cluster.control.snapshots.catalog import no_report
+from azimuth.cluster.control.snapshots.locations import file_from, open_repository
+from azimuth.cluster.control.snapshots.store import (
     DirectoryRepository,
     ObjectExists,
     ObjectMissing,
@@ -20,7 +21,6 @@ from azimuth.cluster.control.snapshots.repository import (
     StoredObject,
     StoreError,
 )
-from azimuth.cluster.control.snapshots.sets import no_report
 from azimuth.cluster.errors import ConfigError
 
 
@@ -88,7 +88,7 @@ def test_what_is_too_large_for_a_manifest_is_not_read(
 ) -> None:
     from azimuth.cluster.control.snapshots import s3
 
-    monkeypatch.setattr(repository, "OBJECT_BYTES_MAX", 10)
+    monkeypatch.setattr(store, "OBJECT_BYTES_MAX", 10)
     monkeypatch.setattr(s3, "OBJECT_BYTES_MAX", 10)
     place.create("a/b", b"x" * 11)
     with pytest.raises(StoreError, match="no manifest"):
@@ -110,7 +110,7 @@ def test_a_full_disk_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         if written > 2 << 20:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(repository, "write_all", full)
+    monkeypatch.setattr(store, "write_all", full)
     with pytest.raises(StoreError, match="no space left on device"):
         place.put("a/b/0001.rdb", source, nothing)
     assert place.list("") == []

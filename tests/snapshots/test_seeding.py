@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.snapshots import seeding
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, check_provider, free_base_port, plan
+from azimuth.cluster.control.snapshots.catalog import fetched, no_report
 from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.repository import DirectoryRepository
-from azimuth.cluster.control.snapshots.restore import file_source, import_file, restore_set
-from azimuth.cluster.control.snapshots.scratch import loaded
-from azimuth.cluster.control.snapshots.seeding import ShardFile, Source
-from azimuth.cluster.control.snapshots.sets import fetched, no_report
-from azimuth.cluster.control.snapshots.target import RestoreFailed
-from azimuth.cluster.control.up import DEFAULT_AZS, UpOptions, check_provider, free_base_port, plan
+from azimuth.cluster.control.snapshots.restore import new_cluster
+from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed
+from azimuth.cluster.control.snapshots.restore.new_cluster import ShardFile, Source
+from azimuth.cluster.control.snapshots.restore.run import file_source, import_file, restore_set
+from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.control.snapshots.store import DirectoryRepository
 from azimuth.cluster.errors import SnapshotInvalid
-from azimuth.cluster.runtime.valkey_binary import find_engine
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.shard.routing.slots import key_slot
 from tests.snapshots.conftest import Valkey, connect, fill_with_everything, make_set, rewritten
 from tests.waiting import wait_until
 
@@ -35,7 +35,7 @@ def seed(launcher: Launcher, wanted: UpOptions, *sources: Source) -> list[ShardF
     config = plan(wanted)
     check_provider(config.encryption)
     launcher.create(config)
-    files, _ = seeding.seed(launcher, sources, lambda scratch, label, functions: None, no_report)
+    files, _ = new_cluster.seed(launcher, sources, lambda scratch, label, functions: None, no_report)
     return list(files.values())
 
 
@@ -127,8 +127,8 @@ def test_data_that_another_engine_saw_otherwise_make_no_cluster(
 def test_a_value_that_changes_on_the_way_makes_no_cluster(
     rdb: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    record = seeding._record
-    monkeypatch.setattr(seeding, "_record", lambda *parts: record(*parts).replace(b"value", b"Value"))
+    record = new_cluster._record
+    monkeypatch.setattr(new_cluster, "_record", lambda *parts: record(*parts).replace(b"value", b"Value"))
     with pytest.raises(RestoreFailed, match="another digest than their source"):
         import_file(rdb, Launcher(tmp_path / "new"), options(2), no_report)
     assert not (tmp_path / "new").exists()

@@ -11,12 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.repository import DirectoryRepository, SnapshotRepository
-from azimuth.cluster.control.snapshots.restore import restore_set
-from azimuth.cluster.control.snapshots.scratch import loaded
-from azimuth.cluster.control.snapshots.sets import (
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.control.snapshots.catalog import (
     Listing,
     SnapshotSet,
     check_digest,
@@ -29,10 +26,13 @@ from azimuth.cluster.control.snapshots.sets import (
     publish,
     undone_on_error,
 )
+from azimuth.cluster.control.snapshots.data_files import DataFile
+from azimuth.cluster.control.snapshots.restore.run import restore_set
+from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.control.snapshots.store import DirectoryRepository, SnapshotRepository
 from azimuth.cluster.control.snapshots.verify import verify_set
-from azimuth.cluster.control.up import UpOptions
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
-from azimuth.cluster.runtime.valkey_binary import find_engine
+from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.snapshots.conftest import CLUSTER_ID, LIBRARY, Valkey, make_set, rewritten, write_piece
 
 Files = dict[str, bytes]

@@ -15,8 +15,8 @@ import redis
 from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.up import DEFAULT_AZS, UpOptions, down, free_base_port, up
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, down, free_base_port, up
 from azimuth.cluster.errors import AzimuthError
 from tests.e2e.conftest import RunningCluster, make_cluster, wait_until
 from tests.snapshots.conftest import Valkey, fill_with_everything
@@ -195,7 +195,7 @@ def test_a_seeded_cluster_keeps_its_data_through_a_lost_disk_and_a_restart(
 def test_an_engine_that_cannot_be_seeded_is_written_to(
     tmp_path: Path, foreign: Valkey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("azimuth.cluster.control.snapshots.seeding.ENGINES", "another")
+    monkeypatch.setattr("azimuth.cluster.control.snapshots.restore.new_cluster.ENGINES", "another")
     launcher = Launcher(tmp_path / "new")
     azimuth("import", foreign.directory / "dump.rdb", "--dir", launcher.directory, "--shards", "1",
             "--replicas", "0", "--port", port_of(1))  # fmt: skip

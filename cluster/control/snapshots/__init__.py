@@ -1,11 +1,11 @@
 """User snapshots: a whole cluster's data under a name, in a place of the user's own.
 
-    repository.py   where they are kept: the interface, and a directory behind it
+    store.py   where they are kept: the interface, and a directory behind it
     s3.py           the same on anything that speaks S3 (optional, needs boto3)
-    sets.py         what a snapshot is, and what can be done to one without a cluster
-    scratch.py      a short-lived engine that holds one data file, to look into it
+    catalog.py         what a snapshot is, and what can be done to one without a cluster
+    scratch_engine.py      a short-lived engine that holds one data file, to look into it
     create.py       from a running cluster into a store
-    restore.py      from data files into a cluster
+    control/snapshots/restore/run.py      from data files into a cluster
 
 Rules:
 1. A snapshot exists once its `manifest.json` has its name. That is written last and removed first, so an

@@ -9,7 +9,7 @@ zone that is cut off, there is no snapshot.
 
 Automatic ones: one a day, from `daily_at` (UTC) on, named `automatic.CLUSTER-DATE`; those of this cluster
 that are older than `retention_days` go when today's is there. A running cluster sees to it by itself
-(cluster/runtime/daily.py).
+(cluster/runtime/daily_snapshot.py).
 
 Slots do not move while a snapshot is made, or it is none: each shard's manifest says which slots its data
 are of, and together they must be all, each once.
@@ -34,10 +34,7 @@ from typing import Final, Protocol
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.snapshots.data_files import make_key, writer
-from azimuth.cluster.control.snapshots.repository import SnapshotRepository, open_new
-from azimuth.cluster.control.snapshots.rewrap import check_key, rewrap_set
-from azimuth.cluster.control.snapshots.sets import (
+from azimuth.cluster.control.snapshots.catalog import (
     Listing,
     Piece,
     Report,
@@ -53,13 +50,16 @@ from azimuth.cluster.control.snapshots.sets import (
     remove_other_attempts,
     undone_on_error,
 )
+from azimuth.cluster.control.snapshots.data_files import make_key, writer
+from azimuth.cluster.control.snapshots.rewrap import check_key, rewrap_set
+from azimuth.cluster.control.snapshots.store import SnapshotRepository, open_new
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
-from azimuth.cluster.raft.sealing import FileKeys
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig, load
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.shard.slot_record import SlotRecord, decode_record
-from azimuth.cluster.shard.snapshot import NO_DIGEST, Snapshot, decode
+from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
+from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot, decode
 from azimuth.cluster.types import NodeId
+from azimuth.cluster.wal.encryption import FileKeys
 
 STATUS_TIMEOUT_S: Final = 3.0
 ELECTED_S: Final = 15.0  # by then a shard that can have a primary has one

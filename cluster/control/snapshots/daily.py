@@ -1,4 +1,5 @@
-"""`python -m azimuth.cluster.control.snapshots.daily CONFIG SCRATCH NODE`, started by runtime/daily.py.
+"""`python -m azimuth.cluster.control.snapshots.daily CONFIG SCRATCH NODE`, started by
+runtime/daily_snapshot.py.
 
 Does what `azimuth snapshot create --automatic` does. Prints one JSON object, or one line that says why not
 (exit code 1).
@@ -14,12 +15,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.create import create_automatic
-from azimuth.cluster.control.snapshots.places import open_repository
-from azimuth.cluster.control.snapshots.sets import no_report
+from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.config import ClusterConfig, load
-from azimuth.cluster.runtime.tls import caller
+from azimuth.cluster.runtime.security.tls import caller
 
 NICE = 5  # beside engines that serve
 

@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from azimuth.cluster.control.snapshots.repository import open_new, write_all
+from azimuth.cluster.control.snapshots.store import open_new, write_all
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
-from azimuth.cluster.raft.sealed_files import SealedFile, sealed_size
-from azimuth.cluster.raft.sealing import KEY_BYTES, FileKeys
-from azimuth.cluster.runtime.files import RealFile
-from azimuth.cluster.runtime.master_keys import KeyUnavailable, provider_of
-from azimuth.cluster.runtime.process_setup import leave_no_core
-from azimuth.cluster.runtime.valkey_snapshot import open_data_file
+from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, provider_of
+from azimuth.cluster.runtime.system.directory import RealFile
+from azimuth.cluster.runtime.system.process_setup import leave_no_core
+from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
+from azimuth.cluster.wal.encrypted_files import SealedFile, sealed_size
+from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 
 PIECE_BYTES = 1 << 20
 

@@ -2,7 +2,7 @@
 
 Valkey 8 and later call their API `server` as well as `redis`. A library that says `server.…` where it
 registers its functions makes Redis, and Valkey before 8, refuse the whole file. So an export says `redis.…`
-instead, and leaves out what a node has added to a library (front/lua.py).
+instead, and leaves out what a node has added to a library (front/protocol/lua.py).
 
 Functions stand at the head of a file. Only that is parsed, and the rest is copied only if a library changes.
 """
@@ -13,9 +13,9 @@ import re
 from pathlib import Path
 from typing import Final
 
-from azimuth.cluster.control.snapshots.repository import CHUNK_BYTES, open_new, write_all
-from azimuth.cluster.front import lua
-from azimuth.cluster.runtime.rdb_version import CHECKSUM_BYTES, COMMON_HEAD, with_other_head
+from azimuth.cluster.control.snapshots.store import CHUNK_BYTES, open_new, write_all
+from azimuth.cluster.front.protocol import lua
+from azimuth.cluster.runtime.valkey.rdb_version import CHECKSUM_BYTES, COMMON_HEAD, with_other_head
 
 AUX, FUNCTION = 0xFA, 0xF5
 _LENGTH_32: Final = 0x80

@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from azimuth.cluster.control.snapshots.catalog import MANIFEST, SnapshotSet, load_set
 from azimuth.cluster.control.snapshots.data_files import WrappedKey, unwrap_key
-from azimuth.cluster.control.snapshots.repository import SnapshotRepository
-from azimuth.cluster.control.snapshots.sets import MANIFEST, SnapshotSet, load_set
+from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, SnapshotInvalid
-from azimuth.cluster.runtime.master_keys import provider_of, why_outdated, wrap_verified
+from azimuth.cluster.runtime.security.master_keys import provider_of, why_outdated, wrap_verified
 
 
 @dataclass(frozen=True, slots=True)

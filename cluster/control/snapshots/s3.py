@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from azimuth.cluster.control.snapshots.repository import (
+from azimuth.cluster.control.snapshots.store import (
     OBJECT_BYTES_MAX,
     ObjectExists,
     ObjectMissing,

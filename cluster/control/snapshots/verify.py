@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass
 
+from azimuth.cluster.control.snapshots.catalog import Report, check_digest, check_present, fetched, load_set
 from azimuth.cluster.control.snapshots.data_files import open_key
-from azimuth.cluster.control.snapshots.repository import SnapshotRepository
-from azimuth.cluster.control.snapshots.scratch import loaded
-from azimuth.cluster.control.snapshots.sets import Report, check_digest, check_present, fetched, load_set
-from azimuth.cluster.runtime.valkey_binary import check_engine, find_engine
+from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.control.snapshots.store import SnapshotRepository
+from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 
 
 @dataclass(frozen=True, slots=True)

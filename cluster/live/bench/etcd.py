@@ -13,10 +13,10 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from azimuth.cluster.control.processes import end_children, uninterrupted
+from azimuth.cluster.control.local.processes import end_children, uninterrupted
+from azimuth.cluster.live.bench.baselines import free_ports, running
 from azimuth.cluster.live.bench.generator import BenchError
-from azimuth.cluster.live.bench.peers import free_ports, running
-from azimuth.cluster.live.bench.sides import wait_until
+from azimuth.cluster.live.bench.targets import wait_until
 
 MISSING = "etcd is not beside it: etcd and etcdctl are not installed (Debian: etcd-server, etcd-client)"
 NAME = "etcd, 3 members, through etcdctl"

@@ -14,12 +14,12 @@ from collections.abc import Callable, Sequence
 from statistics import median
 
 from azimuth.cluster.az.topology import NodeSpec
+from azimuth.cluster.live.bench.azimuth import OurCluster, our_cluster
 from azimuth.cluster.live.bench.generator import BenchError, encode
-from azimuth.cluster.live.bench.ours import OurCluster, our_cluster
 from azimuth.cluster.live.bench.results import Result
 from azimuth.cluster.live.bench.run import Run
-from azimuth.cluster.live.bench.sides import wait_until
-from azimuth.cluster.live.record import percentile
+from azimuth.cluster.live.bench.targets import wait_until
+from azimuth.cluster.live.harness.result import percentile
 from azimuth.cluster.types import NodeId
 
 TRY_PAUSE_S = 0.002

@@ -35,9 +35,9 @@ from typing import Any
 import hiredis
 import psutil
 
-from azimuth.cluster.control.processes import end_children
+from azimuth.cluster.control.local.processes import end_children
 from azimuth.cluster.live.bench.latencies import Histogram, added, histogram, percentile
-from azimuth.cluster.shard.slots import key_slot
+from azimuth.cluster.shard.routing.slots import key_slot
 
 WORKS = ("set", "get", "mixed")
 READS_OF_MIXED = 0.8

@@ -19,14 +19,14 @@ import hiredis
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.scratch import loaded
+from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.live.bench.azimuth import OurCluster, our_cluster
 from azimuth.cluster.live.bench.generator import BenchError, Figures, Load, encode, key_name
-from azimuth.cluster.live.bench.ours import OurCluster, our_cluster
 from azimuth.cluster.live.bench.results import Result, compared
 from azimuth.cluster.live.bench.run import Run
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.valkey_binary import find_engine
-from azimuth.cluster.shard.snapshot import DATA_SUFFIX, Snapshot, decode
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot, decode
 from azimuth.cluster.types import NodeId, Offset
 
 VALUE_BYTES = 1000

@@ -11,10 +11,10 @@ from typing import Any
 
 import plotly.graph_objects as go  # type: ignore[import-untyped]
 
-from azimuth.cluster.live.report import document
-from azimuth.cluster.live.report_html import Child, Html, join, tag
-from azimuth.cluster.live.report_run import brand, plot
-from azimuth.cluster.live.report_sheet import base_layout, light, plain
+from azimuth.cluster.live.report.figure import base_layout, light, plain
+from azimuth.cluster.live.report.html import Child, Html, join, tag
+from azimuth.cluster.live.report.page import document
+from azimuth.cluster.live.report.run_section import brand, plot
 
 Row = Mapping[str, Any]
 

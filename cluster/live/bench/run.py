@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from azimuth.cluster.live.bench.generator import Figures, Load
 from azimuth.cluster.live.bench.results import Comparison
-from azimuth.cluster.live.bench.sides import Contender
+from azimuth.cluster.live.bench.targets import Contender
 
 CURVE_CONNECTIONS = (1, 2, 5, 10, 25, 50, 100, 200)
 CURVE_SECONDS = 1.0

@@ -4,13 +4,13 @@ from dataclasses import replace
 from statistics import median
 
 from azimuth.cluster.live.bench import etcd
+from azimuth.cluster.live.bench.azimuth import Resting, our_cluster
+from azimuth.cluster.live.bench.baselines import durable_valkey, plain_valkey, redis_cluster
 from azimuth.cluster.live.bench.generator import Figures, Load
-from azimuth.cluster.live.bench.ours import Resting, our_cluster
-from azimuth.cluster.live.bench.peers import durable_valkey, plain_valkey, redis_cluster
 from azimuth.cluster.live.bench.results import Result, compared
 from azimuth.cluster.live.bench.run import Run
-from azimuth.cluster.live.bench.sides import Contender
-from azimuth.cluster.runtime.valkey_binary import find_engine
+from azimuth.cluster.live.bench.targets import Contender
+from azimuth.cluster.runtime.valkey.binary import find_engine
 
 NOT_AWAITED = "Valkey, 3 nodes, appendfsync always, replicas not awaited"
 ETCD_PUTS_PER_S = 300  # about, to choose how many make a round

@@ -19,8 +19,8 @@ from azimuth.cluster.runtime.consistency.compare import Comparison, Mismatch
 from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed, connect
 from azimuth.cluster.runtime.consistency.members import CheckInterrupted, ShardMembers
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.tls import Identity
-from azimuth.cluster.runtime.valkey import ValkeyEngine
+from azimuth.cluster.runtime.security.tls import Identity
+from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import Log, NodeId
 

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from azimuth.cluster.errors import clipped
-from azimuth.cluster.front.monitors import quoted
+from azimuth.cluster.front.commands.monitor import quoted
 from azimuth.cluster.types import NodeId
 
 Command = Sequence[bytes]

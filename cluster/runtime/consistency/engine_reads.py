@@ -9,10 +9,10 @@ from typing import Any, Final
 import hiredis
 
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.front.slow_log import CHECK_CLIENT_NAME
+from azimuth.cluster.front.session.slow_log import CHECK_CLIENT_NAME
 from azimuth.cluster.runtime.consistency.compare import VERBATIM_BYTES_MAX, Command
-from azimuth.cluster.runtime.valkey import ValkeyEngine
-from azimuth.cluster.runtime.valkey_links import command
+from azimuth.cluster.runtime.valkey.connections import command
+from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.types import Offset
 
 OFFSET_POLL_S: Final = 0.002

@@ -21,7 +21,6 @@ import msgpack
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.node import Node
-from azimuth.cluster.runtime.admin_port import MESSAGE_BYTES_MAX
 from azimuth.cluster.runtime.consistency.compare import BATCH_KEYS, Command, Readings, Replies
 from azimuth.cluster.runtime.consistency.engine_reads import (
     EngineReader,
@@ -30,9 +29,10 @@ from azimuth.cluster.runtime.consistency.engine_reads import (
     connect,
     is_allowed,
 )
+from azimuth.cluster.runtime.net.admin_proxy import MESSAGE_BYTES_MAX
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
-from azimuth.cluster.runtime.tls import Identity
-from azimuth.cluster.runtime.valkey import ValkeyEngine
+from azimuth.cluster.runtime.security.tls import Identity
+from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import NodeId, Offset
 

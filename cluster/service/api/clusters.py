@@ -6,9 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from azimuth.cluster.az.topology import PEER_PORT_OFFSET, PORT_MAX, REPLICAS_MAX, SHARDS_MAX
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.overview import owned_slots
-from azimuth.cluster.control.up import HOST, UpOptions
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.status import owned_slots
+from azimuth.cluster.control.local.up import HOST, UpOptions
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX
 from azimuth.cluster.service.api.call import (
@@ -28,7 +28,7 @@ from azimuth.cluster.service.api.snapshots import find as find_snapshot
 from azimuth.cluster.service.kms_keys import key_of
 from azimuth.cluster.service.registry import Cluster, check_name
 from azimuth.cluster.service.service import NameTaken
-from azimuth.cluster.shard.access import OPEN_ACCESS
+from azimuth.cluster.shard.acl import OPEN_ACCESS
 
 NODES_MAX: Final = 90  # of a cluster: the service's own quota, and more than a laptop likes
 PORTS: Final = range(1024, PORT_MAX - PEER_PORT_OFFSET)

@@ -14,10 +14,10 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
-from azimuth.cluster.control.acts import act, on_behalf
+from azimuth.cluster.control.audit import act, on_behalf
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.iam_keys import KeyFile
-from azimuth.cluster.service.api import clusters, engines, groups, others, snapshots, users
+from azimuth.cluster.runtime.security.iam_keys import KeyFile
+from azimuth.cluster.service.api import clusters, engines, events_and_tags, groups, snapshots, users
 from azimuth.cluster.service.api.call import OPERATIONS, Answer, Call
 from azimuth.cluster.service.api.faults import Fault, bad_value
 from azimuth.cluster.service.api.model import checked_request, operation_model, pages, shaped
@@ -29,7 +29,14 @@ from azimuth.cluster.service.service import Service
 REQUEST_BYTES_MAX: Final = 1 << 20
 PAGE_MAX: Final = 100
 READS: Final = ("Describe", "List")
-PARTS: Final = (clusters, engines, groups, others, snapshots, users)  # each puts its operations in the table
+PARTS: Final = (
+    clusters,
+    engines,
+    groups,
+    events_and_tags,
+    snapshots,
+    users,
+)  # each puts its operations in the table
 log = logging.getLogger(__name__)
 
 

@@ -9,13 +9,13 @@ import re
 from collections.abc import Sequence
 from typing import Any, Final
 
-from azimuth.cluster.control.up import DEFAULT_AZS
+from azimuth.cluster.control.local.up import DEFAULT_AZS
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.parameters import PARAMETERS, checked
+from azimuth.cluster.runtime.valkey.parameters import PARAMETERS, checked
 from azimuth.cluster.service.api.call import Answer, Call, operation
 from azimuth.cluster.service.api.engines import ENGINES, FAMILIES
 from azimuth.cluster.service.api.faults import Fault, bad_combination, bad_value
-from azimuth.cluster.service.api.things import add_thing, drop_thing
+from azimuth.cluster.service.api.resources import add_thing, drop_thing
 
 VPC: Final = "vpc-azimuth"
 _GROUP_NAME: Final = re.compile(r"[a-z](-?[a-z0-9]){0,254}")

@@ -2,16 +2,16 @@
 
 from typing import Any, Final
 
-from azimuth.cluster.control.snapshots.places import open_repository
-from azimuth.cluster.control.snapshots.sets import SnapshotSet, check_name, delete_set, list_sets
+from azimuth.cluster.control.snapshots.catalog import SnapshotSet, check_name, delete_set, list_sets
+from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.service.api.call import Answer, Call, available_cluster, begin_alone, operation
 from azimuth.cluster.service.api.engines import DEFAULT_ENGINE
 from azimuth.cluster.service.api.faults import Fault, bad_value
 from azimuth.cluster.service.api.model import at, tags_of
 from azimuth.cluster.service.kms_keys import key_of, provider_for_key
+from azimuth.cluster.service.operations import SNAPSHOTS, replica_count
 from azimuth.cluster.service.registry import Cluster
-from azimuth.cluster.service.work import SNAPSHOTS, replica_count
 
 _CONFIGURATION: Final = (
     "Description", "NodeType", "MaintenanceWindow", "SnapshotWindow", "SubnetGroupName", "ParameterGroupName",

@@ -10,13 +10,13 @@ from typing import Any, Final
 import redis
 
 from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.scratch import loaded
+from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.valkey_binary import find_engine
+from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.service.api.call import Answer, Call, operation
 from azimuth.cluster.service.api.faults import Fault, bad_combination, bad_value
-from azimuth.cluster.service.api.things import add_thing, drop_thing
-from azimuth.cluster.shard.access import ALL_USERS, BY_TOKEN, OPEN_ACCESS, PASSWORDS_MAX, checked_access
+from azimuth.cluster.service.api.resources import add_thing, drop_thing
+from azimuth.cluster.shard.acl import ALL_USERS, BY_TOKEN, OPEN_ACCESS, PASSWORDS_MAX, checked_access
 
 DEFAULT_USER: Final = "default"
 PASSWORD_CHARS: Final = (16, 128)

@@ -3,15 +3,15 @@
 import hashlib
 from typing import Any, Final
 
-from azimuth.cluster.control.access_change import change_access, read_access
-from azimuth.cluster.control.cost import bills, measure, read_prices
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.snapshots.places import open_repository
-from azimuth.cluster.control.snapshots.sets import delete_set, list_sets
-from azimuth.cluster.control.up import UpOptions
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.control.monitoring.cost import bills, measure, read_prices
+from azimuth.cluster.control.operations.users import change_access, read_access
+from azimuth.cluster.control.snapshots.catalog import delete_set, list_sets
+from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.service.service import Service
-from azimuth.cluster.shard.access import ALL_USERS, OPEN_ACCESS
+from azimuth.cluster.shard.acl import ALL_USERS, OPEN_ACCESS
 
 Row = dict[str, Any]
 PASSWORD_CHARS: Final = (16, 128)  # as MemoryDB wants them

@@ -7,8 +7,8 @@ They don't wait for the long work of a cluster: a zone dies whenever it likes.
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.starting import resume, start
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.rejoin import resume, start
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.types import NodeId
 

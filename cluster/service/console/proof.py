@@ -1,5 +1,5 @@
-"""The proof of one cluster, as the console sees it: starts and ends the process that writes (prover.py), and
-keeps its counts when it is started again."""
+"""The proof of one cluster, as the console sees it: starts and ends the process that writes
+(proof_worker.py), and keeps its counts when it is started again."""
 
 import json
 import os
@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.processes import end_children
-from azimuth.cluster.runtime.tls import AUTHORITY
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.processes import end_children
+from azimuth.cluster.runtime.security.tls import AUTHORITY
 
 PAUSE_MS: Final = 25  # after each write to a shard: at most 40 a second
 KEYS: Final = "azimuth-proof"  # every key of it begins so
@@ -80,7 +80,7 @@ class Proof:
         self._forget()
 
     def _start(self, job: dict[str, Any]) -> None:
-        argv = [sys.executable, "-P", "-m", "azimuth.cluster.service.console.prover"]
+        argv = [sys.executable, "-P", "-m", "azimuth.cluster.service.console.proof_worker"]
         self._process = subprocess.Popen(
             argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
             start_new_session=True, env={**os.environ, "PYTHONUNBUFFERED": "1"},

@@ -21,8 +21,8 @@ from starlette.routing import BaseRoute, Route
 
 from azimuth import __version__
 from azimuth.cluster.az.topology import REPLICAS_MAX
-from azimuth.cluster.control.acts import act, on_behalf
-from azimuth.cluster.control.up import NEW_KEY_FILE, UpOptions
+from azimuth.cluster.control.audit import act, on_behalf
+from azimuth.cluster.control.local.up import NEW_KEY_FILE, UpOptions
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.service.audit import by_login, without_passwords
 from azimuth.cluster.service.console import faults
@@ -258,7 +258,7 @@ class Console:
 
 
 TABLES: Final = {"users": users, "cost": cost}
-# Work of cluster/service/work.py that the page has a button for, and what it cannot do without.
+# Work of cluster/service/operations.py that the page has a button for, and what it cannot do without.
 OFFERED: Final[dict[str, dict[str, range | type[str]]]] = {
     "balance": {},
     "delete": {},

@@ -11,7 +11,7 @@ A page that comes is first told everything, the last minutes included. An update
     looks     [{"at", "ops"}]: commands of all clients a second
     writes    [{"at", "latency_ms": [p50, p95, p99], "gaps_ms": {shard: ms}, "gap_ms_least"}]: what the
               proof's client saw, and from which length on a gap is more than the machine's slowness
-    proof     its counts (prover.py), and whether it is `on`
+    proof     its counts (proof_worker.py), and whether it is `on`
     events    [{"at", "event", "shard", "node", "message"}]
     jobs      long work, the newest last
     resting   whether it rests
@@ -29,13 +29,13 @@ from contextlib import suppress
 from typing import Any, Final
 
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.events import Event, parsed, read_history, tell
-from azimuth.cluster.control.launcher import Launcher
-from azimuth.cluster.control.overview import SERVING_ROLES, Seen, describe, look
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.status import SERVING_ROLES, Seen, describe, look
+from azimuth.cluster.control.monitoring.events import Event, parsed, read_history, tell
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.event_file import read_events
-from azimuth.cluster.runtime.tls import AUTHORITY
-from azimuth.cluster.runtime.valkey_binary import parse_info
+from azimuth.cluster.runtime.logs.events import read_events
+from azimuth.cluster.runtime.security.tls import AUTHORITY
+from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.service.console.proof import PAUSE_MS, Proof, job_for
 from azimuth.cluster.service.registry import NoSuchCluster
 from azimuth.cluster.service.service import Service

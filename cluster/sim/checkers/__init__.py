@@ -1,7 +1,8 @@
 """The checkers decide whether a correct system could have produced the history that clients saw.
 
-They are pure functions over a history (cluster/sim/history.py); none of them knows how it came about. Each
-workload is designed so that the reply is the witness, which makes checking a sort and a sweep, not a search:
+They are pure functions over a history (cluster/sim/workloads/history.py); none of them knows how it came
+about. Each workload is designed so that the reply is the witness, which makes checking a sort and a sweep,
+not a search:
 
 | workload | module | needs | cost |
 |---|---|---|---|
@@ -48,23 +49,23 @@ two clients), and whether a history is long or contended enough to prove anythin
 from collections.abc import Callable, Sequence
 
 from azimuth.cluster.sim.checkers.bank import check_bank
-from azimuth.cluster.sim.checkers.boards import check_leaderboard
 from azimuth.cluster.sim.checkers.chain import check_chain
+from azimuth.cluster.sim.checkers.common.findings import malformed
+from azimuth.cluster.sim.checkers.common.linearizability import check_small
 from azimuth.cluster.sim.checkers.counter import check_counter
 from azimuth.cluster.sim.checkers.digests import check_digests
-from azimuth.cluster.sim.checkers.findings import malformed
-from azimuth.cluster.sim.checkers.linearizability import check_small
+from azimuth.cluster.sim.checkers.geo import check_geo
+from azimuth.cluster.sim.checkers.leaderboard import check_leaderboard
 from azimuth.cluster.sim.checkers.lists import check_list
-from azimuth.cluster.sim.checkers.messages import check_broadcast, check_message
 from azimuth.cluster.sim.checkers.pipelines import check_pipelines
-from azimuth.cluster.sim.checkers.places import check_geo
+from azimuth.cluster.sim.checkers.pubsub import check_broadcast, check_message
 from azimuth.cluster.sim.checkers.queues import check_queue
+from azimuth.cluster.sim.checkers.register import check_register
 from azimuth.cluster.sim.checkers.sessions import check_session
 from azimuth.cluster.sim.checkers.sets import check_set
 from azimuth.cluster.sim.checkers.streams import check_stream
 from azimuth.cluster.sim.checkers.transactions import check_transactions
-from azimuth.cluster.sim.checkers.zones import check_register
-from azimuth.cluster.sim.history import NOT_LINEARIZABLE, Op, Violation, by_key, of_workload
+from azimuth.cluster.sim.workloads.history import NOT_LINEARIZABLE, Op, Violation, by_key, of_workload
 
 __all__ = ["check_digests", "check_history"]
 

@@ -16,9 +16,9 @@ Cost: O(n log n) and once over every audit.
 from collections.abc import Sequence
 from dataclasses import replace
 
-from azimuth.cluster.sim.checkers.findings import Findings, elements, is_count, shown
+from azimuth.cluster.sim.checkers.common.findings import Findings, elements, is_count, shown
 from azimuth.cluster.sim.checkers.lists import ListCheck
-from azimuth.cluster.sim.history import TORN, Op, Result, Violation
+from azimuth.cluster.sim.workloads.history import TORN, Op, Result, Violation
 
 Balances = dict[int, int]
 

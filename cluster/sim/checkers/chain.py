@@ -6,8 +6,8 @@ claims: what that replaced is unknown. The history is linearizable iff
 
 1. claimed and read values were written by a client, and each is claimed once;
 2. no run is a cycle, and each follows real time, its reads included;
-3. runs can be put one after another, the one from the first state foremost. They are zones (zones.py): it is
-   enough that no two of them must each precede the other.
+3. runs can be put one after another, the one from the first state foremost. They are zones (register.py): it
+   is enough that no two of them must each precede the other.
 
 A final read shows the end of the history: whatever was acknowledged before it and stands behind it, on
 another branch, or in a run that cannot come before, is lost. Each cause is told once: what is lost or out of
@@ -17,9 +17,9 @@ order is left out of what follows. Cost: O(n log n), times the number of final r
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from azimuth.cluster.sim.checkers.findings import Findings, shown, writes_of
-from azimuth.cluster.sim.checkers.zones import Zone, conflicts, first_zone
-from azimuth.cluster.sim.history import (
+from azimuth.cluster.sim.checkers.common.findings import Findings, shown, writes_of
+from azimuth.cluster.sim.checkers.register import Zone, conflicts, first_zone
+from azimuth.cluster.sim.workloads.history import (
     ABORTED_READ,
     LOST_WRITE,
     NEVER_US,

@@ -1,15 +1,16 @@
 """Workload counter: `INCR k` → the new value, `GET k` → the value, from 0.
 
-Every reply is a height (ladder.py). If two acknowledged increments return the same number, one was applied on
-a state that lacked the other, or was answered twice. A counter cannot tell an increment that was applied
-twice from a failed one that was applied once; both show as a value that no operation explains.
+Every reply is a height (sim/checkers/common/monotonic.py). If two acknowledged increments return the same
+number, one was applied on a state that lacked the other, or was answered twice. A counter cannot tell an
+increment that was applied twice from a failed one that was applied once; both show as a value that no
+operation explains.
 """
 
 from collections.abc import Sequence
 
-from azimuth.cluster.sim.checkers.findings import Findings, is_count
-from azimuth.cluster.sim.checkers.ladder import Rung, falls, unexplained
-from azimuth.cluster.sim.history import (
+from azimuth.cluster.sim.checkers.common.findings import Findings, is_count
+from azimuth.cluster.sim.checkers.common.monotonic import Rung, falls, unexplained
+from azimuth.cluster.sim.workloads.history import (
     ABORTED_READ,
     DOUBLE_APPLY,
     LOST_WRITE,

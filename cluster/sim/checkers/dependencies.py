@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from azimuth.cluster.sim.checkers.lists import ListCheck
-from azimuth.cluster.sim.history import Op, Result
+from azimuth.cluster.sim.workloads.history import Op, Result
 
 
 class Graph:

@@ -7,7 +7,7 @@ client writes and all replicas have caught up, the offsets must be equal too, or
 
 from collections.abc import Mapping
 
-from azimuth.cluster.sim.history import DIVERGED, Violation
+from azimuth.cluster.sim.workloads.history import DIVERGED, Violation
 
 
 def check_digests(

@@ -2,8 +2,8 @@
 
 A list only grows, so there is one list of which every read is a prefix: the longest read is taken for it. The
 value whose push returned n stands at position n in every read that is long enough. What is left is a question
-of heights (ladder.py): lengths follow real time, and the unexplained positions can be given to pushes in
-doubt. Cost: O(n log n) and once over every read.
+of heights (sim/checkers/common/monotonic.py): lengths follow real time, and the unexplained positions can be
+given to pushes in doubt. Cost: O(n log n) and once over every read.
 
 A read that disagrees with the longest one is a finding by itself and is not asked about lengths, because
 after a fork of the history everything would follow from it. Nor is a push that is lost or out of place.
@@ -12,9 +12,9 @@ after a fork of the history everything would follow from it. Nor is a push that 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from azimuth.cluster.sim.checkers.findings import Findings, elements, is_count, shown, writes_of
-from azimuth.cluster.sim.checkers.ladder import Rung, falls, unexplained
-from azimuth.cluster.sim.history import (
+from azimuth.cluster.sim.checkers.common.findings import Findings, elements, is_count, shown, writes_of
+from azimuth.cluster.sim.checkers.common.monotonic import Rung, falls, unexplained
+from azimuth.cluster.sim.workloads.history import (
     ABORTED_READ,
     DOUBLE_APPLY,
     LOST_WRITE,

@@ -1,4 +1,5 @@
-"""Checks the `pipeline` workload (cluster/sim/pipelines.py): only what a client meant may be executed.
+"""Checks the `pipeline` workload (cluster/sim/workloads/pipelines.py): only what a client meant may be
+executed.
 
 The commands and replies of a pipeline decide for each value whether it must be in the final list, may be, or
 must not be. The state that counts is the one that the client asked for, whatever the reply to that was:
@@ -19,11 +20,19 @@ from dataclasses import dataclass, field
 from itertools import chain, repeat
 from typing import Any
 
-from azimuth.cluster.sim.checkers.findings import Findings, is_count
-from azimuth.cluster.sim.history import ABORTED_READ, DOUBLE_APPLY, LOST_WRITE, TORN, Op, Result, Violation
-from azimuth.cluster.sim.pipelines import IN_DOUBT, OVERSIZED, is_error
-from azimuth.cluster.sim.users import READER
-from azimuth.cluster.sim.workload import DEFINITE
+from azimuth.cluster.sim.checkers.common.findings import Findings, is_count
+from azimuth.cluster.sim.workloads.base import DEFINITE
+from azimuth.cluster.sim.workloads.history import (
+    ABORTED_READ,
+    DOUBLE_APPLY,
+    LOST_WRITE,
+    TORN,
+    Op,
+    Result,
+    Violation,
+)
+from azimuth.cluster.sim.workloads.pipelines import IN_DOUBT, OVERSIZED, is_error
+from azimuth.cluster.sim.workloads.users import READER
 
 WRONG_REPLY = "wrong_reply"
 WRONG_DATABASE = "wrong_database"

@@ -6,7 +6,7 @@ primary compares it with its own clock. So a value expires `ttl` after it took e
 write only the bounds of its effect are known: not before it began, and *by then* when it was acknowledged or
 the first read that shows it had ended. Hence
 
-1. reads that show values are those of a register (zones.py): nothing failed, foreign, stale or lost;
+1. reads that show values are those of a register (register.py): nothing failed, foreign, stale or lost;
 2. a value is not shown by a read that begins `ttl` and the slack after the value was in effect;
 3. a read shows nothing only if that may be so. If value v was in effect before the read began, and could
    not yet expire when the read ended, then another write must have come after v (after the latest read of v
@@ -23,9 +23,9 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from azimuth.cluster.sim.checkers.findings import BEFORE_ALL_US, Findings, is_count, shown
-from azimuth.cluster.sim.checkers.zones import check_register
-from azimuth.cluster.sim.history import (
+from azimuth.cluster.sim.checkers.common.findings import BEFORE_ALL_US, Findings, is_count, shown
+from azimuth.cluster.sim.checkers.register import check_register
+from azimuth.cluster.sim.workloads.history import (
     ABORTED_READ,
     EXPIRED,
     LOST_WRITE,

@@ -14,8 +14,8 @@ Cost: O(n log n) and once over every read.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from azimuth.cluster.sim.checkers.findings import Findings, elements, is_count, shown, writes_of
-from azimuth.cluster.sim.history import (
+from azimuth.cluster.sim.checkers.common.findings import Findings, elements, is_count, shown, writes_of
+from azimuth.cluster.sim.workloads.history import (
     ABORTED_READ,
     DOUBLE_APPLY,
     LOST_WRITE,

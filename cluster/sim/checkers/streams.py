@@ -8,7 +8,7 @@ every client. Hence
 2. a read has no holes: of the known ids it shows all up to the newest that it shows (of the newest n: all
    from the oldest that it shows);
 3. ids follow real time: an entry that was added later stands higher than everything acknowledged or shown
-   before (ladder.py), and a read shows everything that was.
+   before (sim/checkers/common/monotonic.py), and a read shows everything that was.
 
 An acknowledged entry that a final read lacks is lost. It is exact: unknown entries (added in doubt, never
 shown) leave no gap behind. Cost: O(n log n) and once over every read.
@@ -19,9 +19,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from azimuth.cluster.sim.checkers.findings import Findings, elements, is_count, shown, writes_of
-from azimuth.cluster.sim.checkers.ladder import Rung, falls
-from azimuth.cluster.sim.history import (
+from azimuth.cluster.sim.checkers.common.findings import Findings, elements, is_count, shown, writes_of
+from azimuth.cluster.sim.checkers.common.monotonic import Rung, falls
+from azimuth.cluster.sim.workloads.history import (
     ABORTED_READ,
     DOUBLE_APPLY,
     LOST_WRITE,

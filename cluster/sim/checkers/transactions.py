@@ -21,11 +21,11 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from azimuth.cluster.sim.checkers.common.findings import KIND_MAX, Findings, bounded, shown
+from azimuth.cluster.sim.checkers.common.graphs import components, shortest_cycle
 from azimuth.cluster.sim.checkers.dependencies import Graph
-from azimuth.cluster.sim.checkers.findings import KIND_MAX, Findings, bounded, shown
-from azimuth.cluster.sim.checkers.graphs import components, shortest_cycle
 from azimuth.cluster.sim.checkers.lists import ListCheck
-from azimuth.cluster.sim.history import CYCLE, NEVER_US, ORDER, Op, Result, Violation
+from azimuth.cluster.sim.workloads.history import CYCLE, NEVER_US, ORDER, Op, Result, Violation
 
 
 @dataclass(slots=True, eq=False)

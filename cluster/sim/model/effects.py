@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from azimuth.cluster.sim.model.reading import pack
+from azimuth.cluster.sim.model.parser import pack
 
 
 def as_stream(

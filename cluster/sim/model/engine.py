@@ -48,7 +48,7 @@ from azimuth.cluster.sim.model.commands import COMMAND_TABLE
 from azimuth.cluster.sim.model.effects import as_stream
 from azimuth.cluster.sim.model.keyspace import Keyspace
 from azimuth.cluster.sim.model.lane import ModelLane
-from azimuth.cluster.sim.model.reading import CommandReader, cut_whole
+from azimuth.cluster.sim.model.parser import CommandReader, cut_whole
 from azimuth.cluster.sim.model.replies import NULL_ARRAY, OK, Push, Refused, Reply, Status, encode
 from azimuth.cluster.sim.model.snapshot import SnapshotFiles
 from azimuth.cluster.types import Clock, Offset

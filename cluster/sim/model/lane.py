@@ -7,7 +7,7 @@ from typing import Protocol
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.sim.model import data
 from azimuth.cluster.sim.model.acl import DEFAULT, Users
-from azimuth.cluster.sim.model.reading import CommandReader
+from azimuth.cluster.sim.model.parser import CommandReader
 from azimuth.cluster.sim.model.replies import Refused, Reply, encode, wrong_arity
 
 

@@ -1,7 +1,7 @@
 """The interface of a subject: a system of node processes that speak RESP and can run in the simulator.
 
-A `Subject` (process.py) makes one life of one node. Everything else (world, network, disks, clients,
-workloads, faults, checkers) is the same for all, so their rows in one table can be compared.
+A `Subject` (sim/machine/process.py) makes one life of one node. Everything else (world, network, disks,
+clients, workloads, faults, checkers) is the same for all, so their rows in one table can be compared.
 
 * **azimuth**: `cluster/node/` as it is. Loses nothing.
 * **async**: a primary, asynchronous replicas, failover to the most advanced one, as in ElastiCache without
@@ -17,7 +17,7 @@ from azimuth.cluster.types import NodeId
 
 
 class ClientTransport(Protocol):
-    """A client's connection as a node sees it (`azimuth.cluster.front.session_host.Transport`)."""
+    """A client's connection as a node sees it (`azimuth.cluster.front.session.host.Transport`)."""
 
     def write(self, data: bytes) -> None: ...
     def close(self) -> None: ...

@@ -11,24 +11,24 @@ from typing import Protocol
 
 from azimuth.cluster.az.topology import ShardSpec, Topology
 from azimuth.cluster.errors import ClusterDown, Err, Moved, ReadOnly
-from azimuth.cluster.front.answers import ANSWERS
-from azimuth.cluster.front.client import Client
-from azimuth.cluster.front.commands import CommandSpec, CommandTable
-from azimuth.cluster.front.express import Express
-from azimuth.cluster.front.info import Replication
-from azimuth.cluster.front.lane import Blocking, ClientLane, Receiver
-from azimuth.cluster.front.monitors import Monitors
-from azimuth.cluster.front.resp import encode_integer
-from azimuth.cluster.front.rewriting import Rewrite
-from azimuth.cluster.front.session import Session
-from azimuth.cluster.front.session_host import Route, Transport
-from azimuth.cluster.front.turns import Turns
-from azimuth.cluster.front.users import DEFAULT
+from azimuth.cluster.front.commands.info import Replication
+from azimuth.cluster.front.commands.monitor import Monitors
+from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.lane import Blocking, ClientLane, Receiver
+from azimuth.cluster.front.engine.native_path import Express
+from azimuth.cluster.front.engine.reply_rewriting import Rewrite
+from azimuth.cluster.front.engine.users import DEFAULT
+from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
+from azimuth.cluster.front.protocol.resp import encode_integer
+from azimuth.cluster.front.session.host import Route, Transport
+from azimuth.cluster.front.session.local_commands import ANSWERS
+from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.parameters import Parameters
-from azimuth.cluster.shard.access import Access
-from azimuth.cluster.shard.shard_map import ShardMap
+from azimuth.cluster.shard.acl import Access
+from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.model.engine import ModelEngine
-from azimuth.cluster.sim.process import SimProcess
 from azimuth.cluster.sim.subjects.async_messages import Role
 from azimuth.cluster.types import NodeId, Slot
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from enum import Enum
 
-from azimuth.cluster.shard.shard_map import KnownLeader
+from azimuth.cluster.shard.routing.shard_map import KnownLeader
 from azimuth.cluster.sim.subjects.async_stream import Standing
 from azimuth.cluster.types import ShardId
 

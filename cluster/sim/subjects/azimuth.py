@@ -6,16 +6,16 @@ from functools import partial
 
 from azimuth.cluster import native
 from azimuth.cluster.errors import NotLeader, ReplyError
-from azimuth.cluster.front.express import Express, ExpressHost
-from azimuth.cluster.front.resp import COMMAND_BYTES_MAX
-from azimuth.cluster.front.session import Session
+from azimuth.cluster.front.engine.native_path import Express, ExpressHost
+from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
+from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node import Node, NodeSettings
-from azimuth.cluster.shard.access import Access
-from azimuth.cluster.shard.peer import PeerMessage
+from azimuth.cluster.shard.acl import Access
+from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
-from azimuth.cluster.sim.front_links import FrontLink
+from azimuth.cluster.sim.machine.front_links import FrontLink
+from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.model.engine import ModelEngine
-from azimuth.cluster.sim.process import SimProcess
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport
 from azimuth.cluster.ticks import Ticks
 from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Slot
@@ -99,7 +99,7 @@ class AzimuthNode:
         node.on_peer_messages = hear_messages  # type: ignore[method-assign]
 
     def _lend_log(self, process: SimProcess) -> None:
-        from azimuth.cluster.sim.lending import SimLending  # no other part here needs gRPC's bytes
+        from azimuth.cluster.sim.native.handoff import SimLending  # no other part here needs gRPC's bytes
 
         node, express = self.inner, self.inner.clients.express
         assert express is not None

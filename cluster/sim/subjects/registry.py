@@ -3,7 +3,7 @@ run that does not ask for it."""
 
 from collections.abc import Callable
 
-from azimuth.cluster.sim.process import Subject
+from azimuth.cluster.sim.machine.process import Subject
 
 
 def _azimuth() -> Subject:
@@ -13,13 +13,13 @@ def _azimuth() -> Subject:
 
 
 def _async() -> Subject:
-    from azimuth.cluster.sim.subjects.asynchronous import AsyncSubject
+    from azimuth.cluster.sim.subjects.async_node import AsyncSubject
 
     return AsyncSubject()
 
 
 def _pysyncobj() -> Subject:
-    from azimuth.cluster.sim.subjects.pysyncobj_ import PySyncObjSubject
+    from azimuth.cluster.sim.subjects.syncobj_node import PySyncObjSubject
 
     return PySyncObjSubject()
 

@@ -27,7 +27,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, Protocol
 
-from azimuth.cluster.sim.disk import SECTOR_BYTES, SimDisk, SimFile
+from azimuth.cluster.sim.kernel.disk import SECTOR_BYTES, SimDisk, SimFile
 
 NAMES_DURABLE_AFTER_US = 5_000_000
 DATA_DURABLE_AFTER_US = 35_000_000

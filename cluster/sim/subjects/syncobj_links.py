@@ -1,10 +1,10 @@
 """PySyncObj's TCP transport, reimplemented on the simulated network.
 
-`TcpLinks` is the fair one. It behaves as the library's `transport.py` and `tcp_connection.py` do on a real
-kernel: of two nodes the one with the greater address connects, and again `connectionRetryTime` after its last
-attempt; a connection keeps order and repeats what was lost; it ends when nothing was read for
-`connectionTimeout`, which is looked at only when something is sent or comes in, and what was under way is
-lost with it. Both sides are told.
+`TcpLinks` is the fair one. It behaves as the library's `runtime/net/peer_transport.py` and
+`tcp_connection.py` do on a real kernel: of two nodes the one with the greater address connects, and again
+`connectionRetryTime` after its last attempt; a connection keeps order and repeats what was lost; it ends when
+nothing was read for `connectionTimeout`, which is looked at only when something is sent or comes in, and what
+was under way is lost with it. Both sides are told.
 
 `RawLinks` hands every message to the network as it is: lost, doubled, overtaken, and delivered to a later
 life of the receiver. The library never claimed to cope with that; what is found this way is labelled so.

@@ -17,7 +17,13 @@ from typing import Protocol
 
 from pysyncobj import FAIL_REASON
 
-from azimuth.cluster.front.resp import CommandParser, encode_array, encode_bulk, encode_error, encode_integer
+from azimuth.cluster.front.protocol.resp import (
+    CommandParser,
+    encode_array,
+    encode_bulk,
+    encode_error,
+    encode_integer,
+)
 from azimuth.cluster.sim.subjects import ClientTransport
 from azimuth.cluster.sim.subjects.syncobj_store import COMMANDS, Refused, Status
 

@@ -15,7 +15,7 @@ import random
 from collections.abc import Callable, Hashable, Iterator, Sequence
 
 from azimuth.cluster.sim.checkers import check_history
-from azimuth.cluster.sim.history import NEVER_US, Op, Result
+from azimuth.cluster.sim.workloads.history import NEVER_US, Op, Result
 
 Found = list[tuple[str, tuple[int, ...]]]
 

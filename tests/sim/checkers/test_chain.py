@@ -2,7 +2,13 @@
 
 import pytest
 
-from azimuth.cluster.sim.history import ABORTED_READ, LOST_WRITE, NOT_LINEARIZABLE, ORDER, STALE_READ
+from azimuth.cluster.sim.workloads.history import (
+    ABORTED_READ,
+    LOST_WRITE,
+    NOT_LINEARIZABLE,
+    ORDER,
+    STALE_READ,
+)
 from tests.sim.checkers.support import Found, found
 
 GOOD = {

@@ -1,7 +1,7 @@
 """Digests of replicas."""
 
 from azimuth.cluster.sim.checkers import check_digests
-from azimuth.cluster.sim.history import DIVERGED
+from azimuth.cluster.sim.workloads.history import DIVERGED
 
 
 def test_equal_digests_at_one_offset() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.sim.history import ABORTED_READ, DOUBLE_APPLY, LOST_WRITE, ORDER, STALE_READ
+from azimuth.cluster.sim.workloads.history import ABORTED_READ, DOUBLE_APPLY, LOST_WRITE, ORDER, STALE_READ
 from tests.sim.checkers.support import Found, found
 
 GOOD: dict[str, tuple[str, str]] = {

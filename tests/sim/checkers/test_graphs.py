@@ -3,7 +3,7 @@
 import random
 from itertools import product
 
-from azimuth.cluster.sim.checkers.graphs import components, shortest_cycle
+from azimuth.cluster.sim.checkers.common.graphs import components, shortest_cycle
 
 Graph = list[list[tuple[int, str]]]
 FAR = 99

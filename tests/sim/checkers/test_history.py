@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.sim.checkers import check_history
-from azimuth.cluster.sim.checkers.findings import KIND_MAX
-from azimuth.cluster.sim.history import NOT_LINEARIZABLE, STALE_READ, Op, Result
+from azimuth.cluster.sim.checkers.common.findings import KIND_MAX
+from azimuth.cluster.sim.workloads.history import NOT_LINEARIZABLE, STALE_READ, Op, Result
 from tests.sim.checkers.support import OBJECTS, findings, found, story
 
 STALE = """

@@ -3,8 +3,8 @@
 import pytest
 
 from azimuth.cluster.sim.checkers import check_history
-from azimuth.cluster.sim.checkers.linearizability import check_small
-from azimuth.cluster.sim.history import ABORTED_READ, NOT_LINEARIZABLE
+from azimuth.cluster.sim.checkers.common.linearizability import check_small
+from azimuth.cluster.sim.workloads.history import ABORTED_READ, NOT_LINEARIZABLE
 from tests.sim.checkers.support import Found, found, story
 
 GOOD = {

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.sim.checkers import check_history
-from azimuth.cluster.sim.history import NEVER_US, Op, Result
+from azimuth.cluster.sim.workloads.history import NEVER_US, Op, Result
 
 TRANSACTION = "MULTI RPUSH:a RPUSH:b EXEC"
 

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from azimuth.cluster.sim.checkers import check_history
-from azimuth.cluster.sim.history import Op, Result
+from azimuth.cluster.sim.workloads.history import Op, Result
 from tests.sim.checkers.support import (
     OBJECTS,
     is_explained,

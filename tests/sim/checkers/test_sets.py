@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.sim.history import (
+from azimuth.cluster.sim.workloads.history import (
     ABORTED_READ,
     DOUBLE_APPLY,
     LOST_WRITE,

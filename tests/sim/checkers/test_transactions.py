@@ -3,7 +3,14 @@
 import pytest
 
 from azimuth.cluster.sim.checkers import check_history
-from azimuth.cluster.sim.history import ABORTED_READ, CYCLE, DOUBLE_APPLY, LOST_WRITE, ORDER, STALE_READ
+from azimuth.cluster.sim.workloads.history import (
+    ABORTED_READ,
+    CYCLE,
+    DOUBLE_APPLY,
+    LOST_WRITE,
+    ORDER,
+    STALE_READ,
+)
 from tests.sim.checkers.support import Found, found, story
 
 GOOD = {

@@ -10,7 +10,7 @@ import json
 import pytest
 
 from azimuth.cluster.sim.checkers import check_history
-from azimuth.cluster.sim.history import (
+from azimuth.cluster.sim.workloads.history import (
     ABORTED_READ,
     DOUBLE_APPLY,
     EXPIRED,

@@ -16,7 +16,7 @@ import pytest
 
 from azimuth.cluster.sim.checkers import check_history
 from azimuth.cluster.sim.checkers.sessions import CLOCKS_APART_US
-from azimuth.cluster.sim.history import NEVER_US, Op, Result
+from azimuth.cluster.sim.workloads.history import NEVER_US, Op, Result
 from tests.sim.checkers.support import in_order
 
 Step = Callable[[Any, str, Any], tuple[Any, Any]]

@@ -5,8 +5,8 @@ import random
 from collections.abc import Iterator
 
 from azimuth.cluster.errors import WalCorrupt
-from azimuth.cluster.raft.journal_format import segment_name
-from azimuth.cluster.raft.journal_recovery import Recovered
+from azimuth.cluster.wal.format import segment_name
+from azimuth.cluster.wal.recovery import Recovered
 from tests.runtime.memory_disk import MemoryDisk, PowerCut
 from tests.sim.regressions.journals import entry, open_journal, voted
 

@@ -7,10 +7,10 @@ import random
 
 from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.raft import Entry
-from azimuth.cluster.raft.journal import Journal
-from azimuth.cluster.raft.journal_format import segment_name
-from azimuth.cluster.sim.history import Result
-from azimuth.cluster.sim.process import Machine
+from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.sim.workloads.history import Result
+from azimuth.cluster.wal.format import segment_name
+from azimuth.cluster.wal.writer import Journal
 from tests.runtime.memory_disk import MemoryDisk, PowerCut
 from tests.sim.regressions import compaction, snapshots
 from tests.sim.regressions.journals import entry, open_journal, state_of, voted

@@ -1,9 +1,9 @@
 """A journal on a disk in memory, and what a node would start with."""
 
 from azimuth.cluster.raft import Entry, EntryKind, HardState
-from azimuth.cluster.raft.journal import Journal
-from azimuth.cluster.raft.journal_reader import JournalReader
 from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.wal.reader import JournalReader
+from azimuth.cluster.wal.writer import Journal
 from tests.runtime.memory_disk import MemoryDisk
 
 IDENTITY = "c/0001-001"

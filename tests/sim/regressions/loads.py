@@ -1,9 +1,9 @@
-"""A data file takes the place of a running shard's data (cluster/shard/bulk_load.py)."""
+"""A data file takes the place of a running shard's data (cluster/shard/snapshot/bulk_load.py)."""
 
-from azimuth.cluster.shard.snapshot import DATA_SUFFIX
-from azimuth.cluster.sim.disk import PLENTY_BYTES
-from azimuth.cluster.sim.loading import Loading
-from azimuth.cluster.sim.process import Machine
+from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX
+from azimuth.cluster.sim.faults.restore import Loading
+from azimuth.cluster.sim.kernel.disk import PLENTY_BYTES
+from azimuth.cluster.sim.machine.process import Machine
 from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
 from tests.sim.regressions.table import Regression
 

@@ -5,10 +5,10 @@ import random
 
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.raft import Membership
-from azimuth.cluster.sim.history import Result
-from azimuth.cluster.sim.members import Replacement
-from azimuth.cluster.sim.process import Machine
-from azimuth.cluster.sim.scaling import SPARES, scale
+from azimuth.cluster.sim.faults.change_replicas import SPARES, scale
+from azimuth.cluster.sim.faults.replace_node import Replacement
+from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import NodeId
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage, played_on
 from tests.sim.regressions.table import Regression

@@ -1,8 +1,8 @@
 """Links that work in one direction only, and leadership that is moved on purpose: service in a bound, nothing
 lost, no term storm."""
 
-from azimuth.cluster.sim.history import Result
-from azimuth.cluster.sim.process import Machine
+from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.sim.workloads.history import Result
 from tests.sim.regressions.stage import MS, SECOND, SHARD, ScriptClient, Stage, played_on
 from tests.sim.regressions.table import Regression
 

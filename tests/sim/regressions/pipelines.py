@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from azimuth.cluster.sim.history import Op
-from azimuth.cluster.sim.pipelines import OVERSIZED, Pipeline, is_error
-from azimuth.cluster.sim.process import Machine
+from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.sim.workloads.history import Op
+from azimuth.cluster.sim.workloads.pipelines import OVERSIZED, Pipeline, is_error
 from tests.sim.regressions.stage import MS, SHARD, Stage
 from tests.sim.regressions.table import Regression
 

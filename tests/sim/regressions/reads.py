@@ -4,8 +4,8 @@ The usual trap is set for it: it is cut off from its peers but not from its clie
 takes writes, and all the while clients ask the old one.
 """
 
-from azimuth.cluster.sim.history import Op, Result
-from azimuth.cluster.sim.process import Machine
+from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.sim.workloads.history import Op, Result
 from tests.sim.regressions.raft import Story
 from tests.sim.regressions.stage import MS, SECOND, SHORT, Stage, played_on
 from tests.sim.regressions.table import Regression, attempt

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from azimuth.cluster.sim.process import Machine
+from azimuth.cluster.sim.machine.process import Machine
 from tests.sim.regressions.snapshots import make_stage, snapshots_of, write_until
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage, played_on
 from tests.sim.regressions.table import Regression

@@ -3,10 +3,10 @@
 import random
 
 from azimuth.cluster.errors import WalCorrupt
-from azimuth.cluster.raft.durable_log import DurableLog
-from azimuth.cluster.raft.journal import Journal
-from azimuth.cluster.raft.journal_copy import copy_log
-from azimuth.cluster.raft.journal_format import decode_record, encode_record, segment_name
+from azimuth.cluster.wal.copy import copy_log
+from azimuth.cluster.wal.format import decode_record, encode_record, segment_name
+from azimuth.cluster.wal.storage import DurableLog
+from azimuth.cluster.wal.writer import Journal
 from tests.keys import file_keys
 from tests.runtime.memory_disk import MemoryDisk
 from tests.sim.regressions.journals import IDENTITY, SEGMENT_BYTES, entry, voted

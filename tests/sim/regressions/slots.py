@@ -4,10 +4,10 @@ key lost, none that comes back."""
 import re
 from collections.abc import Callable, Sequence
 
-from azimuth.cluster.shard.slot_export import Phase
-from azimuth.cluster.shard.slots import key_slot
-from azimuth.cluster.sim.history import Result
-from azimuth.cluster.sim.process import Machine
+from azimuth.cluster.shard.migration.source import Phase
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import ShardId, Slot
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 from tests.sim.regressions.table import Regression

@@ -4,11 +4,11 @@ from collections.abc import Callable
 from typing import Any
 
 from azimuth.cluster.raft import RaftConfig
-from azimuth.cluster.shard.peer import SnapshotChunk, SnapshotOffer
-from azimuth.cluster.shard.snapshot import DATA_SUFFIX, Snapshot
-from azimuth.cluster.shard.snapshots import ShardSnapshots
-from azimuth.cluster.sim.process import Machine, SimProcess
-from azimuth.cluster.sim.process_files import BESIDE
+from azimuth.cluster.shard.messages import SnapshotChunk, SnapshotOffer
+from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
+from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
+from azimuth.cluster.sim.machine.process import Machine, SimProcess
+from azimuth.cluster.sim.machine.process_files import BESIDE
 from tests.raft import test_recollection
 from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
 from tests.sim.regressions.table import Regression, attempt

@@ -1,0 +1,248 @@
+"""`azimuth up`, `down` and `status`."""
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import click
+from rich.live import Live
+
+from azimuth.cli.options import dir_option, encrypt_option, json_option, split_timeout, split_zones
+from azimuth.cli.output import make_console, print_json, progress
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.status import collect, has_caught_up
+from azimuth.cluster.control.local.up import (
+    DEFAULT_AZS,
+    DEFAULT_PORT,
+    DEFAULT_REPLICAS,
+    DEFAULT_SHARDS,
+    UpOptions,
+    UpResult,
+    counted,
+)
+from azimuth.cluster.control.local.up import (
+    down as bring_down,
+)
+from azimuth.cluster.control.local.up import (
+    up as bring_up,
+)
+from azimuth.cluster.runtime.config import SNAPSHOTS_NAME
+
+WATCH_INTERVAL_S = 0.5
+
+
+@click.command()
+@click.option(
+    "--shards", type=int, help=f"How many shards share the 16,384 slots.  [default: {DEFAULT_SHARDS}]"
+)
+@click.option(
+    "--replicas", type=int, help=f"Replicas per shard, besides its primary.  [default: {DEFAULT_REPLICAS}]"
+)
+@click.option(
+    "--azs",
+    callback=split_zones,
+    help=f"Availability zones, comma-separated.  [default: {','.join(DEFAULT_AZS)}]",
+)
+@dir_option
+@click.option(
+    "--port", type=int, help=f"First client port; nodes count up from it.  [default: {DEFAULT_PORT}]"
+)
+@click.option("--engine", help="Another Valkey or Redis server program.  [default: the bundled Valkey]")
+@click.option("--allow-unsafe-placement", is_flag=True, help="Allow a zone to hold a majority of a shard.")
+@click.option(
+    "--election-timeout-ms",
+    metavar="MIN,MAX",
+    callback=split_timeout,
+    help="How long replicas wait for a silent primary before an election.  [default: 150,300]",
+)
+@click.option(
+    "--durability",
+    type=click.Choice(["journal", "async"]),
+    help="When a write is acknowledged: when it is on disk in a majority of zones (journal), or when the "
+    "primary has executed it (async).  [default: journal]",
+)
+@click.option(
+    "--retention-days",
+    type=int,
+    help="Make a snapshot every day, and keep it for this many days.  [default: 0, none]",
+)
+@click.option(
+    "--tls",
+    is_flag=True,
+    default=None,
+    help="Encrypt all connections: clients, nodes, and this command line.",
+)
+@encrypt_option
+@click.option(
+    "--plain",
+    is_flag=True,
+    default=None,
+    help="Act as a single Redis, for clients without cluster support: one shard, no CROSSSLOT errors, "
+    "and every port serves every key.",
+)
+@json_option
+def up(directory: Path, as_json: bool, **options: Any) -> None:
+    """Start a cluster on this machine and return when every shard serves.
+
+    The nodes run in the background and listen on 127.0.0.1 only. After `down`, `up` starts the same cluster
+    with all its data. On a running cluster it starts only what is missing.
+
+    `--durability async` starts stock Valkey with asynchronous replicas, for comparison. It can lose
+    acknowledged writes in a failover, and `down` deletes all its data.
+
+    \b
+    Examples:
+        azimuth up
+        azimuth up --durability async --dir loses
+        azimuth up --shards 1 --port 8001 --dir small
+        azimuth up --retention-days 7
+        azimuth up --tls --encrypt
+        azimuth up --plain
+        azimuth up --azs eu-1,eu-2,eu-3 --election-timeout-ms 500,1000
+    """
+    launcher = Launcher(directory)
+    with progress("starting") as say:
+        result = bring_up(launcher, UpOptions(**options), say)
+    topology = launcher.topology
+    if as_json:
+        print_json(
+            {
+                "dir": str(launcher.directory),
+                "durability": launcher.config.durability,
+                "created": result.created,
+                "started": result.started,
+                "seconds": round(result.seconds, 3),
+                "endpoints": [f"{node.host}:{node.port}" for node in topology.nodes if not node.journal_only],
+                "warnings": result.warnings,
+                "failed": result.failed,
+            }
+        )
+    else:
+        say_up(launcher, result)
+    if result.failed:
+        left = counted(len(topology.nodes) - len(result.failed), "other node")
+        reasons = "; ".join(f"node {node} does not start: {why}" for node, why in result.failed.items())
+        raise click.ClickException(f"{reasons} (the {left} serve all shards)")
+
+
+def say_up(launcher: Launcher, result: UpResult) -> None:
+    from azimuth.cli.views import endpoints_text
+
+    for warning in result.warnings:
+        click.echo(f"azimuth: unsafe, but allowed: {warning}", err=True)
+    nodes, directory = counted(len(result.started), "node"), launcher.directory
+    is_async = launcher.config.durability == "async"
+    if result.created:
+        click.echo(f"{nodes} serve after {result.seconds:.1f} s")
+    elif result.started and is_async:
+        click.echo(f"started {nodes} in {directory} in {result.seconds:.1f} s")
+    elif result.started:
+        click.echo(f"started {nodes} on the data in {directory} in {result.seconds:.1f} s")
+    elif not result.failed:
+        click.echo(f"already running in {directory}: nothing changed")
+    if is_async:
+        click.echo("asynchronous: acknowledged writes are in memory only, and a failover can lose them")
+    tls = launcher.config.tls
+    certificates = launcher.config.tls_in(launcher.directory) if tls else None
+    click.echo(endpoints_text(launcher.topology, certificates, plain=launcher.config.plain))
+
+
+@click.command()
+@click.option("--wipe", is_flag=True, help="Also delete the cluster and all its data.")
+@dir_option
+def down(wipe: bool, directory: Path) -> None:
+    """Stop every node and keep the data. (An asynchronous cluster has none on disk.)
+
+    \b
+    Examples:
+        azimuth down
+        azimuth down --wipe
+    """
+    launcher = Launcher(directory)
+    if wipe and not launcher.directory.exists():
+        click.echo(f"nothing in {directory}")
+        return
+    with progress("stopping"):
+        ended = bring_down(launcher, wipe)
+    if ended:
+        click.echo(f"stopped {counted(len(ended), 'node')}")
+    if not wipe:
+        launcher.check_unsupervised()
+    if not ended:
+        click.echo("no node was running")
+    if wipe:
+        click.echo(f"deleted the cluster in {directory}")
+        if (launcher.directory / SNAPSHOTS_NAME).is_dir():
+            click.echo(f"kept the snapshots in {directory / SNAPSHOTS_NAME}")
+
+
+@click.command()
+@click.option("--watch", is_flag=True, help="Refresh until Ctrl-C.")
+@click.option(
+    "--wait",
+    "wait_s",
+    type=click.FloatRange(min=0),
+    is_flag=False,
+    flag_value=60.0,
+    metavar="[SECONDS]",
+    help="Wait until the cluster is healthy; exit code 1 on timeout.  [60 s if no number is given]",
+)
+@dir_option
+@json_option
+def status(watch: bool, wait_s: float | None, directory: Path, as_json: bool) -> None:
+    """Show the health of the cluster, and each node's role, term, offsets, lag, engine and address.
+
+    The first line says `ok`, `degraded` (all shards serve, but something is missing) or `down` (a shard has
+    no primary). The exit code reports the health only with --wait.
+
+    \b
+    Examples:
+        azimuth status
+        azimuth status --wait 0 && echo "all is well"
+        azimuth status --watch
+        azimuth status --json | jq '.shards[].primary'
+    """
+    from azimuth.cli.views import status_view
+
+    launcher, console = Launcher(directory), make_console()
+    if wait_s is not None and watch:
+        raise click.UsageError("--wait cannot be used with --watch")
+    with launcher.admin(even_in_vain=True) as admin:
+        if wait_s is not None:
+            found, well = wait_until_healthy(lambda: collect(launcher, admin), wait_s)
+            print_json(found) if as_json else console.print(status_view(found, console))
+            if not well:
+                raise click.ClickException(f"the cluster is not healthy after {wait_s:g} s")
+        elif as_json:
+            print_json(collect(launcher, admin))
+            while watch:
+                time.sleep(WATCH_INTERVAL_S)
+                print_json(collect(launcher, admin))
+        elif watch and console.is_terminal:
+            view = status_view(collect(launcher, admin), console)
+            with Live(view, console=console, auto_refresh=False) as live:
+                while True:
+                    time.sleep(WATCH_INTERVAL_S)
+                    live.update(status_view(collect(launcher, admin), console), refresh=True)
+        elif watch:  # into a file or a pipe: one table after the other
+            while True:
+                console.print(status_view(collect(launcher, admin), console))
+                time.sleep(WATCH_INTERVAL_S)
+        else:
+            console.print(status_view(collect(launcher, admin), console))
+            for trouble in filter(None, (launcher.half_restored, launcher.ended_certificates())):
+                click.echo(f"azimuth: {trouble}", err=True)
+
+
+def wait_until_healthy(look: Callable[[], dict[str, Any]], wait_s: float) -> tuple[dict[str, Any], bool]:
+    """The last look, and whether all is well then: every replica has all that was committed at the first."""
+    deadline, targets = time.monotonic() + wait_s, dict[str, int]()
+    with progress("waiting") as say:
+        while True:
+            found = look()
+            well = found["verdict"] == "ok" and has_caught_up(found["shards"], targets)
+            if well or time.monotonic() >= deadline:
+                return found, well
+            say(f"waiting: {found['reason']}")
+            time.sleep(WATCH_INTERVAL_S)

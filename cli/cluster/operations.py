@@ -1,0 +1,342 @@
+"""What an operator does to a running cluster while clients work: `azimuth failover`, `az drain`;
+and what happened to it: `azimuth events`."""
+
+import re
+import time
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, ClassVar, Literal
+
+import click
+
+from azimuth.cli.cluster.hosts import hosts_by_zone, last_steps, say_how_to_start, say_last_steps
+from azimuth.cli.cluster.nodes import az
+from azimuth.cli.options import complete, complete_shard, dir_option, json_option, zone_argument
+from azimuth.cli.output import print_json, progress
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import counted
+from azimuth.cluster.control.operations.failover import FailedOver, fail_over
+
+FOLLOW_INTERVAL_S = 0.5
+SETTLED = timedelta(seconds=1)
+complete_node = complete(lambda topology: (node.id for node in topology.nodes if not node.journal_only))
+
+
+@click.command()
+@click.argument("shard", metavar="SHARD", shell_complete=complete_shard)
+@click.option(
+    "--to",
+    metavar="NODE",
+    shell_complete=complete_node,
+    help="The new primary.  [default: the replica that has most of the data]",
+)
+@dir_option
+@json_option
+def failover(shard: str, to: str | None, directory: Path, as_json: bool) -> None:
+    """Make another node the primary of a shard, without an error for any client.
+
+    The old primary holds new writes back until all before them are safe, and then hands over. The command
+    says how long writes stood still, at most. If the new node cannot take over, the old one goes on.
+
+    \b
+    Examples:
+        azimuth failover 0001
+        azimuth failover 0001 --to 0001-002
+    """
+    launcher = Launcher(directory)
+    with launcher.admin() as admin, progress(f"shard {shard}") as say:
+        done = fail_over(launcher, admin, shard, say, to)
+    if as_json:
+        print_json(described(done))
+    elif done.old == done.new:
+        click.echo(f"{done.new} is the primary of shard {done.shard} already, nothing to do")
+    else:
+        say_moved(done)
+
+
+def described(done: FailedOver) -> dict[str, object]:
+    return {
+        "shard": done.shard,
+        "from": done.old,
+        "primary": done.new,
+        "writes_stopped_ms": round(done.stopped_ms, 1),
+    }
+
+
+def say_moved(done: FailedOver) -> None:
+    click.echo(
+        f"{done.new} is the primary of shard {done.shard} now, in place of {done.old}; "
+        f"writes stood still for {done.stopped_ms:.0f} ms at most"
+    )
+
+
+@az.command()
+@zone_argument
+@dir_option
+@json_option
+def drain(zone: str, directory: Path, as_json: bool) -> None:
+    """Stop a whole zone for maintenance, without an error for writing clients.
+
+    First every shard must be able to go on without the zone. Then primaries move to other zones, and the
+    zone's nodes stop, one shard after another. If the command is interrupted, run it again.
+
+    Supervised nodes are not stopped: their primaries move away, and you stop the nodes on their hosts.
+
+    \b
+    Example:
+        azimuth az drain az-a       and after the maintenance: azimuth az undrain az-a
+    """
+    from azimuth.cluster.control.operations import drain as zones
+
+    with progress(f"draining {zone}") as say:
+        done = zones.drain(Launcher(directory), zone, say)
+    if as_json:
+        moved = [described(each) for each in done.moved]
+        print_json({"az": zone, "moved": moved, "stopped": done.nodes, "supervised": done.left})
+        return
+    for each in done.moved:
+        say_moved(each)
+    if done.nodes:
+        click.echo(f"{zone}: stopped {', '.join(done.nodes)}")
+    if done.left:
+        click.echo(f"{zone}: no primary is left there; now stop {', '.join(done.left)} on their hosts")
+    elif not done.nodes:
+        click.echo(f"{zone}: nothing runs there, nothing to do")
+
+
+@az.command()
+@zone_argument
+@dir_option
+@json_option
+def undrain(zone: str, directory: Path, as_json: bool) -> None:
+    """Start a drained zone again, and give it its share of the primaries.
+
+    It returns when the zone's nodes have caught up, and all zones have equally many primaries. Start
+    supervised nodes on their hosts first.
+
+    \b
+    Example:
+        azimuth az undrain az-a
+    """
+    from azimuth.cluster.control.operations import drain as zones
+
+    with progress(f"starting {zone}") as say:
+        done = zones.undrain(Launcher(directory), zone, say)
+    if as_json:
+        print_json({"az": zone, "started": done.nodes, "moved": [described(each) for each in done.moved]})
+        return
+    click.echo(f"{zone}: started {', '.join(done.nodes)}" if done.nodes else f"{zone}: running already")
+    for each in done.moved:
+        say_moved(each)
+
+
+class Since(click.ParamType[str]):
+    """`15m`, or a moment such as `2026-05-04T10:00`, here if it names no zone. Becomes UTC, as events have
+    it."""
+
+    name = "time"
+    _ago = re.compile(r"(\d+)([smhd])")
+    _units: ClassVar = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        try:
+            if ago := self._ago.fullmatch(value.strip().lower()):
+                moment = datetime.now(UTC) - timedelta(**{self._units[ago[2]]: int(ago[1])})
+            else:
+                moment = datetime.fromisoformat(value.strip()).astimezone(UTC)
+            return moment.isoformat()
+        except (ValueError, OverflowError):
+            self.fail(f"{value!r} is neither like 15m, 2h or 3d, nor like 2026-05-04T10:00", param, ctx)
+
+
+@click.command()
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new events, until Ctrl-C.")
+@click.option("--since", type=Since(), metavar="TIME", help="Only what is newer: 15m, 2h, 2026-05-04T10:00.")
+@dir_option
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object a line instead.")
+def events(follow: bool, since: str | None, directory: Path, as_json: bool) -> None:
+    """Tell what happened to the cluster, in order: failovers, lost and recovered nodes and zones, changed
+    members, moved slots, snapshots.
+
+    Every node remembers what it has seen, also after a restart: some thousand events. The events of an
+    unreachable node on another host are missing until it returns.
+
+    \b
+    Examples:
+        azimuth events --since 1h
+        azimuth events --follow --json | jq -r .message
+    """
+    from azimuth.cluster.control.monitoring.events import Event, read_history
+
+    launcher = Launcher(directory)
+    told: set[Event] = set()
+    while True:
+        history = read_history(launcher)
+        # What has just happened may not be known yet by the nodes that were asked earlier.
+        settled = (datetime.now(UTC) - SETTLED).isoformat() if follow else "9"
+        for event in history:
+            if event not in told and (since or "") <= event.at < settled:
+                told.add(event)
+                print_json(event.as_json()) if as_json else click.echo(f"{event.at[:19]}Z  {event.message}")
+        if not follow:
+            return
+        time.sleep(FOLLOW_INTERVAL_S)
+
+
+@click.group("replica")
+def replica_group() -> None:
+    """Give shards more replicas or fewer, while clients go on working.
+
+    \b
+    Examples:
+        azimuth replica add 0001
+        azimuth replica remove --all
+    """
+
+
+def replica_command(name: str, by: Literal[1, -1], text: str) -> None:
+    """`add` and `remove` differ in little else than words."""
+
+    @replica_group.command(name, help=text)
+    @click.argument("shard", metavar="[SHARD]", required=False, shell_complete=complete_shard)
+    @click.option("--all", "every", is_flag=True, help="Every shard, one after another.")
+    @click.option("--az", "zone", metavar="AZ", help="In this zone.  [default: the best one for the balance]")
+    @click.option(
+        "--host",
+        "places",
+        metavar="AZ=HOST",
+        multiple=True,
+        help="Under a supervisor: the host for a new member in that zone.  [default: one that the zone has]",
+    )
+    @click.option("--dry-run", is_flag=True, help="Only show which members would join and leave.")
+    @dir_option
+    @json_option
+    def command(
+        shard: str | None,
+        every: bool,
+        zone: str | None,
+        places: tuple[str, ...],
+        dry_run: bool,
+        directory: Path,
+        as_json: bool,
+    ) -> None:
+        from azimuth.cluster.control.operations.replicas import Supervised, change_each, plan_change
+
+        if (shard is None) != every:
+            raise click.UsageError("name a shard, or give --all")
+        launcher = Launcher(directory)
+        shards = [shard] if shard else [each.id for each in launcher.topology.shards]
+        hosts, before, supervised = hosts_by_zone(places), launcher.topology.nodes, None
+        for named in hosts:
+            launcher.nodes_of_az(named)
+        if not dry_run and (hosts or launcher.supervised()):
+            supervised = Supervised(hosts, partial(say_how_to_start, launcher))
+        changes: list[dict[str, Any]] = []
+        came: list[dict[str, Any]]
+        if dry_run:
+            for each in shards:
+                plan = plan_change(launcher, each, by, zone)
+                came = [{"node": None, "az": p.az, "journal_only": p.journal_only} for p in plan.comes]
+                changes.append({"shard": each, "came": came, "gone": [node.id for node in plan.goes]})
+        else:
+            with progress("changing replicas") as say:
+                for done in change_each(launcher, shards, by, zone, say, supervised):
+                    came = [{"node": n.id, "az": n.az, "journal_only": n.journal_only} for n in done.came]
+                    now = {"replicas": done.replicas, "seconds": round(done.seconds, 3)}
+                    changes.append(
+                        {"shard": done.shard, "came": came, "gone": [n.id for n in done.gone], **now}
+                    )
+        gone = [node for node in before if node.id not in launcher.node_ids()]
+        then = last_steps(launcher, gone) if supervised else []
+        if as_json:
+            print_json({"done": not dry_run, "shards": changes, "then": then})
+            return
+        for change in changes:
+            say_replicas(change, dry_run=dry_run)
+        say_last_steps(then)
+
+
+def say_replicas(change: dict[str, Any], *, dry_run: bool) -> None:
+    came = [
+        f"{node['node'] or 'a node'} in {node['az']}{' (journal only)' if node['journal_only'] else ''}"
+        for node in change["came"]
+    ]
+    words = [f"{'would come' if dry_run else 'came'}: {', '.join(came)}"] if came else []
+    words += [f"{'would go' if dry_run else 'gone'}: {', '.join(change['gone'])}"] if change["gone"] else []
+    has = "" if dry_run else f" has {counted(change['replicas'], 'replica')}"
+    click.echo("; ".join([f"shard {change['shard']}{has}", *words]))
+
+
+replica_command(
+    "add",
+    1,
+    """Add a replica to a shard, up to 5.
+
+    The new node copies all data first. Members that only keep the log come and go by themselves, so that the
+    shard always survives the loss of a zone. If the command is interrupted, run it again: it finishes.
+
+    Where a supervisor runs the nodes, it says what to type to start each new member, and waits for it.
+
+    \b
+    Examples:
+        azimuth replica add 0001
+        azimuth replica add --all
+        azimuth replica add 0001 --az az-b --dry-run""",
+)
+replica_command(
+    "remove",
+    -1,
+    """Take one replica from a shard, and delete its node. The primary always stays.
+
+    A shard without replicas loses nothing either: two members in other zones keep its log. But its clients
+    wait until its only engine is back when that is lost.
+
+    \b
+    Examples:
+        azimuth replica remove 0001
+        azimuth replica remove 0001 --az az-b""",
+)
+
+
+@click.command()
+@click.option("--engine", metavar="PATH", help="From now on use this Valkey.  [default: the one in use]")
+@click.option("--all", "all_nodes", is_flag=True, help="Also restart nodes that run this version already.")
+@click.option(
+    "--restart",
+    metavar="COMMAND",
+    help="Under a supervisor: the shell command that restarts one node. {node} and {host} are filled in.",
+)
+@dir_option
+@json_option
+def upgrade(engine: str | None, all_nodes: bool, restart: str | None, directory: Path, as_json: bool) -> None:
+    """Restart node after node with the version that is installed now, while clients go on working.
+
+    Install the new version first. Replicas restart first. Each primary hands over before its turn. If the
+    command is interrupted, run it again: it goes on with the nodes that are left. A step back to an older
+    version or engine is refused.
+
+    \b
+    Examples:
+        pip install . && azimuth upgrade       in a newer checkout
+        azimuth upgrade --engine /opt/valkey-9.2/bin/valkey-server
+        azimuth upgrade --all       restart everything, one node at a time
+        azimuth upgrade --restart 'ssh root@{host} systemctl restart azimuth-{node}'
+    """
+    from azimuth.cluster.control.operations.upgrade import upgrade as upgrade_cluster
+
+    with progress("upgrading") as say:
+        done = upgrade_cluster(Launcher(directory), engine, say, all_nodes=all_nodes, restart=restart)
+    if as_json:
+        moved = [described(each) for each in done.moved]
+        print_json(
+            {"version": done.version, "engine": done.engine, "restarted": done.restarted, "moved": moved}
+        )
+        return
+    for each in done.moved:
+        say_moved(each)
+    what = f"version {done.version} with {done.engine}"
+    if done.restarted:
+        click.echo(f"restarted {', '.join(done.restarted)}; every node runs {what}")
+    else:
+        click.echo(f"every node runs {what} already, nothing to do")

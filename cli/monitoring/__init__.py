@@ -1,0 +1,1 @@
+"""Commands for logs, metrics and cost estimates."""

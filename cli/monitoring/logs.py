@@ -1,0 +1,196 @@
+"""`azimuth logs`: what one node reports, and the slow, engine and audit log of the whole cluster."""
+
+import json
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from azimuth.cli.options import complete, dir_option
+from azimuth.cli.output import print_json
+from azimuth.cluster.control.audit import RECORDS_NAME
+from azimuth.cluster.control.local.cluster_directory import SENT_NAME
+from azimuth.cluster.control.local.launcher import Launcher, tail
+
+if TYPE_CHECKING:
+    from azimuth.cluster.control.monitoring.logs import ClusterLogs, Positions, ServiceLogs
+    from azimuth.cluster.types import NodeId
+
+    Reader = ClusterLogs | ServiceLogs
+
+FOLLOW_INTERVAL_S = 0.2
+CLUSTER_INTERVAL_S = 1.0
+RETRY_S = 5.0
+
+
+@click.command()
+@click.argument(
+    "node_id",
+    metavar="[NODE]",
+    required=False,
+    shell_complete=complete(lambda topology: (node.id for node in topology.nodes)),
+)
+@click.option("--slow", is_flag=True, help="The slow commands of all nodes.")
+@click.option("--engine", is_flag=True, help="The engine logs of all nodes.")
+@click.option("--audit", is_flag=True, help="Administrative acts and refused logins, of all nodes.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines, until Ctrl-C.")
+@click.option(
+    "-n", "--lines", type=click.IntRange(min=0), default=50, show_default=True, help="How many lines."
+)
+@click.option(
+    "--to",
+    metavar="PLACE",
+    help="Send them to a file (PATH), to syslog (syslog, syslog://HOST:PORT) or to CloudWatch Logs "
+    "(cloudwatch:GROUP).",
+)
+@click.option(
+    "--file-mb",
+    type=click.IntRange(min=1),
+    default=100,
+    show_default=True,
+    help="Begin another file at this size; five older ones are kept.",
+)
+@click.option("--endpoint-url", metavar="URL", help="A compatible server in place of Amazon CloudWatch Logs.")
+@dir_option
+def logs(
+    node_id: str | None,
+    slow: bool,
+    engine: bool,
+    audit: bool,
+    follow: bool,
+    lines: int,
+    to: str | None,
+    file_mb: int,
+    endpoint_url: str | None,
+    directory: Path,
+) -> None:
+    """Print a log, one JSON object a line.
+
+    With only NODE, it prints that node's own log. --slow, --engine and --audit cover the whole cluster, or
+    NODE, and may be combined. --to sends all lines that it has not yet sent to that destination.
+
+    \b
+    Examples:
+        azimuth logs 0001-001
+        azimuth logs 0001-001 -f -n 0 | jq -c '[.event, .term]'
+        azimuth logs --slow
+        azimuth logs --slow --engine --audit --follow --to cloudwatch:azimuth
+        azimuth logs --audit --dir ~/.local/share/azimuth       of `azimuth serve`
+    """
+    launcher = Launcher(directory)
+    wanted = [name for name, given in (("slow", slow), ("engine", engine), ("audit", audit)) if given]
+    is_service = (directory / RECORDS_NAME).is_file()
+    if is_service and (wanted != ["audit"] or node_id is not None):
+        raise click.UsageError(f"{directory} belongs to `azimuth serve`, which has only --audit")
+    node = None if node_id is None else launcher.node(node_id).id
+    if not wanted:
+        if node is None:
+            raise click.UsageError("say which log: a NODE, --slow, --engine or --audit")
+        if to is not None:
+            raise click.UsageError("--to sends --slow, --engine or --audit")
+        show_node(launcher, node, follow=follow, lines=lines)
+        return
+    from azimuth.cluster.control.monitoring.logs import ClusterLogs, ServiceLogs
+
+    def reader(positions: "Positions | None" = None) -> "Reader":
+        if is_service:
+            return ServiceLogs(launcher.directory, positions)
+        return ClusterLogs(launcher, wanted, None if node is None else [node], positions)
+
+    if to is None:
+        show(reader(), follow=follow, lines=lines)
+        return
+    from azimuth.cluster.control.monitoring.log_delivery import destination
+
+    name = "serve" if is_service else launcher.topology.name
+    place = destination(to, cluster=name, file_mb=file_mb, endpoint_url=endpoint_url)
+    sent = Sent(launcher.directory / SENT_NAME, to)
+    deliver(reader(sent.positions), place.send, sent, follow=follow)
+
+
+def show_node(launcher: Launcher, node: str, *, follow: bool, lines: int) -> None:
+    spec = launcher.node(node)
+    path = launcher.log_path(spec.id)
+    if not path.exists() and launcher.supervised([spec.id]):
+        raise click.ClickException(f"a supervisor runs {node} and keeps its log: try `journalctl`")
+    position = path.stat().st_size if path.exists() else 0
+    for line in tail(path, lines):
+        click.echo(line)
+    while follow:
+        time.sleep(FOLLOW_INTERVAL_S)
+        size = path.stat().st_size if path.exists() else 0
+        if size < position:
+            position = 0  # a new file
+        if size > position:
+            with open(path, "rb") as file:
+                file.seek(position)
+                data = file.read(size - position)
+            position = size
+            click.echo(data.decode(errors="replace"), nl=False)
+
+
+def show(reader: "Reader", *, follow: bool, lines: int) -> None:
+    found = reader.read()
+    for line in found[-lines:] if lines else []:
+        print_json(line)
+    say_silent(reader, set())
+    while follow:
+        time.sleep(CLUSTER_INTERVAL_S)
+        known = reader.silent
+        for line in reader.read():
+            print_json(line)
+        say_silent(reader, known)
+
+
+def say_silent(reader: "Reader", known: "set[NodeId]") -> None:
+    if new := sorted(reader.silent - known):
+        click.echo(f"azimuth: without {', '.join(new)}, which does not answer", err=True)
+
+
+class Sent:
+    """How far the logs have been sent to one place."""
+
+    def __init__(self, path: Path, place: str) -> None:
+        self._path = path
+        self._place = place
+        self.positions: Positions = self._all().get(place, {})
+
+    def _all(self) -> "dict[str, Positions]":
+        with suppress(OSError, ValueError):
+            found = json.loads(self._path.read_text(encoding="utf-8"))
+            if isinstance(found, dict):
+                return found
+        return {}
+
+    def save(self) -> None:
+        new = self._path.with_suffix(f".{os.getpid()}.new")  # another one may send to another place
+        new.write_text(json.dumps({**self._all(), self._place: self.positions}), encoding="utf-8")
+        new.replace(self._path)
+
+
+def deliver(
+    reader: "Reader", send: "Callable[[list[dict[str, object]]], None]", sent: Sent, *, follow: bool
+) -> None:
+    """If the first time fails, something is wrong with how we were called; later it is tried again."""
+    from azimuth.cluster.control.aws import NotSent
+
+    found = reader.read()
+    send(found)
+    sent.save()
+    click.echo(f"sent {len(found)} lines", err=True)
+    say_silent(reader, set())
+    while follow:
+        time.sleep(CLUSTER_INTERVAL_S)
+        found = reader.read()
+        while found:
+            try:
+                send(found)
+                sent.save()
+                break
+            except NotSent as error:
+                click.echo(f"azimuth: {error}; trying again", err=True)
+                time.sleep(RETRY_S)

@@ -1,0 +1,1 @@
+"""Commands for users, certificates, IAM keys, encryption keys and network rules."""

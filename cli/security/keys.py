@@ -1,0 +1,167 @@
+"""`azimuth keys`: encryption at rest."""
+
+import os
+import shlex
+from pathlib import Path
+
+import click
+
+from azimuth.cli.options import dir_option, json_option
+from azimuth.cli.output import print_json, progress
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import NEW_KEY_FILE, counted
+from azimuth.cluster.control.operations.keys import KeyReport, check_keys, enable, enable_on_hosts, rotate
+
+stores_option = click.option(
+    "--store",
+    "stores",
+    multiple=True,
+    default=lambda: list(filter(None, [os.environ.get("AZIMUTH_STORE")])),
+    help="Another store with snapshots of this cluster, besides that of cluster.toml. May be repeated.",
+)
+
+
+@click.group("keys")
+def keys_group() -> None:
+    """Encrypt what is on the disks, and change the key.
+
+    Every file has a key of its own. The keys of a node's files are wrapped by a master key, which is not on
+    the cluster's disks: in a key file, a KMS, or behind a command. Without it no node starts, and no snapshot
+    can be read: keep a copy of a key file.
+
+    \b
+    Examples:
+        azimuth up --encrypt
+        azimuth keys status
+        azimuth keys rotate
+    """
+
+
+@keys_group.command("status")
+@stores_option
+@dir_option
+@json_option
+def keys_status(stores: tuple[str, ...], directory: Path, as_json: bool) -> None:
+    """Show where the master key is kept, and check that it opens every node and snapshot.
+
+    The exit code is 1 if one of them cannot get the key, still needs an older key, or cannot be checked.
+
+    \b
+    Examples:
+        azimuth keys status
+    """
+    launcher = Launcher(directory)
+    _show(launcher, check_keys(launcher, stores), as_json=as_json)
+
+
+@keys_group.command("rotate")
+@click.option("--to", metavar="KEY", help="Another provider: file:PATH, kms:KEY or command:PROGRAM.")
+@stores_option
+@click.option("--all-snapshots", is_flag=True, help="Include snapshots that other clusters have made.")
+@dir_option
+@json_option
+def keys_rotate(
+    to: str | None, stores: tuple[str, ...], all_snapshots: bool, directory: Path, as_json: bool
+) -> None:
+    """Wrap the keys of all nodes and snapshots with a new master key, while the nodes run.
+
+    Keep the old key until the exit code is 0. If a node was down, run the command again when it is back;
+    --to with the present provider does so without making yet another key.
+    Copies of snapshots in stores that you do not name still need the old key.
+
+    \b
+    Examples:
+        azimuth keys rotate
+        azimuth keys rotate --to kms:alias/azimuth
+    """
+    launcher = Launcher(directory)
+    with progress("rotating") as say:
+        found = rotate(launcher, to, say, stores, all_snapshots=all_snapshots)
+    if not as_json:
+        nodes = sum(bool(each.provider) and not each.trouble for each in found.nodes)
+        snapshots = sum(not each.trouble and not each.other_cluster for each in found.snapshots)
+        also = f" and {counted(snapshots, 'snapshot')}" if snapshots else ""
+        click.echo(f"wrapped the keys of {counted(nodes, 'node')}{also} anew")
+    _show(launcher, found, as_json=as_json)
+
+
+@keys_group.command("enable")
+@click.option(
+    "--key",
+    default=NEW_KEY_FILE,
+    help="file:PATH, kms:KEY or command:PROGRAM.  [default: a new file in ~/.config/azimuth]",
+)
+@dir_option
+@json_option
+def keys_enable(key: str, directory: Path, as_json: bool) -> None:
+    """Encrypt a running cluster: node after node restarts, while clients work.
+
+    Where supervisors run the nodes, it says what to copy to which host before you restart them.
+
+    Snapshots that were made before stay as they are. Delete them when you no longer need them.
+
+    \b
+    Examples:
+        azimuth keys enable
+        azimuth keys enable --key kms:alias/azimuth
+    """
+    launcher = Launcher(directory)
+    if launcher.supervised():
+        with progress("describing") as say:
+            packed = enable_on_hosts(launcher, key, say)
+        _say_what_is_left(launcher, packed, as_json=as_json)
+        return
+    with progress("encrypting") as say:
+        done = enable(launcher, key, say)
+    if as_json:
+        print_json({"key": launcher.config.encryption, "restarted": done.restarted})
+    else:
+        click.echo(f"encrypted {counted(len(done.restarted), 'node')} with {launcher.config.encryption}")
+
+
+def _say_what_is_left(launcher: Launcher, packed: list[Path], *, as_json: bool) -> None:
+    provider = launcher.config.encryption
+    if as_json:
+        print_json({"key": provider, "restarted": [], "copy": {path.name: str(path) for path in packed}})
+        return
+    for path in packed:
+        click.echo(f"copy {path}/* to /etc/azimuth on {path.name}")
+    if provider.startswith("file:"):
+        click.echo(f"copy {provider.removeprefix('file:')} to the same place on every host")
+    click.echo(
+        "then restart one node after the other, the replicas first: `azimuth status --wait` says when the"
+    )
+    click.echo("next one may go, and `azimuth keys status` which are encrypted")
+
+
+def _show(launcher: Launcher, found: KeyReport, *, as_json: bool) -> None:
+    """Print the report, and exit with code 1 unless it is complete."""
+    provider = launcher.config.encryption
+    if as_json:
+        nodes = [{"node": each.node, "key": each.provider, "trouble": each.trouble} for each in found.nodes]
+        snapshots = [
+            {
+                "store": each.store,
+                "name": each.name,
+                "key": each.provider,
+                "trouble": each.trouble,
+                "other_cluster": each.other_cluster,
+            }
+            for each in found.snapshots
+        ]
+        print_json({"key": provider, "nodes": nodes, "snapshots": snapshots, "complete": found.is_complete})
+    else:
+        click.echo(f"master key: {provider or 'none, files are not encrypted'}")
+        for node in found.nodes:
+            click.echo(f"{node.node}: {node.trouble or ('encrypted' if node.provider else 'not encrypted')}")
+        for each in found.snapshots:
+            what = f"snapshot {each.name} in {each.store}" if each.name else f"store {each.store}"
+            whose = " (of another cluster)" if each.other_cluster else ""
+            click.echo(f"{what}{whose}: {each.trouble or 'encrypted'}")
+        if provider and not found.is_complete:
+            click.echo(
+                "not verified, so do not delete an older master key. Fix the causes above. Where an older "
+                f"key is still needed, run: azimuth keys rotate --to {shlex.quote(provider)}"
+            )
+    if not found.is_complete:
+        raise click.exceptions.Exit(1)

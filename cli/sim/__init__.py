@@ -1,0 +1,1 @@
+"""The `azimuth sim` commands."""

@@ -1,0 +1,39 @@
+"""The worker process of `cli/sim/pool.py`. It reads pickled `Task`s and writes pickled summaries.
+
+It ends when its standard input closes, so it outlives its parent by at most one run.
+"""
+
+import gc
+import os
+import pickle
+import sys
+from collections.abc import Callable
+
+from azimuth.cluster.sim.scenario.schema import Scenario
+from azimuth.cluster.sim.sweep import Summary, run_summarized
+
+Task = tuple[int, str, Scenario | None]  # seed, subject, scenario
+
+
+def main(answer: Callable[[int, str, Scenario | None], Summary] = run_summarized) -> None:
+    answers = os.fdopen(os.dup(1), "wb")
+    os.dup2(2, 1)  # whatever a library prints is no answer
+    # A run makes millions of short-lived objects, all of which die with it: looking for cycles meanwhile took
+    # a seventh of the time.
+    gc.disable()
+    gc.freeze()
+    while True:
+        try:
+            task = pickle.load(sys.stdin.buffer)
+        except EOFError:
+            return
+        answers.write(pickle.dumps(answer(*task)))
+        answers.flush()
+        gc.collect()
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except BrokenPipeError:
+        pass  # the parent is gone

@@ -1,0 +1,1 @@
+"""The `azimuth snapshot` commands."""

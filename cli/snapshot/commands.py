@@ -1,0 +1,371 @@
+"""`azimuth snapshot`: a cluster's data under a name, out of it and into it again.
+
+A store is a directory or `s3://BUCKET/PREFIX`; without --store it is that of cluster.toml, `snapshots` in the
+cluster's directory if it names none.
+What can take long shows a progress bar on stderr if that is a terminal. Errors and exit codes as everywhere
+(cli/main.py).
+"""
+
+import json
+import time
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import click
+from rich.table import Table
+
+from azimuth.cli.options import (
+    GivenPath,
+    dir_option,
+    json_option,
+)
+from azimuth.cli.output import make_console, print_json
+from azimuth.cli.snapshot.restore import import_command, restore
+from azimuth.cli.snapshot.stores import bar, key_provider, open_store, size_text, store_option, vars_of
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import counted
+from azimuth.cluster.control.snapshots.catalog import SnapshotSet, check_name
+from azimuth.cluster.control.snapshots.locations import open_repository
+
+engine_option = click.option(
+    "--engine", help="Load with another server program.  [default: the bundled Valkey]"
+)
+
+
+@click.group("snapshot", context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
+def snapshot_group() -> None:
+    """Save all data under a name, and restore them into a new cluster.
+
+    \b
+    Examples:
+        azimuth snapshot create before-upgrade
+        azimuth snapshot list
+        azimuth snapshot restore before-upgrade --dir restored --shards 5 --port 8001
+    """
+
+
+# -- making and looking ------------------------------------------------------------------------------------
+
+
+@snapshot_group.command()
+@click.argument("name", required=False)
+@click.option(
+    "--automatic", is_flag=True, help="Make today's daily snapshot if it is due, and delete old ones."
+)
+@dir_option
+@store_option
+@json_option
+def create(name: str | None, automatic: bool, directory: Path, store: str | None, as_json: bool) -> None:
+    """Save all data of a running cluster. NAME has letters, digits and '-'.
+
+    A replica of each shard makes it, so the primaries are not slowed. If the command is interrupted, nothing
+    is left under the name.
+
+    A cluster with `retention_days` in cluster.toml does --automatic by itself once a day: it makes a snapshot
+    named after the date, if there is none yet, and deletes daily ones that are too old.
+
+    \b
+    Examples:
+        azimuth snapshot create before-upgrade
+        azimuth snapshot create nightly --store s3://bucket/azimuth
+        azimuth snapshot create --automatic
+    """
+    from azimuth.cluster.control.snapshots.create import create_automatic, create_set
+
+    if automatic == bool(name):
+        raise click.UsageError("give a NAME, or --automatic")
+    if name:
+        check_name(name)
+    launcher = Launcher(directory)
+    launcher.config  # noqa: B018  # no cluster: say so before anything else
+    repository = open_store(store, directory)
+    begin, now = time.monotonic(), datetime.now(UTC)
+    with launcher.admin() as admin, bar() as report:
+        done = None if name else create_automatic(repository, launcher, admin, report, now)
+        made = done.made if done else create_set(repository, str(name), launcher, admin, report, now)
+    seconds = round(time.monotonic() - begin, 3)
+    if as_json:
+        extra = {} if done is None else {"why_not": done.why, "deleted": done.deleted}
+        body = describe_json(made) if made is not None else {"name": done.name if done is not None else ""}
+        print_json(
+            {**body, "made": made is not None, "seconds": seconds, "store": repository.location, **extra}
+        )
+        return
+    if made is not None:
+        click.echo(
+            f"snapshot {made.name}: {counted(len(made.pieces), 'shard')}, {size_text(made.size)}, "
+            f"in {seconds:.1f} s, in {repository.location}"
+        )
+    if done is not None and done.why:
+        click.echo(f"{done.name}: {done.why}")
+    for old in done.deleted if done is not None else ():
+        click.echo(f"deleted {old}")
+
+
+@snapshot_group.command("list")
+@dir_option
+@store_option
+@json_option
+def list_command(directory: Path, store: str | None, as_json: bool) -> None:
+    """Show all snapshots of a store, the oldest first.
+
+    \b
+    Examples:
+        azimuth snapshot list
+        azimuth snapshot list --store s3://bucket/azimuth --json
+    """
+    from azimuth.cluster.control.snapshots.catalog import list_sets
+
+    repository = open_store(store, directory)
+    found = list_sets(repository)
+    if as_json:
+        print_json(
+            {
+                "store": repository.location,
+                "snapshots": [summary_json(each) for each in found.sets],
+                "damaged": found.damaged,
+                "unfinished": found.unfinished,
+            }
+        )
+        return
+    if not found.sets:
+        click.echo(f"no snapshots in {repository.location}")
+    else:
+        make_console().print(list_table(found.sets))
+    for text in found.damaged.values():
+        click.echo(f"azimuth: {text}", err=True)
+    for name in found.unfinished:
+        click.echo(f"azimuth: {name}: being made, or left unfinished (delete removes it)", err=True)
+
+
+@snapshot_group.command()
+@click.argument("name")
+@dir_option
+@store_option
+@json_option
+def describe(name: str, directory: Path, store: str | None, as_json: bool) -> None:
+    """Show what is in a snapshot, shard by shard.
+
+    \b
+    Example:
+        azimuth snapshot describe before-upgrade
+    """
+    from azimuth.cluster.control.snapshots.catalog import load_set
+
+    found = load_set(open_store(store, directory), name)
+    if as_json:
+        print_json(describe_json(found))
+    else:
+        make_console().print(describe_table(found))
+
+
+@snapshot_group.command()
+@click.argument("name")
+@dir_option
+@store_option
+@json_option
+def delete(name: str, directory: Path, store: str | None, as_json: bool) -> None:
+    """Delete a snapshot, also an unfinished one.
+
+    \b
+    Example:
+        azimuth snapshot delete before-upgrade
+    """
+    from azimuth.cluster.control.snapshots.catalog import delete_set
+
+    repository = open_store(store, directory)
+    whole = delete_set(repository, name)
+    if as_json:
+        print_json({"name": name, "store": repository.location, "unfinished": not whole})
+        return
+    click.echo(f"deleted snapshot {name}" if whole else f"deleted the unfinished snapshot {name}")
+
+
+@snapshot_group.command()
+@click.argument("name")
+@click.argument("new_name", metavar="NEWNAME")
+@click.option("--to", "target", help="Another store: a directory or s3://BUCKET/PREFIX.  [default: the same]")
+@dir_option
+@store_option
+@json_option
+def copy(
+    name: str, new_name: str, target: str | None, directory: Path, store: str | None, as_json: bool
+) -> None:
+    """Copy a snapshot under another name or to another store.
+
+    \b
+    Examples:
+        azimuth snapshot copy before-upgrade keep-this
+        azimuth snapshot copy nightly nightly --to s3://bucket/azimuth
+    """
+    from azimuth.cluster.control.snapshots.catalog import copy_set
+
+    source = open_store(store, directory)
+    destination = source if target is None else open_repository(target)
+    with bar() as report:
+        copied = copy_set(source, name, destination, new_name, report, key_provider(directory))
+    if as_json:
+        print_json({**describe_json(copied), "store": destination.location})
+        return
+    click.echo(f"copied {name} to {copied.name} ({size_text(copied.size)}) in {destination.location}")
+
+
+@snapshot_group.command()
+@click.argument("name")
+@engine_option
+@dir_option
+@store_option
+@json_option
+def verify(name: str, engine: str | None, directory: Path, store: str | None, as_json: bool) -> None:
+    """Prove that a snapshot can be used.
+
+    It compares sizes and checksums, loads every file into an engine, and compares the data.
+
+    \b
+    Example:
+        azimuth snapshot verify before-upgrade
+    """
+    from azimuth.cluster.control.snapshots.verify import verify_set
+
+    with bar() as report:
+        checked = verify_set(open_store(store, directory), name, engine, report, key_provider(directory))
+    if as_json:
+        print_json({"name": name, "ok": True, "shards": [vars_of(each) for each in checked]})
+        return
+    for each in checked:
+        click.echo(f"shard {each.shard}: {each.keys:,} keys, {size_text(each.size)}, digest {each.digest}")
+    click.echo(f"snapshot {name} is whole")
+
+
+# -- out of a store, into a cluster ------------------------------------------------------------------------
+
+
+@snapshot_group.command()
+@click.argument("name")
+@click.option("--to", "target", type=GivenPath(), required=True, help="The directory for the files.")
+@dir_option
+@store_option
+@json_option
+def export(name: str, target: Path, directory: Path, store: str | None, as_json: bool) -> None:
+    """Write a snapshot as RDB files, one for each shard.
+
+    Valkey and Redis load them from version 7.2 on. Files with hash fields that expire need Valkey 9.
+    Functions that say `server.…`, which only Valkey knows, are written with `redis.…`; the command warns.
+
+    \b
+    Example:
+        azimuth snapshot export before-upgrade --to rdb
+    """
+    from azimuth.cluster.control.snapshots.catalog import export_set
+    from azimuth.cluster.control.snapshots.functions import make_portable
+
+    libraries: dict[str, bool] = {}
+    with bar() as report:
+        paths = export_set(
+            open_store(store, directory),
+            name,
+            target,
+            report,
+            key_provider(directory),
+            lambda path: libraries.update(make_portable(path)),
+        )
+    rewritten = sorted(library for library, is_portable in libraries.items() if is_portable)
+    if as_json:
+        files = [str(path.absolute()) for path in paths]
+        print_json(
+            {
+                "name": name,
+                "files": files,
+                "functions_only_for_valkey": sorted(libraries),
+                "functions_rewritten": rewritten,
+            }
+        )
+    else:
+        for path in paths:
+            click.echo(path)
+    for library in sorted(libraries):
+        outcome = (
+            "the files say `redis.…` instead"
+            if library in rewritten
+            else "write `redis.…` there, or Redis may refuse these files"
+        )
+        click.echo(
+            f"azimuth: warning: the functions of {library} say `server.…`, which needs Valkey 8: {outcome}",
+            err=True,
+        )
+
+
+# -- words -------------------------------------------------------------------------------------------------
+
+
+def created_text(created_ms: int) -> str:
+    return datetime.fromtimestamp(created_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def summary_json(found: SnapshotSet) -> dict[str, Any]:
+    return {
+        "name": found.name,
+        "cluster": found.cluster_name,
+        "cluster_id": found.cluster_id,
+        "created": created_text(found.created_ms),
+        "automatic": found.automatic,
+        "shards": len(found.pieces),
+        "bytes": found.size,
+        "engine_version": found.engine_version,
+        "encrypted": found.key is not None,
+    }
+
+
+def describe_json(found: SnapshotSet) -> dict[str, Any]:
+    pieces = [
+        {"file": f"{found.name}/{piece.file}", **json.loads(piece.snapshot.encode())}
+        for piece in found.pieces
+    ]
+    return {**summary_json(found), "pieces": pieces}
+
+
+def list_table(sets: Sequence[SnapshotSet]) -> Table:
+    table = Table(box=None, padding=(0, 2, 0, 0))
+    for name in ("snapshot", "cluster", "created"):
+        table.add_column(name, no_wrap=True)
+    table.add_column("shards", justify="right")
+    table.add_column("size", justify="right", no_wrap=True)
+    table.add_column("engine", no_wrap=True)
+    for each in sets:
+        table.add_row(
+            each.name,
+            f"{each.cluster_name} ({each.cluster_id})",
+            created_text(each.created_ms),
+            str(len(each.pieces)),
+            size_text(each.size),
+            each.engine_version,
+        )
+    return table
+
+
+def describe_table(found: SnapshotSet) -> Table:
+    table = Table(
+        title=f"{found.name}: {found.cluster_name} ({found.cluster_id}), {created_text(found.created_ms)}",
+        title_justify="left",
+        box=None,
+        padding=(0, 2, 0, 0),
+    )
+    for name in ("shard", "slots"):
+        table.add_column(name, no_wrap=True)
+    for name in ("index", "term", "offset", "size"):
+        table.add_column(name, justify="right", no_wrap=True)
+    for name in ("digest", "SHA-256", "engine"):
+        table.add_column(name, no_wrap=True)
+    for piece in found.pieces:
+        each = piece.snapshot
+        table.add_row(
+            each.shard, ", ".join(each.slots), str(each.index), str(each.term), str(each.offset),
+            size_text(each.size), f"{each.digest[:12]}…", f"{each.sha256[:12]}…", each.engine_version,
+        )  # fmt: skip
+    return table
+
+
+for command in (restore, import_command):
+    snapshot_group.add_command(command)

@@ -1,0 +1,230 @@
+"""`azimuth snapshot restore` and `import`: out of a store or a file, into a cluster."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from azimuth.cli.options import (
+    DEFAULT_DIRECTORY,
+    GivenFile,
+    GivenPath,
+    dir_option,
+    encrypt_option,
+    json_option,
+    split_timeout,
+    split_zones,
+)
+from azimuth.cli.output import print_json
+from azimuth.cli.snapshot.stores import bar, open_store, size_text, vars_of
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_SHARDS, UpOptions, counted
+from azimuth.cluster.runtime.system.directory import expanded
+
+if TYPE_CHECKING:
+    from azimuth.cluster.control.snapshots.restore.shard_link import Login
+
+Command = TypeVar("Command", bound=Callable[..., Any])
+
+
+def new_cluster_options(command: Command) -> Command:
+    """Those of `azimuth up`."""
+    for option in reversed(
+        (
+            click.option("--shards", type=int, help="How many shards the new cluster has."),
+            click.option("--replicas", type=int, help="Replicas a shard, besides its primary."),
+            click.option("--azs", callback=split_zones, help="Availability zones, comma-separated."),
+            click.option("--port", type=int, help="First client port; nodes count up from it."),
+            click.option("--engine", help="Another Valkey or Redis server binary."),
+            click.option(
+                "--election-timeout-ms",
+                metavar="MIN,MAX",
+                callback=split_timeout,
+                help="As for `azimuth up`.",
+            ),
+            click.option(
+                "--retention-days", type=int, help="Make a snapshot every day, and keep it for so many days."
+            ),
+            click.option(
+                "--plain", is_flag=True, default=None, help="One Redis for programs that know no cluster."
+            ),
+            click.option("--tls", is_flag=True, default=None, help="Encrypt all connections."),
+            encrypt_option,
+            click.option("--allow-unsafe-placement", is_flag=True, help="As for `azimuth up`."),
+        )
+    ):
+        command = option(command)
+    return command
+
+
+dry_run_option = click.option("--dry-run", is_flag=True, help="Only say what would be written, and where.")
+
+
+def running_cluster_options(command: Command) -> Command:
+    user = click.option("--user", help="If the cluster has users: a user with all rights.")
+    password = click.option(
+        "--password-file", type=GivenFile("r"), help="This user's password; - reads the standard input."
+    )
+    no_pause = click.option(
+        "--no-pause", is_flag=True, help="Write key by key: slower, but a running cluster serves throughout."
+    )
+    return user(password(no_pause(command)))
+
+
+@click.command()
+@click.argument("name")
+@click.option(
+    "--dir",
+    "directory",
+    type=GivenPath(),
+    required=True,
+    help="Where the new cluster will live, or the empty one is.",
+)
+@click.option(
+    "--store",
+    envvar="AZIMUTH_STORE",
+    help="Where the snapshot is.  [default: snapshots in AZIMUTH_DIR or .azimuth]",
+)
+@running_cluster_options
+@new_cluster_options
+@dry_run_option
+@json_option
+def restore(
+    name: str,
+    directory: Path,
+    store: str | None,
+    user: str | None,
+    password_file: Any,
+    no_pause: bool,
+    dry_run: bool,
+    as_json: bool,
+    **options: Any,
+) -> None:
+    """Make a new cluster from a snapshot, with any number of shards.
+
+    The new shards are compared with the snapshot before they start. If anything fails, the new cluster is
+    deleted. Without --shards it has as many shards as the old one.
+
+    If there is an empty cluster in --dir, that one is filled; its clients wait while its shards load their
+    data. It may run on several hosts. Users are not in a snapshot.
+
+    \b
+    Examples:
+        azimuth snapshot restore before-upgrade --dir restored --port 8001
+        azimuth snapshot restore nightly --store s3://bucket/azimuth --dir restored --shards 5 --tls
+    """
+    import os
+
+    from azimuth.cluster.control.snapshots.catalog import check_present, load_set
+    from azimuth.cluster.control.snapshots.restore.run import restore_set
+
+    source = open_store(store, Path(expanded(os.environ.get("AZIMUTH_DIR") or DEFAULT_DIRECTORY)))
+    found = load_set(source, name)
+    launcher = Launcher(directory)
+    wanted = wanted_cluster(launcher, options)
+    if wanted is not None and wanted.shards is None:
+        wanted = replace(wanted, shards=len(found.pieces))
+    if dry_run:
+        check_present(source, found)
+        say_would_write(f"snapshot {name}", found.size, launcher, wanted, as_json)
+        return
+    login = read_login(user, password_file)
+    with bar() as report:
+        done = restore_set(source, name, launcher, wanted, report, login, may_pause=not no_pause)
+    say_restored(f"restored {name}", launcher, done, as_json)
+
+
+def wanted_cluster(launcher: Launcher, options: dict[str, Any]) -> UpOptions | None:
+    """The new one; None if there is one already."""
+    if not launcher.exists():
+        return UpOptions(**options)
+    if any(value not in (None, False) for value in options.values()):
+        raise click.UsageError(
+            f"there is a cluster in {launcher.directory}: leave out the options that make a new one"
+        )
+    return None
+
+
+def read_login(user: str | None, password_file: Any) -> "Login | None":
+    from azimuth.cluster.control.snapshots.restore.shard_link import Login
+
+    if (user is None) != (password_file is None):
+        raise click.UsageError("--user and --password-file go together")
+    return None if user is None else Login(user, password_file.readline().rstrip("\r\n"))
+
+
+@click.command("import")
+@click.argument("rdb", metavar="FILE.rdb")
+@dir_option
+@running_cluster_options
+@new_cluster_options
+@dry_run_option
+@json_option
+def import_command(
+    rdb: str,
+    directory: Path,
+    user: str | None,
+    password_file: Any,
+    no_pause: bool,
+    dry_run: bool,
+    as_json: bool,
+    **options: Any,
+) -> None:
+    """Load an RDB file of Redis or Valkey into an empty or a new cluster.
+
+    The file is on this machine or in a bucket. If there is no cluster in --dir, one is made with the options
+    of `azimuth up`.
+
+    \b
+    Examples:
+        azimuth snapshot import dump.rdb
+        azimuth snapshot import s3://bucket/dump.rdb
+        azimuth snapshot import dump.rdb --dir seeded --shards 1 --port 8001
+    """
+    from azimuth.cluster.control.snapshots.locations import file_from
+    from azimuth.cluster.control.snapshots.restore.run import check_file, import_file
+
+    launcher, login = Launcher(directory), read_login(user, password_file)
+    wanted = wanted_cluster(launcher, options)
+    with bar() as report, file_from(rdb, report) as path:
+        if dry_run:
+            check_file(path)
+            say_would_write(path.name, path.stat().st_size, launcher, wanted, as_json)
+            return
+        done = import_file(path, launcher, wanted, report, login, may_pause=not no_pause)
+    say_restored(f"imported {path.name}", launcher, done, as_json)
+
+
+def say_would_write(
+    what: str, size: int, launcher: Launcher, wanted: UpOptions | None, as_json: bool
+) -> None:
+    """`wanted`: the cluster that would be made for it."""
+    default = 1 if wanted and wanted.plain else DEFAULT_SHARDS
+    shards = (wanted.shards or default) if wanted else len(launcher.topology.shards)
+    if as_json:
+        where = {"dir": str(launcher.directory), "shards": shards, "new": wanted is not None}
+        print_json({"done": False, "bytes": size, **where})
+        return
+    into = "a new cluster" if wanted else "the cluster"
+    click.echo(
+        f"would write {what} ({size_text(size)}) into {into} of {counted(shards, 'shard')} in "
+        f"{launcher.directory}"
+    )
+
+
+def say_restored(what: str, launcher: Launcher, done: Any, as_json: bool) -> None:
+    if as_json:
+        print_json({"dir": str(launcher.directory), **vars_of(done)})
+        return
+    click.echo(
+        f"{what}: {counted(done.keys, 'key')}, {size_text(done.bytes)}, in {done.seconds:.1f} s; "
+        "all is verified"
+    )
+    if done.expired:
+        click.echo(f"{counted(done.expired, 'key')} had expired")
+    click.echo(
+        f"{counted(len(launcher.topology.shards), 'shard')} in {launcher.directory}; "
+        f"clients connect to {', '.join(done.endpoints)}"
+    )

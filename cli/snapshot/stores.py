@@ -1,0 +1,71 @@
+"""Shared by the commands of `azimuth snapshot`: the choice of the store, and the progress display."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import click
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.snapshots.catalog import Report
+from azimuth.cluster.control.snapshots.locations import open_repository
+from azimuth.cluster.control.snapshots.store import SnapshotRepository
+from azimuth.cluster.runtime.config import SnapshotSettings
+
+MB = 1e6
+
+store_option = click.option(
+    "--store",
+    envvar="AZIMUTH_STORE",
+    help="A directory or s3://BUCKET/PREFIX (or set AZIMUTH_STORE).  "
+    "[default: that of cluster.toml, or snapshots in --dir]",
+)
+
+
+def key_provider(directory: Path) -> str:
+    """Of the cluster there, if there is one."""
+    launcher = Launcher(directory)
+    return launcher.config.encryption if launcher.exists() else ""
+
+
+def open_store(store: str | None, directory: Path) -> SnapshotRepository:
+    """The one that was named, or that of the cluster in `directory`, which need not be there any more."""
+    if store is None:
+        launcher = Launcher(directory)
+        settings = launcher.config.snapshots if launcher.exists() else SnapshotSettings()
+        store = settings.store_in(directory)
+    return open_repository(store)
+
+
+def vars_of(value: Any) -> dict[str, Any]:
+    from dataclasses import asdict
+
+    return {name: round(each, 3) if isinstance(each, float) else each for name, each in asdict(value).items()}
+
+
+def size_text(size: int) -> str:
+    return f"{size / MB:,.1f} MB" if size >= MB / 10 else f"{size:,} bytes"
+
+
+@contextmanager
+def bar() -> Iterator[Report]:
+    """One bar a step on stderr, if that is a terminal."""
+    screen = Console(stderr=True)
+    if not screen.is_terminal:
+        yield lambda what, done, total: None
+        return
+    columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeRemainingColumn())
+    with Progress(*columns, console=screen, transient=True) as progress:
+        task, shown = progress.add_task("", total=None), ""
+
+        def report(what: str, done: int, total: int) -> None:
+            nonlocal task, shown
+            if what != shown:
+                progress.remove_task(task)
+                task, shown = progress.add_task(what, total=None), what
+            progress.update(task, completed=done, total=total or None)
+
+        yield report

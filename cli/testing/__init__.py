@@ -1,0 +1,1 @@
+"""Commands that test real clusters: demo, examples, benchmark, scenarios and chaos."""

@@ -1,0 +1,77 @@
+"""Runs live scenarios in parallel. Each run is a separate `azimuth scenario run` with its own ports.
+
+Only the parent hears the terminal's Ctrl-C. It then asks the runs to end and waits for them: each takes away
+what it has started. A run whose parent was killed ends by itself when it is over.
+"""
+
+import json
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from queue import SimpleQueue
+from typing import Any, Final
+
+from azimuth.cluster.control.local.processes import uninterrupted
+from azimuth.cluster.control.local.up import ports_apart
+
+COMMAND: Final = (sys.executable, "-P", "-m", "azimuth.cli.main", "scenario", "run")
+
+
+class LivePool:
+    """`with LivePool(jobs) as pool: for number, result in pool.run(commands): …`"""
+
+    def __init__(self, jobs: int) -> None:
+        self._threads = ThreadPoolExecutor(jobs)
+        self._ports: SimpleQueue[range] = SimpleQueue()
+        for ports in ports_apart(jobs):
+            self._ports.put(ports)
+        self._lock = threading.Lock()
+        self._closed = False
+        self._children: set[subprocess.Popen[str]] = set()
+
+    def __enter__(self) -> "LivePool":
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        """Returns when nothing runs any more."""
+        with uninterrupted():
+            with self._lock:
+                self._closed = True
+                for child in self._children:
+                    child.terminate()
+            self._threads.shutdown(cancel_futures=True)
+
+    def run(self, commands: Sequence[Sequence[str]]) -> Iterator[tuple[int, dict[str, Any] | str]]:
+        """The words after `azimuth scenario run`, each for one run. Which one has ended, and its JSON, or in
+        one line why there is none; as they come."""
+        numbers = {
+            self._threads.submit(self._run_one, command): number for number, command in enumerate(commands)
+        }
+        for future in as_completed(numbers):
+            yield numbers[future], future.result()
+
+    def _run_one(self, words: Sequence[str]) -> dict[str, Any] | str:
+        ports = self._ports.get()
+        argv = [*COMMAND, *words, "--json", "--ports", f"{ports.start}-{ports.stop - 1}"]
+        try:
+            with self._lock:
+                if self._closed:
+                    return "was not begun"
+                child = subprocess.Popen(
+                    argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+                    process_group=0,
+                )  # fmt: skip
+                self._children.add(child)
+            out, err = child.communicate()
+            with self._lock:
+                self._children.remove(child)
+        finally:
+            self._ports.put(ports)
+        try:
+            result: dict[str, Any] = json.loads(out)
+            return result
+        except ValueError:
+            lines = err.splitlines() or [f"ended with exit code {child.returncode} and printed nothing"]
+            return lines[-1].removeprefix("azimuth: ")

@@ -1,0 +1,485 @@
+"""`azimuth scenario run` and `azimuth chaos`: scenario files on real processes, or in the simulator.
+
+Nothing at the top imports what runs them: `azimuth status` must not wait for it.
+"""
+
+import json
+import secrets
+import shlex
+import shutil
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from math import ceil
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+
+from azimuth.cli.options import GivenPath, json_option
+from azimuth.cli.output import make_console, print_json
+from azimuth.cli.testing.run_options import NumberRange, seed_type
+from azimuth.cli.testing.scenario import EXIT_FAILED, find, known_files, load, scenario_group
+from azimuth.cluster.errors import AzimuthError, ConfigError, one_line
+from azimuth.cluster.sim.scenario.expectations import EXPECTATION, LIVENESS
+from azimuth.cluster.sim.scenario.schema import Scenario
+from azimuth.cluster.sim.workloads.history import DIVERGED
+
+if TYPE_CHECKING:
+    from azimuth.cluster.live.scenario_run import LiveRun, View
+    from azimuth.cluster.runtime.config import Durability
+
+DEFAULT_SEED: Final = 1
+CHAOS_MINUTES_MAX: Final = 15  # of one cluster and one history
+SIMULATED: Final = ("seed", "acked", "lost", "in_doubt", "failed", "stale_reads", "unavailable_ms")
+# Figures over time are for the report; a script wants the verdict.
+LEFT_TO_REPORT: Final = frozenset(
+    {
+        "timeline",
+        "events",
+        "primaries",
+        "story",
+        "in_doubt_at_ms",
+        "lost_at_ms",
+        "digests",
+        "cluster",
+        "steps",
+    }
+)
+
+
+@dataclass(frozen=True, slots=True)
+class RunSettings:
+    """In which way scenarios are run."""
+
+    on: str = "live"
+    compare: str | None = None
+    report: Path | None = None
+    netns: bool = False
+    quiet: bool = False  # nothing is told on the terminal
+    ports: range | None = None  # where nodes listen for clients; None: anywhere
+
+
+def parse_ports(context: click.Context, option: click.Parameter, value: str | None) -> range | None:
+    if value is None:
+        return None
+    first, _, last = value.partition("-")
+    if not (first.isdecimal() and last.isdecimal() and 0 < int(first) < int(last) < 1 << 16):
+        raise click.BadParameter(f"{one_line(value)} is not FIRST-LAST")
+    return range(int(first), int(last) + 1)
+
+
+netns_option = click.option(
+    "--netns", is_flag=True, help="Put each AZ into a network namespace, and really cut links (Linux, root)."
+)
+report_option = click.option(
+    "--report",
+    type=GivenPath(file_okay=False),
+    metavar="DIR",
+    help="Write a report to this directory: NAME.html, NAME.json and the logs.",
+)
+
+
+@scenario_group.command()
+@click.argument("names", metavar="[NAME_OR_PATH]...", nargs=-1)
+@click.option(
+    "--all", "everything", is_flag=True, help="Run every scenario that `azimuth scenario list` shows."
+)
+@click.option(
+    "--on",
+    type=click.Choice(["live", "sim"]),
+    default="live",
+    show_default=True,
+    help="Use real processes, or the simulator.",
+)
+@click.option(
+    "--seed",
+    type=seed_type,
+    default=DEFAULT_SEED,
+    show_default=True,
+    help="The seed for all random choices of the run.",
+)
+@click.option(
+    "--compare",
+    type=click.Choice(["async"]),
+    help="Also run the scenario on asynchronous replication, and compare.",
+)
+@report_option
+@netns_option
+@click.option(
+    "--times",
+    type=click.IntRange(1, 10_000),
+    default=1,
+    show_default=True,
+    help="Run each scenario this many times, each time with the next seed.",
+)
+@click.option(
+    "--jobs",
+    type=click.IntRange(1, 32),
+    default=1,
+    show_default=True,
+    help="Number of parallel runs. Each needs most of a processor.",
+)
+@click.option(
+    "--ports", metavar="FIRST-LAST", callback=parse_ports, hidden=True
+)  # see cli/testing/scenario_pool.py
+@json_option
+@click.pass_context
+def run(
+    context: click.Context, names: tuple[str, ...], everything: bool, on: str, seed: int, compare: str | None,
+    report: Path | None, netns: bool, times: int, jobs: int, ports: range | None, as_json: bool,
+) -> None:  # fmt: skip
+    """Run scenarios: break a cluster as the files say, and check what its clients saw.
+
+    Each run starts its own nodes, Valkeys and clients on 127.0.0.1, and removes them at the end. A step that
+    is impossible on real processes is refused before anything starts. The exit code is 0 only if all
+    expectations of the files are met.
+
+    \b
+    Examples:
+        azimuth scenario run az_loss
+        azimuth scenario run scenarios/az_loss.toml --on sim --seed 7
+        azimuth scenario run az_loss --compare async --report out/
+        azimuth scenario run --all --json
+        azimuth scenario run --all --times 20 --jobs 2
+    """
+    if everything == bool(names):
+        raise click.UsageError("name scenarios, or give --all")
+    paths = known_files() if everything else [find(name) for name in names]
+    if not paths:
+        raise ConfigError("--all found no scenario: there is no *.toml file in ./scenarios")
+    scenarios = [(path, load(path)) for path in paths]
+    if on == "sim" and (netns or compare or report):
+        raise click.UsageError(
+            "--netns, --compare and --report are for --on live; "
+            "`azimuth sim run --scenario F --subject azimuth --subject async --report DIR` "
+            "does that in the simulator"
+        )
+    if on == "sim" and jobs > 1:
+        raise click.UsageError("--jobs is for --on live; `azimuth sim sweep --jobs` runs many seeds")
+    if on == "live":
+        check_all(scenarios, netns=netns, compare=compare)
+    make_report_directory(report)
+    how = RunSettings(on, compare, report, netns, as_json, ports)
+    runs = [Run(path, scenario, each) for path, scenario in scenarios for each in range(seed, seed + times)]
+    if len(runs) == 1:
+        rows = [run_one(runs[0], how)]
+    else:
+        rows = run_together(runs, how, jobs) if jobs > 1 else run_in_turn(runs, how)
+    ok = all(is_ok(row) for row in rows)
+    tell_all(rows, ok, as_json)
+    if not ok:
+        context.exit(EXIT_FAILED)
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    path: Path
+    scenario: Scenario
+    seed: int
+
+    def failed(self, how: RunSettings, error: str) -> dict[str, Any]:
+        """What stands for the result of a run that has none."""
+        click.echo(f"{self.scenario.name}, seed {self.seed}: {one_line(error)}", err=True)
+        return {"scenario": self.scenario.name, "on": how.on, "seed": self.seed, "ok": False, "error": error}
+
+
+def run_in_turn(runs: Sequence[Run], how: RunSettings) -> list[dict[str, Any]]:
+    rows = []
+    for each in runs:
+        try:
+            rows.append(run_one(each, how))
+        except AzimuthError as error:
+            rows.append(each.failed(how, str(error)))
+    return rows
+
+
+def run_together(runs: Sequence[Run], how: RunSettings, jobs: int) -> list[dict[str, Any]]:
+    """In the order of `runs`; told in a line each, as they end."""
+    from azimuth.cli.testing.scenario_pool import LivePool
+
+    rows: dict[int, dict[str, Any]] = {}
+    with LivePool(min(jobs, len(runs))) as pool:
+        for number, found in pool.run([arguments_for(each, how) for each in runs]):
+            row = found if isinstance(found, dict) else runs[number].failed(how, found)
+            rows[number] = row
+            if "error" in row:
+                continue
+            for result in results_of(row):
+                if not (how.quiet and result["ok"]):  # it may take hours until the JSON comes
+                    click.echo(f"{len(rows)}/{len(runs)}  {in_one_line(result)}", err=how.quiet)
+    return [rows[number] for number in range(len(runs))]
+
+
+def arguments_for(each: Run, how: RunSettings) -> list[str]:
+    """The arguments with which `scenario run` does this one."""
+    words = [str(each.path), "--on", how.on, "--seed", str(each.seed)]
+    words += ["--compare", how.compare] if how.compare is not None else []
+    words += ["--netns"] if how.netns else []
+    words += ["--report", str(how.report)] if how.report is not None else []
+    return words
+
+
+def tell_all(rows: Sequence[dict[str, Any]], ok: bool, as_json: bool) -> None:
+    from azimuth.cluster.live.report.totals import totals, totals_table
+
+    if as_json:
+        shown = [brief(row) for row in rows]
+        print_json(shown[0] if len(shown) == 1 else {"ok": ok, "totals": totals(rows), "runs": shown})
+    elif len(rows) > 1:
+        make_console().print("", totals_table(totals(rows)))
+        if not ok:
+            failed = sum(not is_ok(row) for row in rows)
+            click.echo(f"{failed} of {len(rows)} runs did not meet the expectations of their file", err=True)
+
+
+def check_all(scenarios: Sequence[tuple[Path, Scenario]], *, netns: bool, compare: str | None) -> None:
+    """Whatever cannot be done is said before the first cluster starts."""
+    from azimuth.cluster.live.harness.cluster import fault_tools_for
+
+    for _, scenario in scenarios:
+        fault_tools_for(scenario, durability="journal", netns=netns)
+        if compare is not None:
+            if compare not in scenario.subjects:
+                raise ConfigError(f"{scenario.name}: the file does not name {compare} among its subjects")
+            fault_tools_for(scenario, durability="async", netns=netns)
+
+
+def make_report_directory(report: Path | None) -> None:
+    if report is not None:
+        try:
+            report.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise ConfigError(f"--report {one_line(str(report))}: {error.strerror}") from None
+
+
+def run_one(each: Run, how: RunSettings) -> dict[str, Any]:
+    """One run, told on the terminal. Its JSON; when comparing, one of each subject."""
+    scenario, seed = each.scenario, each.seed
+    if how.on == "sim":
+        row = run_in_simulator(scenario, seed)
+    elif how.compare is None:
+        row = run_live(scenario, seed, "journal", how)
+    else:
+        row = {
+            "azimuth": run_live(scenario, seed, "journal", how),
+            "async": run_live(scenario, seed, "async", how),
+        }
+    command = shlex.join(["azimuth", "scenario", "run", *arguments_for(each, replace(how, report=None))])
+    for result in results_of(row):
+        result["command"] = command
+    if how.report is not None:
+        write_reports(row, how.report, scenario.name, seed)
+    if not how.quiet:
+        show(row)
+    return row
+
+
+def run_in_simulator(scenario: Scenario, seed: int) -> dict[str, Any]:
+    from azimuth.cluster.live.harness.result import percentile
+    from azimuth.cluster.sim.outcome import as_json
+    from azimuth.cluster.sim.sweep import run_seed
+
+    told = as_json(run_seed(seed, scenario=scenario))
+    violations, outages = told["violations"], sorted(told["outages_ms"])
+    return {
+        "scenario": scenario.name,
+        "title": scenario.title,
+        "on": "sim",
+        **{key: told[key] for key in SIMULATED},
+        "linearizable": not any(v["kind"] not in (LIVENESS, DIVERGED, EXPECTATION) for v in violations),
+        "write_gap_ms": {
+            "p50": percentile(outages, 50),
+            "p99": percentile(outages, 99),
+            "max": outages[-1] if outages else None,
+        },
+        "violations": violations,
+        "ok": told["verdict"] == "ok",
+        "report": None,
+    }  # fmt: skip
+
+
+def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSettings) -> dict[str, Any]:
+    from azimuth.cluster.control.local.up import BASE_PORTS
+    from azimuth.cluster.live.scenario_run import LiveRun
+
+    subject = "" if durability == "journal" else f"-{durability}"
+    name = f"{stem(scenario.name, seed)}{subject}-logs"
+    passing = how.report is None
+    # Made at the end of the run.
+    aside = Path(tempfile.gettempdir()) / f"azimuth-{name}-{secrets.token_hex(4)}"
+    keep = aside if how.report is None else how.report / name
+    live = LiveRun(
+        scenario, seed=seed, durability=durability, netns=how.netns, keep=keep, ports=how.ports or BASE_PORTS
+    )
+    title = scenario.name if durability == "journal" else f"{scenario.name} ({durability})"
+    try:
+        with watching(live, title, how.quiet):
+            told = live.run().as_json()
+        passing = passing and bool(told["ok"])
+        told["logs"] = None if passing else str(keep)
+        return told
+    except AzimuthError:
+        passing = False
+        click.echo(f"the logs of clients and nodes are in {keep}", err=True)
+        raise
+    finally:
+        if passing:  # nothing went wrong, or no logs are wanted
+            shutil.rmtree(keep, ignore_errors=True)
+
+
+@contextmanager
+def watching(live: "LiveRun", title: str, quiet: bool) -> Iterator[None]:
+    """A progress bar on stderr; without a terminal, a line for whatever happens."""
+    console = Console(stderr=True)
+    told = 0
+
+    def tell(view: "View") -> None:
+        nonlocal told
+        fresh = view.says[told:]
+        told += len(fresh)
+        for when, text in fresh:
+            console.print(
+                f"{when:6.1f} s  {text}", style="dim", markup=False, highlight=False, soft_wrap=True
+            )
+
+    if quiet:
+        yield
+        return
+    if not console.is_terminal:
+        live.on_change = tell
+        yield
+        return
+    told_in, counts = TextColumn("{task.description}"), TextColumn("{task.fields[counts]}")
+    columns = (told_in, BarColumn(), counts, TimeElapsedColumn())
+    with Progress(*columns, console=console, transient=True) as bar:
+        task = bar.add_task(title, total=1.0, counts="")
+
+        def show_view(view: "View") -> None:
+            tell(view)
+            so_far = f"{view.acked:,} acknowledged, {view.in_doubt} in doubt"
+            bar.update(task, completed=view.fraction, description=f"{title}: {view.phase}", counts=so_far)
+
+        live.on_change = show_view
+        yield
+
+
+# -- what comes out of it ----------------------------------------------------------------------------------
+
+
+def results_of(row: dict[str, Any]) -> list[dict[str, Any]]:
+    return [row[key] for key in ("azimuth", "async") if key in row] or [row]
+
+
+def is_ok(row: dict[str, Any]) -> bool:
+    return all(each["ok"] for each in results_of(row))
+
+
+def brief(row: dict[str, Any]) -> dict[str, Any]:
+    if "azimuth" in row:
+        return {name: brief(each) for name, each in row.items()}
+    return {key: value for key, value in row.items() if key not in LEFT_TO_REPORT}
+
+
+def stem(name: str, seed: int) -> str:
+    return name if seed == DEFAULT_SEED else f"{name}-{seed}"
+
+
+def write_reports(row: dict[str, Any], directory: Path, name: str, seed: int) -> Path:
+    """Returns the page."""
+    from azimuth.cluster.live.report.page import write_report
+
+    page = directory / f"{stem(name, seed)}.html"
+    for each in results_of(row):
+        each["report"] = str(page)
+    try:
+        page.with_suffix(".json").write_text(
+            json.dumps(row, ensure_ascii=False, indent=1) + "\n", encoding="utf-8"
+        )
+        write_report(row, page)
+    except OSError as error:
+        raise AzimuthError(f"--report {one_line(str(directory))}: {error.strerror}") from None
+    return page
+
+
+def in_one_line(result: dict[str, Any]) -> str:
+    subject = f" ({result['subject']})" if result.get("subject", "azimuth") != "azimuth" else ""
+    gap = result["write_gap_ms"]["max"]
+    longest = "" if gap is None else f", longest write gap {gap:,.0f} ms"
+    return (
+        f"{result['scenario']}{subject}, seed {result['seed']}: "
+        f"{'ok' if result['ok'] else 'NOT as expected'}; {result['acked']:,} acknowledged, "
+        f"{result['in_doubt']} in doubt, {result['lost']} lost, {result['stale_reads']} stale reads{longest}"
+    )
+
+
+def show(row: dict[str, Any]) -> None:
+    console = make_console()
+    if results_of(row)[0]["on"] == "sim":
+        console.print(in_one_line(row), markup=False, highlight=False)
+        for violation in row["violations"]:
+            console.print(f"{violation['kind']}: {one_line(violation['text'])}", style="red", markup=False)
+        return
+    from azimuth.cluster.live.report.summary import summary
+
+    console.print(summary(row))
+    for each in results_of(row):
+        if not each["ok"] and each.get("logs"):
+            console.print(
+                f"The logs of its operations and nodes are in {each['logs']}", markup=False, soft_wrap=True
+            )
+
+
+@click.command()
+@click.option(
+    "--minutes",
+    type=NumberRange(min=0.2, max=60 * 24),
+    default=10.0,
+    show_default=True,
+    help="How long.",
+)
+@click.option(
+    "--seed", type=seed_type, default=DEFAULT_SEED, show_default=True, help="Decides faults and targets."
+)
+@report_option
+@netns_option
+@json_option
+@click.pass_context
+def chaos(
+    context: click.Context, minutes: float, seed: int, report: Path | None, netns: bool, as_json: bool
+) -> None:
+    """Break a real cluster at random, then check that nothing was lost.
+
+    The seed decides the faults: killed and paused processes, cut, slow and lossy links, full, slow and lost
+    disks, jumping clocks, dead and slow engines, power cuts. It also decides whether the cluster has users
+    and TLS, and whether it is a plain one: four consecutive seeds cover all setups. At the end everything is
+    repaired, every key is read, and all operations of all clients are checked. More than 15 minutes are split
+    over several clusters.
+
+    \b
+    Examples:
+        azimuth chaos --minutes 10 --seed 7
+        azimuth chaos --minutes 60 --seed 1 --report out/
+    """
+    from azimuth.cluster.live.chaos import draw_chaos
+
+    make_report_directory(report)
+    parts = ceil(minutes / CHAOS_MINUTES_MAX)
+    rows = []
+    for each in range(seed, seed + parts):
+        scenario = draw_chaos(each, round(minutes / parts * 60_000), netns=netns)
+        row = run_live(scenario, each, "journal", RunSettings(report=report, netns=netns, quiet=as_json))
+        words = ["azimuth", "chaos", "--minutes", f"{minutes / parts:g}", "--seed", str(each)]
+        row["command"] = shlex.join([*words, *(["--netns"] if netns else [])])
+        if report is not None:
+            write_reports(row, report, "chaos", each)
+        if not as_json:
+            show(row)
+        rows.append(row)
+    ok = all(row["ok"] for row in rows)
+    tell_all(rows, ok, as_json)
+    if not ok:
+        context.exit(EXIT_FAILED)

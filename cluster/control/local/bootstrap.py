@@ -1,0 +1,159 @@
+"""The operator's view of shards that have no log: why one does not form, and `azimuth shard accept-loss`.
+
+A shard may lose all its disks where no node has evidence of that (cluster/node/bootstrap.py). It then forms
+again, empty. To detect this, `status` records each node's founder id beside the operator's cluster.toml. A
+node gets a new, non-zero founder id only by forming its shard, so a changed one proves the loss.
+"""
+
+import json
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from azimuth.cluster.az.topology import ShardSpec
+from azimuth.cluster.control.local.cluster_directory import POLL_S, ClusterDirectory, LaunchError
+from azimuth.cluster.control.progress import Progress
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.raft.bootstrap import NOT_STARTED
+from azimuth.cluster.raft.messages import BootstrapPhase
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.system.directory import make_directories, save_atomically
+from azimuth.cluster.runtime.system.markers import FOUNDERS, shared_marker
+from azimuth.cluster.types import NodeId
+
+Answers = Mapping[NodeId, admin_pb2.StatusReply]
+FORM_TIMEOUT_S = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Trouble:
+    """Why a shard without data does not serve, or should not be trusted."""
+
+    text: str
+    is_loss: bool  # the shard's data are gone, and only the operator can resolve that
+
+
+def shard_trouble(directory: ClusterDirectory, shard: ShardSpec, answers: Answers) -> Trouble | None:
+    """Return what is wrong with the forming of `shard`, or None. Also records its founder ids."""
+    if _has_formed_again(directory, shard, answers):
+        return Trouble(
+            f"shard {shard.id} lost all its disks and has started again empty: restore a snapshot, or run "
+            f"`azimuth shard accept-loss {shard.id}`",
+            is_loss=True,
+        )
+    return why_not_formed(shard, answers)
+
+
+def why_not_formed(shard: ShardSpec, answers: Answers) -> Trouble | None:
+    """Return why `shard` has not formed. Returns None if a voter has a log, or if none answers."""
+    voters = _voters(shard)
+    phases = {_phase(answers[node]) for node in voters if node in answers}
+    if not phases or BootstrapPhase.NONE in phases:
+        return None
+    silent = ", ".join(node for node in voters if node not in answers)
+    way_out = f"restore a snapshot, or start it empty with `azimuth shard accept-loss {shard.id}`"
+    if silent:
+        text = f"shard {shard.id} waits for {silent}: its other nodes have no log, and need every voter"
+        return Trouble(text, is_loss=False)
+    if BootstrapPhase.LOST in phases and phases <= NOT_STARTED:
+        return Trouble(f"shard {shard.id} lost all its disks: {way_out}", is_loss=True)
+    if all(answers[node].counters.get("bootstrap_lacks_seed") for node in voters):
+        return Trouble(f"no node of shard {shard.id} has the restored data: {way_out}", is_loss=True)
+    if cut_off := ", ".join(node for node in voters if answers[node].counters.get("bootstrap_unanswered")):
+        return Trouble(f"shard {shard.id} is forming: {cut_off} cannot reach every voter yet", is_loss=False)
+    if BootstrapPhase.STARTED in phases and sum(answers[n].counters.get("recovering", 0) for n in voters) > 1:
+        return None  # several disks were lost after it had started
+    return Trouble(f"shard {shard.id} is forming", is_loss=False)
+
+
+def accept_loss(directory: ClusterDirectory, shard_id: str, on_progress: Progress) -> bool:
+    """Let a shard that lost all its disks serve again, empty, and wait until it has a primary.
+
+    Returns False if the shard had already formed again, so that only the warning was cleared. Raises
+    ConfigError unless every voter answers and has no log, and LaunchError if no primary is elected."""
+    shard = next((one for one in directory.topology.shards if one.id == shard_id), None)
+    if shard is None:
+        known = ", ".join(one.id for one in directory.topology.shards)
+        raise ConfigError(f"there is no shard {shard_id!r}; there are {known}")
+    voters, record = _voters(shard), _record_path(directory, shard)
+    with directory.locked(on_progress), directory.admin() as admin:
+        answers = admin.statuses(voters)
+        if _has_formed_again(directory, shard, answers):
+            record.unlink()
+            _has_formed_again(directory, shard, answers)
+            return False
+        _check_all_lost(shard, answers)
+        for node in voters:
+            admin.accept_loss(node)
+        record.unlink(missing_ok=True)
+        deadline = time.monotonic() + FORM_TIMEOUT_S * slowness()
+        while not any(answer.serving == "primary" for answer in admin.statuses(voters).values()):
+            if time.monotonic() > deadline:
+                raise LaunchError(f"shard {shard.id} has no primary yet: see `azimuth status`")
+            on_progress(f"waiting for a primary of shard {shard.id}")
+            time.sleep(POLL_S)
+    return True
+
+
+def _check_all_lost(shard: ShardSpec, answers: Answers) -> None:
+    voters = _voters(shard)
+    if silent := [node for node in voters if node not in answers]:
+        raise ConfigError(f"{', '.join(silent)} must answer first: a node that is down may have the data")
+    trouble = why_not_formed(shard, answers)
+    if trouble is not None and trouble.is_loss:
+        return
+    if kept := [node for node in voters if _phase(answers[node]) not in NOT_STARTED]:
+        raise ConfigError(
+            f"shard {shard.id} has not lost all its disks: there is still a log or snapshot on "
+            f"{', '.join(kept)} (see 'A lost or damaged disk' in docs/recovery.md)"
+        )
+    raise ConfigError(f"shard {shard.id} is forming, and no loss is known: there is nothing to accept")
+
+
+def _has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: Answers) -> bool:
+    """Compare the founder ids with the recorded ones, and update the record. A loss stays recorded."""
+    path = _record_path(directory, shard)
+    recorded = _read_record(path)
+    founders, lost = dict(recorded[0]), recorded[1]
+    for node in shard.nodes:
+        founder_id = _founder_id(answers.get(node.id))
+        if founder_id is not None:
+            lost |= founder_id not in (0, founders.get(node.id, founder_id))
+            founders[node.id] = founder_id
+    if (founders, lost) != recorded:
+        with suppress(OSError):  # a read-only directory keeps no evidence
+            make_directories(path.parent)
+            save_atomically(path, json.dumps({"founders": founders, "lost": lost}).encode())
+    return lost
+
+
+def _founder_id(answer: admin_pb2.StatusReply | None) -> int | None:
+    """Return None if it is not known yet. Version 0.2.0 has no founder id, and gets 0 when it is upgraded."""
+    if answer is None:
+        return None
+    if "bootstrap_phase" not in answer.counters and answer.commit_offset:
+        return 0
+    return answer.counters.get("founder_id")
+
+
+def _read_record(path: Path) -> tuple[dict[str, int], bool]:
+    try:
+        raw = json.loads(path.read_bytes())
+        return dict(raw["founders"]), bool(raw["lost"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return {}, False
+
+
+def _record_path(directory: ClusterDirectory, shard: ShardSpec) -> Path:
+    return shared_marker(directory.directory, directory.topology.cluster_id, shard.id, FOUNDERS)
+
+
+def _voters(shard: ShardSpec) -> list[NodeId]:
+    return [node.id for node in shard.nodes if not node.joining]
+
+
+def _phase(answer: admin_pb2.StatusReply) -> BootstrapPhase:
+    return BootstrapPhase(answer.counters.get("bootstrap_phase", 0))

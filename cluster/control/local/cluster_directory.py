@@ -1,0 +1,434 @@
+"""What a cluster on this machine is on the disk, and the lock for changing it. Its processes: launcher.py.
+
+    DIR/cluster.toml         the cluster's description, written by `create`, and when members or shards change
+    DIR/state.json           which process each node is (pid and birth mark), which AZs are isolated, and what
+                             an interrupted command has to know when it is given again
+    DIR/lock                 held (flock) by whichever command is changing something
+    DIR/nodes/<id>/          the node's data, and node.log with its JSON lines
+    DIR/markers/             which shards have formed, and which nodes a supervisor runs (runtime/system/markers.py)
+    DIR/hosts/               what `azimuth node plan` has packed for each host (control/operations/plan_hosts.py)
+    DIR/audit.jsonl          which commands have changed the cluster (control/audit.py)
+    DIR/events.jsonl         what nodes had seen that were removed since (control/monitoring/events.py)
+    DIR/logs-sent.json       how far which log has been sent where (cli/monitoring/logs.py)
+    DIR/restoring            a restore is filling it, or was killed before everything was there
+    DIR/snapshots/           user snapshots, unless they are kept elsewhere; a wipe leaves them
+
+A directory is ours if it holds cluster.toml. One that is not ours and not empty is never written to.
+"""
+
+import fcntl
+import json
+import os
+import shutil
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
+from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.local.processes import ProcessRef
+from azimuth.cluster.control.progress import Progress
+from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, TLS_NAME, ClusterConfig, load, save
+from azimuth.cluster.runtime.logs.events import AUDIT_NAME, BYTES_MAX, read_events
+from azimuth.cluster.runtime.logs.events import NAME as EVENTS_NAME
+from azimuth.cluster.runtime.logs.rotating_file import LineFile, old_of
+from azimuth.cluster.runtime.security.tls import ADMIN, AUTHORITY, caller
+from azimuth.cluster.runtime.system.directory import GENTLY_BYTES, give_back, is_ours_alone, make_directories
+from azimuth.cluster.runtime.system.markers import (
+    FORMED,
+    FOUNDERS,
+    NEW_NAME,
+    SUPERVISED,
+    mark_shared,
+    shared_marker,
+)
+from azimuth.cluster.runtime.system.process_setup import LOG_NAME
+from azimuth.cluster.types import Az, NodeId, ShardId
+
+CONFIG_NAME = "cluster.toml"
+STATE_NAME = "state.json"
+LOCK_NAME = "lock"
+RESTORING_NAME = "restoring"
+SENT_NAME = "logs-sent.json"
+HOSTS_NAME = "hosts"
+LOG_NAMES = (
+    AUDIT_NAME,
+    old_of(Path(AUDIT_NAME)).name,
+    EVENTS_NAME,
+    old_of(Path(EVENTS_NAME)).name,
+    SENT_NAME,
+)
+
+LOCK_TIMEOUT_S = 90.0
+POLL_S = 0.05
+
+
+class LaunchError(AzimuthError):
+    """A process did not start, or would not end. The text is one clear line."""
+
+
+@dataclass(slots=True)
+class State:
+    """What state.json holds."""
+
+    nodes: dict[NodeId, ProcessRef] = field(default_factory=dict)
+    isolated: list[Az] = field(default_factory=list)  # AZs whose links to all others are cut
+    # By command: what it found when it began, of each node or shard that it is to change.
+    begun: dict[str, dict[str, int]] = field(default_factory=dict)
+
+    @classmethod
+    def read(cls, path: Path) -> "State":
+        """A file that is missing or damaged says nothing; a command that changes something looks for
+        processes."""
+        try:
+            raw = json.loads(path.read_text(encoding="utf-8"))
+            nodes = {
+                NodeId(node): ProcessRef(int(ref["pid"]), str(ref["born"]))
+                for node, ref in raw["nodes"].items()
+            }
+            return cls(nodes, [Az(az) for az in raw["isolated"]], dict(raw.get("begun", {})))
+        except (OSError, ValueError, KeyError, TypeError, AttributeError):
+            return cls()
+
+    def write(self, path: Path) -> None:
+        """Raises LaunchError; then the file is what it was."""
+        raw = {
+            "nodes": {node: {"pid": ref.pid, "born": ref.born} for node, ref in sorted(self.nodes.items())},
+            "isolated": sorted(self.isolated),
+            **({"begun": self.begun} if self.begun else {}),
+        }
+        temporary = path.with_suffix(".tmp")
+        try:
+            with open(temporary, "w", encoding="utf-8") as file:
+                json.dump(raw, file, indent=1)
+                file.flush()
+                os.fsync(file.fileno())
+            temporary.replace(path)
+        except OSError as error:
+            with suppress(OSError):
+                temporary.unlink()
+            raise LaunchError(f"{path} cannot be written: {error.strerror}") from error
+
+
+def unit_name(node: NodeId) -> str:
+    return f"azimuth-{node}.service"
+
+
+def ensure_certificates(directory: Path, topology: Topology) -> None:
+    """The module is slow to load, and most clusters have no TLS."""
+    from azimuth.cluster.control import certificates
+
+    certificates.ensure_certificates(directory, topology)
+
+
+class ClusterDirectory:
+    """The directory of one cluster. Methods that change something take the lock."""
+
+    lock_timeout_s = LOCK_TIMEOUT_S
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory.absolute()
+        self._config: ClusterConfig | None = None
+        self._lock_depth = 0
+
+    @property
+    def config_path(self) -> Path:
+        return self.directory / CONFIG_NAME
+
+    @property
+    def config(self) -> ClusterConfig:
+        """The description in cluster.toml. ConfigError if there is none, or it is wrong."""
+        if self._config is None:
+            if not self.exists():
+                raise ConfigError(f"no cluster in {self.directory}: run `azimuth up` first, or give --dir")
+            self._config = load(self.config_path)
+        return self._config
+
+    @property
+    def topology(self) -> Topology:
+        return self.config.topology
+
+    def admin(self, *, even_in_vain: bool = False) -> AdminClient:
+        """To be closed. ConfigError if our certificate has ended, for then no node answers, unless one asks
+        `even_in_vain` to show that."""
+        if not even_in_vain and (ended := self.ended_certificates([ADMIN])):
+            raise ConfigError(ended)
+        return AdminClient(self.topology.nodes, caller(self.config, self.directory))
+
+    def ended_certificates(self, names: Iterable[str] | None = None) -> str:
+        """What to say if one of these (default all) does not hold any more, in one line; "" if all do."""
+        if not self.config.tls:
+            return ""
+        from azimuth.cluster.control.certificates import what_ended
+
+        return what_ended(self.config.tls_in(self.directory), names or [ADMIN, *self.node_ids()])
+
+    def renew_certificates(self) -> None:
+        """Those that end soon, where the authority's key is. ConfigError if one has ended and stays so."""
+        directory = self.config.tls_in(self.directory)
+        if self.config.tls and (directory / f"{AUTHORITY}.key").exists():
+            try:
+                ensure_certificates(directory, self.topology)
+            except ConfigError:
+                if self.ended_certificates():
+                    raise
+                # What still holds is good enough to start with; nodes say what else is wrong.
+        if ended := self.ended_certificates():
+            raise ConfigError(ended)
+
+    def exists(self) -> bool:
+        return self.config_path.is_file()
+
+    @property
+    def half_restored(self) -> str:
+        """What to say about a cluster that lacks data of a snapshot, in one line; "" if it is not one."""
+        if not (self.directory / RESTORING_NAME).exists():
+            return ""
+        return (
+            f"a restore into {self.directory} is under way, or was killed: not all data are there "
+            "(`azimuth down --wipe` removes it)"
+        )
+
+    def node_directory(self, node: NodeId) -> Path:
+        return self.directory / "nodes" / node
+
+    def log_path(self, node: NodeId) -> Path:
+        return self.node_directory(node) / LOG_NAME
+
+    def check_usable(self) -> None:
+        """ConfigError unless `directory` is ours, empty, or can be made."""
+        path = self.directory
+        try:
+            if not path.exists():
+                if not path.parent.is_dir():
+                    raise ConfigError(f"--dir {path}: {path.parent} does not exist")
+                if not os.access(path.parent, os.W_OK | os.X_OK):
+                    raise ConfigError(f"--dir {path}: cannot write to {path.parent}")
+                return
+            if not path.is_dir():
+                raise ConfigError(f"--dir {path}: not a directory")
+            if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
+                raise ConfigError(f"--dir {path}: no permission to write there")
+            # A command that died before it wrote the description leaves a lock, or `restoring`.
+            harmless = [
+                LOCK_NAME,
+                RESTORING_NAME,
+                SNAPSHOTS_NAME,
+                TLS_NAME,
+                *(["nodes"] if self._only_marked() else []),
+            ]
+            if not self.exists() and any(entry.name not in harmless for entry in path.iterdir()):
+                raise ConfigError(
+                    f"--dir {path}: holds other things and no {CONFIG_NAME}; choose an empty one"
+                )
+        except OSError as error:
+            raise ConfigError(f"--dir {path}: {error.strerror}") from None
+
+    def _only_marked(self) -> bool:
+        """Return whether `nodes/` holds no data, only what an interrupted `up` has left."""
+        return all(path.name == NEW_NAME or path.is_dir() for path in (self.directory / "nodes").rglob("*"))
+
+    def node_ids(self) -> list[NodeId]:
+        return sorted(node.id for node in self.topology.nodes)
+
+    def nodes_of_az(self, az: str) -> list[NodeId]:
+        """Nodes in an AZ. ConfigError that lists the AZs if there is no such one."""
+        if az not in self.topology.azs:
+            raise ConfigError(
+                f"no availability zone {az!r}; this cluster has {', '.join(sorted(self.topology.azs))}"
+            )
+        return sorted(node.id for node in self.topology.nodes if node.az == az)
+
+    def node(self, node_id: str) -> NodeSpec:
+        """ConfigError that lists the nodes if there is no such one."""
+        for spec in self.topology.nodes:
+            if spec.id == node_id:
+                return spec
+        raise ConfigError(f"no node {node_id!r}; this cluster has {', '.join(self.node_ids())}")
+
+    # -- supervised nodes ------------------------------------------------------------------------------------
+
+    def is_supervised(self, node: NodeId) -> bool:
+        """Return whether the directory records that a supervisor runs this node, even if it is down now."""
+        if self.config.supervised or self.config.new_until or os.path.exists(self._marker(node, SUPERVISED)):
+            return True
+        # Version 0.2.0 left only a unit file for restored clusters and for nodes added with --host.
+        spec = self.topology.find(node)
+        packed = (
+            [self.directory] if spec is None else [self.directory, self.directory / HOSTS_NAME / spec.host]
+        )
+        return any((path / unit_name(node)).exists() for path in packed) and not self.log_path(node).exists()
+
+    def mark_supervised(self, node: NodeId) -> None:
+        """Record that a supervisor runs this node. Raises OSError."""
+        if not self.config.supervised:
+            mark_shared(self._marker(node, SUPERVISED))
+
+    def _marker(self, subject: str, kind: str) -> Path:
+        return shared_marker(self.directory, self.topology.cluster_id, subject, kind)
+
+    # -- one command at a time -------------------------------------------------------------------------------
+
+    @contextmanager
+    def locked(self, on_wait: Progress | None = None) -> Iterator[None]:
+        """Only one command at a time changes a cluster. The directory must exist. Re-entrant. A command that
+        had it before may have changed the description, so that is read again."""
+        if self._lock_depth:
+            yield
+            return
+        descriptor = self._take_lock(on_wait)
+        self._lock_depth += 1
+        self._config = None
+        try:
+            yield
+        finally:
+            self._lock_depth -= 1
+            os.close(descriptor)
+
+    def _take_lock(self, on_wait: Progress | None) -> int:
+        path = self.directory / LOCK_NAME
+        deadline = time.monotonic() + self.lock_timeout_s
+        said = False
+        while True:
+            try:
+                descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+            except OSError as error:
+                raise ConfigError(f"cannot lock {path}: {error.strerror}") from None
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                # A `--wipe` may have removed the file between our open and our lock: then we hold nothing.
+                if path.exists() and path.stat().st_ino == os.fstat(descriptor).st_ino:
+                    return descriptor
+                os.close(descriptor)
+                continue
+            except BlockingIOError:
+                os.close(descriptor)
+            except OSError as error:  # some network file systems have no locks
+                os.close(descriptor)
+                raise ConfigError(f"cannot lock {path}: {error.strerror}; use a local disk") from None
+            except BaseException:
+                os.close(descriptor)
+                raise
+            if time.monotonic() > deadline:
+                raise LaunchError(
+                    f"another azimuth command has been working on {self.directory} for too long"
+                )
+            if not said and on_wait is not None:
+                on_wait("waiting for another azimuth command on this directory")
+                said = True
+            time.sleep(POLL_S)
+
+    def state(self) -> State:
+        return State.read(self.directory / STATE_NAME)
+
+    def _write_state(self, state: State) -> None:
+        assert self._lock_depth > 0
+        state.write(self.directory / STATE_NAME)
+
+    def note_begun(self, command: str, found: dict[str, int]) -> None:
+        """See `State.begun`; with nothing found it is over. It takes the place of commands with the same
+        first word: a user who gives another one has changed their mind."""
+        with self.locked():
+            state, kind = self.state(), command.split()[0]
+            state.begun = {other: it for other, it in state.begun.items() if other.split()[0] != kind}
+            if found:
+                state.begun[command] = found
+            self._write_state(state)
+
+    def delete_node(self, node: NodeId) -> None:
+        """Its files. What it has seen stays a part of the cluster's history."""
+        if seen := read_events(self.node_directory(node)):
+            kept = LineFile(self.directory / EVENTS_NAME, 4 * BYTES_MAX)
+            kept.add(seen.decode(errors="replace").rstrip("\n"))
+            kept.sync()
+        remove_gently(self.node_directory(node))
+        self._marker(node, SUPERVISED).unlink(missing_ok=True)
+
+    # -- describing ------------------------------------------------------------------------------------------
+
+    def create(self, config: ClusterConfig, *, restoring: bool = False) -> bool:
+        """Make the directory and its cluster.toml. Returns whether the directory
+        itself was made (for undoing). `restoring`: it is `half_restored` until the mark is removed.
+        """
+        self.check_usable()
+        made = not self.directory.exists()
+        try:
+            self.directory.mkdir(mode=0o700, exist_ok=True)
+        except OSError as error:
+            raise ConfigError(f"--dir {self.directory}: {error.strerror}") from None
+        try:
+            with self.locked():
+                if self.exists():
+                    raise LaunchError(f"another command has just made a cluster in {self.directory}")
+                self._make_node_directories(config.topology.nodes)
+                if config.tls:
+                    ensure_certificates(config.tls_in(self.directory), config.topology)
+                marker = self.directory / RESTORING_NAME
+                marker.touch(mode=0o600) if restoring else marker.unlink(missing_ok=True)
+                save(config, self.config_path)
+        except BaseException:
+            if not self.exists():
+                (self.directory / RESTORING_NAME).unlink(missing_ok=True)
+            if not self.exists() and self._only_marked():
+                shutil.rmtree(self.directory / "nodes", ignore_errors=True)
+            if made and not self.exists():
+                (self.directory / LOCK_NAME).unlink(missing_ok=True)
+                self.directory.rmdir()
+            raise
+        return made
+
+    def add(self, node: NodeSpec) -> None:
+        """One that has never run joins the cluster's description, with all that it needs to start."""
+        nodes = [*self.topology.shard(node.shard).nodes, node]
+        self._describe(self.topology.with_nodes(node.shard, nodes))
+
+    def add_shard(self, shard: ShardSpec) -> None:
+        """Likewise a whole shard."""
+        for kind in (FORMED, FOUNDERS):  # of a removed shard that had the same id
+            self._marker(shard.id, kind).unlink(missing_ok=True)
+        self._describe(replace(self.topology, shards=(*self.topology.shards, shard)))
+
+    def _describe(self, topology: Topology) -> None:
+        """Last of all, for a command that goes on after an interruption takes a node that is described for
+        ready."""
+        if self.config.tls:
+            ensure_certificates(self.config.tls_in(self.directory), topology)
+        self.change_shards(topology.shards)
+
+    def change_nodes(self, shard: ShardId, nodes: Sequence[NodeSpec]) -> None:
+        """From now on the shard has these nodes, as far as the description goes."""
+        self.change_shards(self.topology.with_nodes(shard, nodes).shards)
+
+    def change(self, config: ClusterConfig) -> None:
+        """From now on the description says so."""
+        assert self._lock_depth > 0
+        save(config, self.config_path)
+        self._config = config
+
+    def change_shards(self, shards: Sequence[ShardSpec]) -> None:
+        """From now on the cluster has these shards, as far as the description goes."""
+        self.change(replace(self.config, topology=replace(self.topology, shards=tuple(shards))))
+
+    def _make_node_directories(self, nodes: Iterable[NodeSpec]) -> None:
+        """Create the data directories durably. Raises LaunchError."""
+        try:
+            for node in nodes:
+                make_directories(self.node_directory(node.id))
+        except OSError as error:
+            raise LaunchError(f"cannot make {self.directory / 'nodes'}: {error.strerror}") from None
+
+
+def remove_gently(directory: Path) -> None:
+    """With all that is in it, as far as possible. For a disk that running nodes may use."""
+    for _, _, names, parent in os.fwalk(directory) if directory.is_dir() else ():
+        for name in names:
+            with suppress(OSError):
+                if os.stat(name, dir_fd=parent, follow_symlinks=False).st_size >= GENTLY_BYTES:
+                    with open(os.open(name, os.O_RDWR | os.O_NOFOLLOW, dir_fd=parent), "rb") as file:
+                        os.unlink(name, dir_fd=parent)
+                        if is_ours_alone(file.fileno()):
+                            give_back(os.dup(file.fileno()))
+    shutil.rmtree(directory, ignore_errors=True)

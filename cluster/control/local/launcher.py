@@ -1,0 +1,476 @@
+"""The processes of a cluster on this machine. What it is on the disk: cluster_directory.py.
+
+Rules:
+1. Everything that can be checked is checked before anything is created or started.
+2. state.json is replaced atomically after every start, so a command that dies leaves at most one process that
+   was not recorded; `_adopt` finds it by its command line, and all of them if the file is lost.
+3. Signals go through `ProcessRef`s only (cluster/control/local/processes.py).
+4. What fails half-way is undone: processes end, and a directory that `up` made disappears.
+5. Only loopback: the launcher knows no other machine. Many hosts use `azimuth node run` under a supervisor.
+"""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+import psutil
+
+from azimuth.cluster.control.admin_client import Unreachable
+from azimuth.cluster.control.local.bootstrap import why_not_formed
+from azimuth.cluster.control.local.cluster_directory import (
+    CONFIG_NAME,
+    LOCK_NAME,
+    LOG_NAMES,
+    POLL_S,
+    RESTORING_NAME,
+    STATE_NAME,
+    ClusterDirectory,
+    State,
+    unit_name,
+)
+from azimuth.cluster.control.local.cluster_directory import LaunchError as LaunchError
+from azimuth.cluster.control.local.ports import check_ports_free, once_released
+from azimuth.cluster.control.local.processes import (
+    ProcessRef,
+    command_line,
+    family,
+    identify,
+    is_alive,
+    is_stopped,
+    keep_child,
+    kill_families,
+    reap_children,
+    send_signal,
+    signal_all,
+    uninterrupted,
+    wait_gone,
+    wait_held,
+)
+from azimuth.cluster.control.progress import Progress as Progress
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime import fork_server
+from azimuth.cluster.runtime.config import check_survives_a_zone
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.security import iam_keys
+from azimuth.cluster.runtime.system.directory import make_directories
+from azimuth.cluster.runtime.system.markers import MARKERS_NAME
+from azimuth.cluster.runtime.system.socket_directory import remove_socket_directories
+from azimuth.cluster.types import Az, NodeId, ShardId
+
+ENDED_AT_ONCE = "ended at once"  # in place of a process's birth mark
+LAUNCHED = '{"event": "launched"'  # begins what a process of a node says
+
+NODE_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.runtime.main")
+ASYNC_NODE_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.runtime.async_node")
+RELEASED_COMMANDS = {  # of version 0.1, whose nodes may still run
+    NODE_COMMAND: (sys.executable, "-P", "-m", "cluster.runtime.main"),
+    ASYNC_NODE_COMMAND: (sys.executable, "-P", "-m", "cluster.runtime.async_node"),
+}
+TERM_TIMEOUT_S = 10.0
+TOGETHER_MOST = 100  # nodes that are started at once: the log of each takes a descriptor
+ENGINE_DEATHS_MAX = 3  # in a row, half a second apart: it is no accident
+SERVE_S = 60.0
+
+
+class ShardLost(LaunchError):
+    """A shard that lost all its disks. Its nodes run, and wait for the operator."""
+
+
+class Launcher(ClusterDirectory):
+    """The processes of the cluster described in `directory`. Methods that change something take the lock."""
+
+    def __init__(
+        self,
+        directory: Path,
+        node_command: Sequence[str] = NODE_COMMAND,
+        argv_of: Callable[[NodeId], Sequence[str]] | None = None,
+    ) -> None:
+        """`argv_of` replaces the whole command line of a node, to put something between nodes and
+        the world; it must say the same for the same node as long as the cluster lives."""
+        super().__init__(directory)
+        self.node_command = tuple(node_command)
+        self._argv_of = argv_of
+
+    # -- processes -----------------------------------------------------------------------------------------
+
+    def running(self) -> dict[NodeId, ProcessRef]:
+        """The nodes whose process lives (paused ones too)."""
+        reap_children()
+        return {node: ref for node, ref in sorted(self.state().nodes.items()) if is_alive(ref)}
+
+    def supervised(self, nodes: Iterable[NodeId] | None = None) -> list[NodeId]:
+        """Return those of `nodes` (default all) that a supervisor runs, here or on another machine.
+
+        These are the nodes that are recorded as supervised, and any others that answer although we did not
+        start them. Only the supervisor may start and stop them."""
+        running = self.running()
+        others = [node for node in (self.node_ids() if nodes is None else nodes) if node not in running]
+        recorded = {node for node in others if self.is_supervised(node)}
+        return sorted(recorded.union(self.answering_elsewhere(set(others) - recorded)))
+
+    def answering_elsewhere(self, nodes: Iterable[NodeId] | None = None) -> list[NodeId]:
+        """Return those of `nodes` (default all) that answer although we did not start them."""
+        running, ours = self.running(), self.topology.cluster_id
+        others = [node for node in (self.node_ids() if nodes is None else nodes) if node not in running]
+        if not others:
+            return []
+        with self.admin(even_in_vain=True) as admin:
+            answers = admin.statuses(others)
+        return sorted(node for node, it in answers.items() if (it.cluster_id, it.node) == (ours, node))
+
+    def check_unsupervised(self, nodes: Iterable[NodeId] | None = None) -> None:
+        """Raise ConfigError if a supervisor runs one of `nodes` (default all)."""
+        self._refuse(self.supervised(nodes))
+
+    def startable(self) -> list[NodeId]:
+        """Return the nodes that commands may start. Raises ConfigError if a supervisor runs all nodes."""
+        ours = [node for node in self.node_ids() if not self.is_supervised(node)]
+        self._refuse([] if ours else self.node_ids())
+        return ours
+
+    def _refuse(self, supervised: Sequence[NodeId]) -> None:
+        if supervised:
+            first = self.node(supervised[0])
+            raise ConfigError(
+                f"a supervisor runs {', '.join(supervised)}: start and stop nodes there, for example with "
+                f"`systemctl start {unit_name(first.id)}` or `azimuth node run` on {first.host}"
+            )
+
+    # -- starting ------------------------------------------------------------------------------------------
+
+    def start(self, nodes: Sequence[NodeId], on_progress: Progress | None = None) -> list[NodeId]:
+        """Start those of `nodes` that do not run; returns them. Returns before they serve. With `on_progress`
+        it waits for ports that only connections hold which have ended.
+
+        Raises ConfigError if a supervisor runs one of them, a port is taken or the placement is not allowed.
+        Raises LaunchError if a process cannot be started; then nothing that this call started remains.
+        """
+        with self.locked():
+            check_survives_a_zone(self.config, self.config_path)
+            state = self.state()
+            self._adopt(state)
+            known = self.node_ids()  # one of `nodes` may have been replaced while we waited
+            missing = [
+                n for n in nodes if n in known and (n not in state.nodes or not is_alive(state.nodes[n]))
+            ]
+            self._refuse([node for node in missing if self.is_supervised(node)])
+            once_released(lambda: self._check_ports(missing), on_progress)
+            started: list[NodeId] = []
+            try:
+                for begin in range(0, len(missing), TOGETHER_MOST):
+                    for node, process in self._spawn(missing[begin : begin + TOGETHER_MOST]):
+                        state.nodes[node] = process
+                        started.append(node)
+                        self._write_state(state)
+            except BaseException as error:
+                with uninterrupted():
+                    kill_families([state.nodes[node] for node in started])
+                if isinstance(error, OSError):
+                    where = "" if error.filename is None else f"{error.filename}: "
+                    raise LaunchError(f"cannot start a node: {where}{error.strerror}") from None
+                raise
+            return started
+
+    def _check_ports(self, nodes: Sequence[NodeId]) -> None:
+        """ConfigError if another process has one."""
+        try:
+            check_ports_free(self.config, nodes)
+        except ConfigError:
+            self.check_unsupervised(nodes)
+            raise
+
+    def _spawn(self, nodes: Sequence[NodeId]) -> Iterator[tuple[NodeId, ProcessRef]]:
+        """Detached processes: own sessions, no descriptors of ours, stderr to their logs."""
+        commands = {node: self._argv(node) for node in nodes}
+        with ExitStack() as opened:
+            logs = {node: opened.enter_context(self._opened_log(node)) for node in nodes}
+            if len(nodes) > 1 and fork_server.is_possible(list(commands.values())):
+                home = opened.enter_context(fork_server.nursery(list(commands.values()), list(logs.values())))
+                for node, argv in commands.items():
+                    pid = home.bear(fork_server.Birth(argv, str(self.node_directory(node)), logs[node]))
+                    yield node, identify(pid) or ProcessRef(pid, ENDED_AT_ONCE)
+                return
+            for node, argv in commands.items():
+                child = subprocess.Popen(
+                    argv,
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.DEVNULL,
+                    stderr=logs[node],
+                    cwd=self.node_directory(node),
+                    start_new_session=True,
+                )
+                keep_child(child)
+                # It is our child and not reaped, so the pid is its own; if it has ended, it counts as dead.
+                yield node, identify(child.pid) or ProcessRef(child.pid, ENDED_AT_ONCE)
+
+    @contextmanager
+    def _opened_log(self, node: NodeId) -> Iterator[int]:
+        make_directories(self.node_directory(node))
+        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW
+        log = os.open(self.log_path(node), flags, 0o600)
+        try:
+            # This also takes room on the disk for what it will say: blocks are given out whole.
+            now = datetime.now(UTC).isoformat()
+            os.write(log, f'{LAUNCHED}, "level": "info", "timestamp": "{now}"}}\n'.encode())
+            yield log
+        finally:
+            os.close(log)
+
+    def _argv(self, node: NodeId) -> list[str]:
+        if self._argv_of is not None:
+            return list(self._argv_of(node))
+        command, data = self.node_command, str(self.node_directory(node))
+        if command == NODE_COMMAND and self.config.durability == "async":
+            command = ASYNC_NODE_COMMAND
+        return [*command, "--config", str(self.config_path), "--node", node, "--data", data]
+
+    def _adopt(self, state: State) -> None:
+        """Find nodes of ours that run but were not recorded: the command that started them was killed."""
+        wanted = {tuple(self._argv(node)): node for node in self.node_ids()}
+        for command, released in RELEASED_COMMANDS.items():
+            wanted |= {
+                (*released, *argv[len(command) :]): node
+                for argv, node in list(wanted.items())
+                if argv[: len(command)] == command
+            }
+        for process in psutil.process_iter():
+            try:
+                node = wanted.get(tuple(command_line(process)))
+            except psutil.Error:
+                continue
+            ref = identify(process.pid) if node is not None else None
+            if (
+                node is not None
+                and ref is not None
+                and not (node in state.nodes and is_alive(state.nodes[node]))
+            ):
+                state.nodes[node] = ref
+                with suppress(LaunchError):  # then it is found again next time
+                    self._write_state(state)
+
+    # -- waiting -------------------------------------------------------------------------------------------
+
+    def wait_serving(
+        self,
+        nodes: Sequence[NodeId] | None = None,
+        timeout_s: float = SERVE_S,
+        on_progress: Progress | None = None,
+        *,
+        spare_the_rest: bool = False,
+    ) -> dict[NodeId, str]:
+        """Wait until `nodes` (default all that are not supervised) answer and every shard of which a majority
+        runs has a serving primary.
+
+        Raises LaunchError as soon as one of them has ended, when the engines of a shard that does not serve
+        die again and again, or at the timeout. With `spare_the_rest` a node that has ended is no error as
+        long as every shard has a majority without it. Returns those, with their last words.
+        """
+        wanted = list(nodes) if nodes is not None else sorted({*self.node_ids()} - {*self.supervised()})
+        timeout_s *= slowness()
+        deadline = time.monotonic() + timeout_s
+        with self.admin() as admin:
+            while True:
+                ended = self._ended(wanted)
+                electable = self.electable_shards()
+                if ended and not (spare_the_rest and len(electable) == len(self.topology.shards)):
+                    raise LaunchError(next(f"node {node} ended: {words}" for node, words in ended.items()))
+                answers = admin.statuses(self.node_ids())
+                silent = [node for node in wanted if node not in answers and node not in ended]
+                primaries = {answer.shard for answer in answers.values() if answer.serving == "primary"}
+                waiting = [shard for shard in electable if shard not in primaries]
+                if not silent and not waiting:
+                    return ended
+                self._check_engines([answer for answer in answers.values() if answer.shard in waiting])
+                troubles = [why_not_formed(self.topology.shard(shard), answers) for shard in waiting]
+                if losses := [
+                    trouble.text for trouble in troubles if trouble is not None and trouble.is_loss
+                ]:
+                    raise ShardLost(losses[0])
+                missing = [f"node {node}" for node in silent] or [f"a primary of shard {s}" for s in waiting]
+                if time.monotonic() > deadline:
+                    raise LaunchError(f"after {timeout_s:.0f} s still waiting for {', '.join(missing)}")
+                if on_progress is not None:
+                    shards = len(self.topology.shards)
+                    answering = f"{len(wanted) - len(silent) - len(ended)} of {len(wanted)} nodes answer"
+                    on_progress(f"{answering}, {shards - len(waiting)} of {shards} shards serve")
+                time.sleep(POLL_S)
+
+    def electable_shards(self, answering: Iterable[NodeId] = ()) -> list[ShardId]:
+        """Shards of which a majority of members runs and is not paused. `answering`: these do for certain,
+        also if a supervisor has started them."""
+        up = (set(self.running()) - self.paused()).union(answering)
+        shards = self.topology.shards
+        voters = {shard.id: [node.id for node in shard.nodes if not node.joining] for shard in shards}
+        return sorted(
+            shard for shard, ids in voters.items() if 2 * sum(node in up for node in ids) > len(ids)
+        )
+
+    def _ended(self, nodes: Sequence[NodeId]) -> dict[NodeId, str]:
+        """Those that do not run, and the last that each said."""
+        running = self.running()
+        return {node: self.last_words(node) for node in nodes if node not in running}
+
+    def _check_engines(self, answers: Sequence[admin_pb2.StatusReply]) -> None:
+        for answer in sorted(answers, key=lambda answer: answer.node):
+            if answer.engine_deaths >= ENGINE_DEATHS_MAX:
+                deaths, trouble = answer.engine_deaths, answer.engine_trouble
+                raise LaunchError(
+                    f"the engine of node {answer.node} died {deaths} times at its start: {trouble}"
+                )
+
+    def last_words(self, node: NodeId) -> str:
+        """Of a node that has ended: the last line that it wrote for people."""
+        lines: list[str] = []
+        for line in tail(self.log_path(node), 5):
+            lines = [] if line.startswith(LAUNCHED) else [*lines, line]
+        plain = [line for line in lines if line.strip() and not line.startswith("{")]
+        return (plain or lines or ["it wrote nothing"])[-1].strip().removeprefix("azimuth: ")
+
+    # -- ending and holding --------------------------------------------------------------------------------
+
+    def stop(self, nodes: Sequence[NodeId]) -> list[NodeId]:
+        """SIGTERM, wait, SIGKILL what is left, engines included. Returns the nodes that ran. Where
+        the whole cluster ends no node takes leave of clients (runtime/shutdown.py)."""
+        with self.locked():
+            state = self.state()
+            self._adopt(state)
+            refs = {node: state.nodes[node] for node in nodes if node in state.nodes}
+            alive = {node: ref for node, ref in refs.items() if is_alive(ref)}
+            members = [member for ref in alive.values() for member in family(ref)]
+            is_all = len(alive) == sum(map(is_alive, state.nodes.values()))
+            signal_all(alive.values(), signal.SIGINT if is_all else signal.SIGTERM)
+            signal_all(members, signal.SIGCONT)  # a paused process takes SIGTERM only when it goes on
+            wait_gone(list(alive.values()), TERM_TIMEOUT_S)
+            kill_families([ref for ref in alive.values() if is_alive(ref)])
+            # An engine dies with its node by itself; what does not is ended here.
+            signal_all(members, signal.SIGKILL)
+            self._forget(state, list(refs), wait_gone(members, TERM_TIMEOUT_S))
+            return sorted(alive)
+
+    def kill(self, nodes: Sequence[NodeId]) -> list[NodeId]:
+        """SIGKILL the nodes and their engines, all at once, and see them gone. Returns the nodes that ran."""
+        with self.locked():
+            state = self.state()
+            self._adopt(state)
+            alive = {n: state.nodes[n] for n in nodes if n in state.nodes and is_alive(state.nodes[n])}
+            survivors = kill_families([alive[node] for node in sorted(alive)])
+            self._forget(state, [node for node in nodes if node in state.nodes], survivors)
+            return sorted(alive)
+
+    def _forget(self, state: State, nodes: Sequence[NodeId], survivors: Sequence[ProcessRef]) -> None:
+        for node in nodes:
+            if not is_alive(state.nodes[node]):
+                del state.nodes[node]
+                remove_socket_directories(self.node_directory(node))
+        if not state.nodes:
+            state.isolated = []  # cut links live in the nodes: all new nodes, no cut
+        try:
+            self._write_state(state)
+        except LaunchError:  # a full disk; a dead node is seen to be dead, whatever the file says
+            if not state.nodes:
+                (self.directory / STATE_NAME).unlink(missing_ok=True)
+        if survivors:
+            pids = ", ".join(str(ref.pid) for ref in survivors)
+            raise LaunchError(f"could not end process {pids}")
+
+    def pause(self, nodes: Sequence[NodeId]) -> list[NodeId]:
+        """SIGSTOP nodes and engines. Returns those that were not paused before."""
+        with self.locked():
+            refs = self._running_of(nodes)
+            fresh = [node for node, ref in refs.items() if not is_stopped(ref)]
+            for ref in refs.values():
+                send_signal(ref, signal.SIGSTOP)
+            wait_held(list(refs.values()), True)
+            members = [member for ref in refs.values() for member in family(ref)]
+            signal_all(members, signal.SIGSTOP)
+            wait_held(members, True)
+            return fresh
+
+    def resume(self, nodes: Sequence[NodeId]) -> list[NodeId]:
+        """SIGCONT nodes and engines. Returns those that were paused."""
+        with self.locked():
+            refs = self._running_of(nodes)
+            held = [node for node, ref in refs.items() if is_stopped(ref)]
+            members = [member for ref in refs.values() for member in family(ref)]
+            signal_all(members, signal.SIGCONT)
+            wait_held(members, False)
+            return held
+
+    def paused(self) -> set[NodeId]:
+        return {node for node, ref in self.running().items() if is_stopped(ref)}
+
+    def _running_of(self, nodes: Sequence[NodeId]) -> dict[NodeId, ProcessRef]:
+        self._adopt(self.state())
+        running = self.running()
+        return {node: running[node] for node in nodes if node in running}
+
+    def wipe(self) -> None:
+        """Delete the cluster's files, and the directory if nothing else is in it. Nothing may run."""
+        with self.locked():
+            assert not self.running(), "wipe of a running cluster"
+            for name in ("nodes", MARKERS_NAME):
+                shutil.rmtree(self.directory / name, ignore_errors=True)
+            (self.directory / iam_keys.NAME).unlink(missing_ok=True)
+            # cluster.toml after the data: an interrupted wipe leaves a directory that is still recognised.
+            for name in (STATE_NAME, "state.tmp", CONFIG_NAME, RESTORING_NAME, *LOG_NAMES, LOCK_NAME):
+                (self.directory / name).unlink(missing_ok=True)
+            self._config = None
+            try:
+                self.directory.rmdir()
+            except OSError:
+                pass
+
+    # -- links ---------------------------------------------------------------------------------------------
+
+    def isolate(self, az: str, cut: bool) -> bool:
+        """Cut or heal all links between an AZ and the others. Returns whether that changed anything."""
+        self.nodes_of_az(az)
+        if cut and self.config.durability == "async":
+            raise LaunchError(
+                "the nodes of an asynchronous cluster cannot cut links: Valkey makes its connections itself"
+            )
+        with self.locked():
+            state = self.state()
+            self._adopt(state)
+            changes = (az in state.isolated) != cut
+            state.isolated = sorted({*state.isolated, Az(az)} if cut else {*state.isolated} - {Az(az)})
+            self._write_state(state)
+            self.apply_isolation()  # also if nothing changes: an earlier try may have reached some only
+            return changes
+
+    def apply_isolation(self, timeout_s: float = 5.0) -> None:
+        """Tell every running node which AZs it may not hear. Needed again after a node's start."""
+        isolated = self.state().isolated
+        awake = {*self.running(), *self.answering_elsewhere()} - self.paused()  # these are told at `resume`
+        with self.admin() as admin:
+            for node in sorted(awake):
+                own = self.node(node).az
+                others = [az for az in self.topology.azs if az != own]
+                blocked = others if own in isolated else [az for az in others if az in isolated]
+                try:
+                    admin.isolate(node, blocked, timeout_s)
+                except Unreachable as error:
+                    raise LaunchError(f"cannot cut the links of {node}: {error}") from None
+
+
+def tail(path: Path, lines: int) -> list[str]:
+    """The last lines of a text file; [] if there is none. Reads from the end, so a long log costs nothing."""
+    try:
+        with open(path, "rb") as file:
+            position = file.seek(0, os.SEEK_END)
+            data = b""
+            while position > 0 and data.count(b"\n") <= lines:
+                step = min(1 << 16, position)
+                position = file.seek(position - step)
+                data = file.read(step) + data
+    except OSError:
+        return []
+    return data.decode(errors="replace").splitlines()[-lines:] if lines > 0 else []

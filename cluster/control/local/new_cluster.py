@@ -1,0 +1,65 @@
+"""Deletes a new cluster when the command that makes it fails, unless clients have already written to it.
+
+Shards serve as soon as they have a primary, which can be long before the command ends.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from azimuth.cluster.control.local.cluster_directory import RESTORING_NAME
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.processes import uninterrupted
+from azimuth.cluster.errors import AzimuthError
+
+STATUS_TIMEOUT_S: Final = 2.0
+
+
+@contextmanager
+def removed_on_error(
+    launcher: Launcher, *, made_directory: bool, has_writes: Callable[[], bool] | None = None
+) -> Iterator[None]:
+    """Stop and delete the new cluster if the block fails or is interrupted.
+
+    If `has_writes` returns True the data are kept, and the error gets a note that says so. The default is
+    `freeze_and_find_writes`."""
+    try:
+        yield
+    except BaseException as error:
+        with uninterrupted():
+            try:
+                keep = has_writes() if has_writes else freeze_and_find_writes(launcher)
+            finally:
+                launcher.kill(launcher.node_ids())
+            if keep:
+                restored = " Restored data may be incomplete." if launcher.half_restored else ""
+                (launcher.directory / RESTORING_NAME).unlink(missing_ok=True)
+                error.add_note(
+                    f"The new cluster in {launcher.directory} is stopped but not deleted, because a client "
+                    f"may have written to it.{restored} `azimuth up` starts it, and `azimuth down --wipe` "
+                    "deletes it."
+                )
+            else:
+                launcher.wipe()
+                if not made_directory:
+                    launcher.directory.mkdir(mode=0o700, exist_ok=True)
+        raise
+
+
+def freeze_and_find_writes(launcher: Launcher) -> bool:
+    """Stop all commits by isolating the zones, and return whether a shard has committed a write.
+
+    The data file that a restore gave a node before its start is no write. The caller must end the nodes."""
+    running = sorted(launcher.running())
+    if not running:
+        return False
+    with launcher.admin() as admin:
+        answering = sorted(admin.statuses(running, STATUS_TIMEOUT_S))
+        for node in answering:
+            with suppress(AzimuthError):
+                admin.isolate(node, launcher.topology.azs)
+        answers = admin.statuses(answering, STATUS_TIMEOUT_S).values()
+    return any(
+        one.commit_offset > (one.counters["snapshot_offset"] if one.counters["snapshot_index"] <= 1 else 0)
+        for one in answers
+    )

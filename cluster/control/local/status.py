@@ -1,0 +1,286 @@
+"""What the whole cluster looks like now: asked of every node at once, joined with which processes live.
+
+The form is that of `azimuth status --json`:
+
+    {"name", "cluster_id", "verdict": "ok" | "degraded" | "down", "reason", "isolated": [az], "shards": [
+        {"id", "slots": ["0-5460"], "term", "primary": node id or null, "problem": text or null, "nodes": [
+            {"id", "az", "address", "alive", "state", "role", "term", "leader", "commit_offset",
+            "applied_offset",
+             "lag", "engine", "pid", "engine_pid", "engine_trouble", "uptime_ms", "isolated_from",
+            "serving_after_ms", "recovering", "snapshot_index", "snapshot_offset", "log_bytes",
+            "installing", "path", "problems", "blocked"}]}]}
+
+`alive` is whether the process lives: we started it, or it answers under its address as this node of this
+cluster (then a supervisor did, and `pid` is null). `state` is running, paused, silent (lives, does not
+answer) or dead;
+`role` is what the node says of itself (primary, replica, promoting, rebuilding, journal …) and null if it
+says nothing, as are the offsets. `lag` is how many bytes the primary has committed that this engine has not
+applied. `serving_after_ms` is how long after its start the node first served, `installing` the part of a
+snapshot that has come from a peer, from 0 to 1 (null: none is on its way), `recovering` whether it lost its
+disk and may not vote yet. `path` is how it executes clients' plain commands:
+"native" (in C) or "python", with the same answers. `problems` lists what is broken on a node that answers,
+such as failing snapshots, and `blocked` is whether a script keeps its engine from serving.
+
+`verdict`: `down` is a cluster in which some shard serves no writes, `degraded` one that serves and lacks
+a member or has a problem, `ok` every other; `reason` says it in words.
+"""
+
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
+from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.local.bootstrap import shard_trouble
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.processes import ProcessRef, is_stopped
+from azimuth.cluster.control.local.up import counted
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.types import NodeId
+
+OFFSET_ANSWER_S = 0.02
+SERVING_ROLES = ("primary", "replica", "journal")
+
+
+@dataclass(frozen=True, slots=True)
+class Seen:
+    """What one look at a cluster has found."""
+
+    topology: Topology
+    running: dict[NodeId, ProcessRef]
+    held: set[NodeId]  # paused
+    answers: dict[NodeId, admin_pb2.StatusReply]
+
+
+def collect(launcher: Launcher, admin: AdminClient) -> dict[str, Any]:
+    """One look at everything. Raises ConfigError if there is no cluster."""
+    return describe(launcher, look(launcher, admin))
+
+
+def look(launcher: Launcher, admin: AdminClient) -> Seen:
+    topology = launcher.topology
+    running = launcher.running()
+    held = {node for node, ref in running.items() if is_stopped(ref)}
+    asked = [node.id for node in topology.nodes if node.id not in held]
+    answers = ask(topology, admin, asked)
+    # A node asks its engine for the applied offset when it is asked itself, and answers with what it knew
+    # before. A node that lives and said nothing is asked again, too.
+    lag = any(it.engine_pid and it.applied_offset < it.commit_offset for it in answers.values())
+    if lag:
+        time.sleep(OFFSET_ANSWER_S)
+    if lag or any(node in running and node not in answers for node in asked):
+        answers = ask(topology, admin, [node for node in asked if node in answers or node in running])
+    return Seen(topology, running, held, answers)
+
+
+def describe(launcher: Launcher, seen: Seen) -> dict[str, Any]:
+    """As it stands above."""
+    topology = seen.topology
+    shards = [describe_shard(shard, seen.running, seen.held, seen.answers) for shard in topology.shards]
+    for spec, shard in zip(topology.shards, shards, strict=True):
+        shard["problem"] = shard_problem(launcher, spec, seen.answers)
+    isolated = list(launcher.state().isolated)
+    verdict, reason = judge(shards, isolated)
+    return {
+        "name": topology.name,
+        "cluster_id": topology.cluster_id,
+        "verdict": verdict,
+        "reason": reason,
+        "isolated": isolated,
+        "half_restored": bool(launcher.half_restored),
+        "plain": launcher.config.plain,
+        "shards": shards,
+    }
+
+
+def shard_problem(
+    launcher: Launcher, shard: ShardSpec, answers: Mapping[NodeId, admin_pb2.StatusReply]
+) -> str | None:
+    """Describe why `shard` has not formed, or that too many of its disks are lost. Return None otherwise."""
+    if launcher.config.durability == "async":
+        return None
+    if (trouble := shard_trouble(launcher, shard, answers)) is not None:
+        return trouble.text
+    voters = [node.id for node in shard.nodes if not node.joining]
+    lost = [node for node in voters if node in answers and answers[node].counters.get("recovering")]
+    has_leader = any(answers[node].raft_role == "leader" for node in voters if node in answers)
+    if 2 * len(lost) < len(voters) or has_leader:
+        return None
+    return (
+        f"shard {shard.id} lost a majority of its disks ({', '.join(lost)}) and cannot serve again: "
+        "restore a snapshot into a new cluster (docs/recovery.md)"
+    )
+
+
+def judge(shards: Sequence[Mapping[str, Any]], isolated: Sequence[str]) -> tuple[str, str]:
+    """Verdict and reason, of shards as `describe_shard` has them."""
+    unserved = [shard["id"] for shard in shards if not shard["primary"]]
+    nodes = [node for shard in shards for node in shard["nodes"]]
+    lacking = [node for node in nodes if node["role"] not in SERVING_ROLES]
+    zones = sorted({node["az"] for node in nodes})
+    lost = [az for az in zones if all(node in lacking for node in nodes if node["az"] == az)]
+    troubles = [f"no primary in shard {', '.join(unserved)}"] if unserved else []
+    troubles += [f"{az} is {_state_of([node for node in lacking if node['az'] == az])}" for az in lost]
+    troubles += [f"{node['id']} is {_state_of([node])}" for node in lacking if node["az"] not in lost]
+    troubles += [
+        f"{node['id']} may not vote yet"
+        for shard in shards
+        for node in shard["nodes"]
+        if node.get("recovering") and node not in lacking and not shard.get("problem")
+    ]
+    troubles += [f"{az} is isolated" for az in isolated]
+    causes = [shard["problem"] for shard in shards if shard.get("problem")] + _node_problems(nodes)
+    is_blocked = any(node.get("blocked") and node["role"] == "primary" for node in nodes)
+    if not troubles and not causes:
+        return "ok", f"all serve: {counted(len(nodes), 'node')} in {counted(len(shards), 'shard')}"
+    reason = "; ".join(filter(None, [", ".join(troubles), *causes]))
+    return "down" if unserved or is_blocked else "degraded", reason
+
+
+def _node_problems(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return each problem once, after the names of the nodes that have it."""
+    affected: dict[str, list[str]] = {}
+    for node in nodes:
+        for problem in node.get("problems", ()):
+            affected.setdefault(problem, []).append(node["id"])
+    return [f"{', '.join(names)}: {problem}" for problem, names in affected.items()]
+
+
+def _state_of(nodes: Sequence[Mapping[str, Any]]) -> str:
+    """What a person would say of them."""
+    states = {node["role"] or node["state"] for node in nodes}
+    return states.pop() if len(states) == 1 else "not whole"
+
+
+def has_caught_up(shards: Sequence[Mapping[str, Any]], targets: dict[str, int]) -> bool:
+    """Whether all serve, and every replica has what its shard had committed when its primary was seen first:
+    `targets` keeps that, by shard."""
+    for shard in shards:
+        offsets = {node["id"]: node["commit_offset"] for node in shard["nodes"]}
+        if shard["primary"]:
+            targets.setdefault(shard["id"], offsets[shard["primary"]])
+    return all(
+        shard["primary"]
+        and node["role"] in SERVING_ROLES
+        and (node["role"] == "journal" or node["applied_offset"] >= targets[shard["id"]])
+        for shard in shards
+        for node in shard["nodes"]
+    )
+
+
+def ask(
+    topology: Topology, admin: AdminClient, nodes: Sequence[NodeId]
+) -> dict[NodeId, admin_pb2.StatusReply]:
+    """The answers of nodes with the expected identity: the ports of a dead node may be another cluster's."""
+    found = admin.statuses(nodes)
+    ours = topology.cluster_id
+    return {node: it for node, it in found.items() if it.cluster_id == ours and it.node == node}
+
+
+def describe_shard(
+    shard: ShardSpec,
+    running: dict[NodeId, ProcessRef],
+    held: set[NodeId],
+    answers: dict[NodeId, admin_pb2.StatusReply],
+) -> dict[str, Any]:
+    own = {node.id: answers[node.id] for node in shard.nodes if node.id in answers}
+    serving = [(answer.term, node) for node, answer in own.items() if answer.serving == "primary"]
+    primary = max(serving)[1] if serving else None
+    committed = own[primary].commit_offset if primary is not None else None
+    return {
+        "id": shard.id,
+        "slots": owned_slots(shard, primary, own),
+        "term": max((answer.term for answer in own.values()), default=None),
+        "primary": primary,
+        "nodes": [
+            describe_node(node, running.get(node.id), node.id in held, own.get(node.id), committed)
+            for node in shard.nodes
+        ],
+    }
+
+
+def owned_slots(
+    shard: ShardSpec, primary: NodeId | None, answers: Mapping[NodeId, admin_pb2.StatusReply]
+) -> list[str]:
+    """As its primary says, or else any of its nodes; if none does, as the cluster was made."""
+    order = sorted(answers, key=lambda node: (node != primary, node))
+    told = (list(answers[node].slots) for node in order if answers[node].tells_slots)
+    return next(told, [str(slots) for slots in shard.slots])
+
+
+def describe_node(
+    node: NodeSpec,
+    process: ProcessRef | None,
+    held: bool,
+    answer: "admin_pb2.StatusReply | None",
+    committed: int | None,
+) -> dict[str, Any]:
+    if held:
+        state = "paused"
+    elif answer is not None:
+        state = "running"
+    else:
+        state = "dead" if process is None else "silent"
+    described: dict[str, Any] = {
+        "id": node.id,
+        "az": node.az,
+        "address": f"{node.host}:{node.port}",
+        "alive": state != "dead",
+        "state": state,
+        "pid": process.pid if process is not None else None,
+        "role": None,
+        "term": None,
+        "leader": None,
+        "commit_offset": None,
+        "applied_offset": None,
+        "lag": None,
+        "engine": None,
+        "engine_pid": None,
+        "engine_trouble": None,
+        "uptime_ms": None,
+        "isolated_from": [],
+        "path": None,
+        "serving_after_ms": None,
+        "recovering": False,
+        "snapshot_index": None,
+        "snapshot_offset": None,
+        "log_bytes": None,
+        "installing": None,
+        "problems": [],
+        "blocked": False,
+    }
+    if answer is not None:
+        described |= {
+            "role": answer.serving,
+            "term": answer.term,
+            "leader": answer.leader or None,
+            "commit_offset": answer.commit_offset,
+            "applied_offset": answer.applied_offset,
+            "lag": None if committed is None else max(0, committed - answer.applied_offset),
+            "engine": answer.engine_version or None,
+            "engine_pid": answer.engine_pid or None,
+            "engine_trouble": answer.engine_trouble or None,
+            "uptime_ms": answer.uptime_ms,
+            "isolated_from": list(answer.isolated_from),
+            "path": {1: "native", 0: "python"}.get(answer.counters.get("native", -1)),
+            "problems": list(answer.problems),
+            "blocked": answer.blocked,
+            **describe_storage(answer.counters),
+        }
+    if node.journal_only:
+        described |= {"address": None, "applied_offset": None, "lag": None}
+    return described
+
+
+def describe_storage(counters: Mapping[str, int]) -> dict[str, Any]:
+    """Of a node that says so: stock Valkey has none of it."""
+    total = counters.get("installing_total", 0)
+    return {
+        "serving_after_ms": counters.get("serving_after_ms") or None,
+        "recovering": bool(counters.get("recovering")),
+        "snapshot_index": counters.get("snapshot_index"),
+        "snapshot_offset": counters.get("snapshot_offset"),
+        "log_bytes": counters.get("log_bytes"),
+        "installing": round(counters.get("installing_bytes", 0) / total, 3) if total else None,
+    }

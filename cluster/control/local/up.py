@@ -1,0 +1,358 @@
+"""`azimuth up` and `down` without their words: plan, check, create, start, wait; undo what fails half-way.
+
+Options left out take their default for a new cluster, and for an existing one they take what is saved.
+Options that contradict the saved description are an error that says which: a cluster is not reshaped by a
+start option.
+"""
+
+import random
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from azimuth.cluster.az.topology import PEER_PORT_OFFSET, Topology, plan_topology
+from azimuth.cluster.control.local.engine_check import try_engine
+from azimuth.cluster.control.local.launcher import SERVE_S, Launcher, LaunchError, Progress, ShardLost
+from azimuth.cluster.control.local.new_cluster import removed_on_error
+from azimuth.cluster.control.local.ports import check_ports_free, once_released, port_is_free
+from azimuth.cluster.control.local.processes import uninterrupted
+from azimuth.cluster.control.slowness import given, patient
+from azimuth.cluster.errors import ConfigError, EngineError
+from azimuth.cluster.raft.config import RaftConfig
+from azimuth.cluster.runtime.config import (
+    BUS_PORT_OFFSET,
+    TLS_NAME,
+    ClusterConfig,
+    Durability,
+    SnapshotSettings,
+    bus_port,
+    check_survives_a_zone,
+    unsafe_placement,
+)
+from azimuth.cluster.runtime.security.master_keys import (
+    FileProvider,
+    checked_provider,
+    default_path,
+    provider_of,
+)
+from azimuth.cluster.runtime.system.directory import expanded
+from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.types import Az, NodeId
+from azimuth.cluster.wal.encryption import KEY_BYTES
+
+HOST = "127.0.0.1"
+DEFAULT_SHARDS = 3
+DEFAULT_REPLICAS = 2
+DEFAULT_AZS = ("az-a", "az-b", "az-c")
+DEFAULT_PORT = 7001
+BASE_PORT_LEAST = 10_000
+EPHEMERAL_PORT_LEAST = 32_768  # from here on Linux gives ports to outgoing connections; others begin higher
+BASE_PORTS = range(BASE_PORT_LEAST, EPHEMERAL_PORT_LEAST - PEER_PORT_OFFSET)
+NEW_KEY_FILE = "file"
+ELECTION_TIMEOUT_MS_LEAST = 30  # Raft's clock ticks every 10 ms
+SEEDED_SERVE_S = 3600.0  # engines load all data first
+Seed = Callable[[], None]  # puts data into the directories of new nodes, before they start
+
+
+@dataclass(frozen=True, slots=True)
+class UpOptions:
+    """What the user asked for; None = not said."""
+
+    shards: int | None = None
+    replicas: int | None = None
+    azs: tuple[str, ...] | None = None
+    port: int | None = None
+    engine: str | None = None
+    election_timeout_ms: tuple[int, int] | None = None
+    allow_unsafe_placement: bool = False
+    durability: Durability | None = None
+    retention_days: int | None = None
+    tls: bool | None = None
+    plain: bool | None = None
+    name: str | None = None  # in identity tokens, and in the names of daily snapshots
+    store: str | None = None  # for snapshots
+    encrypt: str | None = None  # a key provider; NEW_KEY_FILE: a new file
+    host: str | None = None  # an address of this machine: nodes listen there, and are told to clients with it
+
+
+@dataclass(frozen=True, slots=True)
+class UpResult:
+    created: bool  # a new cluster
+    started: list[NodeId]  # empty: it ran already, nothing was changed
+    seconds: float  # until every shard served
+    warnings: list[str]  # what --allow-unsafe-placement allowed
+    failed: dict[NodeId, str]  # nodes that ended again, and why; every shard serves without them
+
+
+def up(
+    launcher: Launcher, options: UpOptions, on_progress: Progress | None = None, *, seed: Seed | None = None
+) -> UpResult:
+    """Make and start the cluster, or start what of it does not run. Raises AzimuthError; then nothing is
+    half-done. With `seed` a new one is marked as one that lacks data.
+    """
+    begin = time.monotonic()
+    launcher.check_usable()
+    if launcher.exists():
+        return _up_again(launcher, options, on_progress, begin)
+    config = once_released(lambda: plan(options), on_progress)
+    made = make(launcher, config, on_progress, seed=seed)
+    return replace(made, seconds=time.monotonic() - begin)
+
+
+def make(
+    launcher: Launcher,
+    config: ClusterConfig,
+    on_progress: Progress | None = None,
+    *,
+    seed: Seed | None = None,
+) -> UpResult:
+    """A new cluster, as it is described; otherwise as `up`."""
+    begin = time.monotonic()
+    warnings = check_survives_a_zone(config, launcher.config_path)
+    check_provider(config.encryption)
+    made_directory = launcher.create(config, restoring=seed is not None)
+    # Without the lock nothing is undone: another `up` has found the description and is at work on it.
+    with launcher.locked(on_progress), removed_on_error(launcher, made_directory=made_directory):
+        if seed is not None:
+            seed()
+        started, _ = _start_all(launcher, on_progress, timeout_s=SERVE_S if seed is None else SEEDED_SERVE_S)
+    return UpResult(True, started, time.monotonic() - begin, warnings, {})
+
+
+def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | None, begin: float) -> UpResult:
+    config = launcher.config
+    if launcher.half_restored:
+        raise ConfigError(launcher.half_restored)
+    launcher.startable()
+    check_agrees(config, options)
+    warnings = check_survives_a_zone(config, launcher.config_path)
+    with launcher.locked(on_progress):
+        launcher.renew_certificates()
+        if len(launcher.running()) == len(launcher.node_ids()):
+            _wait_again(launcher, on_progress)
+            return UpResult(False, [], time.monotonic() - begin, warnings, {})
+        engine = find_engine(config.engine_path)
+        check_engine(engine)
+        try_engine(engine)
+        before = set(launcher.running())
+        try:
+            started, failed = _start_all(launcher, on_progress, spare_the_rest=True)
+        except ShardLost:
+            raise  # the other shards serve, and `shard accept-loss` needs the nodes
+        except BaseException:
+            with uninterrupted():
+                launcher.stop([node for node in launcher.node_ids() if node not in before])
+            raise
+    return UpResult(False, started, time.monotonic() - begin, warnings, failed)
+
+
+def _wait_again(launcher: Launcher, on_progress: Progress | None) -> None:
+    """All run; an earlier `up` may have been killed before all served, and some may be paused."""
+    paused = launcher.paused()
+    awake = [node for node in launcher.node_ids() if node not in paused]
+    launcher.wait_serving(awake, on_progress=on_progress)
+    if len(launcher.electable_shards()) < len(launcher.topology.shards):
+        zones = sorted({launcher.node(node).az for node in paused})
+        raise LaunchError(
+            f"not every shard can serve: {counted(len(paused), 'node')} in {', '.join(zones)} paused; "
+            "`azimuth az resume` lets a zone go on"
+        )
+
+
+def _start_all(
+    launcher: Launcher, on_progress: Progress | None, spare_the_rest: bool = False, timeout_s: float = SERVE_S
+) -> tuple[list[NodeId], dict[NodeId, str]]:
+    """Returns those that were started, and those that have ended since."""
+    started = launcher.start(launcher.startable(), on_progress)
+    if on_progress is not None:
+        on_progress(f"started {counted(len(started), 'node')}")
+    failed = launcher.wait_serving(None, timeout_s, on_progress, spare_the_rest=spare_the_rest)
+    if launcher.state().isolated:
+        launcher.apply_isolation()
+    return [node for node in started if node not in failed], failed
+
+
+def counted(number: int, thing: str) -> str:
+    return f"{number} {thing}" if number == 1 else f"{number} {thing}s"
+
+
+def plan(options: UpOptions) -> ClusterConfig:
+    """The description of a new cluster, with engine, placement and ports checked. Raises ConfigError,
+    EngineError.
+    """
+    durability = options.durability or "journal"
+    if durability == "async" and options.election_timeout_ms is not None:
+        raise ConfigError("--election-timeout-ms cannot be used with --durability async")
+    if durability == "async" and options.retention_days:
+        raise ConfigError("an asynchronous cluster has no snapshots: leave --retention-days out")
+    engine = find_engine(options.engine)
+    version = check_engine(engine)
+    if durability == "async" and not version.startswith("Valkey"):
+        raise EngineError(f"engine {str(engine)!r}: --durability async needs a Valkey, this is {version}")
+    topology = plan_topology(
+        name=options.name or "azimuth",
+        cluster_id=secrets.token_hex(8),
+        shards=(1 if options.plain else DEFAULT_SHARDS) if options.shards is None else options.shards,
+        replicas=DEFAULT_REPLICAS if options.replicas is None else options.replicas,
+        azs=[Az(az) for az in options.azs or DEFAULT_AZS],
+        host=options.host or HOST,
+        base_port=DEFAULT_PORT if options.port is None else options.port,
+    )
+    if durability == "async":
+        topology = without_journals(topology)
+    unsafe = unsafe_placement(topology, durability)
+    if unsafe and not options.allow_unsafe_placement:
+        few = "two AZs or more" if durability == "async" else "three AZs or more"
+        raise ConfigError(f"{unsafe[0]} (use {few}, or --allow-unsafe-placement)")
+    config = ClusterConfig(
+        topology=topology,
+        raft=scaled_raft(options.election_timeout_ms),
+        engine_path=None if options.engine is None else str(engine),
+        allow_unsafe_placement=bool(unsafe),
+        durability=durability,
+        snapshots=SnapshotSettings(retention_days=options.retention_days or 0, store=options.store or ""),
+        tls=TLS_NAME if options.tls else "",
+        plain=bool(options.plain),
+    )
+    if options.encrypt is not None:
+        config = replace(config, encryption=provider_for(options.encrypt, topology.cluster_id))
+    if options.election_timeout_ms is None and durability == "journal":
+        config = patient(config, given() or 1)
+    check_ports_free(config)
+    try_engine(engine)
+    return config
+
+
+def provider_for(asked: str, cluster_id: str) -> str:
+    """As cluster.toml has it. Of a file the whole path: nodes may run elsewhere."""
+    if asked == NEW_KEY_FILE:
+        return f"file:{default_path(cluster_id)}"
+    kind, _, rest = checked_provider(asked).partition(":")
+    return f"file:{Path(expanded(rest)).absolute()}" if kind == "file" else asked
+
+
+def check_provider(provider: str) -> None:
+    """That it wraps and unwraps, before anything is encrypted. A key file that is not there is made."""
+    if not provider:
+        return
+    found = provider_of(provider)
+    if isinstance(found, FileProvider) and not found.exists():
+        found.create()
+    key = secrets.token_bytes(KEY_BYTES)
+    if found.unwrap(found.wrap(key)) != key:
+        raise ConfigError(f"{provider}: does not give back the key that it wrapped")
+
+
+def without_journals(topology: Topology) -> Topology:
+    """The same without journal-only nodes, whose log an asynchronous cluster has not."""
+    shards = tuple(
+        replace(shard, nodes=tuple(node for node in shard.nodes if not node.journal_only))
+        for shard in topology.shards
+    )
+    return replace(topology, shards=shards)
+
+
+def scaled_raft(election_timeout_ms: tuple[int, int] | None) -> RaftConfig:
+    """Raft's times for an election timeout; heartbeat and lease keep the proportions of the defaults."""
+    if election_timeout_ms is None:
+        return RaftConfig()
+    low, high = election_timeout_ms
+    if low < ELECTION_TIMEOUT_MS_LEAST or high <= low:
+        raise ConfigError(
+            f"--election-timeout-ms {low},{high}: MIN must be at least {ELECTION_TIMEOUT_MS_LEAST} "
+            "and MAX above MIN"
+        )
+    default = RaftConfig()
+    return RaftConfig(
+        election_timeout_min_ms=low,
+        election_timeout_max_ms=high,
+        heartbeat_ms=low * default.heartbeat_ms // default.election_timeout_min_ms,
+        lease_ms=low * default.lease_ms // default.election_timeout_min_ms,
+    )
+
+
+def check_agrees(config: ClusterConfig, options: UpOptions) -> None:
+    """ConfigError if an option was given that contradicts the saved cluster."""
+    if options.encrypt and not config.encryption:
+        raise ConfigError("this cluster is not encrypted; `azimuth keys enable` encrypts it while it runs")
+    topology = config.topology
+    saved_replicas = sum(not (node.journal_only or node.joining) for node in topology.shards[0].nodes) - 1
+    saved_engine = config.engine_path
+    asked_engine = None if options.engine is None else str(find_engine(options.engine))
+    pairs: Sequence[tuple[str, object, object]] = (
+        ("--shards", options.shards, len(topology.shards)),
+        ("--replicas", options.replicas, saved_replicas),
+        ("--azs", options.azs and ",".join(options.azs), ",".join(topology.azs)),
+        ("--port", options.port, min(node.port for node in topology.nodes)),
+        ("--engine", asked_engine, saved_engine or "the bundled one"),
+        ("--durability", options.durability, config.durability),
+        ("--retention-days", options.retention_days, config.snapshots.retention_days),
+        ("--tls", options.tls, bool(config.tls)),
+        ("--plain", options.plain, config.plain),
+        (
+            "--encrypt",
+            options.encrypt and asked_provider(options.encrypt, config),
+            config.encryption,
+        ),
+        (
+            "--election-timeout-ms",
+            options.election_timeout_ms and "{},{}".format(*options.election_timeout_ms),
+            f"{config.raft.election_timeout_min_ms},{config.raft.election_timeout_max_ms}",
+        ),
+    )
+    for name, asked, saved in pairs:
+        if asked is not None and asked != saved:
+            raise ConfigError(
+                f"this cluster has {name} {saved}, not {asked}: leave {name} out, or use another --dir"
+            )
+
+
+def asked_provider(asked: str, config: ClusterConfig) -> str:
+    """A mere `--encrypt` is content with any."""
+    if asked == NEW_KEY_FILE and config.encryption:
+        return config.encryption
+    return provider_for(asked, config.topology.cluster_id)
+
+
+def free_base_port(
+    shards: int, replicas: int, azs: Sequence[str], within: Sequence[int] = BASE_PORTS, host: str = HOST
+) -> int:
+    """A base port from which all ports of such a cluster, however durable, are free right now, and none of
+    which the system gives to outgoing connections: a zone that is down shall find its own again.
+
+    `within`: where the nodes' ports for clients are to be.
+    """
+    chance = random.Random()
+    for _ in range(100):
+        port = chance.choice(within)
+        topology = plan_topology(
+            name="probe", cluster_id="probe", shards=shards, replicas=replicas,
+            azs=[Az(az) for az in azs], host=host, base_port=port,
+        )  # fmt: skip
+        ports = [p for node in topology.nodes for p in (node.port, node.peer_port, bus_port(node))]
+        fits = within is BASE_PORTS or topology.nodes[-1].port in within
+        if fits and max(ports) < EPHEMERAL_PORT_LEAST and all(port_is_free(host, port) for port in ports):
+            return port
+    raise ConfigError("no free range of ports found")
+
+
+def ports_apart(clusters: int) -> list[range]:
+    """A `within` for each of so many clusters side by side: whatever one of them listens on is no port of
+    another, not even of one whose zones are down, when nothing shows that a port is taken."""
+    width = BUS_PORT_OFFSET // clusters
+    first = BASE_PORT_LEAST
+    return [range(first + number * width, first + (number + 1) * width) for number in range(clusters)]
+
+
+def down(launcher: Launcher, wipe: bool = False) -> list[NodeId]:
+    """End everything; returns the nodes that ran. With `wipe`, delete the data too."""
+    launcher.config  # noqa: B018  # where there is no cluster, not even a lock is made
+    with launcher.locked():
+        ended = launcher.stop(launcher.node_ids())
+        if wipe:
+            launcher.startable()
+            launcher.check_unsupervised(launcher.answering_elsewhere())  # they would lose their data
+            launcher.wipe()
+    return ended

@@ -1,0 +1,1 @@
+"""Metrics, events, logs and cost estimates of a running cluster."""

@@ -1,0 +1,286 @@
+"""`azimuth cost`: what a cluster, with the traffic that it has now, would cost a month as Amazon MemoryDB,
+and as ElastiCache beside it: Serverless and on nodes, unless a price file has none.
+
+`measure` looks twice at a running cluster; `bills` is arithmetic. The prices are in a small file
+(prices.toml), which says where they come from. What counts as what:
+
+| they charge for | we take |
+|---|---|
+| node hours | the nodes with an engine; members that only keep the log are part of their service |
+| data written | bytes of committed effects, once a shard |
+| snapshot storage | the snapshots in the cluster's store |
+| transfer | what engines exchange with clients, as far as it crosses zones if clients are in all of them |
+
+Left out: reserved nodes, taxes, the free part of snapshot storage, and what a cluster that differs by day and
+night averages to: measure at both times.
+"""
+
+import math
+import time
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.local.status import ask
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.runtime.valkey.binary import parse_info
+from azimuth.cluster.strict_toml import Table, read_file, read_toml
+
+PRICES: Final = Path(__file__).with_name("prices.toml")
+PRICES_BYTES_MAX: Final = 1 << 20
+HOURS: Final = 730  # a month
+SECONDS: Final = HOURS * 3600
+GB: Final = 1e9
+REQUEST_BYTES: Final = 1000
+CACHE: Final = "a cache: it may lose acknowledged writes"
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """What was measured, of the whole cluster."""
+
+    shards: int
+    nodes: int  # with an engine
+    zones: int
+    memory_bytes: int  # of all primaries
+    shard_memory_bytes: int  # of the largest
+    written_bytes_s: float
+    commands_s: float
+    client_bytes_s: float  # both ways
+    snapshot_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    what: str
+    quantity: float
+    unit: str
+    price: float  # of one unit
+    month: float
+
+
+@dataclass(frozen=True, slots=True)
+class Bill:
+    service: str
+    lines: tuple[Line, ...]
+    note: str = ""
+
+    @property
+    def month(self) -> float:
+        return sum(line.month for line in self.lines)
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "service": self.service,
+            "month": round(self.month, 2),
+            "lines": [asdict(line) for line in self.lines],
+            "note": self.note or None,
+        }
+
+
+# -- prices ------------------------------------------------------------------------------------------------
+
+
+class Prices:
+    """What is missing, or no price, is a ConfigError when it is asked for."""
+
+    def __init__(self, root: Table) -> None:
+        self._root = root
+
+    def number(self, table: str, key: str) -> float:
+        return _price(self._root.table(table), key)
+
+    def text(self, table: str, key: str) -> str:
+        return self._root.table(table).take(key, str, "")
+
+    def has_nodes(self, table: str) -> bool:
+        return "nodes" in self._root.table(table)
+
+    def nodes(self, table: str) -> list[tuple[str, float, float]]:
+        """(type, memory in GB, price an hour), the smallest first."""
+        service = self._root.table(table)
+        rows = [(row.take("type", str, ""), _price(row, "memory_gb"), _price(row, "hour"))
+                for row in service.tables("nodes")]  # fmt: skip
+        if not rows:
+            service.fail(f"there must be a [[{table}.nodes]] with type, memory_gb and hour")
+        return sorted(rows, key=lambda node: node[1])
+
+    def as_json(self) -> dict[str, str]:
+        return {key: str(self._root.values.get(key, "")) for key in ("source", "date", "region", "currency")}
+
+
+def _price(table: Table, key: str) -> float:
+    value = table.take(key, float)
+    if not 0 <= value < math.inf:
+        table.fail(f"must not be {value}", key)
+    return value
+
+
+def read_prices(path: Path = PRICES) -> Prices:
+    """ConfigError, one line, if this is no TOML file."""
+    return Prices(read_toml(read_file(path, PRICES_BYTES_MAX, "price list"), str(path)))
+
+
+# -- measuring ---------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class _Reading:
+    at: float
+    committed: Mapping[str, int]  # by shard
+    commands: Mapping[str, int]  # by node
+    client_bytes: Mapping[str, int]  # by node
+    memory: Mapping[str, int]  # by shard
+
+
+def measure(launcher: Launcher, admin: AdminClient, seconds: float, say: Progress) -> Usage:
+    """Raises AzimuthError if a shard has no primary to ask."""
+    before = _read(launcher, admin)
+    end = before.at + seconds
+    while (left := end - time.monotonic()) > 0:
+        say(f"measuring the traffic for {math.ceil(left)} s more")
+        time.sleep(min(1.0, left))
+    return usage_between(launcher, before, _read(launcher, admin))
+
+
+def _read(launcher: Launcher, admin: AdminClient) -> _Reading:
+    answers = ask(launcher.topology, admin, launcher.node_ids())
+    primaries = {answer.shard: node for node, answer in answers.items() if answer.serving == "primary"}
+    missing = [shard.id for shard in launcher.topology.shards if shard.id not in primaries]
+    if missing:
+        raise LaunchError(f"shard {missing[0]} has no primary to measure; `azimuth status` says why")
+    told = admin.engine_reports(sorted(answers))
+    infos: dict[str, dict[str, str]] = {
+        node: parse_info(reply.info) for node, reply in told.items() if reply.info
+    }
+
+    def figure(node: str, name: str) -> int:
+        return int(infos.get(node, {}).get(name, 0))
+
+    return _Reading(
+        time.monotonic(),
+        {shard: answers[node].commit_offset for shard, node in primaries.items()},
+        {node: answer.counters.get("commands", 0) for node, answer in answers.items()},
+        {
+            node: figure(node, "total_net_input_bytes") - figure(node, "total_net_repl_input_bytes")
+            + figure(node, "total_net_output_bytes") - figure(node, "total_net_repl_output_bytes")
+            for node in infos
+        },
+        {shard: figure(node, "used_memory") for shard, node in primaries.items()},
+    )  # fmt: skip
+
+
+def usage_between(launcher: Launcher, before: _Reading, after: _Reading) -> Usage:
+    seconds = max(after.at - before.at, 1e-3)
+
+    def rate(old: Mapping[str, int], new: Mapping[str, int]) -> float:
+        """A node that was started again meanwhile has begun at zero, and is left out."""
+        return sum(max(0, new[key] - old[key]) for key in new if key in old) / seconds
+
+    topology = launcher.topology
+    return Usage(
+        shards=len(topology.shards),
+        nodes=sum(not node.journal_only for node in topology.nodes),
+        zones=len(topology.azs),
+        memory_bytes=sum(after.memory.values()),
+        shard_memory_bytes=max(after.memory.values()),
+        written_bytes_s=rate(before.committed, after.committed),
+        commands_s=rate(before.commands, after.commands),
+        client_bytes_s=rate(before.client_bytes, after.client_bytes),
+        snapshot_bytes=snapshot_bytes(launcher),
+    )
+
+
+def snapshot_bytes(launcher: Launcher) -> int:
+    """Of all snapshots in the cluster's store; 0 if it cannot be read."""
+    from azimuth.cluster.control.snapshots.catalog import list_sets
+    from azimuth.cluster.control.snapshots.locations import open_repository
+
+    try:
+        store = open_repository(launcher.config.snapshots.store_in(launcher.directory))
+        return sum(found.size for found in list_sets(store).sets)
+    except AzimuthError:
+        return 0
+
+
+# -- arithmetic --------------------------------------------------------------------------------------------
+
+
+def bills(usage: Usage, prices: Prices) -> list[Bill]:
+    """Raises ConfigError if the prices are not complete."""
+    found = [_memorydb(usage, prices), _elasticache(usage, prices)]
+    return [*found, _elasticache_nodes(usage, prices)] if prices.has_nodes("elasticache") else found
+
+
+def _line(what: str, quantity: float, unit: str, price: float) -> Line:
+    return Line(what, quantity, unit, price, quantity * price)
+
+
+def _nodes(usage: Usage, prices: Prices, table: str) -> tuple[Line, str]:
+    """The smallest that do, and what is to be said if none does."""
+    nodes = prices.nodes(table)
+    needed = usage.shard_memory_bytes / GB
+    name, memory, hour = next((node for node in nodes if node[1] >= needed), nodes[-1])
+    note = "" if memory >= needed else f"a shard has {needed:.1f} GB, more than {name} holds: use more shards"
+    return _line(f"{usage.nodes} nodes, {name}", usage.nodes * HOURS, "node hours", hour), note
+
+
+def _memorydb(usage: Usage, prices: Prices) -> Bill:
+    nodes, note = _nodes(usage, prices, "memorydb")
+    written = usage.written_bytes_s * SECONDS / GB
+    free = prices.number("memorydb", "data_written_free_gb")
+    return Bill(
+        "Amazon MemoryDB",
+        (
+            nodes,
+            _line(
+                f"data written, beyond {free:,.0f} GB",
+                max(0.0, written - free),
+                "GB",
+                prices.number("memorydb", "data_written_gb"),
+            ),
+            _line(
+                "snapshots", usage.snapshot_bytes / GB, "GB", prices.number("memorydb", "snapshot_gb_month")
+            ),
+            _transfer(usage, prices.number("memorydb", "cross_zone_gb")),
+        ),
+        note,
+    )
+
+
+def _elasticache(usage: Usage, prices: Prices) -> Bill:
+    stored = max(usage.memory_bytes / GB, prices.number("elasticache", "stored_gb_least"))
+    kilobytes = usage.client_bytes_s / REQUEST_BYTES
+    requests = max(usage.commands_s, kilobytes) * SECONDS / 1e6
+    return Bill(
+        "Amazon ElastiCache Serverless",
+        (
+            _line("data stored", stored * HOURS, "GB hours", prices.number("elasticache", "stored_gb_hour")),
+            _line("requests", requests, "million", prices.number("elasticache", "million_requests")),
+            *_backups_and_transfer(usage, prices),
+        ),
+        CACHE,
+    )
+
+
+def _elasticache_nodes(usage: Usage, prices: Prices) -> Bill:
+    nodes, note = _nodes(usage, prices, "elasticache")
+    told = prices.text("elasticache", "nodes_of")
+    notes = [note or CACHE, *([f"prices of nodes: {told}"] if told else [])]
+    return Bill("Amazon ElastiCache, nodes", (nodes, *_backups_and_transfer(usage, prices)), "; ".join(notes))
+
+
+def _backups_and_transfer(usage: Usage, prices: Prices) -> tuple[Line, Line]:
+    price = prices.number("elasticache", "backup_gb_month")
+    return (
+        _line("backups", usage.snapshot_bytes / GB, "GB", price),
+        _transfer(usage, prices.number("elasticache", "cross_zone_gb")),
+    )
+
+
+def _transfer(usage: Usage, price: float) -> Line:
+    crossing = 1 - 1 / usage.zones
+    return _line("transfer between zones", usage.client_bytes_s * SECONDS / GB * crossing, "GB", price)

@@ -1,0 +1,183 @@
+"""`azimuth events`: one history out of what every node has seen (cluster/runtime/logs/events.py).
+
+`tell` is the rule, without I/O: from the same lines it makes the same events in the same order, whichever
+command asks and whenever. Nodes only say what happened to themselves, and leaders which members they miss;
+that a failover is complete, or a whole zone lost, follows from that.
+
+Order is that of the nodes' clocks, but what a new primary has caused never stands before it.
+"""
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.runtime.logs.events import read_events
+from azimuth.cluster.types import NodeId
+
+Line = Mapping[str, Any]
+_PRIMARY_FIRST: Final = {"primary": 0}
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """`message` is for people, and for a failover in the words of MemoryDB."""
+
+    at: str  # ISO 8601, UTC
+    event: str
+    message: str
+    shard: str = ""
+    node: str = ""
+
+    def as_json(self) -> dict[str, str | None]:
+        return {
+            "at": self.at,
+            "event": self.event,
+            "shard": self.shard or None,
+            "node": self.node or None,
+            "message": self.message,
+        }
+
+
+def read_history(launcher: Launcher, *, ask: bool = True) -> list[Event]:
+    """Asks every node, and reads what those here have left that do not answer. Without `ask` only that."""
+    nodes, told = launcher.node_ids(), dict[NodeId, bytes]()
+    if ask:
+        with launcher.admin() as admin:
+            told = admin.events(nodes)
+    found = [told[node] if node in told else read_events(launcher.node_directory(node)) for node in nodes]
+    found.append(read_events(launcher.directory))  # of those that were removed
+    return tell((line for data in found for line in parsed(data)), launcher.topology)
+
+
+def parsed(data: bytes) -> Iterable[Line]:
+    """Without what is torn."""
+    for text in data.splitlines():
+        try:
+            line = json.loads(text)
+            if isinstance(line, dict) and {"timestamp", "event", "node", "shard"} <= line.keys():
+                yield line
+        except ValueError:
+            continue
+
+
+def tell(lines: Iterable[Line], topology: Topology) -> list[Event]:
+    """The history, the oldest first."""
+    history = _History(topology)
+    for at, line in _in_order(list(lines)):
+        history.add(at, line)
+    return history.events
+
+
+def _in_order(lines: list[Line]) -> list[tuple[str, Line]]:
+    """With the time at which each counts."""
+    primaries = {
+        (line["shard"], line.get("term")): line["timestamp"] for line in lines if line.get("new") == "primary"
+    }
+
+    def place(line: Line) -> tuple[str, int, str, str]:
+        at = line["timestamp"]
+        if line["event"] == "serving_changed":
+            at = max(at, primaries.get((line["shard"], line.get("term")), at))
+        return at, _PRIMARY_FIRST.get(line.get("new", ""), 1), line["node"], line["timestamp"]
+
+    return [(place(line)[0], line) for line in sorted(lines, key=place)]
+
+
+class _History:
+    def __init__(self, topology: Topology) -> None:
+        self.events: list[Event] = []
+        self._topology = topology
+        self._primaries: dict[str, str] = {}
+        self._recovering: set[str] = set()
+        self._lost: set[str] = set()
+
+    def add(self, at: str, line: Line) -> None:
+        shard, node, kind = line["shard"], line["node"], line["event"]
+
+        def say(event: str, message: str, about: str = node) -> None:
+            self.events.append(Event(at, event, message, shard, about))
+
+        match kind:
+            case "failover_started":
+                say("failover_started", f"FailoverShard API called for shard {shard}")
+            case "serving_changed":
+                self._on_serving(at, line)
+            case "node_lost" | "node_found":
+                self._on_missed(at, shard, line["peer"], is_lost=kind == "node_lost")
+            case "node_started":
+                say("node_started", f"Node {node} started, version {line.get('version', 'unknown')}")
+            case "node_stopped":
+                say("node_stopped", f"Node {node} stopped, exit code {line.get('exit_code')}")
+            case "replacement_begun":
+                peer = line["peer"]
+                say("replacement_begun", f"Node {peer} stays away: another one takes its place", peer)
+            case "replacement_failed":
+                peer = line["peer"]
+                say("replacement_failed", f"Node {peer} was not replaced: {line['reason']}", peer)
+            case "replacement_needed":
+                peer = line["peer"]
+                way = f"azimuth node replace {peer} --host ADDRESS"
+                told = f"Node {peer} stays away: `{way}` puts another one in its place"
+                say("replacement_needed", told, peer)
+            case "members_changed":
+                say("members_changed", f"Shard {shard} consists of {', '.join(line['members'])}", "")
+            case "move_over" if line["trouble"]:
+                say("slots_not_moved", f"Slots stay in shard {shard}: {line['trouble']}", "")
+            case "move_over":
+                say("slots_moved", f"Slots moved from shard {shard} to shard {line['to']}", "")
+            case "all_logs_lost":
+                say("all_logs_lost", f"Node {node} found that shard {shard} has lost all its disks")
+            case "data_loss_accepted":
+                say("data_loss_accepted", f"Node {node} may start shard {shard} again without its data")
+            case "mismatch_found":
+                where = f"on {' and '.join(line['replicas'])} than on {node}"
+                key = f"Key {line['key']}" if line["key"] else "A key (`azimuth status` names it)"
+                say("mismatch_found", f"{key} has another {line['what']} {where}")
+            case "mismatch_repaired":
+                key = f"Key {line['key']}" if line["key"] else "A key that differed"
+                say("mismatch_repaired", f"{key} is the same on all members of shard {shard} again")
+            case "snapshot_taken":
+                say("snapshot_made", f"Node {node} made a snapshot of shard {shard}")
+            case "daily_snapshot":
+                say("snapshot_made", "The daily snapshot was made")
+            case "snapshot_failed" | "daily_snapshot_failed":
+                say("snapshot_failed", f"A snapshot of node {node} failed: {line.get('reason')}")
+
+    def _on_serving(self, at: str, line: Line) -> None:
+        shard, node, new = line["shard"], line["node"], line["new"]
+        if new in ("primary", "replica"):  # a leader that missed it may lead no more
+            self._on_missed(at, shard, node, is_lost=False)
+        if new == "primary":
+            old = self._primaries.get(shard)
+            self._primaries[shard] = node
+            message = f"Node {node} is the primary of shard {shard}"
+            if old not in (None, node):
+                message = f"Failover from primary node {old} to replica node {node} completed"
+            self.events.append(Event(at, "failover_completed", message, shard, node))
+        elif new == "rebuilding" and node not in self._recovering:
+            self._recovering.add(node)
+            self.events.append(Event(at, "node_recovering", f"Recovering nodes {node}", shard, node))
+        elif new == "replica" and node in self._recovering:
+            self._recovering.remove(node)
+            message = f"Finished recovery for nodes {node}"
+            self.events.append(Event(at, "node_recovered", message, shard, node))
+
+    def _on_missed(self, at: str, shard: str, node: str, *, is_lost: bool) -> None:
+        """Each new leader says it again."""
+        if (node in self._lost) == is_lost:
+            return
+        spec = self._topology.find(NodeId(node))
+        zone = {other.id for other in self._topology.nodes if spec is not None and other.az == spec.az}
+        was_whole = bool(zone) and zone <= self._lost
+        if is_lost:
+            self._lost.add(node)
+            self.events.append(Event(at, "node_lost", f"Node {node} does not answer", shard, node))
+        else:
+            self._lost.remove(node)
+            self.events.append(Event(at, "node_found", f"Node {node} answers again", shard, node))
+        if spec is not None and was_whole != (bool(zone) and zone <= self._lost):
+            event, what = ("zone_lost", "is lost") if is_lost else ("zone_found", "is coming back")
+            self.events.append(Event(at, event, f"Zone {spec.az} {what}"))

@@ -1,0 +1,300 @@
+"""MemoryDB's metrics, under the names that CloudWatch has for them, of each node and of the whole cluster.
+
+A `Look` is what one node said at one moment. Most of MemoryDB's metrics are about a period, so they need two:
+what grew between them, or how two things grew that are divided. Before the first look there was nothing, so
+that one tells of the time since the start. What a node does not say it has no metric of.
+
+Of the whole cluster:
+
+1. What can be added up is; what is divided is divided when both sides are added up.
+2. Copies count once: keys of primaries only, and on replicas no writes, for these came from their primary.
+3. Machines count once, however many nodes are on them.
+
+`METRICS` is the list. Left out: `ReplicationDelayedWriteCommands`. Here each write waits for its commit.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final, Literal, NamedTuple
+
+from azimuth.cluster.az.topology import NodeSpec, Topology
+from azimuth.cluster.runtime.valkey.parameters import PARAMETERS
+from azimuth.cluster.types import NodeId
+
+
+class Calls(NamedTuple):
+    """Of one command, since the engine began."""
+
+    command: str
+    categories: frozenset[str]  # "@read"
+    number: float
+    us: float
+
+
+@dataclass(frozen=True, slots=True)
+class Look:
+    """`counters`, `info` and `host` as the node gives them (proto/admin.proto)."""
+
+    at_s: float = 0.0  # monotonic
+    serving: str = ""
+    confirmed: bool = False
+    committed: int = 0  # bytes of effects
+    lag_s: float = 0.0
+    age_s: float = 0.0  # of the engine
+    counters: Mapping[str, int] = field(default_factory=dict)
+    info: Mapping[str, str] = field(default_factory=dict)
+    host: Mapping[str, float] = field(default_factory=dict)
+    calls: tuple[Calls, ...] = ()
+
+    def asked(self, *, is_replica: bool) -> "Look":
+        """Only what clients wanted: not the writes that a replica repeats."""
+        if not is_replica:
+            return self
+        calls = tuple(each for each in self.calls if "@write" not in each.categories)
+        return replace(self, calls=calls, counters={**self.counters, "replies_waited_us": 0})
+
+
+Value = Callable[[Look], float]  # KeyError: this node does not say
+Unit = Literal["Bytes", "Count", "Percent", "Seconds", "Milliseconds", "Microseconds", "Bytes/Second", "None"]
+
+
+class MemoryDbMetric(NamedTuple):
+    name: str
+    unit: Unit
+    value: Value
+    per: Value | None = None
+    grows: bool = False  # since the node or the engine began: what counts is how much in the period
+    across: Callable[[Iterable[float]], float] = sum  # rule 1, or max or min
+    of: Literal["nodes", "primaries", "hosts"] = "nodes"  # rules 2 and 3
+    asked: bool = False  # rule 2 also for a node by itself
+
+
+class Datum(NamedTuple):
+    metric: MemoryDbMetric
+    value: float  # in a period
+    total: float  # since the start, of what grows
+    node: NodeSpec | None  # None: the cluster
+
+
+def _info(*names: str) -> Value:
+    return lambda look: sum(float(look.info[name]) for name in names)
+
+
+def _counter(name: str) -> Value:
+    return lambda look: look.counters[name]
+
+
+def _host(name: str) -> Value:
+    return lambda look: look.host[name]
+
+
+def _keys(look: Look) -> float:
+    look.info["used_memory"]  # an engine that answers
+    return in_databases(look.info, "keys")
+
+
+def _average_ttl(look: Look) -> float:
+    look.info["used_memory"]
+    return float(fields_of(look.info.get("db0", "")).get("avg_ttl", 0))
+
+
+def _calls(*categories: str) -> Value:
+    return lambda look: sum(each.number for each in _among(look, categories))
+
+
+def _us(*categories: str) -> Value:
+    return lambda look: sum(each.us for each in _among(look, categories))
+
+
+def _among(look: Look, categories: Sequence[str]) -> Iterator[Calls]:
+    if not look.calls:
+        raise KeyError("commandstats")
+    calls = (
+        each for each in look.calls if each.command != "memory|usage"
+    )  # the consistency check's, per key
+    return (each for each in calls if not each.categories.isdisjoint(categories))
+
+
+def _scripts(look: Look) -> float:
+    return sum(
+        each.number for each in _among(look, ["@scripting"]) if each.command.startswith(("eval", "fcall"))
+    )
+
+
+def _memory_limit(look: Look) -> float:
+    return float(look.info["maxmemory"]) or float(look.info["total_system_memory"])
+
+
+def _is_in_sync(look: Look) -> float:
+    if look.serving == "journal":
+        raise KeyError("it has no engine")
+    return look.confirmed if look.serving == "primary" else look.serving == "replica"
+
+
+def _lag(look: Look) -> float:
+    if look.serving in ("primary", "journal"):
+        raise KeyError("only replicas have one")
+    return look.lag_s
+
+
+def _written_us(look: Look) -> float:
+    """With the time for which replies waited for their commit. Hardly any read does."""
+    return _us("@write")(look) + look.counters["replies_waited_us"]
+
+
+_Metric = MemoryDbMetric
+_TRACKED_MAX: Final = float(PARAMETERS["tracking-table-max-keys"].default)
+METRICS: Final = (
+    _Metric("ActiveDefragHits", "Count", _info("active_defrag_hits"), grows=True),
+    _Metric("AuthenticationFailures", "Count", _counter("logins_refused"), grows=True),
+    _Metric("BytesUsedForMemoryDB", "Bytes", _info("used_memory")),
+    _Metric(
+        "CPUUtilization", "Percent", _host("cpu_busy_seconds"), _host("cpu_seconds"), grows=True, of="hosts"
+    ),
+    _Metric("CommandAuthorizationFailures", "Count", _info("acl_access_denied_cmd"), grows=True),
+    _Metric("CurrConnections", "Count", _counter("sessions")),
+    _Metric("CurrItems", "Count", _keys, of="primaries"),
+    _Metric("DB0AverageTTL", "Milliseconds", _average_ttl, across=max, of="primaries"),
+    _Metric("DatabaseMemoryUsagePercentage", "Percent", _info("used_memory"), _memory_limit),
+    _Metric(
+        "EngineCPUUtilization",
+        "Percent",
+        _info("used_cpu_sys_main_thread", "used_cpu_user_main_thread"),
+        lambda look: look.age_s,
+        grows=True,
+    ),
+    _Metric("ErrorCount", "Count", _info("total_error_replies"), grows=True),
+    _Metric("Evictions", "Count", _info("evicted_keys"), grows=True),
+    _Metric("FreeableMemory", "Bytes", _host("memory_free_bytes"), of="hosts"),
+    _Metric("IsPrimary", "Count", lambda look: look.serving == "primary"),
+    _Metric("KeyAuthorizationFailures", "Count", _info("acl_access_denied_key"), grows=True),
+    _Metric("KeysTracked", "Percent", _info("tracking_total_keys"), lambda look: _TRACKED_MAX),
+    _Metric("KeyspaceHits", "Count", _info("keyspace_hits"), grows=True),
+    _Metric("KeyspaceMisses", "Count", _info("keyspace_misses"), grows=True),
+    _Metric(
+        "MaxReplicationThroughput",
+        "Bytes/Second",
+        lambda look: _info("instantaneous_output_repl_kbps")(look) * 1024,
+        across=max,
+        of="primaries",
+    ),
+    _Metric("MemoryFragmentationRatio", "None", _info("mem_fragmentation_ratio"), across=max),
+    _Metric("NetworkBytesIn", "Bytes", _host("network_in_bytes"), grows=True, of="hosts"),
+    _Metric("NetworkBytesOut", "Bytes", _host("network_out_bytes"), grows=True, of="hosts"),
+    _Metric("NewConnections", "Count", _counter("sessions_opened"), grows=True),
+    _Metric("PrimaryLinkHealthStatus", "Count", _is_in_sync, across=min),
+    _Metric("Reclaimed", "Count", _info("expired_keys"), grows=True),
+    _Metric("ReplicationBytes", "Bytes", lambda look: look.committed, grows=True, of="primaries"),
+    _Metric("ReplicationLag", "Seconds", _lag, across=max),
+    _Metric("SuccessfulReadRequestLatency", "Microseconds", _us("@read"), _calls("@read"), grows=True),
+    _Metric(
+        "SuccessfulWriteRequestLatency", "Microseconds", _written_us, _calls("@write"), grows=True, asked=True
+    ),
+    _Metric("EvalBasedCmds", "Count", _scripts, grows=True),
+    _Metric("GeoSpatialBasedCmds", "Count", _calls("@geo"), grows=True),
+    _Metric("GetTypeCmds", "Count", _calls("@read"), grows=True),
+    _Metric("HashBasedCmds", "Count", _calls("@hash"), grows=True),
+    _Metric("HyperLogLogBasedCmds", "Count", _calls("@hyperloglog"), grows=True),
+    _Metric("KeyBasedCmds", "Count", _calls("@keyspace"), grows=True),
+    _Metric("ListBasedCmds", "Count", _calls("@list"), grows=True),
+    _Metric("PubSubBasedCmds", "Count", _calls("@pubsub"), grows=True),
+    _Metric("SetBasedCmds", "Count", _calls("@set"), grows=True),
+    _Metric("SetTypeCmds", "Count", _calls("@write"), grows=True),
+    _Metric("SortedSetBasedCmds", "Count", _calls("@sortedset"), grows=True),
+    _Metric("StreamBasedCmds", "Count", _calls("@stream"), grows=True),
+    _Metric("StringBasedCmds", "Count", _calls("@string", "@bitmap"), grows=True),
+)
+
+
+class _Part(NamedTuple):
+    """What one node has of a metric."""
+
+    value: float
+    per: float
+    total: float
+
+    def result(self, metric: MemoryDbMetric) -> float | None:
+        if metric.per is None:
+            return self.value
+        factor = 100 if metric.unit == "Percent" else 1
+        return self.value / self.per * factor if self.per else None
+
+
+def fields_of(text: str) -> dict[str, str]:
+    """calls=1,usec=2 …"""
+    return dict(pair.split("=", 1) for pair in text.split(",") if "=" in pair)
+
+
+def in_databases(info: Mapping[str, str], name: str) -> float:
+    """`keys` or `expires` of all databases together."""
+    found = (fields_of(text) for field, text in info.items() if re.fullmatch(r"db\d+", field))
+    return sum(float(each[name]) for each in found)
+
+
+def calls_in(info: Mapping[str, str], categories: Mapping[str, str]) -> tuple[Calls, ...]:
+    """A node of version 0.1 tells no categories: then nothing, rather than zeros."""
+    found = []
+    for name, value in info.items():
+        command = name.removeprefix("cmdstat_")
+        if command != name and command in categories:
+            stats = fields_of(value)
+            of = frozenset(categories[command].split())
+            found.append(Calls(command, of, float(stats["calls"]), float(stats["usec"])))
+    return tuple(found)
+
+
+def measure(topology: Topology, before: Mapping[NodeId, Look], now: Mapping[NodeId, Look]) -> Iterator[Datum]:
+    """Every metric of every node that has it, and of the cluster. `before`: the looks at the beginning of the
+    period; of a node without one it begins with the node."""
+    pairs = {node.id: (before.get(node.id), now[node.id]) for node in topology.nodes if node.id in now}
+    asked = {node: _asked(*pair) for node, pair in pairs.items()}
+    for metric in METRICS:
+        for node in topology.nodes:
+            if node.id not in pairs:
+                continue
+            part = _part(metric, *(asked if metric.asked else pairs)[node.id])
+            if part is not None and (value := part.result(metric)) is not None:
+                yield Datum(metric, value, part.total, node)
+        yield from _of_cluster(metric, topology, asked)
+
+
+def _asked(before: Look | None, now: Look) -> tuple[Look | None, Look]:
+    is_replica = now.serving != "primary"
+    return before and before.asked(is_replica=is_replica), now.asked(is_replica=is_replica)
+
+
+def _part(metric: MemoryDbMetric, before: Look | None, now: Look) -> _Part | None:
+    try:
+        total = metric.value(now)
+        per = 0.0 if metric.per is None else metric.per(now)
+    except KeyError:
+        return None
+    if not metric.grows or before is None:
+        return _Part(total, per, total)
+    try:
+        was, was_per = metric.value(before), 0.0 if metric.per is None else metric.per(before)
+    except KeyError:  # the engine was not there
+        return _Part(total, per, total)
+    return _Part(_growth(was, total), _growth(was_per, per), total)
+
+
+def _growth(before: float, now: float) -> float:
+    """What is less than before has begun anew."""
+    return now - before if now >= before else now
+
+
+def _of_cluster(
+    metric: MemoryDbMetric, topology: Topology, pairs: Mapping[NodeId, tuple[Look | None, Look]]
+) -> Iterator[Datum]:
+    parts: dict[str, _Part] = {}
+    for node in topology.nodes:
+        if node.id not in pairs or (metric.of == "primaries" and pairs[node.id][1].serving != "primary"):
+            continue
+        if (part := _part(metric, *pairs[node.id])) is not None:
+            parts.setdefault(node.host if metric.of == "hosts" else node.id, part)
+    if not parts:
+        return
+    added = _Part(*(metric.across(column) for column in zip(*parts.values(), strict=True)))
+    if (value := added.result(metric)) is not None:
+        yield Datum(metric, value, added.total, None)

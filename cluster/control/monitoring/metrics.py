@@ -1,0 +1,207 @@
+"""The cluster's figures in Prometheus' text format: what `azimuth metrics` prints and serves.
+
+Everything is asked for on request, of all nodes at once. A node that does not answer has one figure,
+`azimuth_node_up 0`. Names and units are as Prometheus wants them: seconds, bytes, and what only grows ends in
+`_total`; it begins anew with each life of a node or an engine. docs/metrics.md has the list.
+Beside them stand MemoryDB's own (memorydb_metrics.py).
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Literal
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric, SummaryMetricFamily
+from prometheus_client.registry import Collector
+
+from azimuth.cluster.az.topology import ShardSpec
+from azimuth.cluster.control.monitoring.memorydb_metrics import fields_of, in_databases, measure
+from azimuth.cluster.control.monitoring.poller import Answers, Sight, Watcher, committed_in
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.valkey.binary import parse_info
+
+LABELS = ("node", "shard", "az")
+DAY_S = 86_400
+
+
+@dataclass(frozen=True, slots=True)
+class Figure:
+    """One number of a node, or of its engine."""
+
+    source: str  # a counter of StatusReply, or a field of INFO
+    name: str
+    help: str
+    kind: Literal["counter", "gauge"] = "counter"
+    unit: float = 1  # of the source, in the unit that the name ends in
+
+
+NODE = (
+    Figure("sessions", "client_connections", "Clients that are connected.", "gauge"),
+    Figure("commands", "commands", "Commands of clients."),
+    Figure("logins_refused", "logins_refused", "Wrong names or passwords."),
+    Figure("late_ticks", "late_ticks", "How often the node found no time to do anything for a while."),
+    Figure("log_bytes", "log_bytes", "The log on disk.", "gauge"),
+    Figure("wal_bytes", "log_written_bytes", "Written to the log."),
+    Figure("peer_bytes_sent", "peer_sent_bytes", "Sent to other nodes."),
+    Figure("peer_bytes_received", "peer_received_bytes", "Received from other nodes."),
+    Figure("peer_messages_dropped", "peer_messages_dropped", "Messages that did not get to other nodes."),
+    Figure("snapshots_made", "snapshots_made", "Snapshots that the node has made."),
+    Figure("snapshots_failed", "snapshots_failed", "Snapshots that came to nothing."),
+    Figure("daily_snapshots_failed", "daily_snapshots_failed", "Daily snapshots that came to nothing."),
+    Figure("snapshot_bytes", "snapshot_bytes", "The newest snapshot.", "gauge"),
+    Figure("check_keys", "consistency_keys_compared", "Keys that the node has compared with its replicas."),
+    Figure("check_passes", "consistency_passes", "Passes of the consistency check over all keys."),
+    Figure("check_mismatches", "consistency_mismatches", "Keys that differ between members.", "gauge"),
+    Figure("engine_deaths", "engine_deaths", "How often the node's engine has ended unexpectedly."),
+    Figure("key_lost", "master_key_lost", "Whether the node could not start again: no master key.", "gauge"),
+    Figure("tls_days_left", "certificate_left_seconds", "Until the certificate ends.", "gauge", DAY_S),
+)
+HOST = (
+    Figure("disk_bytes", "disk_bytes", "The disk with the node's data.", "gauge"),
+    Figure("disk_free_bytes", "disk_free_bytes", "What of it is free.", "gauge"),
+)
+ENGINE = (
+    Figure("used_memory", "memory_bytes", "What the data take, and all around them.", "gauge"),
+    Figure("mem_fragmentation_ratio", "memory_fragmentation_ratio", "Resident by used memory.", "gauge"),
+    Figure("used_cpu_user", "cpu_user_seconds", "Processor time."),
+    Figure("used_cpu_sys", "cpu_system_seconds", "Processor time that the kernel spent for it."),
+    Figure("keyspace_hits", "keyspace_hits", "Reads that found their key."),
+    Figure("keyspace_misses", "keyspace_misses", "Reads that did not."),
+    Figure("expired_keys", "expired_keys", "Keys whose time was over."),
+    Figure("blocked_clients", "blocked_clients", "Clients that wait in BLPOP and the like.", "gauge"),
+)
+
+
+@dataclass(slots=True)
+class _Families:
+    """One of each name, shared by all nodes."""
+
+    found: dict[str, Metric] = field(default_factory=dict)
+
+    def gauge(self, name: str, text: str, labels: Iterable[str], value: float) -> None:
+        family = self.found.setdefault(name, GaugeMetricFamily(f"azimuth_{name}", text, labels=LABELS))
+        assert isinstance(family, GaugeMetricFamily)
+        family.add_metric(list(labels), value)
+
+    def counter(self, name: str, text: str, labels: Iterable[str], value: float, *more: str) -> None:
+        """`more`: names of labels beside `LABELS`."""
+        family = self.found.setdefault(
+            name, CounterMetricFamily(f"azimuth_{name}", text, labels=[*LABELS, *more])
+        )
+        assert isinstance(family, CounterMetricFamily)
+        family.add_metric(list(labels), value)
+
+    def summary(self, name: str, text: str, labels: Iterable[str], count: int, micros: int) -> None:
+        family = self.found.setdefault(name, SummaryMetricFamily(f"azimuth_{name}", text, labels=LABELS))
+        assert isinstance(family, SummaryMetricFamily)
+        family.add_metric(list(labels), count, micros / 1e6)
+
+    def figure(self, figure: Figure, prefix: str, labels: Iterable[str], value: float) -> None:
+        add = self.gauge if figure.kind == "gauge" else self.counter
+        add(prefix + figure.name, figure.help, labels, value * figure.unit)
+
+
+def families(sight: Sight) -> Iterator[Metric]:
+    """Of every node of the cluster."""
+    found = _Families()
+    for shard in sight.topology.shards:
+        committed = committed_in(shard, sight.answers)
+        voters = _voters(shard, sight.answers)
+        for node in shard.nodes:
+            labels = (node.id, shard.id, node.az)
+            answer, report = sight.answers.get(node.id), sight.reports.get(node.id)
+            found.gauge("node_up", "Whether the node answers.", labels, answer is not None)
+            found.gauge("voter", "Whether the shard needs it for a majority.", labels, node.id in voters)
+            if answer is not None:
+                _add_node(found, labels, answer, committed)
+            if report is not None:
+                _add_host(found, labels, report.host)
+                if report.info:
+                    _add_engine(found, labels, report.info)
+    yield from found.found.values()
+    yield from _memorydb(sight)
+
+
+def _voters(shard: ShardSpec, answers: Answers) -> Collection[str]:
+    """As the node that has most of the shard's log says; else those of the description."""
+    own = [answers[node.id] for node in shard.nodes if node.id in answers and answers[node.id].voters]
+    if own:
+        return max(own, key=lambda answer: (answer.term, answer.commit_index)).voters
+    return [node.id for node in shard.nodes if not node.joining]
+
+
+def _memorydb(sight: Sight) -> Iterator[Metric]:
+    """Under MemoryDB's names. What grows is given since the start, for `rate`."""
+    found: dict[str, Metric] = {}
+    for metric, value, total, node in measure(sight.topology, sight.before, sight.now):
+        name = f"memorydb_{metric.name}" if node else f"memorydb_cluster_{metric.name}"
+        is_total = metric.grows and metric.per is None
+        family_of = CounterMetricFamily if is_total else GaugeMetricFamily
+        text = f"{metric.name} of {'a node' if node else 'the cluster'}, {metric.unit}."
+        family = found.setdefault(name, family_of(name, text, labels=LABELS if node else ["cluster"]))
+        labels = [node.id, node.shard, node.az] if node else [sight.topology.name]
+        family.add_metric(labels, total if is_total else value)  # type: ignore[attr-defined]  # both have it
+    yield from found.values()
+
+
+def _add_node(
+    found: _Families, labels: tuple[str, ...], answer: admin_pb2.StatusReply, committed: int | None
+) -> None:
+    found.gauge("primary", "Whether it serves as its shard's primary.", labels, answer.serving == "primary")
+    found.gauge("term", "Elections of the shard, as the node knows.", labels, answer.term)
+    found.gauge("uptime_seconds", "Since the node began.", labels, answer.uptime_ms / 1000)
+    found.gauge("commit_offset_bytes", "Committed effects.", labels, answer.commit_offset)
+    if answer.engine_pid and committed is not None:
+        text = "Committed, and not applied by this engine yet."
+        found.gauge("lag_bytes", text, labels, max(0, committed - answer.applied_offset))
+    counters = answer.counters
+    for figure in NODE:
+        if figure.source in counters:
+            found.figure(figure, "", labels, counters[figure.source])
+    if "replies_waited" in counters:
+        count, micros = counters["replies_waited"], counters["replies_waited_us"]
+        found.summary("commit_wait_seconds", "How long replies waited for a commit.", labels, count, micros)
+        count, micros = counters["wal_batches"], counters["wal_write_us"]
+        found.summary("log_write_seconds", "Writes of the log, synced.", labels, count, micros)
+
+
+def _add_host(found: _Families, labels: tuple[str, ...], host: Mapping[str, float]) -> None:
+    for figure in HOST:
+        if figure.source in host:
+            found.figure(figure, "", labels, host[figure.source])
+
+
+def _add_engine(found: _Families, labels: tuple[str, ...], info: bytes) -> None:
+    said = parse_info(info)
+    if "maxmemory" in said:
+        limit = float(said["maxmemory"]) or float(said["total_system_memory"])
+        found.gauge("engine_memory_limit_bytes", "maxmemory, or all that the machine has.", labels, limit)
+    for figure in ENGINE:
+        if figure.source in said:
+            found.figure(figure, "engine_", labels, float(said[figure.source]))
+    found.gauge("engine_keys", "Keys.", labels, in_databases(said, "keys"))
+    expiring = in_databases(said, "expires")
+    found.gauge("engine_expiring_keys", "Keys that have a time to live.", labels, expiring)
+    for name, value in said.items():
+        kind, _, which = name.partition("_")
+        if kind == "cmdstat":
+            stats = fields_of(value)
+            own = (*labels, which)
+            found.counter("engine_calls", "By command.", own, float(stats["calls"]), "command")
+            seconds = float(stats["usec"]) / 1e6
+            found.counter("engine_call_seconds", "Processor time by command.", own, seconds, "command")
+        elif kind == "errorstat":
+            count = float(fields_of(value)["count"])
+            found.counter("engine_errors", "By the first word.", (*labels, which), count, "error")
+
+
+class ClusterCollector(Collector):
+    """Asks a cluster whenever it is asked."""
+
+    def __init__(self, watcher: Watcher) -> None:
+        self._watcher = watcher
+
+    def collect(self) -> Iterator[Metric]:
+        with suppress(ConfigError):  # deleted meanwhile
+            yield from families(self._watcher.look())

@@ -1,0 +1,124 @@
+"""Looking at a whole cluster again and again, for its metrics.
+
+Nodes are asked on request, all at once, and keep nothing for it. What was seen before, and since
+when a replica is behind, is remembered here.
+"""
+
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from azimuth.cluster.az.topology import ShardSpec, Topology
+from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.status import OFFSET_ANSWER_S, ask
+from azimuth.cluster.control.monitoring.memorydb_metrics import Look, calls_in
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.valkey.binary import parse_info
+from azimuth.cluster.types import NodeId, ShardId
+
+MARKS_KEPT: Final = 500
+Answers = Mapping[NodeId, admin_pb2.StatusReply]
+Reports = Mapping[NodeId, admin_pb2.EngineInfoReply]
+
+
+@dataclass(frozen=True, slots=True)
+class Sight:
+    """What one look has found, of the nodes that answer. `before`: what the one before had found."""
+
+    topology: Topology
+    answers: Answers
+    reports: Reports
+    before: Mapping[NodeId, Look]
+    now: Mapping[NodeId, Look]
+
+
+def committed_in(shard: ShardSpec, answers: Answers) -> int | None:
+    """Bytes of effects, as its primary says; None if there is none."""
+    offsets = [
+        answers[node.id].commit_offset
+        for node in shard.nodes
+        if node.id in answers and answers[node.id].serving == "primary"
+    ]
+    return max(offsets, default=None)
+
+
+class Watcher:
+    """For several threads."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._lock = threading.Lock()
+        self._before: dict[NodeId, Look] = {}
+        # When a shard had committed how much. A replica is behind since the first of them that it lacks.
+        self._marks: defaultdict[ShardId, deque[tuple[float, int]]] = defaultdict(
+            partial(deque, maxlen=MARKS_KEPT)
+        )
+
+        self._reached: dict[NodeId, int] = {}  # the highest offset that its engine ever had
+
+    def look(self) -> Sight:
+        """ConfigError if there is no cluster any more."""
+        with self._lock:
+            launcher = Launcher(self._directory)  # anew: members and shards come and go
+            topology = launcher.topology
+            with launcher.admin(even_in_vain=True) as admin:
+                answers = self._ask(topology, admin)
+                reports = admin.engine_reports(list(answers))
+            now = {
+                node.id: self._look_at(shard.id, answers[node.id], reports.get(node.id))
+                for shard in topology.shards
+                for node in shard.nodes
+                if node.id in answers
+            }
+            before, self._before = self._before, now
+            return Sight(topology, answers, reports, before, now)
+
+    def _ask(self, topology: Topology, admin: AdminClient) -> Answers:
+        """Twice if a replica seems to be behind: a node answers with what its engine told before."""
+        nodes = [node.id for node in topology.nodes]
+        answers = ask(topology, admin, nodes)
+        self._mark(topology, answers)
+        if any(answer.applied_offset < answer.commit_offset for answer in answers.values()):
+            time.sleep(OFFSET_ANSWER_S)
+            answers = ask(topology, admin, list(answers))
+            self._mark(topology, answers)
+        return answers
+
+    def _mark(self, topology: Topology, answers: Answers) -> None:
+        for shard in topology.shards:
+            if (committed := committed_in(shard, answers)) is not None:
+                self._marks[shard.id].append((time.monotonic(), committed))
+
+    def _look_at(
+        self, shard: ShardId, answer: admin_pb2.StatusReply, report: admin_pb2.EngineInfoReply | None
+    ) -> Look:
+        at_s, node = time.monotonic(), NodeId(answer.node)
+        # An engine that is filled again begins at 0. It is behind since its node stopped getting on.
+        self._reached[node] = reached = max(self._reached.get(node, 0), answer.applied_offset)
+        info = {} if report is None else parse_info(report.info)
+        since = (at for at, committed in self._marks[shard] if committed > reached)
+        return Look(
+            at_s=at_s,
+            serving=answer.serving,
+            confirmed=answer.confirmed,
+            committed=answer.commit_offset,
+            lag_s=at_s - next(since, at_s),
+            age_s=self._engine_age_s(node, info, at_s),
+            counters=dict(answer.counters),  # protobuf's own map has 0 for what it has not
+            info=info,
+            host={} if report is None else dict(report.host),
+            calls=() if report is None else calls_in(info, report.categories),
+        )
+
+    def _engine_age_s(self, node: NodeId, info: Mapping[str, str], at_s: float) -> float:
+        """The engine tells whole seconds; between two looks that would be too coarse."""
+        before = self._before.get(node)
+        if before is not None and info and before.info.get("run_id") == info.get("run_id"):
+            return before.age_s + at_s - before.at_s
+        return float(info.get("uptime_in_seconds", 0))

@@ -1,0 +1,1 @@
+"""Changes to a running cluster: failover, members, shards, slots, upgrades, users and keys."""

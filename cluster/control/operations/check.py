@@ -1,0 +1,109 @@
+"""`azimuth check`: lets each shard's primary compare all of its keys with its replicas."""
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from azimuth.cluster.az.topology import ShardSpec
+from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.status import ask
+from azimuth.cluster.control.progress import Part, Progress, within
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import ConfigError, shown
+from azimuth.cluster.runtime.consistency.checker import from_message
+from azimuth.cluster.runtime.consistency.compare import Mismatch
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.types import NodeId, ShardId
+
+ATTEMPTS: Final = 3  # a failover ends a shard's check, and the next primary starts it again
+PRIMARY_WAIT_S: Final = 5.0
+POLL_S: Final = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class ShardCheck:
+    """The outcome of one shard's check."""
+
+    shard: ShardId
+    primary: NodeId | None = None
+    keys: int = 0
+    compared: Sequence[str] = ()  # replicas that took part in the whole check
+    skipped: dict[str, str] = field(default_factory=dict)  # the other replicas, with the reason
+    mismatches: Sequence[Mismatch] = ()
+    stopped_early: bool = False  # there may be more mismatches
+    error: str = ""  # why the check did not finish
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every key was compared on every member that has an engine."""
+        return not (self.error or self.skipped or self.stopped_early)
+
+
+def check_cluster(launcher: Launcher, shard_ids: Sequence[str], say: Progress) -> list[ShardCheck]:
+    """Check these shards, or all if none is given, one after another. Raises ConfigError."""
+    if launcher.config.durability == "async":
+        raise ConfigError(
+            "an asynchronous cluster has no log, so its members cannot be compared at one offset"
+        )
+    shards = {shard.id: shard for shard in launcher.topology.shards}
+    for shard_id in shard_ids:
+        if shard_id not in shards:
+            raise ConfigError(f"no shard {shown(shard_id)}; the cluster has {', '.join(shards)}")
+    chosen = [shard for shard in shards.values() if not shard_ids or shard.id in shard_ids]
+    with launcher.admin() as admin:
+        return [
+            _check_shard(launcher, admin, shard, within(say, f"shard {shard.id}", done, len(chosen)))
+            for done, shard in enumerate(chosen)
+        ]
+
+
+def _check_shard(launcher: Launcher, admin: AdminClient, shard: ShardSpec, say: Progress) -> ShardCheck:
+    last: list[admin_pb2.CheckReply] = []
+
+    def on_reply(reply: admin_pb2.CheckReply) -> None:
+        last[:] = [reply]
+        say(Part(f"{reply.keys:,} keys", reply.keys, reply.keys_total))
+
+    error = ""
+    for _ in range(ATTEMPTS):
+        status = _wait_for_primary(launcher, admin, shard)
+        if status is None:
+            return ShardCheck(shard.id, error="it has no primary; `azimuth status` says why")
+        primary = NodeId(status.node)
+        if "check_keys" not in status.counters:
+            return ShardCheck(
+                shard.id, primary, error=f"{primary} runs a version without the check: upgrade it"
+            )
+        try:
+            admin.check(primary, on_reply)
+        except Unreachable as unreachable:
+            error = str(unreachable)
+            time.sleep(POLL_S)
+            continue
+        (reply,) = last
+        mismatches = [from_message(each) for each in reply.mismatches]
+        return ShardCheck(
+            shard.id,
+            primary,
+            reply.keys,
+            list(reply.compared),
+            dict(reply.skipped),
+            mismatches,
+            reply.stopped_early,
+        )
+    return ShardCheck(shard.id, error=error)
+
+
+def _wait_for_primary(
+    launcher: Launcher, admin: AdminClient, shard: ShardSpec
+) -> admin_pb2.StatusReply | None:
+    """Return the status of the shard's primary. Return None if none appears within a few seconds."""
+    deadline = time.monotonic() + PRIMARY_WAIT_S * slowness()
+    while True:
+        answers = ask(launcher.topology, admin, [node.id for node in shard.nodes])
+        primary = next((answer for answer in answers.values() if answer.confirmed), None)
+        if primary is not None or not answers or time.monotonic() >= deadline:
+            return primary
+        time.sleep(POLL_S)

@@ -1,0 +1,187 @@
+"""`azimuth az drain` and `undrain`: a zone is taken out of service on purpose, and comes back.
+
+To drain: first it is certain that every shard stands without the zone. Then primaries move elsewhere. Then
+the nodes stop, one shard after the other, once their clients have gone (cluster/runtime/shutdown.py).
+Each step leaves a cluster that serves, so an interrupted command is given again, or taken back by `undrain`.
+
+To come back: the nodes start and catch up, and primaries move until zones have equally many, one at a time.
+"""
+
+import time
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from azimuth.cluster.az.balance import better_place
+from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.local.processes import is_alive
+from azimuth.cluster.control.local.rejoin import await_serving
+from azimuth.cluster.control.local.status import SERVING_ROLES, ask, collect, has_caught_up
+from azimuth.cluster.control.operations.failover import FailedOver, check_has_successor, fail_over
+from azimuth.cluster.control.progress import Part, within
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.types import NodeId, ShardId
+
+STAND_S = 60.0  # until the others have what was committed
+CATCH_UP_S = 600.0  # in which nothing more was applied
+# Clients try a lost node after ever longer pauses: valkey-glide's grow to 3.8 s. If they are sent there in
+# such a pause, their commands fail. So a node that was away gets no primary at once.
+RECONNECT_S = 4.0
+POLL_S = 0.05
+
+
+@dataclass(slots=True)
+class Change:
+    """What was done, also when there was nothing to do."""
+
+    moved: list[FailedOver] = field(default_factory=list)
+    nodes: list[NodeId] = field(default_factory=list)  # stopped, or started
+    left: list[NodeId] = field(default_factory=list)  # a supervisor runs them
+
+
+def drain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
+    """Returns when nothing of ours runs in the zone. Raises ConfigError, LaunchError; every shard serves."""
+    zone, change = launcher.nodes_of_az(az), Change()
+    _check_has_log(launcher)
+    with launcher.locked(on_progress), launcher.admin() as admin:
+        change.left = launcher.supervised(zone)
+        for shard in launcher.topology.shards:
+            stands_without(launcher, admin, shard.id, zone, on_progress)
+        leave(launcher, admin, zone, change.moved, on_progress)
+        for number, shard in enumerate(launcher.topology.shards):
+            here = [node.id for node in shard.nodes if node.id in zone]
+            say = within(on_progress, f"shard {shard.id}", number, len(launcher.topology.shards))
+            stands_without(launcher, admin, shard.id, here, say)
+            leave(launcher, admin, here, change.moved, say)  # nearly always: no node does
+            say(f"stopping {', '.join(here)}")
+            change.nodes += launcher.stop(here)
+    return change
+
+
+def leave(
+    launcher: Launcher,
+    admin: AdminClient,
+    nodes: Sequence[NodeId],
+    moved: list[FailedOver],
+    on_progress: Progress,
+) -> None:
+    """None of these is a primary any more."""
+    answers = admin.statuses(nodes)
+    leading = [ShardId(answer.shard) for answer in answers.values() if answer.serving == "primary"]
+    for shard in sorted(leading):
+        moved.append(fail_over(launcher, admin, shard, on_progress, avoid=nodes))
+
+
+def _check_has_log(launcher: Launcher) -> None:
+    if launcher.config.durability == "async":
+        raise ConfigError("an asynchronous cluster cannot do without a zone safely; use `azimuth az kill`")
+
+
+def stands_without(
+    launcher: Launcher,
+    admin: AdminClient,
+    shard_id: ShardId,
+    gone: Collection[NodeId],
+    on_progress: Progress,
+) -> None:
+    """Waits until a majority of the shard's voters, and an engine that has everything, are elsewhere.
+    LaunchError names the missing nodes."""
+    check_has_successor(launcher, shard_id, gone)
+    voters = [node for node in launcher.topology.shard(shard_id).nodes if not node.joining]
+    others = [node for node in voters if node.id not in gone]
+    committed, deadline = 0, time.monotonic() + STAND_S * slowness()
+    while True:
+        answers = ask(launcher.topology, admin, [node.id for node in voters])
+        committed = committed or max((answer.commit_offset for answer in answers.values()), default=0)
+        ready = [
+            node
+            for node in others
+            if node.id in answers
+            and answers[node.id].serving in SERVING_ROLES
+            and not answers[node.id].counters["recovering"]  # it could not vote
+            and (node.journal_only or answers[node.id].applied_offset >= committed)
+        ]
+        if 2 * len(ready) > len(voters) and any(not node.journal_only for node in ready):
+            return
+        late = [node.id for node in others if node not in ready]
+        if not late:
+            raise LaunchError(f"shard {shard_id} has no majority, or no engine, elsewhere")
+        silent = [node for node in late if node not in answers]
+        if 2 * (len(others) - len(silent)) <= len(voters) or time.monotonic() > deadline:
+            raise LaunchError(f"shard {shard_id} needs {', '.join(silent or late)} first: start it, or wait")
+        on_progress(f"shard {shard_id}: waiting for {', '.join(late)}")
+        time.sleep(POLL_S)
+
+
+def undrain(launcher: Launcher, az: str, on_progress: Progress, reconnect_s: float = RECONNECT_S) -> Change:
+    """Returns when the zone's nodes have caught up, and primaries are spread. Raises ConfigError,
+    LaunchError."""
+    zone, change = launcher.nodes_of_az(az), Change()
+    _check_has_log(launcher)
+    with launcher.locked(on_progress):
+        away = set(launcher.answering_elsewhere(zone))  # `start` refuses the other supervised nodes
+        change.nodes = launcher.start([node for node in zone if node not in away])
+        await_serving(launcher, on_progress=within(on_progress, "starting", 0, 3))
+        with launcher.admin() as admin:
+            await_caught_up(launcher, admin, zone, within(on_progress, "catching up", 1, 3))
+            await_clients(admin, dict.fromkeys(zone, reconnect_s), on_progress)
+            if launcher.config.primaries_return_after_s:  # else they stay where they are put
+                change.moved = spread_primaries(launcher, admin, within(on_progress, "balancing", 2, 3))
+    return change
+
+
+def await_clients(admin: AdminClient, away_s: Mapping[NodeId, float], on_progress: Progress) -> None:
+    """Until clients have tried these nodes again. No pause of theirs is longer than the node was away."""
+    answers = admin.statuses(list(away_s)).items()
+    left_s = max((min(away_s[node], RECONNECT_S) - it.uptime_ms / 1000 for node, it in answers), default=0)
+    if left_s > 0:
+        on_progress("waiting for clients to connect again")
+        time.sleep(left_s)
+
+
+def await_caught_up(
+    launcher: Launcher, admin: AdminClient, nodes: Collection[NodeId], on_progress: Progress
+) -> None:
+    """They have what was committed when we came. Others may be away: a caller that needs them says so.
+    LaunchError if one that we started has ended."""
+    targets: dict[str, int] = {}
+    applied, deadline, lag_most = -1, 0.0, 0
+    while True:
+        shards = [
+            {**shard, "nodes": [node for node in shard["nodes"] if node["id"] in {shard["primary"], *nodes}]}
+            for shard in collect(launcher, admin)["shards"]
+            if any(node["id"] in nodes for node in shard["nodes"])
+        ]
+        if has_caught_up(shards, targets):
+            return
+        for node, process in launcher.state().nodes.items():
+            if node in nodes and not is_alive(process):
+                raise LaunchError(f"node {node} ended: {launcher.last_words(node)}")
+        asked = [node for shard in shards for node in shard["nodes"]]
+        now = sum((node["applied_offset"] or 0) + (node["commit_offset"] or 0) for node in asked)
+        if now != applied:
+            applied, deadline = now, time.monotonic() + CATCH_UP_S
+        late = [node["id"] for node in asked if node["role"] not in SERVING_ROLES or node["lag"]]
+        if time.monotonic() > deadline:
+            raise LaunchError(f"{', '.join(late)} did not catch up; `azimuth status` says what is wrong")
+        lag = sum(node["lag"] or 0 for node in asked)
+        lag_most = max(lag_most, lag)
+        text = f"waiting for {', '.join(late) or 'the last writes'} to catch up"
+        on_progress(Part(text, lag_most - lag, lag_most) if lag_most else text)
+        time.sleep(POLL_S)
+
+
+def spread_primaries(launcher: Launcher, admin: AdminClient, on_progress: Progress) -> list[FailedOver]:
+    """By the rule that nodes follow after a loss, but now."""
+    moved: list[FailedOver] = []
+    topology = launcher.topology
+    for shard in topology.shards:
+        answers = ask(topology, admin, launcher.node_ids())
+        primaries = {
+            ShardId(answer.shard): node for node, answer in answers.items() if answer.serving == "primary"
+        }
+        able = [node for node, answer in answers.items() if answer.serving == "replica"]
+        if (to := better_place(topology, shard.id, primaries, able)) is not None:
+            moved.append(fail_over(launcher, admin, shard.id, on_progress, to))
+    return moved

@@ -1,0 +1,138 @@
+"""`azimuth failover`: another node becomes a shard's primary, on purpose. No client's write is in doubt after
+it: the old primary holds new commands back, lets everything executed commit, and only then hands over.
+
+How long writes stood still is said by one clock alone, ours: from when the old primary was asked, until the
+new one had begun to serve. The new one tells for how long it has been serving, so it does not matter when we
+look. The way of the question counts, so it is at most so long.
+"""
+
+import time
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.operations.move_slots import find_primary
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.types import NodeId, ShardId
+
+READY_S = 60.0  # until the next primary has what the shard had committed when it was asked for
+TAKE_OVER_S = 15.0
+POLL_S = 0.005
+
+
+@dataclass(frozen=True, slots=True)
+class FailedOver:
+    shard: ShardId
+    old: NodeId
+    new: NodeId  # the same if it led already
+    stopped_ms: float  # writes, at most
+
+
+def fail_over(
+    launcher: Launcher,
+    admin: AdminClient,
+    shard_id: str,
+    on_progress: Progress,
+    to: str | None = None,
+    avoid: Collection[NodeId] = (),
+) -> FailedOver:
+    """Returns when `to` serves as primary, or without it the most caught-up replica that is not to be
+    avoided. Raises ConfigError, LaunchError; then the old one goes on."""
+    shard = check_shard(launcher, shard_id)
+    if to is not None:
+        _check_target(launcher, shard, to)
+    old = find_primary(admin, launcher, shard)
+    if old is None:
+        raise LaunchError(f"shard {shard} has no primary now; `azimuth status` says why")
+    if old == to:
+        return FailedOver(shard, old, old, 0.0)
+    check_has_successor(launcher, shard, [old, *avoid])
+    new = _wait_ready(launcher, admin, old, NodeId(to) if to else None, avoid, on_progress)
+    begin, deadline = 0.0, time.monotonic() + TAKE_OVER_S * slowness()
+    on_progress(f"shard {shard}: {old} hands over to {new}")
+    refusal = "it does not answer"
+    while time.monotonic() < deadline:
+        asked = time.monotonic()
+        try:
+            reply = admin.transfer(old, new)
+            refusal = reply.reason
+            begin = begin or (asked if reply.accepted else 0.0)
+        except Unreachable:
+            pass  # it may have heard us
+        if (since := _await_primary(admin, old, new, deadline)) is not None:
+            return FailedOver(shard, old, new, 1000 * max(0.0, since - (begin or asked)))
+    raise LaunchError(f"{old} still leads shard {shard}, and could not hand over to {new}: {refusal}")
+
+
+def check_shard(launcher: Launcher, shard_id: str) -> ShardId:
+    known = [shard.id for shard in launcher.topology.shards]
+    if shard_id not in known:
+        raise ConfigError(f"there is no shard {shard_id!r}; there are {', '.join(known)}")
+    return ShardId(shard_id)
+
+
+def check_has_successor(launcher: Launcher, shard: ShardId, gone: Collection[NodeId]) -> None:
+    """LaunchError if no node but these could ever serve the shard."""
+    able = [node.id for node in launcher.topology.shard(shard).nodes if not node.journal_only]
+    if all(node in gone for node in able):
+        raise LaunchError(
+            f"shard {shard} has no replica that could serve in place of {', '.join(able)}: "
+            f"run `azimuth replica add {shard}` first"
+        )
+
+
+def _check_target(launcher: Launcher, shard: ShardId, to: str) -> None:
+    able = [n.id for n in launcher.topology.shard(shard).nodes if not (n.journal_only or n.joining)]
+    if to not in able:
+        launcher.node(to)
+        raise ConfigError(f"{to} cannot lead shard {shard}; these can: {', '.join(able)}")
+
+
+def _wait_ready(
+    launcher: Launcher,
+    admin: AdminClient,
+    old: NodeId,
+    to: NodeId | None,
+    avoid: Collection[NodeId],
+    on_progress: Progress,
+) -> NodeId:
+    """The next primary: it serves, and has applied what was committed when we began. While it has not, writes
+    would wait for it."""
+    shard = launcher.topology.shard(launcher.node(old).shard)
+    engines = [node.id for node in shard.nodes if not (node.journal_only or node.joining)]
+    able = [to] if to else [node for node in engines if node != old and node not in avoid]
+    committed, deadline = None, time.monotonic() + READY_S * slowness()
+    while True:
+        answers = admin.statuses([old, *able])
+        if committed is None and old in answers:
+            committed = answers[old].commit_offset
+        ready = [
+            answer
+            for node, answer in answers.items()
+            if node != old and answer.serving == "replica" and answer.applied_offset >= (committed or 0)
+        ]
+        if ready:
+            return NodeId(max(ready, key=lambda answer: answer.applied_offset).node)
+        awaited = to or "another member with an engine"
+        if time.monotonic() > deadline or not any(node in answers for node in able):
+            said = f"{to} is {answers[to].serving}" if to and to in answers else f"{awaited} does not answer"
+            raise LaunchError(f"{old} goes on leading shard {shard.id}: {said}")
+        on_progress(f"waiting for {awaited} to catch up")
+        time.sleep(POLL_S)
+
+
+def _await_primary(admin: AdminClient, old: NodeId, new: NodeId, deadline: float) -> float | None:
+    """Since when the new one serves, on our clock; None if the old one goes on after all. Each is asked
+    alone: a silent node would keep the other's answer waiting."""
+    while time.monotonic() < deadline:
+        said = admin.statuses([new]).get(new)
+        heard = time.monotonic()
+        if said is not None and said.serving == "primary":
+            return heard - said.counters["serving_us"] / 1e6
+        left = admin.statuses([old]).get(old)
+        if left is not None and left.serving == "primary" and not left.counters["handing_over"]:
+            return None
+        time.sleep(POLL_S)
+    return None

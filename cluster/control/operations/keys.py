@@ -1,0 +1,227 @@
+"""`azimuth keys`: how the keys of nodes are kept, another master key, and encryption of a plain cluster.
+
+A change of the master key is complete when the key of every node and of every snapshot has been checked to
+need only the new master key. Until then the old one must be kept.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from azimuth import __version__
+from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.local.status import ask
+from azimuth.cluster.control.local.up import NEW_KEY_FILE, asked_provider, check_provider
+from azimuth.cluster.control.operations.plan_hosts import pack
+from azimuth.cluster.control.operations.upgrade import Upgraded, restart_each
+from azimuth.cluster.control.snapshots.catalog import SnapshotSet, list_sets
+from azimuth.cluster.control.snapshots.locations import open_repository
+from azimuth.cluster.control.snapshots.rewrap import SnapshotKey, check_key, master_key_of, rewrap_set
+from azimuth.cluster.control.snapshots.store import SnapshotRepository
+from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
+from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, provider_of, why_outdated
+from azimuth.cluster.runtime.security.node_keys import read_wrapped
+from azimuth.cluster.types import NodeId
+
+
+@dataclass(frozen=True, slots=True)
+class NodeKey:
+    node: NodeId
+    provider: str  # "": its files are not encrypted
+    trouble: str  # "": it could start again now, with only the cluster's current master key
+
+
+@dataclass(frozen=True, slots=True)
+class KeyReport:
+    """The state of everything that the master key wraps."""
+
+    nodes: list[NodeKey]
+    snapshots: list[SnapshotKey]
+
+    @property
+    def is_complete(self) -> bool:
+        """Return whether the cluster's nodes and snapshots need no other master key than the current one."""
+        ours = [each for each in self.snapshots if not each.other_cluster]
+        return not any(each.trouble for each in self.nodes) and not any(each.trouble for each in ours)
+
+
+def check_keys(launcher: Launcher, stores: Sequence[str] = ()) -> KeyReport:
+    """Check the keys of all nodes, and of the snapshots in the cluster's store and in `stores`."""
+    return KeyReport(ask_keys(launcher), _check_snapshots(launcher, stores))
+
+
+def ask_keys(launcher: Launcher, provider: str = "") -> list[NodeKey]:
+    """Return the state of every node's key. With `provider` the nodes first wrap their keys again."""
+    with launcher.admin() as admin:
+        answers = admin.keys(launcher.node_ids(), provider)
+    current = _current_master_key(launcher.config.encryption) if launcher.config.encryption else ""
+    return [_check_node(launcher, node, answers.get(node), current) for node in launcher.node_ids()]
+
+
+def _check_node(launcher: Launcher, node: NodeId, answer: KeysReply | None, current: str) -> NodeKey:
+    """Combine a node's answer with its key file, if that is on this machine. The file also shows the key of a
+    node that is down, and version 0.2 may name the wrong provider in its answer. `current` is the name of the
+    cluster's master key, or "" if this machine cannot determine it."""
+    wanted = launcher.config.encryption
+    provider, troubles = "", ["does not answer, or is of a version without encryption"]
+    if answer is not None:
+        provider, troubles = answer.provider, [answer.trouble]
+        if answer.configured not in ("", wanted):
+            troubles.append(f"cluster.toml on its host still names {answer.configured}: copy the new one")
+        # The node cannot know that its host has an old copy of the key file.
+        if current and provider == wanted and answer.master_key not in ("", current):
+            troubles.append(f"still needs the older master key {answer.master_key}")
+    try:
+        wrapped, provider = _local_key(launcher, node) or ("", provider)
+        if provider not in ("", wanted):
+            troubles.append(f"still needs {provider}")
+        elif wrapped:
+            troubles.append(why_outdated(wanted, wrapped))
+    except (ConfigError, OSError) as error:
+        troubles.append(str(error))
+    return NodeKey(node, provider, "; ".join(dict.fromkeys(filter(None, troubles))))
+
+
+def _local_key(launcher: Launcher, node: NodeId) -> tuple[str, str] | None:
+    """Return `read_wrapped` of a node's directory. A supervised node's data are elsewhere."""
+    return None if launcher.is_supervised(node) else read_wrapped(launcher.node_directory(node))
+
+
+def rotate(
+    launcher: Launcher,
+    to: str | None,
+    on_progress: Progress,
+    stores: Sequence[str] = (),
+    *,
+    all_snapshots: bool = False,
+) -> KeyReport:
+    """Wrap the keys of all nodes and snapshots with a new master key, or with that of the provider `to`.
+
+    No node stops. One that does not answer keeps its old key, and the report is not complete. `all_snapshots`
+    includes those of other clusters in the same stores. Raises ConfigError."""
+    with launcher.locked(on_progress):
+        config = launcher.config
+        if not config.encryption:
+            raise ConfigError("this cluster is not encrypted; `azimuth keys enable` encrypts it")
+        provider = config.encryption if to is None else asked_provider(to, config)
+        rotation = _Rotation(config.encryption, _current_master_key(config.encryption), all_snapshots)
+        # `--to` with the present provider completes a rotation, and must not begin the next one.
+        if provider == config.encryption and to in (None, NEW_KEY_FILE):
+            provider_of(provider).renew()
+        check_provider(provider)
+        if provider != config.encryption:
+            launcher.change(replace(config, encryption=provider))
+        # Snapshots first: if this is interrupted, no later command knows that it may run the old key command.
+        on_progress("wrapping the keys of snapshots")
+        snapshots = _check_snapshots(launcher, stores, rotation)
+        on_progress("wrapping the keys of nodes")
+        return KeyReport(ask_keys(launcher, provider), snapshots)
+
+
+@dataclass(frozen=True, slots=True)
+class _Rotation:
+    old_provider: str
+    old_master_key: str  # "" if it is not known
+    all_snapshots: bool
+
+    def retires_key_of(self, found: SnapshotSet) -> bool:
+        """Return whether an encrypted snapshot uses the provider or master key that is being replaced."""
+        assert found.key is not None
+        return found.key.provider == self.old_provider or master_key_of(found) == self.old_master_key != ""
+
+
+def _current_master_key(provider: str) -> str:
+    with suppress(KeyUnavailable):  # a lost provider is one reason for a rotation
+        return provider_of(provider).current_master_key()
+    return ""
+
+
+def _check_snapshots(
+    launcher: Launcher, stores: Sequence[str], rotation: _Rotation | None = None
+) -> list[SnapshotKey]:
+    """Return the state of all encrypted snapshots. With `rotation` their keys are first wrapped again."""
+    config, checked = launcher.config, list[SnapshotKey]()
+    if not config.encryption:
+        return []
+    for place in dict.fromkeys([config.snapshots.store_in(launcher.directory), *stores]):
+        try:
+            store = open_repository(place)
+            sets = [found for found in list_sets(store).sets if found.key is not None]
+            if place in stores and not store.list(""):
+                raise ConfigError("it is empty or does not exist")
+        except AzimuthError as error:
+            checked.append(SnapshotKey(place, "", "", f"cannot be checked: {error}"))
+            continue
+        checked += [_check_snapshot(store, found, config, rotation) for found in sets]
+    return checked
+
+
+def _check_snapshot(
+    store: SnapshotRepository, found: SnapshotSet, config: ClusterConfig, rotation: _Rotation | None
+) -> SnapshotKey:
+    other_cluster, trouble = found.cluster_id != config.topology.cluster_id, ""
+    if rotation is not None and (rotation.all_snapshots or not other_cluster):
+        other_cluster = False
+        try:
+            found = rewrap_set(store, found, config.encryption, [rotation.old_provider, config.encryption])
+        except (AzimuthError, OSError) as error:
+            trouble = str(error)
+    trouble = "; ".join(dict.fromkeys(filter(None, [check_key(found, config.encryption), trouble])))
+    if trouble and other_cluster and rotation is not None and rotation.retires_key_of(found):
+        other_cluster, trouble = False, f"{trouble}; another cluster made it, so give --all-snapshots"
+    assert found.key is not None
+    return SnapshotKey(store.location, found.name, found.key.provider, trouble, other_cluster)
+
+
+def enable_on_hosts(launcher: Launcher, asked: str, on_progress: Progress) -> list[Path]:
+    """Where supervisors run the nodes we cannot restart them from here. Returns what has to be copied, a
+    directory a host. Raises ConfigError."""
+    if asked == NEW_KEY_FILE and not launcher.config.encryption:
+        raise ConfigError(
+            "a supervisor runs the nodes: name a key that all their hosts have, such as "
+            "--key kms:KEY or --key file:/etc/azimuth/master.keys"
+        )
+    with launcher.locked(on_progress):
+        config = launcher.config
+        provider = asked_provider(asked, config)
+        check_other(config, provider)
+        check_provider(provider)
+        if provider != config.encryption:
+            launcher.change(replace(config, encryption=provider))
+        hosts = sorted({node.host for node in launcher.topology.nodes})
+        return [pack(launcher.config_path, host) for host in hosts]
+
+
+def check_other(config: ClusterConfig, provider: str) -> None:
+    """ConfigError if it is encrypted with another one."""
+    if config.encryption not in ("", provider):
+        raise ConfigError(
+            f"this cluster is encrypted with {config.encryption}; `azimuth keys rotate --to` changes that"
+        )
+
+
+def enable(launcher: Launcher, asked: str, on_progress: Progress) -> Upgraded:
+    """Encrypt a running cluster: node after node restarts, and writes its files anew. Goes on where it was
+    interrupted. Raises AzimuthError; every shard serves."""
+    done = Upgraded(__version__, "")
+    with launcher.locked(on_progress):
+        launcher.check_unsupervised()
+        config = launcher.config
+        provider = asked_provider(asked, config)
+        check_other(config, provider)
+        check_provider(provider)
+        with launcher.admin() as admin:
+            answers = ask(launcher.topology, admin, launcher.node_ids())
+            if silent := [node for node in launcher.node_ids() if node not in answers]:
+                raise LaunchError(
+                    f"{', '.join(silent)} must answer first: `azimuth up` starts what is missing"
+                )
+            if not config.encryption:
+                launcher.change(replace(config, encryption=provider))
+            keys = admin.keys(launcher.node_ids())
+            due = [node for node in launcher.node_ids() if node not in keys or not keys[node].provider]
+            restart_each(launcher, admin, due, answers, done, on_progress)
+    return done

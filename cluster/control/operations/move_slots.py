@@ -1,0 +1,182 @@
+"""Moving slots of a running cluster from outside: ask the primary that owns them, and again until it is done.
+
+One move takes some slots of one shard to one other. Whatever it takes to move more is here, so a command that
+is repeated goes on where it was interrupted, and one that has nothing to do does nothing.
+"""
+
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from azimuth.cluster.az.topology import SlotRange
+from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.shard.migration.manager import SLOTS_MAX
+from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.shard.routing.slot_ownership import decode_ownership
+from azimuth.cluster.shard.routing.slots import ranges_of
+from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
+
+FIND_S: Final = 15.0  # an election, and a primary that takes over
+PATIENCE_S: Final = 60.0  # in which not one slot has moved
+REFUSALS_MAX: Final = 3  # one after the other, without a slot that has moved
+POLL_S: Final = 0.02
+Report = Callable[[int, int], None]  # done, of how many
+
+
+@dataclass(frozen=True, slots=True)
+class Planned:
+    """Slots that one shard is to give to another."""
+
+    slots: tuple[SlotRange, ...]
+    source: ShardId
+    to: ShardId
+
+    @property
+    def count(self) -> int:
+        return sum(last - first + 1 for first, last in self.slots)
+
+
+def read_owners(launcher: Launcher, client: AdminClient) -> ShardMap:
+    """The newest that any node knows. ConfigError if none answers, or slots cannot move here."""
+    if launcher.config.durability == "async":
+        raise ConfigError("slots of an asynchronous cluster cannot move")
+    answers = client.slots(launcher.node_ids())
+    if not answers:
+        raise ConfigError(f"no node of the cluster in {launcher.directory} answers")
+    return _newest(launcher, answers.values())
+
+
+def _newest(launcher: Launcher, answers: Iterable[admin_pb2.SlotsReply]) -> ShardMap:
+    owners = ShardMap(launcher.topology)
+    for answer in answers:
+        owners.learn_slots(decode_ownership(answer.ownership))
+    return owners
+
+
+def known_owners(launcher: Launcher) -> ShardMap:
+    """As above, and as the cluster was made where no node knows better."""
+    with launcher.admin() as client:
+        return _newest(launcher, client.slots(launcher.node_ids()).values())
+
+
+def move_slots(
+    launcher: Launcher, client: AdminClient, slots: Iterable[Slot], to: ShardId, hold_ms: int, report: Report
+) -> int:
+    """Returns how many have moved; what is there already has not. AzimuthError if it cannot be finished: what
+    has moved until then has."""
+    if all(shard.id != to for shard in launcher.topology.shards):
+        known = ", ".join(shard.id for shard in launcher.topology.shards)
+        raise ConfigError(f"there is no shard {to}; there are {known}")
+    wanted = sorted(set(slots))
+    total = left = -1
+    deadline, refusals = 0.0, 0
+    while True:
+        owners = read_owners(launcher, client)
+        missing = [slot for slot in wanted if owners.owner(slot) != to]
+        total = len(missing) if total < 0 else total
+        report(total - len(missing), total)
+        if not missing:
+            return total
+        if len(missing) != left:
+            left, deadline, refusals = len(missing), time.monotonic() + PATIENCE_S, 0
+        source = owners.owner(missing[0])
+        mine = [slot for slot in missing if owners.owner(slot) == source][:SLOTS_MAX]
+        begun_with = total - left
+
+        def on_given(count: int) -> None:
+            report(begun_with + count, total)  # noqa: B023  # called within this turn only
+
+        trouble, refused = _move(client, launcher, source, mine, to, hold_ms, on_given)
+        refusals += refused
+        if refusals == REFUSALS_MAX or time.monotonic() > deadline:
+            raise AzimuthError(
+                f"{total - left} of {total} slots have moved, then: {trouble or 'no more did'}"
+            )
+
+
+def _move(
+    client: AdminClient,
+    launcher: Launcher,
+    source: ShardId,
+    slots: Sequence[Slot],
+    to: ShardId,
+    hold_ms: int,
+    on_given: Callable[[int], None],
+) -> tuple[str, bool]:
+    """One move, until it is over. Why it ended before all was given, "" if it did not; and whether the same
+    may happen again."""
+    primaries = {shard: find_primary(client, launcher, shard) for shard in (to, source)}
+    node = primaries[source]
+    if node is None or primaries[to] is None:
+        # Clients would wait for what cannot come.
+        return f"shard {to if node else source} has no serving primary", True
+    try:
+        begun = client.move_slots(node, [str(each) for each in ranges_of(slots)], to, hold_ms)
+        if not begun.accepted:
+            time.sleep(POLL_S)  # another move is under way, or a new primary has not heard of the last
+            return str(begun.reason), False
+        while True:
+            answer = client.slots([node]).get(node)
+            if answer is None:
+                return f"node {node}, the primary of shard {source}, does not answer", False
+            if answer.moving != begun.number:
+                was_last = answer.over == begun.number
+                return str(answer.trouble) if was_last else "", was_last and answer.refused
+            on_given(len(slots) - answer.left)
+            time.sleep(POLL_S)
+    except Unreachable as error:
+        return str(error), False
+
+
+def find_primary(client: AdminClient, launcher: Launcher, shard: ShardId) -> NodeId | None:
+    """Waits for one for a while, but not if too few nodes run to elect one."""
+    members = [node.id for node in launcher.topology.shard(shard).nodes]
+    deadline = time.monotonic() + FIND_S * slowness()
+    while True:
+        answers = client.statuses(members)
+        serving = [
+            (said.term, node)
+            for node, said in answers.items()
+            if said.serving == "primary" and said.confirmed
+        ]
+        if serving:
+            return max(serving)[1]
+        if time.monotonic() > deadline or shard not in launcher.electable_shards(answers):
+            return None
+        time.sleep(POLL_S)
+
+
+def plan_rebalance(owners: ShardMap, without: Collection[ShardId] = ()) -> list[Planned]:
+    """The fewest slots that have to move until all shards own equally many, but for those that are to own
+    none."""
+    shards = [shard.id for shard in owners.topology.shards]
+    unknown = sorted(set(without) - set(shards))
+    if unknown:
+        raise ConfigError(f"there is no shard {unknown[0]}; there are {', '.join(shards)}")
+    keeping = [shard for shard in shards if shard not in without]
+    if not keeping:
+        raise ConfigError("--without names every shard, but one must own the slots")
+    share, more = divmod(SLOT_COUNT, len(keeping))
+    owned = {shard: [slot for run in owners.slots_of(shard) for slot in _all(run)] for shard in shards}
+    # The shard that has most keeps one more, where there is something left over.
+    ranked = sorted(keeping, key=lambda shard: (-len(owned[shard]), shard))
+    due = {shard: share + (place < more) for place, shard in enumerate(ranked)}
+    spare = {shard: owned[shard][due.get(shard, 0) :] for shard in shards}
+    planned = []
+    for to in keeping:
+        lacks = due[to] - len(owned[to])
+        for source in shards:
+            if lacks > 0 and spare[source]:
+                given, spare[source] = spare[source][:lacks], spare[source][lacks:]
+                lacks -= len(given)
+                planned.append(Planned(tuple(ranges_of(given)), source, to))
+    return planned
+
+
+def _all(run: SlotRange) -> Iterable[Slot]:
+    return map(Slot, range(run.first, run.last + 1))

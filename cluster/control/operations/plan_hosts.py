@@ -1,0 +1,144 @@
+"""The description of a new cluster over several hosts: one node of each shard in every zone.
+
+`azimuth up` makes one for this machine. Here nothing is started: each host has a supervisor (deploy/). What
+a host needs is put into a directory of its own, so that there is one thing to copy:
+
+    DIR/cluster.toml, DIR/tls/    stay with the operator: the keys of the authority and of `azimuth`
+    DIR/hosts/HOST/               goes to /etc/azimuth there: the description, this host's certificates, and
+                                  a unit for each of its nodes
+    DIR/data/HOST/                only of a restored cluster: goes to /var/lib/azimuth there
+"""
+
+import os
+import secrets
+import shutil
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import azimuth
+from azimuth.cluster.az.topology import PEER_PORT_OFFSET, NodeSpec, ShardSpec, plan_topology
+from azimuth.cluster.control.certificates import ensure_certificates
+from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
+from azimuth.cluster.control.local.cluster_directory import unit_name as unit_name
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_PORT, DEFAULT_REPLICAS
+from azimuth.cluster.control.slowness import given, patient
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig, load, save
+from azimuth.cluster.runtime.security.master_keys import checked_provider
+from azimuth.cluster.runtime.security.tls import AUTHORITY
+from azimuth.cluster.runtime.system.directory import make_directories
+from azimuth.cluster.types import Az, NodeId
+
+ZONES_LEAST = 3
+DESCRIPTION_NAME, DATA_NAME = "cluster.toml", "data"
+DATA = "/var/lib/azimuth"
+ONLY_NODE = f"--data {DATA}/node"  # in the unit
+UNIT = Path(azimuth.__file__).parent / "deploy" / "systemd" / "azimuth.service"
+
+
+def plan_hosts(
+    hosts: Mapping[Az, Sequence[str]],
+    shards: int | None = None,
+    *,
+    port: int = DEFAULT_PORT,
+    tls: bool = True,
+    plain: bool = False,
+    encryption: str = "",
+) -> ClusterConfig:
+    """`shards`: as many as a zone has hosts. Nodes that share a host have ports of their own. `encryption`: a
+    key provider that every host has. ConfigError."""
+    if len(hosts) < ZONES_LEAST:
+        raise ConfigError(f"give hosts in at least {ZONES_LEAST} zones, so that one may be lost: AZ=HOST …")
+    count = shards or (1 if plain else max(len(there) for there in hosts.values()))
+    topology = plan_topology(
+        name="azimuth",
+        cluster_id=secrets.token_hex(8),
+        shards=count,
+        replicas=DEFAULT_REPLICAS,
+        azs=sorted(hosts),
+        host="localhost",  # until the nodes are placed
+        base_port=port,
+    )
+    on_host: Counter[str] = Counter()
+
+    def placed(shard: ShardSpec, number: int) -> ShardSpec:
+        nodes: list[NodeSpec] = []
+        for node in shard.nodes:
+            there = hosts[node.az]
+            host = there[number % len(there)]
+            own = port + on_host[host]
+            on_host[host] += 1
+            nodes.append(replace(node, host=host, port=own, peer_port=own + PEER_PORT_OFFSET))
+        return replace(shard, nodes=tuple(nodes))
+
+    shards_placed = tuple(placed(shard, number) for number, shard in enumerate(topology.shards))
+    config = ClusterConfig(
+        replace(topology, shards=shards_placed),
+        plain=plain,
+        tls=TLS_NAME if tls else "",
+        allow_insecure_network=not tls,
+        encryption=checked_provider(encryption) if encryption else "",
+        supervised=True,
+    )
+    return patient(config, given() or 1)
+
+
+def write_out(config: ClusterConfig, directory: Path) -> list[Path]:
+    """Everything for a new cluster; returns what has to be copied, a directory a host. ConfigError."""
+    described = directory / DESCRIPTION_NAME
+    if described.exists():
+        raise ConfigError(f"{described} describes another cluster: choose a new directory")
+    try:
+        make_directories(directory)
+        save(config, described)
+        if config.tls:
+            ensure_certificates(config.tls_in(directory), config.topology)
+        return [pack(described, host) for host in sorted({node.host for node in config.topology.nodes})]
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: {error.strerror}") from None
+
+
+def write_out_seeded(
+    config: ClusterConfig, directory: Path, seed: Callable[[Launcher], object]
+) -> tuple[list[Path], list[Path]]:
+    """As `write_out`, and a directory a host with what `seed` gives its nodes. All or nothing.
+
+    A node whose copy was forgotten gets the data from the others. If all copies of a shard are missing, the
+    shard does not form."""
+    if directory.exists():
+        raise ConfigError(f"--out {directory}: exists already; choose a new directory")
+    try:
+        packed = write_out(replace(config, restored=True), directory)
+        launcher = Launcher(directory)
+        seed(launcher)
+        for node in config.topology.nodes:
+            os.renames(launcher.node_directory(node.id), directory / DATA_NAME / node.host / node.id)
+    except BaseException:
+        shutil.rmtree(directory, ignore_errors=True)
+        raise
+    return packed, sorted((directory / DATA_NAME).iterdir())
+
+
+def pack(described: Path, host: str) -> Path:
+    """What this host needs, beside the description. OSError."""
+    config, directory = load(described), described.absolute().parent
+    packed = directory / HOSTS_NAME / host
+    make_directories(packed)
+    shutil.copy(described, packed)
+    own = [node.id for node in config.topology.nodes if node.host == host]
+    if config.tls:
+        make_directories(packed / TLS_NAME)
+        for name in (f"{AUTHORITY}.crt", *(f"{node}.{kind}" for node in own for kind in ("crt", "key"))):
+            shutil.copy(config.tls_in(directory) / name, packed / TLS_NAME)
+    for stale in packed.glob(unit_name(NodeId("*"))):
+        stale.unlink()
+    # Each unit names its node, so that it still starts when the host has got another one.
+    unit = UNIT.read_text(encoding="utf-8")
+    assert ONLY_NODE in unit
+    for node in own:
+        its = unit.replace(ONLY_NODE, f"--node {node} --data {DATA}/{node}")
+        (packed / unit_name(node)).write_text(its, encoding="utf-8")
+    return packed

@@ -1,0 +1,274 @@
+"""`azimuth node replace`: a new node, at a new address, takes the place of one, while clients work.
+
+Each step can be interrupted, and the same command again goes on from there:
+
+1. the newcomer stands in cluster.toml as `joining`, and runs;
+2. the shard's leader is asked, again and again, to go on with the change (`Node.change_members`), until the
+   newcomer votes and the other one does not belong to the shard any more. Nothing was lost or refused
+   meanwhile;
+3. cluster.toml says so, and what was left of the other node is ended and deleted.
+
+The description is written when the change is committed, never before: a node that has lost its disk asks
+the members that it names (cluster/raft/recovery.py).
+
+A newcomer that can never start would be in the way for ever. So as long as it does not vote it can be given
+up (`--undo`), and the shard is what it was.
+
+With `--host` the operator starts the newcomer, there, under a supervisor, and we wait for it. Nor do we end,
+or delete, what a supervisor runs.
+"""
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from azimuth.cluster.az.topology import PEER_PORT_OFFSET, PORT_MAX, NodeSpec, ShardSpec
+from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.local.ports import is_here, port_is_free
+from azimuth.cluster.control.local.status import SERVING_ROLES
+from azimuth.cluster.control.operations.move_slots import find_primary
+from azimuth.cluster.control.progress import Part
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.shard.routing.members import newcomer_like, number_of
+from azimuth.cluster.types import NodeId, ShardId
+
+FIND_S = 30.0  # a leader that answers
+FAREWELL_S = 5.0
+POLL_S = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class Replaced:
+    gone: NodeId
+    node: NodeSpec  # in its place
+    seconds: float
+
+
+def replace_node(
+    launcher: Launcher,
+    node_id: str,
+    on_progress: Progress,
+    host: str | None = None,
+    on_described: Callable[[NodeSpec], None] = lambda node: None,
+) -> Replaced:
+    """Returns when it is committed, and the other node is no more. With a `host` the newcomer is to be
+    started there by the receiver of `on_described`. Raises ConfigError, LaunchError."""
+    begin = time.monotonic()
+    with launcher.locked(on_progress):
+        gone, comes = plan_replacement(launcher, node_id, host)
+        if all(node.id != comes.id for node in launcher.topology.shard(gone.shard).nodes):
+            launcher.add(comes)
+        if host is None:
+            launcher.start([comes.id])
+        else:
+            on_described(comes)
+        if launcher.state().isolated:
+            launcher.apply_isolation()
+    # This may take long, and need an operator to start a node or heal a zone: the cluster is not locked.
+    with launcher.admin() as admin:
+        change_members(launcher, admin, gone.shard, [comes], [gone.id], on_progress, ours=host is None)
+        let_clients_go(admin, gone)
+    with launcher.locked(on_progress):
+        write_down(launcher, gone.shard, (comes, gone))
+    return Replaced(gone.id, replace(comes, joining=False), time.monotonic() - begin)
+
+
+def plan_replacement(launcher: Launcher, node_id: str, host: str | None) -> tuple[NodeSpec, NodeSpec]:
+    """The node that would leave, and the one that would join. Raises ConfigError."""
+    if launcher.config.durability == "async":
+        raise ConfigError("nodes of an asynchronous cluster cannot be replaced")
+    gone = launcher.node(node_id)
+    if gone.joining:
+        raise ConfigError(f"{gone.id} is still joining its shard")
+    shard = launcher.topology.shard(gone.shard)
+    comes = _already_coming(shard, gone)
+    if comes is None:
+        if host is None and launcher.supervised([gone.id]):
+            raise ConfigError(
+                f"a supervisor runs {gone.id}: give --host, the address at which you start the new node"
+            )
+        with launcher.admin() as admin:
+            comes = newcomer(launcher, admin, shard, gone, host or gone.host)
+    if host not in (None, comes.host):
+        raise ConfigError(
+            f"{comes.id} is to join on {comes.host}: finish that first, or give it up with --undo"
+        )
+    return gone, comes
+
+
+def write_down(launcher: Launcher, shard: ShardId, *changes: tuple[NodeSpec | None, NodeSpec | None]) -> None:
+    """That these are committed: the new members, and the removed ones. At once, for half of it may have too
+    many voters in one zone, and nothing starts by such a description. The same command may have been given
+    twice, and the other was faster."""
+    came = {comes.id for comes, _ in changes if comes is not None}
+    gone = sorted(node.id for _, node in changes if node is not None)
+    launcher.kill(gone)
+    lives = launcher.answering_elsewhere(gone) if gone else []
+    nodes = launcher.topology.shard(shard).nodes
+    launcher.change_nodes(
+        shard,
+        [
+            replace(node, joining=node.joining and node.id not in came)
+            for node in nodes
+            if node.id not in gone
+        ],
+    )
+    for node in gone:
+        if node not in lives:
+            launcher.delete_node(node)
+
+
+def undo_replacement(launcher: Launcher, node_id: str, on_progress: Progress) -> NodeId:
+    """The newcomer that was to take this node's place is no more; returns its id. Raises ConfigError,
+    LaunchError."""
+    with launcher.locked(on_progress):
+        stays = launcher.node(node_id)
+        shard = launcher.topology.shard(stays.shard)
+        coming = None if stays.joining else _already_coming(shard, stays)
+        if coming is None:
+            raise ConfigError(f"{stays.id} is not being replaced: there is nothing to undo")
+        with launcher.admin() as admin:
+            _take_back(launcher, admin, stays, coming, on_progress)
+        launcher.kill([coming.id])
+        launcher.change_nodes(shard.id, [node for node in shard.nodes if node is not coming])
+        launcher.delete_node(coming.id)
+    return coming.id
+
+
+def _take_back(
+    launcher: Launcher, admin: AdminClient, stays: NodeSpec, coming: NodeSpec, on_progress: Progress
+) -> None:
+    """Asked for the reverse, a leader refuses as soon as `stays` does not belong to the shard any more."""
+    deadline = time.monotonic() + FIND_S * slowness()
+    while time.monotonic() < deadline:
+        primary = find_primary(admin, launcher, stays.shard)
+        if primary is None:
+            break
+        with suppress(Unreachable):
+            reply = admin.change_members(primary, [stays], [coming.id], can_serve=False)
+            if reply.reason:
+                raise ConfigError(
+                    f"{coming.id} has replaced it already: run the command again without --undo"
+                )
+            if reply.accepted and not reply.waits_for:
+                return
+            on_progress(f"waiting for {reply.waits_for or 'a leader'}")
+        time.sleep(POLL_S)
+    raise LaunchError(
+        f"shard {stays.shard} has no primary that could forget {coming.id}: start its nodes first"
+    )
+
+
+def let_clients_go(admin: AdminClient, gone: NodeSpec) -> None:
+    """It sends them to the others for a moment, and then closes their connections. If it lives, and has
+    heard."""
+    deadline = time.monotonic() + FAREWELL_S * slowness()
+    while time.monotonic() < deadline:
+        answer = admin.statuses([gone.id]).get(gone.id)
+        if answer is None or not answer.counters["sessions"]:
+            return
+        time.sleep(POLL_S)
+
+
+def _already_coming(shard: ShardSpec, gone: NodeSpec) -> NodeSpec | None:
+    """Of an earlier command that was interrupted."""
+    coming = next((node for node in shard.nodes if node.joining), None)
+    if coming is not None and (coming.az, coming.journal_only) != (gone.az, gone.journal_only):
+        others = [
+            node.id
+            for node in shard.nodes
+            if (node.az, node.journal_only) == (coming.az, coming.journal_only)
+        ]
+        place = " or ".join(node for node in others if node != coming.id)
+        raise ConfigError(
+            f"{coming.id} is taking the place of {place}: finish that first, or give it up with --undo"
+        )
+    return coming
+
+
+def newcomer(launcher: Launcher, admin: AdminClient, shard: ShardSpec, gone: NodeSpec, host: str) -> NodeSpec:
+    """Its id was never used, and its ports are free, as far as one can see from here."""
+    answers = admin.statuses([node.id for node in shard.nodes])
+    if 2 * len(answers) <= len(shard.nodes):
+        raise ConfigError(f"shard {shard.id} has no majority: start more of its nodes first")
+    used = max(answer.counters["members_numbers_used"] for answer in answers.values())
+    used = max(used, *(number_of(node.id) for node in shard.nodes))  # a joining node is in no log yet
+    there = [node for node in launcher.topology.nodes if node.host == host]
+    taken = {port for node in there for port in (node.port, node.peer_port)}
+    port = max((node.port + 1 for node in there), default=gone.port)
+    visible = is_here(host)
+    while port + PEER_PORT_OFFSET <= PORT_MAX:
+        ports = {port, port + PEER_PORT_OFFSET}
+        if not ports & taken and (not visible or all(port_is_free(host, one) for one in ports)):
+            spec = newcomer_like(gone, used, host=host, port=port, peer_port=port + PEER_PORT_OFFSET)
+            return replace(spec, joining=True)
+        port += 1
+    raise ConfigError(f"no port above {max(taken)} is free on {host}")
+
+
+def change_members(
+    launcher: Launcher,
+    admin: AdminClient,
+    shard: ShardId,
+    comes: Sequence[NodeSpec],
+    goes: Sequence[NodeId],
+    on_progress: Progress,
+    *,
+    ours: bool = True,
+) -> None:
+    """Returns when it is committed. `ours`: we have started those that come, and see when one ends."""
+    members = [node.id for node in launcher.topology.shard(shard).nodes]
+    waits_for, last_heard = "a leader", time.monotonic()
+    while True:
+        for new in comes:
+            if ours and new.id not in launcher.running():
+                raise LaunchError(
+                    f"node {new.id} ended: {launcher.last_words(new.id)} (mend it and repeat, or --undo)"
+                )
+        answers = admin.statuses(members)
+        newcomer = answers.get(comes[0].id) if comes else None
+        can_serve = all(new.id in answers and can_become_voter(answers[new.id]) for new in comes)
+        if newcomer is not None and newcomer.engine_trouble:
+            waits_for = f"the engine of {newcomer.node}: {newcomer.engine_trouble}"
+        for node, answer in answers.items():
+            if answer.raft_role != "leader":
+                continue
+            try:
+                reply = admin.change_members(node, comes, goes, can_serve=can_serve)
+            except Unreachable:
+                continue
+            if not reply.accepted:
+                continue
+            last_heard = time.monotonic()
+            if reply.reason:
+                raise ConfigError(reply.reason)
+            if not reply.waits_for:
+                return
+            waits_for = reply.waits_for
+        if time.monotonic() - last_heard > FIND_S * slowness():
+            raise LaunchError(f"no leader of shard {shard} answers; the same command goes on later")
+        on_progress(_how_far(f"waiting for {waits_for}", newcomer, answers.values()))
+        time.sleep(POLL_S)
+
+
+def can_become_voter(answer: admin_pb2.StatusReply) -> bool:
+    """Return whether a joining node serves and has stopped recovering.
+
+    A voter that recovers needs an answer from every other voter, which may include a node that is gone."""
+    return answer.serving in SERVING_ROLES and not answer.counters.get("recovering")
+
+
+def _how_far(
+    text: str, newcomer: admin_pb2.StatusReply | None, answers: Iterable[admin_pb2.StatusReply]
+) -> str:
+    """It first gets a snapshot, and then what was written since."""
+    if newcomer is None:
+        return text
+    if total := newcomer.counters["installing_total"]:
+        return Part(text, newcomer.counters["installing_bytes"], total)
+    total = max(answer.commit_offset for answer in answers)
+    return Part(text, newcomer.applied_offset, total) if total else text

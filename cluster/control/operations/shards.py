@@ -1,0 +1,204 @@
+"""`azimuth shard add` and `azimuth shard remove`: more shards, or fewer, while clients work.
+
+A new shard owns no slots, so nothing depends on it until `azimuth slots rebalance` gives it some; and only a
+shard that owns none can go. In between each step can be interrupted:
+
+1. the shard stands in cluster.toml, its nodes run, and elect a primary;
+2. one node after the other is told of it (`Introduce`); a node that is not hears of it by gossip.
+
+To take one away is the reverse: its nodes end, the others are told, cluster.toml forgets it, its data go.
+What it owned at first is written down as whose it is now.
+
+Ids are not used again while a node lives that has known them, or a log names them: it would take the old
+shard's terms for the new one's, or give it slots that the old one had.
+"""
+
+import time
+from dataclasses import dataclass, replace
+
+from azimuth.cluster.az.topology import PEER_PORT_OFFSET, PORT_MAX, ShardSpec, Topology, plan_nodes
+from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.local.ports import port_is_free
+from azimuth.cluster.control.local.rejoin import await_serving
+from azimuth.cluster.control.local.up import counted
+from azimuth.cluster.control.monitoring.memorydb_metrics import in_databases
+from azimuth.cluster.control.operations.move_slots import find_primary, read_owners
+from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.runtime.valkey.binary import parse_info
+from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.members import Members, members_of
+from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId
+
+FIRST_VERSION = 1  # below every log entry that can change a shard's members
+GONE_VERSION = 1 << 62  # above them all, also where the shard cannot say any more how far it was
+
+
+@dataclass(frozen=True, slots=True)
+class Added:
+    shard: ShardSpec
+    seconds: float
+
+
+def add_shard(launcher: Launcher, on_progress: Progress) -> Added:
+    """Returns when it serves, and owns nothing yet. Raises ConfigError, LaunchError."""
+    begin = time.monotonic()
+    _check_can_change(launcher)
+    with launcher.locked(on_progress):
+        if supervised := launcher.supervised(node.id for node in launcher.topology.shards[0].nodes):
+            raise ConfigError(
+                f"a supervisor runs {', '.join(supervised)}, and this command can start nodes only here: "
+                "restore a snapshot into a larger cluster with `azimuth node plan --shards N --restore`"
+            )
+        with launcher.admin() as admin:
+            read_owners(launcher, admin)  # or say that no node answers
+            _check_databases(launcher, admin)
+            shard = _begun(launcher, admin) or _plan(launcher, admin)
+        if all(known.id != shard.id for known in launcher.topology.shards):
+            launcher.add_shard(shard)
+        nodes = [node.id for node in shard.nodes]
+        launcher.start(nodes)
+        await_serving(launcher, nodes, on_progress)
+        record = MembersRecord(shard.id, FIRST_VERSION, members_of(shard.nodes).encode())
+        with launcher.admin() as admin:
+            _tell(launcher, admin, record, [node for node in launcher.node_ids() if node not in nodes])
+    return Added(shard, time.monotonic() - begin)
+
+
+def is_half_added(launcher: Launcher) -> bool:
+    """Whether the last shard is described, and the command that added it was interrupted: `add_shard`
+    finishes that."""
+    with launcher.admin() as admin:
+        return _begun(launcher, admin) is not None
+
+
+def _check_can_change(launcher: Launcher) -> None:
+    """ConfigError if not, or if there is no cluster: then not even a lock is made."""
+    if launcher.config.durability == "async":
+        raise ConfigError("the shards of an asynchronous cluster cannot change")
+    if launcher.config.plain:
+        raise ConfigError(
+            "a plain cluster has one shard (`azimuth snapshot restore` takes its data into a larger one)"
+        )
+
+
+def _check_databases(launcher: Launcher, admin: AdminClient) -> None:
+    """ConfigError if it was a plain cluster, and keys were left where no client of a cluster comes: slots
+    would move without them."""
+    for node, report in sorted(admin.engine_reports(launcher.node_ids()).items()):
+        others = {name: text for name, text in parse_info(report.info).items() if name != "db0"}
+        if left := int(in_databases(others, "keys")):
+            raise ConfigError(
+                f"{node} holds {counted(left, 'key')} in other databases than 0, where no client of a "
+                "cluster comes: make it a plain one again (`plain = true`), and move or delete them"
+            )
+
+
+def _begun(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
+    """By an earlier command that was interrupted: not every node has heard of the last one. If it was to be
+    removed, they have."""
+    last = launcher.topology.shards[-1]
+    others = [node for node in launcher.node_ids() if node not in [member.id for member in last.nodes]]
+    known = [answer.counters["shards_numbers_used"] for answer in admin.statuses(others).values()]
+    return last if known and min(known) < int(last.id) else None
+
+
+def _plan(launcher: Launcher, admin: AdminClient) -> ShardSpec:
+    """As the first one: as many nodes, with and without an engine."""
+    topology = launcher.topology
+    for shard in topology.shards:
+        if find_primary(admin, launcher, shard.id) is None:
+            raise ConfigError(f"shard {shard.id} has no primary to say which ids were used before")
+    used = [answer.counters["shards_numbers_used"] for answer in admin.statuses(launcher.node_ids()).values()]
+    number = max([*used, *(int(shard.id) for shard in topology.shards)]) + 1
+    first = topology.shards[0].nodes
+    full = sum(not node.journal_only for node in first)
+    return ShardSpec(
+        id=ShardId(f"{number:04}"),
+        slots=(),
+        nodes=plan_nodes(
+            shard=ShardId(f"{number:04}"),
+            first_az=len(topology.shards),
+            members=len(first),
+            full_nodes=full,
+            azs=topology.azs,
+            host=first[0].host,
+            port=_free_ports(topology, first[0].host, len(first)),
+        ),
+    )
+
+
+def _free_ports(topology: Topology, host: str, count: int) -> int:
+    """The first of so many in a row that are free, as are the ports 10,000 above them."""
+    port = max(node.port for node in topology.nodes) + 1
+    while port + count - 1 + PEER_PORT_OFFSET <= PORT_MAX:
+        wanted = [port + offset + place for offset in (0, PEER_PORT_OFFSET) for place in range(count)]
+        if all(port_is_free(host, one) for one in wanted):
+            return port
+        port += 1
+    raise ConfigError(f"no {count} ports in a row are free above {max(node.port for node in topology.nodes)}")
+
+
+def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> list[NodeId]:
+    """Returns the nodes that are no more. Raises ConfigError while it owns slots."""
+    _check_can_change(launcher)
+    with launcher.locked(on_progress):
+        topology = launcher.topology
+        shard = next((shard for shard in topology.shards if shard.id == shard_id), None)
+        if shard is None:
+            known = ", ".join(shard.id for shard in topology.shards)
+            raise ConfigError(f"there is no shard {shard_id!r}; there are {known}")
+        if shard is topology.shards[0]:
+            raise ConfigError(f"shard {shard.id} keeps the cluster's users and functions: it stays")
+        nodes = [node.id for node in shard.nodes]
+        with launcher.admin() as admin:
+            _owners_without(launcher, admin, shard.id)
+            ran = launcher.stop(nodes)
+            try:  # again, for from now on no shard can begin to give it any
+                owners = _owners_without(launcher, admin, shard.id)
+            except AzimuthError:
+                launcher.start(ran)
+                raise
+            gone = MembersRecord(shard.id, GONE_VERSION, Members((), 0).encode())
+            _tell(launcher, admin, gone, [node for node in launcher.node_ids() if node not in nodes])
+        left = [
+            replace(other, slots=tuple(owners.slots_of(other.id)))
+            for other in topology.shards
+            if other is not shard
+        ]
+        launcher.change_shards(left)
+        for node in nodes:
+            launcher.delete_node(node)
+    return nodes
+
+
+def _owners_without(launcher: Launcher, admin: AdminClient, gone: ShardId) -> ShardMap:
+    """ConfigError unless it is certain that this shard owns nothing. A shard that has given it slots has that
+    in its log, and no other node need have heard: so the primaries of all others have to answer."""
+    others = [shard.id for shard in launcher.topology.shards if shard.id != gone]
+    for other in others:
+        primary = find_primary(admin, launcher, other)
+        answer = None if primary is None else admin.slots([primary]).get(primary)
+        if answer is None:
+            raise ConfigError(f"shard {other} has no primary to say whether it gave slots to shard {gone}")
+        if answer.moving:
+            raise ConfigError(f"slots of shard {other} are moving to another: wait until they have arrived")
+    owners = read_owners(launcher, admin)
+    owned = SLOT_COUNT - sum(last - first + 1 for other in others for first, last in owners.slots_of(other))
+    if owned:
+        raise ConfigError(f"shard {gone} owns {owned:,} slots: `azimuth slots rebalance --without` it first")
+    return owners
+
+
+def _tell(launcher: Launcher, admin: AdminClient, record: MembersRecord, nodes: list[NodeId]) -> None:
+    """At least one: the others hear of it from that one."""
+    told = 0
+    for node in sorted(admin.statuses(nodes)):
+        try:
+            admin.introduce(node, record)
+            told += 1
+        except Unreachable:
+            continue
+    if not told:
+        raise LaunchError(f"no other node of the cluster in {launcher.directory} answers")

@@ -1,0 +1,195 @@
+"""`azimuth upgrade`: node after node restarts with the installed version and engine, while clients work.
+
+Replicas first, so that a primary hands over to one that is new already: an older engine could not apply what
+a newer one writes, and would stop (cluster/shard/engine_version.py). What a node runs, it says itself. So an
+interrupted upgrade goes on with those that are left, and one that is over finds nothing to do. Where that
+does not tell (`--all`, another file of the same engine), the time is noted: older processes are due.
+
+What a supervisor runs is restarted by the operator's own command, in the same order and with the same waits.
+
+There is no way back: logs and snapshots of a newer version may have what an older one cannot read.
+"""
+
+import re
+import subprocess
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from shlex import quote
+
+from azimuth import __version__
+from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.local.engine_check import try_engine
+from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.local.rejoin import await_serving
+from azimuth.cluster.control.local.status import ask
+from azimuth.cluster.control.operations.drain import (
+    POLL_S,
+    await_caught_up,
+    await_clients,
+    leave,
+    spread_primaries,
+    stands_without,
+)
+from azimuth.cluster.control.operations.failover import FailedOver, check_has_successor
+from azimuth.cluster.control.progress import within
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.shard.engine_version import can_apply, series_of
+from azimuth.cluster.types import NodeId
+
+COMMAND = "upgrade"
+RESTART_S = 120.0  # from the end of the operator's command until the node answers
+
+
+@dataclass(slots=True)
+class Upgraded:
+    version: str
+    engine: str
+    restarted: list[NodeId] = field(default_factory=list)
+    moved: list[FailedOver] = field(default_factory=list)
+
+
+def upgrade(
+    launcher: Launcher,
+    engine: str | None,
+    on_progress: Progress,
+    *,
+    all_nodes: bool,
+    restart: str | None = None,
+) -> Upgraded:
+    """Returns when every node runs what is installed. `all_nodes`: those that do are restarted, too.
+    `restart`: the shell command for a supervisor's nodes. Raises AzimuthError; every shard serves, and the
+    same command goes on later."""
+    if launcher.config.durability == "async":
+        raise ConfigError("an asynchronous cluster cannot be upgraded while it runs: use `down` and `up`")
+    with launcher.locked(on_progress):
+        if not restart and (supervised := launcher.supervised()):
+            raise ConfigError(
+                f"a supervisor runs {', '.join(supervised)}: say how it restarts a node, as in "
+                "--restart 'ssh root@{host} systemctl restart azimuth-{node}'"
+            )
+        path = find_engine(launcher.config.engine_path if engine is None else engine)
+        done = Upgraded(__version__, check_engine(path))
+        with launcher.admin() as admin:
+            now_ms = time.time_ns() // 1_000_000
+            answers = ask(launcher.topology, admin, launcher.node_ids())
+            begun = launcher.state().begun.get(COMMAND, {})
+            silent = [node for node in launcher.node_ids() if node not in answers]
+            if missing := [node for node in silent if node not in begun]:
+                how = "start it on its host" if restart else "`azimuth up` starts what is missing"
+                raise LaunchError(f"{', '.join(missing)} must answer first: {how}")
+            check_no_step_back(answers.values(), done.version, done.engine)
+            try_engine(path)
+            left = [node for node, it in answers.items() if now_ms - it.uptime_ms <= begun.get(node, 0)]
+            is_other_engine = engine is not None and str(path) != launcher.config.engine_path
+            all_nodes = is_other_engine or (all_nodes and not left and not silent)
+            due = [node for node, it in answers.items() if all_nodes or node in left or is_old(it, done)]
+            for node in due:
+                check_has_successor(launcher, launcher.node(node).shard, [node])
+            launcher.note_begun(COMMAND, dict.fromkeys([*silent, *due], now_ms))
+            if is_other_engine:
+                launcher.change(replace(launcher.config, engine_path=str(path)))
+            if silent:
+                _start_anew(launcher, admin, silent, done, on_progress, restart)
+            restart_each(launcher, admin, due, answers, done, on_progress, restart)
+            launcher.note_begun(COMMAND, {})
+    return done
+
+
+def restart_each(
+    launcher: Launcher,
+    admin: AdminClient,
+    due: Sequence[NodeId],
+    answers: Mapping[NodeId, admin_pb2.StatusReply],
+    done: Upgraded,
+    on_progress: Progress,
+    restart: str | None = None,
+) -> None:
+    """One after the other, primaries last, while clients work. `answers`: what they said a moment ago."""
+    away_s: dict[NodeId, float] = {}
+    for number, node in enumerate(sorted(due, key=lambda node: (answers[node].serving == "primary", node))):
+        say = within(on_progress, node, number, len(due))
+        say("restarting")
+        shard = launcher.node(node).shard
+        if answers[node].serving == "primary":
+            await_clients(admin, {it: away_s[it] for it in away_s if answers[it].shard == shard}, say)
+        stands_without(launcher, admin, shard, [node], say)
+        leave(launcher, admin, [node], done.moved, say)
+        begin = time.monotonic()
+        _start_anew(launcher, admin, [node], done, say, restart)
+        away_s[node] = time.monotonic() - begin
+    await_clients(admin, away_s, on_progress)
+    if done.restarted and launcher.config.primaries_return_after_s:
+        done.moved += spread_primaries(launcher, admin, on_progress)
+
+
+def _start_anew(
+    launcher: Launcher,
+    admin: AdminClient,
+    nodes: Sequence[NodeId],
+    done: Upgraded,
+    on_progress: Progress,
+    restart: str | None,
+) -> None:
+    if restart and not launcher.running().keys() & nodes:
+        for node in nodes:
+            _restart_by(restart, launcher, admin, node)
+    else:
+        launcher.stop(nodes)
+        launcher.start(nodes)
+        await_serving(launcher, nodes, on_progress)
+    await_caught_up(launcher, admin, nodes, on_progress)
+    for node, answer in admin.statuses(nodes).items() if restart else ():
+        if is_old(answer, done):
+            raise LaunchError(
+                f"{node} came back with version {answer.version or '0.1'} and "
+                f"{answer.engine_version or 'no engine'}: install {done.version} with {done.engine} on "
+                f"{launcher.node(node).host}, and give the command again"
+            )
+    done.restarted += nodes
+
+
+def _restart_by(restart: str, launcher: Launcher, admin: AdminClient, node: NodeId) -> None:
+    """Returns when a process answers that is younger than the command, which may end before the old one."""
+    command = restart.replace("{node}", quote(node)).replace("{host}", quote(launcher.node(node).host))
+    begin = time.monotonic()
+    ended = subprocess.run(command, shell=True, capture_output=True, text=True, errors="replace")
+    if ended.returncode:
+        why = ended.stderr.strip().rpartition("\n")[2] or f"exit code {ended.returncode}"
+        raise LaunchError(f"`{command}` failed: {why} (mend it, and give the command again)")
+    deadline = time.monotonic() + RESTART_S * slowness()
+    while (asked := time.monotonic()) < deadline:
+        answer = admin.statuses([node]).get(node)
+        if answer is not None and asked - answer.uptime_ms / 1000 > begin:
+            return
+        time.sleep(POLL_S)
+    raise LaunchError(f"{node} has not started anew after `{command}`: see its log on its host")
+
+
+def is_old(answer: admin_pb2.StatusReply, wanted: Upgraded) -> bool:
+    """Journal-only nodes have no engine of which they could tell."""
+    return answer.version != wanted.version or answer.engine_version not in ("", wanted.engine)
+
+
+def check_no_step_back(answers: Iterable[admin_pb2.StatusReply], version: str, engine: str) -> None:
+    """ConfigError names a node that is ahead of what is installed."""
+    for answer in answers:
+        if _release(answer.version) > _release(version):
+            raise ConfigError(
+                f"{answer.node} runs version {answer.version}, and {version} is installed here: an older "
+                "version may not read its log (restore a snapshot into a new cluster instead)"
+            )
+        if not can_apply(series_of(engine), series_of(answer.engine_version)):
+            raise ConfigError(
+                f"{answer.node} runs {answer.engine_version}, and {engine} could not apply what that has "
+                "written (restore a snapshot into a new cluster instead)"
+            )
+
+
+def _release(version: str) -> tuple[int, ...]:
+    """(0, 2, 0) of "0.2.0.dev0"; () of a node that is too old to tell."""
+    found = re.match(r"\d+(\.\d+)*", version)
+    return tuple(int(part) for part in found[0].split(".")) if found else ()

@@ -1,0 +1,73 @@
+"""Changing users and ACLs of a running cluster from outside: ask the first shard's primary, then wait for all
+nodes."""
+
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.shard.acl import Access, decode
+from azimuth.cluster.types import NodeId
+
+FIND_S = 10.0  # an election, and a primary that takes over
+SPREAD_S = 10.0  # gossip reaches every node that answers within a second or two
+POLL_S = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class Changed:
+    access: Access
+    behind: tuple[NodeId, ...]  # they have not heard of it yet: dead, cut off, or without a primary
+
+
+def read_access(launcher: Launcher) -> Access:
+    """The newest record that any node has. Raises ConfigError if none answers."""
+    with launcher.admin() as client:
+        found = [decode(client.access(node).record) for node in client.statuses(launcher.node_ids())]
+    if not found:
+        raise ConfigError(f"no node of the cluster in {launcher.directory} answers")
+    return max(found, key=lambda access: access.version)
+
+
+def change_access(launcher: Launcher, action: str, fields: dict[str, Any]) -> Changed:
+    """Committed when this returns. `action` and `fields`: see cluster/shard/acl.py. Raises ConfigError."""
+    if launcher.config.durability == "async":
+        raise ConfigError("an asynchronous cluster has no users")
+    nodes = launcher.node_ids()
+    with launcher.admin() as client:
+        access = _change(client, launcher, action, fields)
+        deadline = time.monotonic() + SPREAD_S * slowness()
+        while True:
+            statuses = client.statuses(nodes)
+            behind = [node for node in nodes if node not in statuses]
+            late = [
+                node for node, said in statuses.items() if said.counters["access_version"] < access.version
+            ]
+            if not late or time.monotonic() > deadline:
+                return Changed(access, tuple(sorted([*behind, *late])))
+            time.sleep(POLL_S)
+
+
+def _change(client: AdminClient, launcher: Launcher, action: str, fields: dict[str, Any]) -> Access:
+    first = launcher.topology.shards[0]
+    members = [node.id for node in first.nodes]
+    deadline = time.monotonic() + FIND_S * slowness()
+    while True:
+        answers = client.statuses(members)
+        for node, said in answers.items():
+            if said.serving == "primary":
+                try:
+                    reply = client.access(node, action, fields)
+                except Unreachable:
+                    raise AzimuthError(
+                        f"node {node} did not answer: check whether the change was made before you repeat it"
+                    ) from None
+                if reply.accepted:
+                    return decode(reply.record)
+                raise ConfigError(reply.reason)
+        if time.monotonic() > deadline or first.id not in launcher.electable_shards(answers):
+            raise ConfigError(f"shard {first.id}, which keeps the users, has no serving primary")
+        time.sleep(POLL_S)

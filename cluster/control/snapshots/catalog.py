@@ -1,0 +1,530 @@
+"""What a user snapshot is, and what can be done to one without a cluster.
+
+    NAME/manifest.json          written last, removed first
+    NAME/<attempt>/0001.rdb     one RDB file a shard; `<attempt>` is 16 hex digits
+
+The manifest names the cluster, holds each shard's own manifest (cluster/shard/snapshot/manifest.py) and ends
+in a SHA-256 of itself. A user's name is letters, digits and `-`; automatic ones are `automatic.CLUSTER-DATE`,
+so that neither can be taken for the other. If the data are encrypted (data_files.py), the manifest has their
+key, and format 2, which older versions refuse.
+
+A store may be any directory, and hold more than snapshots. What is ours we know by these names; everything
+else is left alone.
+"""
+
+import errno
+import hashlib
+import json
+import os
+import re
+import secrets
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from azimuth.cluster.control.snapshots.data_files import (
+    DataFile,
+    WrappedKey,
+    encrypted,
+    make_key,
+    open_key,
+    stored_size,
+)
+from azimuth.cluster.control.snapshots.store import (
+    ObjectExists,
+    ObjectMissing,
+    SnapshotRepository,
+    StoreError,
+)
+from azimuth.cluster.errors import ConfigError, SnapshotInvalid
+from azimuth.cluster.runtime.system.directory import sync_directory
+from azimuth.cluster.shard.routing.slots import check_coverage, parse_slot_range
+from azimuth.cluster.shard.snapshot.manifest import Snapshot, checksum, decode
+from azimuth.cluster.wal.encryption import FileKeys
+
+FORMAT_VERSION, ENCRYPTED_FORMAT_VERSION = 1, 2
+MANIFEST: Final = "manifest.json"
+NAME_CHARS_MAX: Final = 255
+_NAME: Final = re.compile(r"[A-Za-z0-9-]{1,255}")
+_AUTOMATIC: Final = re.compile(r"automatic\.[A-Za-z0-9_.-]{1,63}-\d{4}-\d\d-\d\d")
+_FILE: Final = re.compile(r"[0-9a-f]{16}/[0-9]{4}\.rdb")
+_SHARD: Final = re.compile(r"[0-9]{4}")
+# Whatever we write under a name. `.new-…` is a directory's temporary file (store.py).
+_OURS: Final = re.compile(r"manifest\.json|[0-9a-f]{16}/[0-9]{4}\.rdb|([0-9a-f]{16}/)?\.new-[0-9a-f]{16}")
+
+# What is being done; how much of it is done, and of how much (bytes or keys; 0: not known).
+Report = Callable[[str, int, int], None]
+
+
+def no_report(what: str, done: int, total: int) -> None:
+    """For callers that show nothing."""
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """One shard of a snapshot."""
+
+    file: str  # its key behind "NAME/"
+    snapshot: Snapshot
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotSet:
+    """A cluster-level manifest."""
+
+    name: str
+    cluster_name: str
+    cluster_id: str
+    created_ms: int  # wall clock, since 1970
+    pieces: tuple[Piece, ...]  # by shard
+    key: WrappedKey | None = None  # of the data files; None: they are plain
+
+    @property
+    def size(self) -> int:
+        """Bytes of all data files."""
+        return sum(piece.snapshot.size for piece in self.pieces)
+
+    @property
+    def engine_version(self) -> str:
+        """Of the engines that wrote it; shards may differ while a cluster is being upgraded."""
+        return ", ".join(sorted({piece.snapshot.engine_version for piece in self.pieces}))
+
+    @property
+    def automatic(self) -> bool:
+        return _AUTOMATIC.fullmatch(self.name) is not None
+
+    def encode(self) -> bytes:
+        record: dict[str, Any] = {
+            "format": FORMAT_VERSION,
+            **self._encryption(),
+            "name": self.name,
+            "cluster_name": self.cluster_name,
+            "cluster_id": self.cluster_id,
+            "created_ms": self.created_ms,
+            "engine_version": self.engine_version,
+            "shards": [
+                {"file": piece.file, "manifest": json.loads(piece.snapshot.encode())} for piece in self.pieces
+            ],
+        }
+        record["sha256"] = checksum(record, "sha256")
+        return json.dumps(record, indent=1, sort_keys=True).encode() + b"\n"
+
+    def _encryption(self) -> dict[str, Any]:
+        return (
+            {} if self.key is None else {"format": ENCRYPTED_FORMAT_VERSION, "encryption": asdict(self.key)}
+        )
+
+
+def check_name(name: str) -> str:
+    """Of a snapshot that is to be made. Returns it; ConfigError."""
+    if not _NAME.fullmatch(name):
+        raise ConfigError(
+            f"snapshot name {name[:80]!r}: must be letters, digits and '-', at most {NAME_CHARS_MAX} of them"
+        )
+    return name
+
+
+def check_any_name(name: str) -> str:
+    """Of one that is there: automatic ones too. Returns it; ConfigError."""
+    return name if _AUTOMATIC.fullmatch(name) else check_name(name)
+
+
+def decode_set(name: str, data: bytes) -> SnapshotSet:
+    """Raises SnapshotInvalid with one line that names the snapshot and says what is wrong."""
+    try:
+        return _decode_set(name, data)
+    except SnapshotInvalid as error:
+        raise SnapshotInvalid(f"snapshot {name}: {error}") from None
+
+
+def _decode_set(name: str, data: bytes) -> SnapshotSet:
+    try:
+        record = json.loads(data)
+    except (ValueError, RecursionError):
+        raise SnapshotInvalid("the manifest is not JSON (truncated?)") from None
+    version = record.get("format") if isinstance(record, dict) else None
+    if version not in (FORMAT_VERSION, ENCRYPTED_FORMAT_VERSION):
+        raise SnapshotInvalid(
+            f"the manifest has format {version!r}; this version reads up to {ENCRYPTED_FORMAT_VERSION}"
+        )
+    if record.get("sha256") != checksum(record, "sha256"):
+        raise SnapshotInvalid("the manifest was altered: its checksum is not that of its text")
+    # From here on it is undamaged, but another program may have written it.
+    for key, kind in (("name", str), ("cluster_name", str), ("cluster_id", str), ("created_ms", int)):
+        if type(record.get(key)) is not kind:
+            raise SnapshotInvalid(f"the manifest's {key!r} is missing or no {kind.__name__}")
+    if record["name"] != name:
+        raise SnapshotInvalid(f"the manifest is that of snapshot {record['name'][:80]!r}")
+    shards = record.get("shards")
+    if not isinstance(shards, list) or not shards:
+        raise SnapshotInvalid("the manifest names no shards")
+    pieces = tuple(_decode_piece(each) for each in shards)
+    encryption = None if version == FORMAT_VERSION else _decode_key(record.get("encryption"))
+    found = SnapshotSet(
+        name, record["cluster_name"], record["cluster_id"], record["created_ms"], pieces, encryption
+    )
+    check_pieces(found)
+    return found
+
+
+def _decode_key(record: object) -> WrappedKey:
+    match record:
+        case {"key": str(key), "provider": str(provider)}:
+            return WrappedKey(key, provider)
+        case _:
+            raise SnapshotInvalid("the manifest does not say how the data are encrypted")
+
+
+def _decode_piece(record: object) -> Piece:
+    if not isinstance(record, dict) or not isinstance(file := record.get("file"), str):
+        raise SnapshotInvalid("the manifest names a shard without a file")
+    if not _FILE.fullmatch(file):
+        raise SnapshotInvalid(f"the manifest names the impossible file {file[:80]!r}")
+    return Piece(file, decode(json.dumps(record.get("manifest")).encode()))
+
+
+def check_pieces(found: SnapshotSet) -> None:
+    """SnapshotInvalid unless the pieces are all of one cluster, and all of it."""
+    shards = [piece.snapshot.shard for piece in found.pieces]
+    for piece in found.pieces:
+        snapshot = piece.snapshot
+        if not _SHARD.fullmatch(snapshot.shard):
+            raise SnapshotInvalid(f"the manifest names the impossible shard {snapshot.shard[:80]!r}")
+        if snapshot.cluster_id != found.cluster_id:
+            raise SnapshotInvalid(
+                f"shard {snapshot.shard} is of cluster {snapshot.cluster_id}, not of {found.cluster_id}"
+            )
+    if sorted(set(shards)) != shards:
+        raise SnapshotInvalid("the manifest's shards are not in order")
+    try:
+        check_coverage([parse_slot_range(text) for piece in found.pieces for text in piece.snapshot.slots])
+    except ConfigError as error:
+        raise SnapshotInvalid(f"a shard is missing: {error}") from None
+
+
+# -- a store's snapshots -----------------------------------------------------------------------------------
+
+
+def new_attempt() -> str:
+    """Under which the data files of one command lie."""
+    return secrets.token_hex(8)
+
+
+def load_set(store: SnapshotRepository, name: str) -> SnapshotSet:
+    """ConfigError if there is none of that name; SnapshotInvalid if its manifest cannot be used."""
+    check_any_name(name)
+    try:
+        data = store.read(f"{name}/{MANIFEST}")
+    except ObjectMissing:
+        raise ConfigError(f"no snapshot {name} in {store.location}") from None
+    return decode_set(name, data)
+
+
+def _is_ours(key: str) -> bool:
+    """Whether an object looks like a part of a snapshot, whole or not."""
+    return _OURS.fullmatch(key.partition("/")[2]) is not None
+
+
+def check_free(store: SnapshotRepository, name: str) -> None:
+    """ConfigError if there is one of that name already, or anything else."""
+    keys = [each.key for each in store.list(f"{name}/")]
+    foreign = next((key for key in keys if not _is_ours(key)), None)
+    if foreign is not None:
+        raise ConfigError(
+            f"{store.location}: {foreign[:200]!r} exists and is not a snapshot: choose another name or store"
+        )
+    if f"{name}/{MANIFEST}" in keys:
+        raise ConfigError(
+            f"snapshot {name} is there already in {store.location}: delete it, or choose another"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    sets: list[SnapshotSet]  # the oldest first
+    damaged: dict[str, str]  # name: what is wrong with its manifest, or which piece is not there
+    unfinished: list[str]  # names under which there are files of ours alone, and no manifest
+
+
+def list_sets(store: SnapshotRepository) -> Listing:
+    names: dict[str, list[str]] = {}
+    objects = store.list("")
+    sizes = {each.key: each.size for each in objects}
+    for each in objects:
+        name, slash, _ = each.key.partition("/")
+        if slash and (_NAME.fullmatch(name) or _AUTOMATIC.fullmatch(name)):
+            names.setdefault(name, []).append(each.key)
+    complete = sorted(name for name, keys in names.items() if f"{name}/{MANIFEST}" in keys)
+    sets, damaged = [], {}
+    for name in complete:
+        try:
+            found = load_set(store, name)
+            _check_sizes(found, sizes)
+            sets.append(found)
+        except SnapshotInvalid as error:
+            damaged[name] = str(error)
+        except ConfigError:
+            continue  # deleted meanwhile
+    sets.sort(key=lambda each: (each.created_ms, each.name))
+    unfinished = sorted(name for name in names.keys() - complete if all(map(_is_ours, names[name])))
+    return Listing(sets, damaged, unfinished)
+
+
+def delete_set(store: SnapshotRepository, name: str) -> bool:
+    """Returns whether it was a whole one; False: leftovers of an unfinished one. What is not ours stays.
+    ConfigError if there is no snapshot under that name.
+    """
+    check_any_name(name)
+    keys = [each.key for each in store.list(f"{name}/")]
+    _check_snapshot(store, name, keys)
+    store.delete(f"{name}/{MANIFEST}")
+    for key in filter(_is_ours, keys):
+        store.delete(key)
+    return f"{name}/{MANIFEST}" in keys
+
+
+def _check_snapshot(store: SnapshotRepository, name: str, keys: Sequence[str]) -> None:
+    """ConfigError unless these are a snapshot, or what is left of one."""
+    # A `manifest.json` is no proof: others write files of that name, too.
+    if all(map(_is_ours, keys)) and any(key != f"{name}/{MANIFEST}" for key in keys):
+        return
+    try:
+        load_set(store, name)
+    except SnapshotInvalid as error:
+        raise ConfigError(f"{error}; it may not be Azimuth's, so delete it by hand") from None
+
+
+def publish(store: SnapshotRepository, found: SnapshotSet) -> None:
+    """The last step: from here on it exists. ConfigError if another command was faster."""
+    key, data = f"{found.name}/{MANIFEST}", found.encode()
+    try:
+        store.create(key, data)
+    except ObjectExists:
+        if store.read(key) != data:  # else a store's answer was lost, and its library has asked again
+            raise _overtaken(store, found.name) from None
+
+
+def _overtaken(store: SnapshotRepository, name: str) -> ConfigError:
+    return ConfigError(f"another command has just made snapshot {name} in {store.location}")
+
+
+def remove_other_attempts(store: SnapshotRepository, name: str, attempt: str) -> None:
+    """Of commands that were killed, or are too slow: the name is taken, and no command can finish one."""
+    with suppress(StoreError):  # one that is still at work undoes its own
+        for key, _ in store.list(f"{name}/"):
+            if _is_ours(key) and key != f"{name}/{MANIFEST}" and not key.startswith(f"{name}/{attempt}/"):
+                store.delete(key)
+
+
+def _unpublish(store: SnapshotRepository, name: str, attempt: str) -> None:
+    """The manifest may be there although `publish` failed: a snapshot must not outlive its data."""
+    key = f"{name}/{MANIFEST}"
+    with suppress(ObjectMissing):
+        if f'"{attempt}/'.encode() in store.read(key):
+            store.delete(key)
+
+
+@contextmanager
+def undone_on_error(store: SnapshotRepository, name: str, attempt: str) -> Iterator[None]:
+    """What was put under `name/attempt/` goes if the block does not end well, also at Ctrl-C. ConfigError if
+    another command was faster."""
+    from azimuth.cluster.control.local.processes import uninterrupted
+
+    try:
+        yield
+    except BaseException as error:
+        with uninterrupted():
+            _unpublish(store, name, attempt)
+            store.delete_prefix(f"{name}/{attempt}/")
+        if isinstance(error, ObjectMissing) and any(store.list(f"{name}/{MANIFEST}")):
+            raise _overtaken(store, name) from None  # and removed what we had put
+        raise
+
+
+# -- data files --------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def fetched(
+    store: SnapshotRepository,
+    name: str,
+    piece: Piece,
+    report: Report = no_report,
+    keys: FileKeys | None = None,
+) -> Iterator[DataFile]:
+    """A piece's data file on this machine, its size and SHA-256 checked. SnapshotInvalid otherwise. `keys` of
+    an encrypted snapshot: here, too, the file is encrypted."""
+    key, snapshot = f"{name}/{piece.file}", piece.snapshot
+    label, done = f"reading shard {snapshot.shard}", 0
+
+    def on_bytes(count: int) -> None:
+        nonlocal done
+        done += count
+        report(label, done, snapshot.size)
+
+    missing = SnapshotInvalid(f"snapshot {name}: the data of shard {snapshot.shard} is missing")
+    try:
+        path = store.local(key)
+    except ObjectMissing:
+        raise missing from None
+    if path is not None:
+        yield check_file(name, snapshot, DataFile(path, keys), on_bytes)
+        return
+    with tempfile.TemporaryDirectory(prefix="azimuth-snapshot-") as directory:
+        path = Path(directory) / f"{snapshot.shard}.rdb"
+        try:
+            store.get(key, path, on_bytes)
+        except ObjectMissing:
+            raise missing from None
+        yield check_file(name, snapshot, DataFile(path, keys))
+
+
+def check_file(
+    name: str, snapshot: Snapshot, file: DataFile, on_bytes: Callable[[int], None] = lambda count: None
+) -> DataFile:
+    """Returns it. SnapshotInvalid unless the file is what the manifest says."""
+    size = file.size()
+    if size != snapshot.size:
+        raise SnapshotInvalid(
+            f"snapshot {name}: the data of shard {snapshot.shard} has {size} bytes instead of {snapshot.size}"
+        )
+    digest, altered = hashlib.sha256(), f"snapshot {name}: the data of shard {snapshot.shard} was altered"
+    try:
+        for chunk in file.pieces():
+            digest.update(chunk)
+            on_bytes(len(chunk))
+    except OSError as error:
+        if file.keys is None or error.errno != errno.EIO:
+            raise
+        raise SnapshotInvalid(f"{altered}: {error.strerror}") from None
+    if digest.hexdigest() != snapshot.sha256:
+        raise SnapshotInvalid(f"{altered}: its SHA-256 is not that of the manifest")
+    return file
+
+
+def check_digest(label: str, snapshot: Snapshot, digest: str) -> None:
+    """SnapshotInvalid unless an engine that loaded the file has the manifest's digest."""
+    if digest != snapshot.digest:
+        raise SnapshotInvalid(
+            f"{label} loads, but its digest is {digest[:12]}… and the manifest says {snapshot.digest[:12]}…"
+        )
+
+
+def check_present(store: SnapshotRepository, found: SnapshotSet) -> None:
+    """Every piece is there and has its size: what can be known before anything is read."""
+    _check_sizes(found, {each.key: each.size for each in store.list(f"{found.name}/")})
+
+
+def _check_sizes(found: SnapshotSet, sizes: dict[str, int]) -> None:
+    for piece in found.pieces:
+        size, shard = sizes.get(f"{found.name}/{piece.file}"), piece.snapshot.shard
+        if size is None:
+            raise SnapshotInvalid(f"snapshot {found.name}: the data of shard {shard} is missing")
+        if size != (expected := stored_size(piece.snapshot.size, found.key)):
+            raise SnapshotInvalid(
+                f"snapshot {found.name}: the data of shard {shard} has {size} bytes instead of {expected}"
+            )
+
+
+def check_here(
+    store: SnapshotRepository, found: SnapshotSet, report: Report, keys: FileKeys | None = None
+) -> None:
+    """SnapshotInvalid if a piece whose file is on this machine is not what the manifest says. Others are
+    checked when they are fetched.
+    """
+    for piece in found.pieces:
+        if store.local(f"{found.name}/{piece.file}") is not None:
+            with fetched(store, found.name, piece, report, keys):
+                pass
+
+
+def copy_set(
+    source: SnapshotRepository,
+    name: str,
+    target: SnapshotRepository,
+    new_name: str,
+    report: Report,
+    provider: str = "",
+    encryption: str = "",
+) -> SnapshotSet:
+    """Under another name, into the same store or another. Every byte is checked on the way. `provider`: as
+    for `open_key`. `encryption`: the provider for the copy, which else has the key of the original."""
+    check_name(new_name)
+    found = load_set(source, name)
+    keys = open_key(name, found.key, provider)
+    check_present(source, found)
+    check_free(target, new_name)
+    attempt = new_attempt()
+    new_keys, key = make_key(encryption) if encryption else (None, found.key)
+    copied = replace(
+        found,
+        name=new_name,
+        key=key,
+        pieces=tuple(
+            Piece(f"{attempt}/{piece.snapshot.shard}.rdb", piece.snapshot) for piece in found.pieces
+        ),
+    )
+    with undone_on_error(target, new_name, attempt):
+        for old, new in zip(found.pieces, copied.pieces, strict=True):
+            with fetched(source, name, old, report, keys) as file, encrypted(file, new_keys) as path:
+                put_piece(target, new_name, new, path, report)
+        publish(target, copied)
+    remove_other_attempts(target, new_name, attempt)
+    return copied
+
+
+def put_piece(store: SnapshotRepository, name: str, piece: Piece, path: Path, report: Report) -> None:
+    done = 0
+
+    def on_bytes(count: int) -> None:
+        nonlocal done
+        done += count
+        report(f"storing shard {piece.snapshot.shard}", min(done, piece.snapshot.size), piece.snapshot.size)
+
+    store.put(f"{name}/{piece.file}", path, on_bytes)
+
+
+def export_set(
+    store: SnapshotRepository,
+    name: str,
+    directory: Path,
+    report: Report,
+    provider: str = "",
+    finish: Callable[[Path], None] = lambda path: None,
+) -> Sequence[Path]:
+    """One `NAME-SHARD.rdb` a shard, not encrypted, in a directory that is made if need be. Returns them.
+    ConfigError if one of them is there already. `provider`: as for `open_key`. `finish` may rewrite a file.
+    """
+    from azimuth.cluster.control.snapshots.store import open_new, write_all
+
+    found = load_set(store, name)
+    keys = open_key(name, found.key, provider)
+    check_present(store, found)
+    paths = [directory / f"{name}-{piece.snapshot.shard}.rdb" for piece in found.pieces]
+    for path in paths:
+        if path.exists():
+            raise ConfigError(f"{path} is there already")
+    made_directory = not directory.exists()
+    made: list[Path] = []
+    try:
+        directory.mkdir(mode=0o700, exist_ok=True)
+        for piece, path in zip(found.pieces, paths, strict=True):
+            with fetched(store, name, piece, report, keys) as source, open_new(path) as descriptor:
+                source.copy_to(partial(write_all, descriptor))
+                os.fsync(descriptor)
+                made.append(path)
+            finish(path)
+        sync_directory(directory)
+    except BaseException as error:
+        for path in made:
+            path.unlink(missing_ok=True)
+        if made_directory and directory.is_dir():
+            directory.rmdir()
+        if isinstance(error, OSError):
+            raise ConfigError(f"--to {directory}: {(error.strerror or str(error)).lower()}") from None
+        raise
+    return paths

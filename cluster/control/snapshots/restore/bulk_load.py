@@ -1,0 +1,204 @@
+"""An empty cluster that runs gets a data file for each shard (cluster/shard/snapshot/bulk_load.py).
+
+That is faster than writes, but its nodes begin anew, and its clients wait meanwhile. So it is for much data.
+
+1. The files are made and verified as those of a new cluster (new_cluster.py).
+2. All shards get all pieces before the first is told to use them. Until then nothing has to be undone.
+3. Whatever was answered, a shard has its file if that is a member's snapshot by the time a primary serves.
+4. A shard that has not, because it failed over or was written to, gets the keys of its file as writes.
+5. A shard that has its file is restored. What clients do there next is theirs: its keys are not counted,
+   and an undo leaves the shard alone once a client has written to it (undo.py).
+"""
+
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from itertools import zip_longest
+from pathlib import Path
+from typing import Final
+
+from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.processes import uninterrupted
+from azimuth.cluster.control.operations.move_slots import known_owners
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.snapshots.catalog import Report, no_report
+from azimuth.cluster.control.snapshots.data_files import DataFile
+from azimuth.cluster.control.snapshots.restore.disk_space import Room, memory_bytes
+from azimuth.cluster.control.snapshots.restore.key_writer import STATUS_TIMEOUT_S, RestoreFailed, Target
+from azimuth.cluster.control.snapshots.restore.new_cluster import (
+    Inspect,
+    Seeding,
+    ShardFile,
+    Source,
+    can_seed,
+    checked_pieces,
+)
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
+from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.shard.engine_version import can_apply, series_of
+from azimuth.cluster.shard.snapshot.bulk_load import patience_us
+from azimuth.cluster.types import NodeId, ShardId
+from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
+
+LOAD_BYTES_MIN: Final = 16 << 20  # less is written before the nodes would have begun anew
+MEMORY_FACTOR: Final = 10  # times its file, an engine may take
+DISK_FACTOR: Final = 3  # a node's log, its snapshot, and the removal of the keys
+POLL_S: Final = 0.2  # answering costs nodes that load
+
+
+def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
+    """Each shard's primary, if files of that size together can be loaded; else nothing. See that the
+    cluster is empty afterwards."""
+    if size < LOAD_BYTES_MIN or not can_seed(launcher) or not _has_room(launcher, size):
+        return {}
+    ours, nodes = series_of(check_engine(find_engine(launcher.config.engine_path))), launcher.node_ids()
+    with launcher.admin() as admin:
+        answers = admin.statuses(nodes, STATUS_TIMEOUT_S)
+    primaries = {ShardId(status.shard): status for status in answers.values() if status.confirmed}
+    members = {node for status in primaries.values() for node in (*status.voters, *status.learners)}
+    able = {
+        node
+        for node, status in answers.items()
+        if status.counters["load_bytes_max"] >= size and can_apply(series_of(status.engine_version), ours)
+    }
+    return primaries if members <= able and len(primaries) == len(launcher.topology.shards) else {}
+
+
+def _has_room(launcher: Launcher, size: int) -> bool:
+    try:
+        Room(launcher).check(DISK_FACTOR * size)
+    except ConfigError:
+        return False
+    for_files = shutil.disk_usage(tempfile.gettempdir()).free
+    return DISK_FACTOR * size <= for_files and MEMORY_FACTOR * size <= memory_bytes()
+
+
+class Loading:
+    """`taken`: the shards that have their file. `left`: what the others are still to get."""
+
+    def __init__(
+        self, launcher: Launcher, target: Target, primaries: dict[ShardId, StatusReply], directory: Path
+    ) -> None:
+        """`directory`: for the files, until those in `left` are written."""
+        self.taken: dict[ShardId, ShardFile] = {}
+        self.left: list[Source] = []
+        self._launcher = launcher
+        self._target = target
+        self._primaries = primaries
+        self._directory = directory
+        self._files: dict[ShardId, ShardFile] = {}
+        self._awaited: list[ShardId] = []  # were told to use their file, and do not serve again yet
+
+    def run(
+        self, sources: Sequence[Source], inspect: Inspect, functions: dict[str, bytes], report: Report
+    ) -> None:
+        """Raises AzimuthError."""
+        keys = FileKeys(os.urandom(KEY_BYTES), os.urandom) if self._launcher.config.encryption else None
+        places = {shard: [DataFile(self._directory / shard, keys)] for shard in self._primaries}
+        seeding = Seeding(self._launcher, known_owners(self._launcher), places, inspect)
+        self._files = seeding.run(sources, report)
+        functions |= seeding.functions
+        self._target.check_libraries(functions)
+        self._target.await_loads = self._await_quietly
+        fits = all(self._target.has_memory(shard, made.memory) for shard, made in self._files.items())
+        with self._launcher.admin() as admin:
+            if fits and self._upload(admin, report) and self._nodes_have_room(admin):
+                self._finish(admin)
+            self._await(admin, report)
+        self.left = [_source(made) for shard, made in self._files.items() if shard not in self.taken]
+
+    def _upload(self, admin: AdminClient, report: Report) -> bool:
+        """To all shards in turn, so that they work at the same time. False if one does not take its file."""
+        done, total = 0, sum(made.manifest.size for made in self._files.values())
+        for shard, made in self._files.items():
+            seen = self._primaries[shard].commit_offset
+            if not self._step(admin, shard, manifest=made.manifest.encode(), offset=seen):
+                return False
+        for pieces in zip_longest(*(made.file.pieces() for made in self._files.values()), fillvalue=b""):
+            for shard, piece in zip(self._files, pieces, strict=True):
+                if piece and not self._step(admin, shard, piece=piece):
+                    return False
+                done += len(piece)
+            report("sending the data", done, total)
+        return True
+
+    def _nodes_have_room(self, admin: AdminClient) -> bool:
+        """Still: a node that has none for the snapshot ends. They count with its copy in the log, too."""
+        answers = admin.statuses(self._launcher.node_ids(), STATUS_TIMEOUT_S).values()
+        sizes = {shard: made.manifest.size for shard, made in self._files.items()}
+        return all(2 * one.counters["load_bytes_max"] >= sizes[ShardId(one.shard)] for one in answers)
+
+    def _finish(self, admin: AdminClient) -> None:
+        with uninterrupted():  # or the call might arrive after we have looked at its outcome
+            for shard in self._files:
+                self._awaited.append(shard)
+                self._step(admin, shard, finish=True)
+
+    def _step(self, admin: AdminClient, shard: ShardId, **step: bytes | int) -> bool:
+        return admin.load(NodeId(self._primaries[shard].node), step)
+
+    def _await(self, admin: AdminClient, report: Report) -> None:
+        """Rule 3. It waits for replicas as well, but they may fail to come. RestoreFailed."""
+        nodes, size = self._launcher.node_ids(), sum(made.manifest.size for made in self._files.values())
+        deadline = time.monotonic() + 2 * patience_us(size) / 1e6 * slowness()
+        while self._awaited:
+            answers = list(admin.statuses(nodes, STATUS_TIMEOUT_S).values())
+            self.taken |= {
+                shard: self._files[shard] for shard in self._awaited if self._shown(shard, answers)
+            }
+            report("the nodes load the data", sum(map(self._is_ready, answers)), len(nodes))
+            is_late = time.monotonic() > deadline
+            for shard in list(self._awaited):
+                members = [one for one in answers if one.shard == shard]
+                is_done = shard not in self.taken or is_late or all(map(self._is_ready, members))
+                primaries = [one for one in members if one.confirmed and not one.counters["handing_over"]]
+                if is_done and primaries:
+                    if shard in self.taken:
+                        self._note_loaded(shard, primaries)
+                    self._awaited.remove(shard)
+            if is_late and self._awaited:
+                silent, self._awaited = self._awaited[0], []
+                raise RestoreFailed(
+                    f"shard {silent} does not serve again, and may have its data: see `azimuth status`"
+                )
+            time.sleep(POLL_S if self._awaited else 0)
+
+    def _end_of(self, shard: ShardId) -> int:
+        """The offset of its stream behind the file."""
+        return self._primaries[shard].commit_offset + self._files[shard].manifest.size
+
+    def _shown(self, shard: ShardId, answers: Sequence[StatusReply]) -> bool:
+        wanted = shard, self._end_of(shard), self._files[shard].manifest.size
+        return any(
+            (one.shard, one.counters["snapshot_offset"], one.counters["snapshot_bytes"]) == wanted
+            for one in answers
+        )
+
+    def _is_ready(self, status: StatusReply) -> bool:
+        serves = status.serving in ("primary", "replica", "journal")
+        return serves and status.commit_offset >= self._end_of(ShardId(status.shard))
+
+    def _note_loaded(self, shard: ShardId, primaries: Sequence[StatusReply]) -> None:
+        self._target.note_loaded(shard, counts_from_file=self._shown(shard, primaries))
+        for database, (keys, expiring) in self._files[shard].counts.items():
+            self._target.expect(database, shard, keys, expiring)
+
+    def _await_quietly(self) -> None:
+        with self._launcher.admin() as admin:
+            self._await(admin, no_report)
+
+
+def _source(made: ShardFile) -> Source:
+    """It was verified when it was made: its checksum says that it still is that file."""
+
+    def opened(report: Report) -> AbstractContextManager[DataFile]:
+        for _ in checked_pieces(made.file, made.manifest.crc32c):
+            pass
+        return nullcontext(made.file)
+
+    return Source(made.label, made.manifest.size, opened)

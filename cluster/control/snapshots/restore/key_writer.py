@@ -1,0 +1,461 @@
+"""The cluster that data files are written to, key by key.
+
+Clients may use the cluster meanwhile. No command here replaces a key or a library, or changes a key after it
+has appeared. undo.py has the rule for removing keys after a failure.
+"""
+
+import itertools
+import secrets
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Container, Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from types import TracebackType
+from typing import Any, Final
+
+import redis
+
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import counted
+from azimuth.cluster.control.operations.move_slots import known_owners
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.snapshots.catalog import Report
+from azimuth.cluster.control.snapshots.restore import undo
+from azimuth.cluster.control.snapshots.restore.batches import Batch
+from azimuth.cluster.control.snapshots.restore.disk_space import Room
+from azimuth.cluster.control.snapshots.restore.large_values import parts
+from azimuth.cluster.control.snapshots.restore.shard_link import (
+    IN_DOUBT,
+    PAUSE_S,
+    Login,
+    ShardLink,
+    ShardSilent,
+    Words,
+)
+from azimuth.cluster.control.snapshots.scratch_engine import BATCH_KEYS, Scratch
+from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
+
+STATUS_TIMEOUT_S: Final = 3.0
+IN_FLIGHT: Final = 4  # batches a shard
+UNDOING: Final = "removing the restored keys"
+TAKEN: Final = frozenset({b"OK", 1})  # replies to a write
+ATTEMPTS_MAX: Final = 10  # of a batch whose replies are lost
+LIBRARIES_SPREAD_S: Final = 15.0  # for the first shard to send its libraries to the others
+# Returns the number of write commands that it executed, and whether the key existed already. The deadline is
+# set in the same step, or it could hit a value that a client has written in between.
+_PUBLISH: Final = """if redis.call('EXISTS', KEYS[1]) == 0 then return {0, 0} end
+if redis.call('RENAMENX', KEYS[1], KEYS[2]) == 0 then return {1, 1} end
+if ARGV[1] == '0' then return {1, 0} end
+redis.call('PEXPIREAT', KEYS[2], ARGV[1])
+return {2, 0}"""
+
+
+class RestoreFailed(AzimuthError):
+    """The cluster did not take everything, or does not hold what it took. One line."""
+
+
+def printable(key: bytes) -> str:
+    return repr(key[:100].decode(errors="backslashreplace")) + ("…" if len(key) > 100 else "")
+
+
+# -- writing -----------------------------------------------------------------------------------------------
+
+
+def shards_of_slots(owners: ShardMap) -> list[ShardId]:
+    """By slot: it is asked for each key."""
+    return [owners.owner(Slot(slot)) for slot in range(SLOT_COUNT)]
+
+
+class Given:
+    """What one database was given, by shard."""
+
+    def __init__(self) -> None:
+        self.permanent: Counter[ShardId] = Counter()  # keys without a time to live
+        self.passing: Counter[ShardId] = Counter()  # the others
+
+
+class Target:
+    """A running cluster that is written to and read back: one thread and one connection a shard."""
+
+    def __init__(self, launcher: Launcher, login: Login | None = None, *, undoes: bool = True) -> None:
+        """`undoes`: after an error it is taken back, for which there must be room."""
+        config = self.config = launcher.config
+        self.room = Room(launcher)
+        self.shard_of = shards_of_slots(ShardMap(config.topology))
+        self.undoes = undoes
+        self._stopped = threading.Event()
+        shards = config.topology.shards
+        authority = config.tls_in(launcher.directory) / "ca.crt" if config.tls else None
+        self._links = {
+            shard.id: ShardLink(shard, self._stopped, login=login, authority=authority) for shard in shards
+        }
+        self._threads = {
+            shard.id: ThreadPoolExecutor(1, thread_name_prefix=f"restore-{shard.id}") for shard in shards
+        }
+        self._pending: dict[ShardId, deque[Future[Any]]] = {shard.id: deque() for shard in shards}
+        self.database = 0  # that is written to
+        self._given = {self.database: Given()}
+        self.scratch: Scratch | None = None  # compares payloads
+        self._counts: dict[ShardId, undo.WriteCount] = {}  # changed in the shard's thread
+        self._changed: set[ShardId] = set()  # shards that were sent keys or a file
+        self._unfinished: dict[ShardId, bytes] = {}  # the temporary name of a large value
+        self._libraries_before: dict[str, bytes] = {}
+        # Waits until it is known which shards have loaded a file. Called before an undo.
+        self.await_loads: Callable[[], None] = lambda: None
+
+    def __enter__(self) -> "Target":
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._stopped.set()
+        for thread in self._threads.values():
+            thread.shutdown(wait=True, cancel_futures=True)
+        for link in self._links.values():
+            link.close()
+
+    @property
+    def given(self) -> Given:
+        return self._given[self.database]
+
+    def select(self, database: int) -> None:
+        """What follows is for this one."""
+        if database != self.database:
+            for shard, link in self._links.items():
+                self._threads[shard].submit(link.select, database).result()  # behind whatever is under way
+            self.database = database
+            self._given.setdefault(database, Given())
+
+    def learn_owners(self, launcher: Launcher) -> None:
+        """Of a cluster that was there before: slots may have moved."""
+        self.shard_of = shards_of_slots(known_owners(launcher))
+
+    def check_empty(self) -> None:
+        """Start counting write commands, and raise ConfigError if there is a key."""
+        for shard in self._links:
+            count = self._read_count(shard)  # first, so that it cannot include a write that made a key
+            keys, functions = self._key_count(shard), self._functions(shard)
+            if keys:
+                raise ConfigError(
+                    f"the cluster is not empty: shard {shard} holds {counted(keys, 'key')} and "
+                    f"{len(functions)} function librar{'y' if len(functions) == 1 else 'ies'}; "
+                    "only an empty one is filled"
+                )
+            if count is not None:
+                self._counts[shard] = count
+            self._libraries_before |= functions
+
+    def check_libraries(self, functions: dict[str, bytes]) -> None:
+        """Raise ConfigError if the cluster had a library that is not among `functions`. Equal libraries are
+        accepted, because an earlier attempt may have left them."""
+        if others := sorted(self._libraries_before.items() - functions.items()):
+            raise ConfigError(
+                f"the cluster is not empty: it holds the function library {others[0][0]!r}; "
+                "only an empty one is filled"
+            )
+
+    def _key_count(self, shard: ShardId) -> int:
+        """Return the number of keys in all databases."""
+        if not self.config.plain:
+            return int(self._ask(shard, [("DBSIZE",)])[0])
+        (databases,) = self._ask(shard, [("INFO", "keyspace")])
+        return sum(said["keys"] for said in databases.values())
+
+    def has_memory(self, shard: ShardId, size: int) -> bool:
+        """Would `maxmemory` let it take so many bytes?"""
+        (said,) = self._ask(shard, [("INFO", "memory")])
+        return not said.get("maxmemory") or size <= int(said["maxmemory"])
+
+    def load_functions(self, functions: dict[str, bytes]) -> None:
+        """Load libraries on every shard. Raises RestoreFailed if a client has taken the name of one."""
+        for shard, link in self._links.items():
+            for name, code in sorted(functions.items()):
+                (reply,) = self._threads[shard].submit(link.run, [("FUNCTION", "LOAD", code)]).result()
+                if isinstance(reply, Exception) and self._functions(shard).get(name) != code:
+                    raise RestoreFailed(f"shard {shard} refused the function library {name!r}: {reply}")
+
+    def await_equal_functions(self) -> None:
+        """Wait until every shard has the libraries of the first. Raises RestoreFailed after a timeout."""
+        first, *others = self._links
+        deadline = time.monotonic() + LIBRARIES_SPREAD_S * slowness()
+        for shard in others:
+            while self._functions(shard) != self._functions(first):
+                if time.monotonic() > deadline:
+                    raise RestoreFailed(f"shard {shard} has not received the function libraries")
+                time.sleep(PAUSE_S)
+
+    def check_functions(self, functions: dict[str, bytes]) -> None:
+        for shard in self._links:
+            if not functions.items() <= self._functions(shard).items():
+                raise RestoreFailed(
+                    f"shard {shard} does not hold the libraries of functions that it was given"
+                )
+
+    def _functions(self, shard: ShardId) -> dict[str, bytes]:
+        (there,) = self._ask(shard, [("FUNCTION", "LIST", "WITHCODE")])
+        return {each[b"library_name"].decode(): bytes(each[b"library_code"]) for each in map(_pairs, there)}
+
+    def write(self, batch: Batch) -> None:
+        """And read back, when it is committed. Raises RestoreFailed, ShardSilent: perhaps of an earlier call.
+        And ConfigError: see disk_space.py."""
+        self.room.check(batch.size)
+        if self.undoes:
+            self.room.note_written(batch.keys)
+        (self.given.passing if batch.expiries else self.given.permanent)[batch.shard] += len(batch.keys)
+        self._changed.add(batch.shard)
+        pending = self._pending[batch.shard]
+        while pending and (len(pending) >= IN_FLIGHT or pending[0].done()):
+            pending.popleft().result()
+        pending.append(self._threads[batch.shard].submit(self._write, batch))
+
+    def _write(self, batch: Batch) -> None:
+        writes = batch.writes()
+        replies = self._links[batch.shard].run([*writes, *batch.reads()], raw=True, resend=False)
+        outcomes, values = replies[: len(writes)], replies[len(writes) :]
+        self._count(batch.shard, sum(outcome in TAKEN for outcome in outcomes))
+        if not TAKEN.issuperset(outcomes):
+            self._resolve(batch, outcomes)
+        # A read may have come too early, when its write had to be sent again.
+        suspect = batch if IN_DOUBT in values else batch.only(self._differing(batch, values))
+        if wrong := self._lacking(suspect):
+            raise RestoreFailed(
+                f"key {printable(wrong[0])} was written, and is not there or has another value"
+            )
+
+    def _resolve(self, batch: Batch, outcomes: Sequence[Any]) -> None:
+        """Resend the writes that were lost. Raises RestoreFailed if one was refused or found its key taken.
+
+        A shard executes the writes in order. So every write in doubt up to the last one whose key exists was
+        executed. It is not sent again, because a client may have deleted its key since."""
+        link, writes = self._links[batch.shard], batch.writes()
+        replies = dict(enumerate(outcomes))
+        for _ in range(ATTEMPTS_MAX):
+            for write, reply in replies.items():
+                if reply is not IN_DOUBT and reply not in TAKEN:
+                    raise self._refusal(batch.only(batch.places_of(write)), reply)
+            lost = [write for write, reply in replies.items() if reply is IN_DOUBT]
+            found = batch.found(self._read(batch)) if lost else []
+            exist = [write for write in lost if any(found[at] is not None for at in batch.places_of(write))]
+            lost = [write for write in lost if not exist or write > exist[-1]]
+            if not lost:
+                return
+            outcomes = link.run([writes[write] for write in lost], raw=True, resend=False)
+            self._count(batch.shard, sum(outcome in TAKEN for outcome in outcomes))
+            replies = dict(zip(lost, outcomes, strict=True))
+        raise ShardSilent(f"shard {batch.shard} does not take writes: their replies keep getting lost")
+
+    def _refusal(self, batch: Batch, reply: object) -> RestoreFailed:
+        """Return the error for the one write of `batch`, which got `reply`."""
+        if isinstance(reply, Exception) and not str(reply).startswith("BUSYKEY"):
+            return RestoreFailed(f"key {printable(batch.keys[0])} was refused: {reply}")
+        found = self._links[batch.shard].run([("EXISTS", key) for key in batch.keys])
+        key = batch.keys[found.index(1) if 1 in found else 0]
+        return RestoreFailed(f"key {printable(key)} is there already: another client writes, too")
+
+    def _lacking(self, batch: Batch) -> list[bytes]:
+        """The keys that do not have our value now, but for those that are gone because their time is over."""
+        replies = self._read(batch)
+        found, now_ms = batch.found(replies), time.time() * 1000
+        gone = {
+            at for at, expire_ms in enumerate(batch.expiries) if expire_ms <= now_ms and found[at] is None
+        }
+        return [batch.keys[at] for at in self._differing(batch, replies) if at not in gone]
+
+    def _read(self, batch: Batch) -> list[Any]:
+        return self._links[batch.shard].run(batch.reads(), raw=True) if batch.keys else []
+
+    def _differing(self, batch: Batch, replies: list[Any]) -> list[int]:
+        """The places where the replies to its reads do not have our value."""
+        found = batch.found(replies)
+        if found == batch.values:
+            return []
+        places = {at for at, value in enumerate(batch.values) if found[at] != value}
+        dumps = [at for at in places if batch.is_dumped and isinstance(found[at], bytes)]
+        if dumps and self.scratch is not None:
+            said = self.scratch.meanings([it for at in dumps for it in (batch.values[at], found[at])])
+            places -= {at for at, ours, its in zip(dumps, said[::2], said[1::2], strict=True) if ours == its}
+        return sorted(places)
+
+    def write_large(self, client: Any, key: bytes, expire_ms: int) -> int:
+        """Copy a value in parts from the engine that has it, and return its bytes. The key appears only when
+        it is whole. `expire_ms` is its deadline, or 0. Raises as `write`."""
+        shard, name, size = self.owner(key), name_beside(key), 0
+        self._changed.add(shard)
+        self._unfinished[shard] = name
+        if self.undoes:
+            self.room.note_written([key])
+        for part in parts(client, key, name):
+            written = sum(len(word) for words in part.writes for word in words if isinstance(word, bytes))
+            self.room.check(written)
+            self._threads[shard].submit(self._write_part, shard, part.writes).result()
+            size += written
+        self._threads[shard].submit(self._publish, shard, name, key, expire_ms).result()
+        return size
+
+    def _write_part(self, shard: ShardId, writes: Sequence[Words]) -> None:
+        """Send commands that each execute one write, and that may be repeated."""
+        doubtful: set[int] = set()
+        replies = self._links[shard].run(writes, doubtful, raw=True) if writes else []
+        certain = [(writes[at], reply) for at, reply in enumerate(replies) if at not in doubtful]
+        # A null reply is that of a script which found the list changed, and wrote nothing.
+        self._count(shard, sum(not isinstance(reply, Exception | None) for _, reply in certain))
+        for words, reply in certain:
+            if isinstance(reply, Exception):
+                if str(reply).startswith("WRONGTYPE"):  # a client has replaced the value
+                    del self._unfinished[shard]
+                raise RestoreFailed(f"shard {shard} refused {words[0]!s}: {reply}")
+
+    def _publish(self, shard: ShardId, name: bytes, key: bytes, expire_ms: int) -> None:
+        """Rename a complete large value from its temporary name to `key`."""
+        (reply,) = self._links[shard].run([("EVAL", _PUBLISH, 2, name, key, expire_ms)])
+        if isinstance(reply, Exception):
+            raise RestoreFailed(f"key {printable(key)} was refused: {reply}")
+        writes, existed = reply
+        self._count(shard, writes)
+        if existed:
+            raise RestoreFailed(f"key {printable(key)} is there already: another client writes, too")
+        del self._unfinished[shard]
+
+    def holds_large(self, client: Any, key: bytes) -> bool:
+        """With the value that this engine has."""
+        link, thread = self._links[self.owner(key)], self._threads[self.owner(key)]
+
+        def is_same(reads: Sequence[Words]) -> bool:
+            ours = [client.execute_command(*words) for words in reads]
+            return ours == list(thread.submit(link.run, reads).result())
+
+        # The second time, if a field of a hash has expired between the two.
+        return all(is_same(part.reads) or is_same(part.reads) for part in parts(client, key, b""))
+
+    def note_loaded(self, shard: ShardId, *, counts_from_file: bool) -> None:
+        """Record that a shard has loaded a file. `counts_from_file`: its primary's engine started from that
+        file, so every write command that the engine has executed is a client's."""
+        self._changed.add(shard)
+        self._counts.pop(shard, None)
+        if counts_from_file and (count := self._read_count(shard)) is not None:
+            self._counts[shard] = undo.WriteCount(count.primary, 0)
+
+    def has_client_writes(self, shard: ShardId) -> bool:
+        """Return whether a client may have written to the shard. Raises ShardSilent."""
+        found = self._read_count(shard)  # waits for the batches under way
+        return found is None or found != self._counts.get(shard)
+
+    def may_have_client_writes(self) -> bool:
+        """Return whether a client has written to any shard, or that cannot be ruled out."""
+        self.cancel_writes()
+        try:
+            return any(map(self.has_client_writes, self._links))
+        except (AzimuthError, redis.exceptions.RedisError):
+            return True
+
+    def _count(self, shard: ShardId, writes: int) -> None:
+        """Add write commands of ours that were certainly executed."""
+        if shard in self._counts:
+            self._counts[shard].writes += writes
+
+    def _read_count(self, shard: ShardId) -> undo.WriteCount | None:
+        """Return None if the shard has no slot, or refuses the script."""
+        if shard not in self.shard_of:
+            return None
+        command = undo.read_count(self._key_of(shard))
+        (reply,) = self._threads[shard].submit(self._links[shard].run, [command]).result()
+        return None if isinstance(reply, Exception) else undo.WriteCount(*reply)
+
+    def _key_of(self, shard: ShardId) -> bytes:
+        """Return any key name that the shard owns."""
+        return next(key for key in (b"%d" % n for n in itertools.count()) if self.owner(key) == shard)
+
+    def cancel_writes(self) -> None:
+        """Drop the batches that have not been sent yet."""
+        for pending in self._pending.values():
+            for batch in pending:
+                batch.cancel()  # or a shard that is silent is waited for once for each
+            pending.clear()
+
+    def take_back(self, report: Report) -> list[ShardId]:
+        """Remove the restored keys from the shards to which no client has written. Returns the shards that
+        keep restored keys. Raises ShardSilent, RestoreFailed."""
+        self.undoes = False  # it is tried once
+        self.cancel_writes()
+        self.await_loads()
+        for shard in sorted(self._changed):
+            self._threads[shard].submit(self._remove_unfinished, shard).result()  # behind what is under way
+        for database in sorted(self._given):
+            self.select(database)
+            for shard in sorted(self._changed & self._counts.keys()):
+                self._remove_keys(shard, report)
+        return [shard for shard in sorted(self._changed) if self._key_count(shard)]
+
+    def _remove_unfinished(self, shard: ShardId) -> None:
+        if shard in self._unfinished:
+            self._write_part(shard, [("UNLINK", self._unfinished.pop(shard))])
+
+    def _remove_keys(self, shard: ShardId, report: Report) -> None:
+        """Empty the selected database of a shard, but stop as soon as a client has written."""
+        key, cursor, done = self._key_of(shard), b"0", 0
+        total = self.given.permanent[shard] + self.given.passing[shard]
+        while True:
+            report(f"{UNDOING} of shard {shard}", min(done, total), total)
+            (reply,) = self._ask(shard, [undo.remove_batch(key, self._counts[shard], cursor, BATCH_KEYS)])
+            if not reply:
+                return
+            cursor, removed = reply
+            self._count(shard, removed)
+            done += removed
+            if cursor == b"0":
+                return
+
+    def wait(self) -> None:
+        """Until everything is written. Raises as `write`."""
+        for pending in self._pending.values():
+            while pending:
+                pending.popleft().result()
+
+    def expect(self, database: int, shard: ShardId, keys: int, expiring: int) -> None:
+        """It has begun with so many."""
+        given = self._given.setdefault(database, Given())
+        given.permanent[shard], given.passing[shard] = keys - expiring, expiring
+
+    def check_counts(self, but: Container[ShardId] = ()) -> None:
+        """RestoreFailed unless each shard holds as many keys as it was given, but for those that expire."""
+        for database in sorted(self._given):
+            self.select(database)
+            self._check_count([shard for shard in self._links if shard not in but])
+
+    def _check_count(self, shards: Iterable[ShardId]) -> None:
+        for shard in shards:
+            (count,) = self._ask(shard, [("DBSIZE",)])
+            least = self.given.permanent[shard]
+            most = least + self.given.passing[shard]
+            if not least <= count <= most:
+                raise RestoreFailed(
+                    f"shard {shard} holds {count} keys instead of {most}: another client may have written"
+                )
+
+    # -- all shards alike
+
+    def owner(self, key: bytes) -> ShardId:
+        return self.shard_of[key_slot(key)]
+
+    def _ask(self, shard: ShardId, commands: Sequence[Words]) -> list[Any]:
+        """Return the replies. Raises RestoreFailed if one is an error."""
+        replies = self._threads[shard].submit(self._links[shard].run, commands).result()
+        for words, reply in zip(commands, replies, strict=True):
+            if isinstance(reply, redis.exceptions.ResponseError):
+                raise RestoreFailed(f"shard {shard} refused {words[0]!s}: {reply}")
+        return list(replies)
+
+
+def name_beside(key: bytes) -> bytes:
+    """An unused name, in the key's slot."""
+    slot, stem = key_slot(key), f"azimuth-restore-{secrets.token_hex(8)}-".encode()
+    return next(name for name in (b"%s%d" % (stem, n) for n in itertools.count()) if key_slot(name) == slot)
+
+
+def _pairs(library: Any) -> dict[bytes, Any]:
+    return library if isinstance(library, dict) else dict(zip(library[::2], library[1::2], strict=True))

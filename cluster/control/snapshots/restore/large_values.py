@@ -1,0 +1,167 @@
+"""Values that are too large for one command: written and compared in parts.
+
+A value grows by many commands, and one RESTORE of it may exceed `command_bytes_max`. So it is built under a
+name of our own in the same slot and gets its right one when it is whole (run.py). Every command of a
+part does the same when it is sent twice; one that says an error the second time had been executed.
+
+Both engines answer the same reads, and equal answers are equal values. Left out: single elements that are too
+large for a command, which only scripts can make; and entries of a stream that were deleted and are still
+pending in a group, which Valkey drops itself when a consumer claims them.
+"""
+
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+import redis
+
+from azimuth.cluster.control.snapshots.restore.shard_link import Words
+
+PART_BYTES: Final = 512 << 10  # half of what a cluster allows at least
+PART_ELEMENTS: Final = 2_000  # Lua can unpack some thousand
+_PAST_LAST_ID: Final = b"(%d-%d" % (2**64 - 1, 2**64 - 1)  # an engine refuses a range that begins there
+_PUSH: Final = """if redis.call('LLEN', KEYS[1]) == tonumber(ARGV[1]) then
+return redis.call('RPUSH', KEYS[1], unpack(ARGV, 2)) end"""
+# Past a client's own parser, which makes other things of scores, and of fields that repeat.
+_PLAIN: Final = "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
+# The sign of a zero score depends on the encoding of the set (runtime/valkey/negative_zero.py).
+_SCORES: Final = """local flat = redis.call('ZRANGE', KEYS[1], ARGV[1], ARGV[2], 'WITHSCORES')
+for at = 2, #flat, 2 do if flat[at] == '-0' then flat[at] = '0' end end
+return flat"""
+
+
+class Part(NamedTuple):
+    writes: list[Words]  # under the name of our own
+    reads: list[Words]  # under the right one
+
+
+def parts(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
+    """Of what `client` has under `key`, in their order; `name` is where it is built."""
+    kind = client.type(key).decode()
+    make = {"string": _string, "list": _list, "set": _set, "zset": _sorted_set, "hash": _hash}
+    yield from make.get(kind, _stream)(client, key, name)
+
+
+def _string(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
+    for begin in range(0, client.strlen(key), PART_BYTES):
+        read: Words = ("GETRANGE", key, begin, begin + PART_BYTES - 1)
+        yield Part([("SETRANGE", name, begin, client.execute_command(*read))], [read])
+    yield Part([], [("STRLEN", key)])
+
+
+def _list(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
+    begin, count = 0, client.llen(key)
+    while begin < count:
+        for some in _split(client.lrange(key, begin, begin + _step(client, key, count) - 1)):
+            yield Part(
+                [("EVAL", _PUSH, 1, name, begin, *some)], [("LRANGE", key, begin, begin + len(some) - 1)]
+            )
+            begin += len(some)
+    yield Part([], [("LLEN", key)])
+
+
+def _set(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
+    cursor, step = -1, _step(client, key, client.scard(key))
+    while cursor:
+        cursor, members = client.sscan(key, max(cursor, 0), count=step)
+        for some in _split(list(members)):
+            yield Part([("SADD", name, *some)], [("SMISMEMBER", key, *some)])
+    yield Part([], [("SCARD", key)])
+
+
+def _sorted_set(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
+    count = client.zcard(key)
+    step = _step(client, key, count)
+    for begin in range(0, count, step):
+        read: Words = ("EVAL", _SCORES, 1, key, begin, begin + step - 1)
+        flat = client.eval(_PLAIN, 1, key, "ZRANGE", begin, begin + step - 1, "WITHSCORES")
+        scores = dict(zip(flat[::2], flat[1::2], strict=True))
+        writes: list[Words] = [
+            ("ZADD", name, *(word for member in some for word in (scores[member], member)))
+            for some in _split(flat[::2])
+        ]
+        yield Part(writes, [read])
+    yield Part([], [("ZCARD", key)])
+
+
+def _hash(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
+    cursor, step = -1, _step(client, key, client.hlen(key))
+    while cursor:
+        cursor, values = client.hscan(key, max(cursor, 0), count=step)
+        for some in _split(list(values), values):
+            writes: list[Words] = [
+                ("HSET", name, *(word for field in some for word in (field, values[field])))
+            ]
+            writes += [
+                ("HPEXPIREAT", name, at, "FIELDS", 1, field)
+                for field, at in _expiries(client, key, some).items()
+            ]
+            yield Part(writes, [("HMGET", key, *some)])
+
+
+def _expiries(client: Any, key: bytes, fields: Sequence[bytes]) -> dict[bytes, int]:
+    """When fields expire, of those that do. Older engines have no such fields."""
+    try:
+        times = client.execute_command("HPEXPIRETIME", key, "FIELDS", len(fields), *fields)
+    except redis.exceptions.ResponseError:
+        return {}
+    return {field: at for field, at in zip(fields, times, strict=True) if at > 0}
+
+
+def _stream(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
+    writes: list[Words]
+    step, after = _step(client, key, client.xlen(key)), b"-"
+    while after != _PAST_LAST_ID and (
+        entries := client.eval(_PLAIN, 1, key, "XRANGE", after, "+", "COUNT", step)
+    ):
+        writes = [("XADD", name, number, *fields) for number, fields in entries]
+        yield Part(writes, [("EVAL", _PLAIN, 1, key, "XRANGE", entries[0][0], entries[-1][0])])
+        after = b"(" + entries[-1][0]
+    writes_left = _groups(client, key, name)
+    while writes := list(itertools.islice(writes_left, PART_ELEMENTS)):
+        yield Part(writes, [])
+    yield Part([], [("XLEN", key)])
+
+
+def _groups(client: Any, key: bytes, name: bytes) -> Iterator[Words]:
+    groups = client.xinfo_groups(key)
+    for group in groups:
+        read = group.get("entries-read")
+        yield ("XGROUP", "CREATE", name, group["name"], group["last-delivered-id"], "MKSTREAM",
+               "ENTRIESREAD", -1 if read is None else read)  # fmt: skip
+        for consumer in client.xinfo_consumers(key, group["name"]):
+            yield ("XGROUP", "CREATECONSUMER", name, group["name"], consumer["name"])
+    about = client.xinfo_stream(key)
+    yield ("XSETID", name, about["last-generated-id"], "ENTRIESADDED", about["entries-added"],
+           "MAXDELETEDID", about["max-deleted-entry-id"])  # fmt: skip
+    for group in groups:
+        after = b"-"
+        while after != _PAST_LAST_ID and (
+            pending := client.xpending_range(key, group["name"], after, "+", PART_ELEMENTS)
+        ):
+            for each in pending:
+                yield ("XCLAIM", name, group["name"], each["consumer"], 0, each["message_id"],
+                       "IDLE", each["time_since_delivered"], "RETRYCOUNT", each["times_delivered"],
+                       "FORCE")  # fmt: skip
+            after = b"(" + pending[-1]["message_id"]
+
+
+def _step(client: Any, key: bytes, count: int) -> int:
+    """So many elements are about PART_BYTES."""
+    size = client.memory_usage(key, samples=0) or 1
+    return max(1, min(PART_ELEMENTS, count * PART_BYTES // size))
+
+
+def _split(names: Sequence[bytes], values: dict[bytes, bytes] | None = None) -> Iterator[list[bytes]]:
+    """In pieces that fit into a command, with their values if they have some."""
+    some: list[bytes] = []
+    size = 0
+    for name in names:
+        more = len(name) + (0 if values is None else len(values[name]))
+        if some and (size + more > PART_BYTES or len(some) == PART_ELEMENTS):
+            yield some
+            some, size = [], 0
+        some.append(name)
+        size += more
+    if some:
+        yield some

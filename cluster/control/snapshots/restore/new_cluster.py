@@ -1,0 +1,391 @@
+"""A data file for each shard of a cluster, from files with any slots.
+
+A new cluster begins with them (`seed`): all members of a shard get the same snapshot, at index 1, so it is
+committed by construction, and they start from it as after any restart. One that runs is sent them
+(bulk_load.py).
+
+1. A data file that has just the slots of a new shard is taken as it is.
+2. Any other is cut into its records (control/snapshots/rdb_records.py), which are put together to a file for
+   each shard. Where that cannot be done, and of a file from elsewhere, an engine dumps every key: a dump is a
+   record but for key and expiry.
+3. An engine loads each shard's file. Its digest must be that of the source; for files that were put together,
+   the digests of all of them together must be those of all their sources.
+4. A digest takes longer than all the rest, so it is not taken again of the same records with the engine that
+   rehearsed them (shard/snapshot/job.py). Checksums say that they are the same, and the engines must find as
+   many keys as the sources name.
+5. Keys that have expired come along, or digests would differ. The primaries delete them.
+"""
+
+import hashlib
+import os
+import struct
+import threading
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import FIRST_EXCEPTION, CancelledError, ThreadPoolExecutor, wait
+from contextlib import AbstractContextManager, ExitStack, closing
+from functools import partial
+from typing import Final, NamedTuple
+
+import google_crc32c
+
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.snapshots.catalog import Report, check_digest
+from azimuth.cluster.control.snapshots.data_files import PIECE_BYTES, DataFile, writer
+from azimuth.cluster.control.snapshots.rdb_records import Reader, Records, Unknown
+from azimuth.cluster.control.snapshots.restore.disk_space import Room
+from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed, shards_of_slots
+from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
+from azimuth.cluster.control.snapshots.store import open_new
+from azimuth.cluster.runtime.security.node_keys import open_keys
+from azimuth.cluster.runtime.storage.data_directory import SNAPSHOTS_NAME
+from azimuth.cluster.runtime.system.directory import RealDirectory, make_directories
+from azimuth.cluster.runtime.system.process_setup import leave_no_core
+from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.runtime.valkey.rdb_transfer import RDB_END
+from azimuth.cluster.runtime.valkey.rdb_version import CHECKSUM_BYTES, COMMON_HEAD, NEW_HEADS
+from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.shard.routing.slots import key_slots
+from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot
+from azimuth.cluster.shard.snapshot.store import TEMPORARY_SUFFIX, publish, temporary_name
+from azimuth.cluster.types import NodeId, ShardId
+from azimuth.cluster.wal.encrypted_files import SealedDirectory
+
+ENGINES: Final = "Valkey 9."  # they show expired keys, and runtime/valkey/rdb_version.py knows their files
+AT_ONCE: Final = 8  # engines; together they hold no more than the new cluster will
+REPORT_S: Final = 0.1
+DUMP_TRAILER_BYTES: Final = 10  # version and checksum
+# Of an RDB file. A length of 32 bits follows 0x80.
+_SELECT: Final = partial(struct.Struct(">BBI").pack, 0xFE, 0x80)
+_FUNCTION: Final = partial(struct.Struct(">BBI").pack, 0xF5, 0x80)
+_END: Final = RDB_END + bytes(CHECKSUM_BYTES)  # no checksum: a manifest has two
+_RESIZE: Final = struct.Struct(">BBIB").pack
+_EXPIRES: Final = partial(struct.Struct("<Bq").pack, 0xFC)
+_TYPE_AND_LENGTH: Final = struct.Struct(">BBI").pack
+# What an engine's digest has for the number of database 0, before it adds each key with XOR.
+_DATABASE_0: Final = int(hashlib.sha1(hashlib.sha1(bytes(4)).digest()).hexdigest(), 16)
+
+
+class Source(NamedTuple):
+    """A data file."""
+
+    label: str  # its name in messages
+    size: int
+    open: Callable[[Report], AbstractContextManager[DataFile]]
+    manifest: Snapshot | None = None
+
+
+class ShardFile(NamedTuple):
+    """One that an engine has loaded."""
+
+    label: str
+    file: DataFile
+    manifest: Snapshot
+    counts: dict[int, tuple[int, int]]  # as `Scratch.key_counts`
+    expired: int
+    memory: int  # that the engine took
+
+
+class _Share(NamedTuple):
+    """What a shard gets of one source."""
+
+    keys: int = 0  # in database 0
+    crc: int = 0
+
+
+Inspect = Callable[[Scratch, str, dict[str, bytes]], None]  # sees each file and its label; adds its libraries
+
+
+def can_seed(launcher: Launcher) -> bool:
+    config = launcher.config
+    return config.durability != "async" and check_engine(find_engine(config.engine_path)).startswith(ENGINES)
+
+
+class Seeding:
+    """Makes a data file for each shard. After an error it is of no use."""
+
+    def __init__(
+        self,
+        launcher: Launcher,
+        owners: ShardMap,
+        places: Mapping[ShardId, Sequence[DataFile]],
+        inspect: Inspect,
+    ) -> None:
+        """`places`: where the copies of each shard's file are to be."""
+        self.functions: dict[str, bytes] = {}
+        self._launcher = launcher
+        self._inspect = inspect
+        self._binary = find_engine(launcher.config.engine_path)
+        self._engine_version = check_engine(self._binary)
+        self._shard_of = shards_of_slots(owners)
+        self._slots = {shard: tuple(map(str, owners.slots_of(shard))) for shard in places}
+        self._places = places
+        self._stopped = threading.Event()
+        self._lock = threading.Lock()  # for all that threads change
+        self._made: dict[ShardId, ShardFile] = {}
+        self._dealt: dict[ShardId, dict[int, _Share]] = {shard: {} for shard in places}  # by source
+        self._head = COMMON_HEAD
+        # What was taken apart, less what was put together:
+        self._difference = 0  # by its digests
+        self._counts: Counter[int] | None = Counter()  # or, by rule 4, by its keys in each database
+
+    def run(self, sources: Sequence[Source], report: Report) -> dict[ShardId, ShardFile]:
+        """Raises AzimuthError."""
+        try:
+            self._make(sources, report)
+        except OSError as error:
+            raise RestoreFailed(f"{error.filename or self._launcher.directory}: {error.strerror}") from None
+        return dict(sorted(self._made.items()))
+
+    def _make(self, sources: Sequence[Source], report: Report) -> None:
+        Room(self._launcher).check(sum(source.size for source in sources))
+        left = list(self._places)
+        jobs: list[Callable[[Report], None]] = []
+        for number, source in enumerate(sources):
+            slots = source.manifest.slots if source.manifest else None
+            if same := next((shard for shard in left if self._slots[shard] == slots), None):
+                jobs.append(partial(self._take, source, same))
+                left.remove(same)
+            else:
+                jobs.append(partial(self._split, source, number))
+        self._side_by_side("reading the data", jobs, report)
+        self._side_by_side("verifying", [partial(self._join, shard) for shard in left], report)
+        if self._counts is not None and any(self._counts.values()):
+            raise RestoreFailed("the files for the shards have another number of keys than their source")
+        if self._counts is None and self._difference:
+            for source in sources:  # only now it is worth the time to find out which one it is
+                if source.manifest is not None:
+                    with source.open(report) as file, loaded(self._binary, file, source.label) as scratch:
+                        check_digest(source.label, source.manifest, scratch.digest())
+            raise RestoreFailed("the files for the shards have another digest than their source")
+
+    def _side_by_side(self, what: str, jobs: Sequence[Callable[[Report], None]], report: Report) -> None:
+        """After an error or Ctrl-C, a job ends when it next says how far it is."""
+        percent = [0] * len(jobs)
+
+        def note(number: int, _: str, done: int, total: int) -> None:
+            if self._stopped.is_set():
+                raise CancelledError
+            percent[number] = max(percent[number], 100 * done // (total or 1))
+
+        threads = ThreadPoolExecutor(AT_ONCE)
+        try:
+            running = {threads.submit(job, partial(note, number)) for number, job in enumerate(jobs)}
+            while running:
+                report(what, sum(percent), 100 * len(jobs))
+                ended, running = wait(running, REPORT_S, FIRST_EXCEPTION)
+                for job in ended:
+                    job.result()
+        except BaseException:
+            self._stopped.set()
+            raise
+        finally:
+            threads.shutdown(cancel_futures=True)
+
+    def _take(self, source: Source, shard: ShardId, report: Report) -> None:
+        """Rule 1."""
+        manifest = source.manifest
+        assert manifest is not None
+        known = manifest.digest if self._has_rehearsed(source) else ""
+        with source.open(_part(report, 0, 10)) as file:
+            made = self._seed(shard, file.pieces(), source.label, report, known).manifest
+        if made.sha256 != manifest.sha256:
+            raise RestoreFailed(f"{source.label}: it changed while it was read")
+        check_digest(source.label, manifest, made.digest)
+
+    def _has_rehearsed(self, source: Source) -> bool:
+        return source.manifest is not None and source.manifest.engine_version == self._engine_version
+
+    def _split(self, source: Source, number: int, report: Report) -> None:
+        """Rule 2."""
+        with source.open(_part(report, 0, 5)) as file:
+            digest = "" if source.manifest is None else source.manifest.digest
+            counts = self._cut(source, file, number, report) if digest else None
+            if counts is None:
+                digest = self._dump(source, file, number, report)
+        with self._lock:
+            self._difference ^= _of_keys(digest)
+            if self._counts is not None and counts is not None and self._has_rehearsed(source):
+                self._counts += counts
+            else:
+                self._counts = None
+
+    def _cut(self, source: Source, file: DataFile, number: int, report: Report) -> Counter[int] | None:
+        """Returns `Reader.counts`; None if it takes an engine."""
+
+        def pieces() -> Iterator[bytes]:
+            for count, piece in enumerate(file.pieces()):
+                _part(report, 5, 100)("", count * PIECE_BYTES, max(source.size, count * PIECE_BYTES))
+                yield piece
+
+        reader = Reader()
+        try:
+            self._deal(reader.read(pieces()), number)
+        except Unknown:
+            return None
+        if reader.head != COMMON_HEAD:
+            self._head = reader.head
+        if reader.functions:
+            libraries = self._beside(next(iter(self._places)), f"functions-{number}")
+            _write([reader.head, *reader.functions, _END], [libraries], Room(self._launcher))
+            with loaded(self._binary, libraries, source.label) as scratch, self._lock:
+                self._inspect(scratch, source.label, self.functions)
+            libraries.path.unlink()
+        return reader.counts
+
+    def _dump(self, source: Source, file: DataFile, number: int, report: Report) -> str:
+        """Returns the file's digest."""
+
+        def dumped(scratch: Scratch) -> Iterator[Records]:
+            done, total = 0, sum(scratch.keys_of_databases().values())
+            for database, keys, expiries, dumps in scratch.everything():
+                yield Records(database, keys, list(map(_record, keys, expiries, dumps)))
+                done += len(keys)
+                _part(report, 30, 100)("", done, total)
+
+        with loaded(self._binary, file, source.label, _part(report, 5, 30)) as scratch:
+            digest = source.manifest.digest if source.manifest else scratch.digest()
+            with self._lock:
+                self._inspect(scratch, source.label, self.functions)
+            if scratch.has_expiring_fields():
+                self._head = NEW_HEADS[-1]
+            self._deal(dumped(scratch), number)
+        return digest
+
+    def _deal(self, batches: Iterable[Records], number: int) -> None:
+        """A source's records to their shards, in place of what an earlier try has left."""
+        room, shard_of = Room(self._launcher), self._shard_of
+        writers, shares = dict[ShardId, Callable[[bytes], None]](), defaultdict[ShardId, _Share](_Share)
+        for shard in self._places:
+            self._beside(shard, number).path.unlink(missing_ok=True)
+        with ExitStack() as files:
+            for database, keys, records in batches:
+                dealt: defaultdict[ShardId, list[bytes]] = defaultdict(list)
+                for slot, record in zip(key_slots(keys), records, strict=True):
+                    dealt[shard_of[slot]].append(record)
+                room.check(0)
+                for shard, some in dealt.items():
+                    if shard not in writers:
+                        file = self._beside(shard, number)
+                        writers[shard] = writer(files.enter_context(open_new(file.path)), file.keys)
+                    data, (count, crc) = b"".join([_SELECT(database), *some]), shares[shard]
+                    writers[shard](data)
+                    count += 0 if database else len(some)
+                    shares[shard] = _Share(count, google_crc32c.extend(crc, data))
+        for shard, share in shares.items():
+            self._dealt[shard][number] = share
+
+    def _beside(self, shard: ShardId, name: object) -> DataFile:
+        """One that is needed for a while."""
+        place = self._places[shard][0]
+        return DataFile(place.path.with_suffix(f".{name}{TEMPORARY_SUFFIX}"), place.keys)
+
+    def _join(self, shard: ShardId, report: Report) -> None:
+        def pieces() -> Iterator[bytes]:
+            yield self._head
+            yield from (_FUNCTION(len(code)) + code for code in self.functions.values())
+            yield _SELECT(0) + _RESIZE(0xFB, 0x80, sum(one.keys for one in self._dealt[shard].values()), 0)
+            for number, share in sorted(self._dealt[shard].items()):
+                records = self._beside(shard, number)
+                yield from checked_pieces(records, share.crc)
+                records.path.unlink()
+            yield _END
+
+        known = "" if self._counts is None else NO_DIGEST
+        made = self._seed(shard, pieces(), f"the data for shard {shard}", report, known)
+        with self._lock:
+            self._difference ^= _of_keys(made.manifest.digest)
+            if self._counts is not None:
+                self._counts.subtract({database: keys for database, (keys, _) in made.counts.items()})
+
+    def _seed(
+        self, shard: ShardId, pieces: Iterable[bytes], label: str, report: Report, digest: str
+    ) -> ShardFile:
+        """This is its file. An engine loads it, and takes its digest unless there is one."""
+        files = self._places[shard]
+        size, sha256, crc = _write(pieces, files, Room(self._launcher))
+        with loaded(self._binary, files[0], label, _part(report, 10, 50)) as scratch:
+            counts, expired, memory = scratch.key_counts(), scratch.expired_count(), scratch.memory_bytes()
+            with self._lock:
+                self._inspect(scratch, label, self.functions)
+            digest = digest or scratch.digest()
+        # As if the file had been the beginning of the shard's stream of effects.
+        manifest = Snapshot(
+            cluster_id=self._launcher.topology.cluster_id, shard=shard, slots=self._slots[shard],
+            index=1, term=1, offset=size, stream_crc32c=crc, digest=digest,
+            engine_version=self._engine_version, size=size, sha256=sha256, crc32c=crc,
+            created_ms=int(time.time() * 1000),
+        )  # fmt: skip
+        self._made[shard] = ShardFile(label, files[0], manifest, counts, expired, memory)
+        report(label, 1, 1)
+        return self._made[shard]
+
+
+def seed(
+    launcher: Launcher, sources: Sequence[Source], inspect: Inspect, report: Report
+) -> tuple[dict[ShardId, ShardFile], dict[str, bytes]]:
+    """A cluster that is described and has never run. Returns the libraries of functions, too. Raises
+    AzimuthError, OSError."""
+    topology = launcher.topology
+    places = {shard.id: [_place_of(launcher, node.id) for node in shard.nodes] for shard in topology.shards}
+    seeding = Seeding(launcher, ShardMap(topology), places, inspect)
+    made = seeding.run(sources, report)
+    for shard, files in places.items():
+        for file in files:
+            with closing(RealDirectory(file.path.parent)) as plain:
+                directory = SealedDirectory(plain, file.keys) if file.keys else plain
+                publish(directory, file.path.name, made[shard].manifest)
+    return made, seeding.functions
+
+
+def _place_of(launcher: Launcher, node: NodeId) -> DataFile:
+    data = launcher.node_directory(node)
+    make_directories(data / SNAPSHOTS_NAME)
+    keys = open_keys(data, launcher.config.encryption, needed=False)
+    if keys is not None:
+        leave_no_core()
+    return DataFile(data / SNAPSHOTS_NAME / temporary_name(1), None if keys is None else keys.files)
+
+
+def _write(pieces: Iterable[bytes], files: Sequence[DataFile], room: Room) -> tuple[int, str, int]:
+    """To each of them, durably. Returns size, SHA-256 and CRC-32C."""
+    size, sha256, crc = 0, hashlib.sha256(), 0
+    with ExitStack() as opened:
+        descriptors = {opened.enter_context(open_new(file.path)): file.keys for file in files}
+        writers = [writer(descriptor, keys) for descriptor, keys in descriptors.items()]
+        for piece in pieces:
+            room.check(len(piece))
+            size, crc = size + len(piece), google_crc32c.extend(crc, piece)
+            sha256.update(piece)
+            for write in writers:
+                write(piece)
+        for descriptor in descriptors:
+            os.fsync(descriptor)
+    return size, sha256.hexdigest(), crc
+
+
+def checked_pieces(file: DataFile, crc: int) -> Iterator[bytes]:
+    """Of one that we wrote. RestoreFailed behind the last."""
+    found = 0
+    for piece in file.pieces():
+        found = google_crc32c.extend(found, piece)
+        yield piece
+    if found != crc:
+        raise RestoreFailed(f"{file.path}: does not hold what was written to it; is the disk sound?")
+
+
+def _record(key: bytes, expire_ms: int, dump: bytes) -> bytes:
+    record = _TYPE_AND_LENGTH(dump[0], 0x80, len(key)) + key + dump[1:-DUMP_TRAILER_BYTES]
+    return record if expire_ms < 0 else _EXPIRES(expire_ms) + record
+
+
+def _of_keys(digest: str) -> int:
+    """What adds up by XOR over shards. Data in other databases than 0 are one shard before and after."""
+    number = int(digest, 16)
+    return number ^ _DATABASE_0 if number else 0
+
+
+def _part(report: Report, first: int, last: int) -> Report:
+    """For a step that is so many percent of a job."""
+    return lambda what, done, total: report(what, first + (last - first) * done // (total or 1), 100)

@@ -1,0 +1,451 @@
+"""From data files into a cluster: every key to the owner of its slot, then everything read back.
+
+Where that can be done, shards get files instead: those of a new cluster (new_cluster.py), or of one that runs
+(bulk_load.py).
+
+Each file is loaded into a short-lived engine, several side by side if memory allows. Its keys go to their
+slots' primaries in large batches of ordinary writes (batches.py), which are committed like any others. So the
+number of shards may be another one. What is too large for one command goes in parts (large_values.py).
+Libraries of functions go to every shard.
+
+1. Before any of a file is written: it is that of its manifest (SHA-256), the engine loads it, its digest is
+   the manifest's, and the cluster is empty.
+2. Every key is read back when it is committed, and compared; at the end the number of keys in every shard.
+3. Keys that expire meanwhile may be missing. Nothing else may.
+4. A cluster that was made for this and did not get everything is ended and deleted. From any other the keys
+   are removed again. Neither happens where a client has written (undo.py).
+"""
+
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+import redis
+
+from azimuth.cluster.control.admin_client import Unreachable
+from azimuth.cluster.control.local.cluster_directory import RESTORING_NAME
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.new_cluster import freeze_and_find_writes, removed_on_error
+from azimuth.cluster.control.local.processes import uninterrupted
+from azimuth.cluster.control.local.up import Seed, UpOptions, up
+from azimuth.cluster.control.snapshots.catalog import (
+    Report,
+    check_digest,
+    check_here,
+    check_present,
+    fetched,
+    load_set,
+)
+from azimuth.cluster.control.snapshots.data_files import DataFile, open_key
+from azimuth.cluster.control.snapshots.restore.batches import Reading, in_turn
+from azimuth.cluster.control.snapshots.restore.bulk_load import Loading, plan
+from azimuth.cluster.control.snapshots.restore.disk_space import memory_bytes
+from azimuth.cluster.control.snapshots.restore.key_writer import (
+    STATUS_TIMEOUT_S,
+    RestoreFailed,
+    Target,
+    printable,
+)
+from azimuth.cluster.control.snapshots.restore.new_cluster import AT_ONCE, ShardFile, Source, can_seed, seed
+from azimuth.cluster.control.snapshots.restore.shard_link import Login
+from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
+from azimuth.cluster.control.snapshots.store import SnapshotRepository
+from azimuth.cluster.engine.protocol import DATABASES
+from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.types import ShardId
+
+MEMORY_FACTOR: Final = 32  # an engine may take ten times its file, and nodes on this machine need theirs
+
+
+@dataclass(slots=True)
+class Restored:
+    """What was done."""
+
+    keys: int = 0
+    bytes: int = 0  # of keys and their payloads
+    expired: int = 0  # keys whose time was over before they were written
+    functions: int = 0  # libraries
+    copy_s: float = 0.0
+    verify_s: float = 0.0
+    seconds: float = 0.0
+    endpoints: list[str] = field(default_factory=list)
+
+
+# -- data files --------------------------------------------------------------------------------------------
+
+
+def copy_files(
+    sources: Sequence[Source], target: Target, functions: dict[str, bytes], done: Restored, report: Report
+) -> None:
+    """Side by side. `functions` gets their libraries."""
+    binary = find_engine(target.config.engine_path)
+    label = sources[0].label + (f" and {len(sources) - 1} more" if sources[1:] else "")
+    read = partial(
+        Reading, shard_of=target.shard_of, command_bytes_max=target.config.limits.command_bytes_max
+    )
+    # The engines end first, and with them what the threads wait for.
+    with ThreadPoolExecutor(len(sources)) as threads, ExitStack() as engines:
+        scratches, digests, readings = list[Scratch](), dict[Scratch, Future[str]](), list[Reading]()
+        for source in sources:
+            file = engines.enter_context(source.open(report))
+            scratches.append(engines.enter_context(loaded(binary, file, source.label, report)))
+            if source.manifest is not None:
+                digests[scratches[-1]] = threads.submit(scratches[-1].digest)
+        for source, scratch in zip(sources, scratches, strict=True):
+            report(f"checking {label}", len(readings), len(sources))
+            if source.manifest is not None:
+                check_digest(source.label, source.manifest, digests[scratch].result())
+            _inspect(scratch, source.label, functions, plain=target.config.plain)
+            readings.append(read(scratch))
+        target.check_libraries(functions)
+        target.scratch = scratches[0]
+        target.select(0)
+        copy_data(readings, target, label, done, report)
+        for scratch in scratches:
+            for database in scratch.other_databases():
+                target.select(database)
+                scratch.select(database)
+                copy_data([read(scratch)], target, f"{label}, database {database}", done, report)
+        target.scratch = None
+
+
+def side_by_side(sources: Sequence[Source], free_bytes: int) -> Iterator[list[Source]]:
+    """Those that may be loaded together; one at least."""
+    some: list[Source] = []
+    for source in sources:
+        size = source.size + sum(other.size for other in some)
+        if some and (len(some) == AT_ONCE or size * MEMORY_FACTOR > free_bytes):
+            yield some
+            some = []
+        some.append(source)
+    if some:
+        yield some
+
+
+def copy_data(
+    readings: Sequence[Reading], target: Target, label: str, done: Restored, report: Report
+) -> None:
+    """Everything of one database, written and read back. Raises RestoreFailed, ShardSilent."""
+    begin = time.monotonic()
+    total, before = sum(reading.total for reading in readings), done.keys
+    for batch in in_turn([reading.batches for reading in readings]):
+        target.write(batch)
+        done.bytes += batch.size
+        done.keys += len(batch.keys)
+        report(f"writing {label}", done.keys - before, total)
+    target.wait()
+    for reading in readings:
+        done.expired += reading.expired
+        for key, expire_ms in sorted(reading.large.items()):
+            done.bytes += target.write_large(reading.scratch.client, key, expire_ms)
+            (target.given.passing if expire_ms else target.given.permanent)[target.owner(key)] += 1
+            done.keys += 1
+            report(f"writing {label}", done.keys - before, total)
+    copied = time.monotonic()
+    done.copy_s += copied - begin
+    for reading in readings:
+        verify_large(reading, target, label, report)
+    done.verify_s += time.monotonic() - copied
+
+
+def check_databases(scratch: Scratch, label: str, *, plain: bool) -> None:
+    """ConfigError if the cluster has not all that the file needs."""
+    others = scratch.other_databases()
+    if others and not plain:
+        named = ", ".join(f"db{database}" for database in others)
+        raise ConfigError(
+            f"{label}: has keys in {named}; a cluster has database 0 only, unless it is a plain one (--plain)"
+        )
+    if others and others[-1] >= DATABASES:
+        raise ConfigError(f"{label}: has keys in db{others[-1]}; a plain cluster has {DATABASES} databases")
+
+
+def verify_large(reading: Reading, target: Target, label: str, report: Report) -> None:
+    """RestoreFailed unless every key that went in parts, and has not expired, is there with its value."""
+    for count, (key, expire_ms) in enumerate(sorted(reading.large.items()), start=1):
+        if not target.holds_large(reading.scratch.client, key) and not 0 < expire_ms <= time.time() * 1000:
+            raise RestoreFailed(f"after the restore key {printable(key)} has another value")
+        report(f"verifying {label}", count, len(reading.large))
+
+
+# -- commands ----------------------------------------------------------------------------------------------
+
+
+def check_vacant(launcher: Launcher) -> None:
+    """ConfigError unless a new cluster can be made there."""
+    launcher.check_usable()
+    if launcher.exists():
+        raise ConfigError(f"--dir {launcher.directory}: holds a cluster already; choose another directory")
+
+
+def check_up(launcher: Launcher) -> None:
+    """Unreachable if a shard has no node that answers: we would wait for it in vain."""
+    with launcher.admin() as admin:
+        answers = admin.statuses(launcher.node_ids(), STATUS_TIMEOUT_S)
+    for shard in launcher.topology.shards:
+        if not any(node.id in answers for node in shard.nodes):
+            raise Unreachable(f"no node of shard {shard.id} answers: run `azimuth up` first")
+
+
+@contextmanager
+def new_cluster(
+    launcher: Launcher,
+    options: UpOptions,
+    report: Report,
+    begin: Seed = lambda: None,
+    has_writes: Callable[[], bool] | None = None,
+) -> Iterator[None]:
+    """Start a new cluster, and remove it as `removed_on_error` does if the block fails. Until the block ends
+    the cluster is marked as one that lacks data, in case this process is killed."""
+    check_vacant(launcher)
+    made_directory = not launcher.directory.exists()
+    up(launcher, options, lambda text: report(f"starting: {text}", 0, 0), seed=begin)
+    with removed_on_error(launcher, made_directory=made_directory, has_writes=has_writes):
+        yield
+        (launcher.directory / RESTORING_NAME).unlink()
+
+
+def restore_set(
+    store: SnapshotRepository,
+    name: str,
+    launcher: Launcher,
+    options: UpOptions | None,
+    report: Report,
+    login: Login | None = None,
+    *,
+    may_pause: bool = True,
+) -> Restored:
+    """What the snapshot holds, in a new cluster, or without `options` in the empty one of `launcher`.
+    `may_pause`: its clients. Raises AzimuthError; then there is no new cluster, and the old one is empty
+    again, unless a client has written to it."""
+    begin = time.monotonic()
+    if options is None:
+        check_up(launcher)
+    else:
+        check_vacant(launcher)
+    trusted = launcher.config.encryption if options is None else options.encrypt
+    sources = _sources_of(store, name, trusted or "", report)
+    return _restore(sources, launcher, options, report, login, begin, may_pause=may_pause)
+
+
+def seed_set(store: SnapshotRepository, name: str, launcher: Launcher, report: Report) -> Restored:
+    """Into the nodes' directories of a cluster that has never run, and is not started. AzimuthError."""
+    if not can_seed(launcher):
+        raise ConfigError("--restore needs Valkey 9: start an empty cluster, and restore into that")
+    done = Restored()
+    _seed(_sources_of(store, name, launcher.config.encryption, report), launcher, done, report)
+    return done
+
+
+def _sources_of(store: SnapshotRepository, name: str, trusted: str, report: Report) -> list[Source]:
+    found = load_set(store, name)
+    keys = open_key(name, found.key, trusted)
+    check_present(store, found)
+    check_here(store, found, report, keys)
+    return [
+        Source(
+            f"snapshot {name}: shard {piece.snapshot.shard}",
+            piece.snapshot.size,
+            partial(fetched, store, name, piece, keys=keys),
+            piece.snapshot,
+        )
+        for piece in found.pieces
+    ]
+
+
+def _restore(
+    sources: Sequence[Source],
+    launcher: Launcher,
+    options: UpOptions | None,
+    report: Report,
+    login: Login | None,
+    begin: float,
+    *,
+    may_pause: bool,
+) -> Restored:
+    done = Restored()
+    if options is None:
+        primaries = plan(launcher, sum(source.size for source in sources)) if may_pause else {}
+        with Target(launcher, login) as target, ExitStack() as files:
+            target.learn_owners(launcher)
+            loading = None
+            if primaries:
+                directory = files.enter_context(TemporaryDirectory(prefix="azimuth-restore-"))
+                loading = Loading(launcher, target, primaries, Path(directory))
+            fill(target, sources, done, report, loading)
+    else:
+        _restore_anew(sources, launcher, options, done, report)
+    nodes = [node for node in launcher.topology.nodes if not node.journal_only]
+    done.endpoints = [f"{node.host}:{node.port}" for node in nodes]
+    done.seconds = time.monotonic() - begin
+    return done
+
+
+def _restore_anew(
+    sources: Sequence[Source], launcher: Launcher, options: UpOptions, done: Restored, report: Report
+) -> None:
+    files, functions = dict[ShardId, ShardFile](), dict[str, bytes]()
+
+    def begin() -> None:
+        nonlocal files, functions
+        if can_seed(launcher):
+            files, functions = _seed(sources, launcher, done, report)
+
+    target: Target | None = None
+
+    def has_writes() -> bool:
+        # Keys that were written one by one are commits too, so only the engines can tell whose they are.
+        return freeze_and_find_writes(launcher) if files or not target else target.may_have_client_writes()
+
+    with ExitStack() as links, new_cluster(launcher, options, report, begin, has_writes):
+        target = links.enter_context(Target(launcher, undoes=False))
+        if files:
+            _check_seeded(target, files, functions, done)
+        else:
+            fill(target, sources, done, report)
+
+
+def _check_seeded(
+    target: Target, files: dict[ShardId, ShardFile], functions: dict[str, bytes], done: Restored
+) -> None:
+    """Compare the shards of a new cluster with their files, except where clients have changed them."""
+    begin = time.monotonic()
+    for shard, file in files.items():
+        target.note_loaded(shard, counts_from_file=True)
+        for database, (keys, expiring) in file.counts.items():
+            target.expect(database, shard, keys, expiring)
+    for shard in files:
+        try:
+            target.check_counts(but=files.keys() - {shard})
+        except RestoreFailed:
+            if not target.has_client_writes(shard):
+                raise
+    done.verify_s += time.monotonic() - begin
+    _finish(target, functions, done, files)
+
+
+def _seed(
+    sources: Sequence[Source], launcher: Launcher, done: Restored, report: Report
+) -> tuple[dict[ShardId, ShardFile], dict[str, bytes]]:
+    begin = time.monotonic()
+    try:
+        files, functions = seed(launcher, sources, partial(_inspect, plain=launcher.config.plain), report)
+    except OSError as error:
+        raise RestoreFailed(f"{error.filename or launcher.directory}: {error.strerror}") from None
+    _count(files, done, begin)
+    return files, functions
+
+
+def _count(files: dict[ShardId, ShardFile], done: Restored, begin: float) -> None:
+    done.copy_s += time.monotonic() - begin
+    for file in files.values():
+        done.keys += sum(keys for keys, _ in file.counts.values()) - file.expired
+        done.bytes += file.manifest.size
+        done.expired += file.expired
+
+
+def fill(
+    target: Target, sources: Sequence[Source], done: Restored, report: Report, loading: Loading | None = None
+) -> None:
+    """An empty cluster that runs: with writes, but for what `loading` takes."""
+    begin = time.monotonic()
+    target.check_empty()
+    target.room.check(sum(source.size for source in sources))
+    functions: dict[str, bytes] = {}
+    with _undone_on_error(target, report):
+        if loading is not None:
+            loading.run(sources, partial(_inspect, plain=target.config.plain), functions, report)
+            _count(loading.taken, done, begin)
+            sources = loading.left
+        for some in side_by_side(sources, memory_bytes()):
+            copy_files(some, target, functions, done, report)
+        _finish(target, functions, done, loading.taken if loading else ())
+
+
+def _finish(
+    target: Target, functions: dict[str, bytes], done: Restored, serving: Collection[ShardId] = ()
+) -> None:
+    """`serving`: shards that have had all their data for a while. Clients may have changed them."""
+    begin = time.monotonic()
+    target.check_counts(but=serving)
+    # Libraries come last, because an undo cannot remove them. The first shard keeps them for all shards.
+    if functions and target.config.topology.shards[0].id in serving:
+        target.await_equal_functions()
+    elif functions:
+        target.load_functions(functions)
+        target.check_functions(functions)
+    done.functions = len(functions)
+    done.verify_s += time.monotonic() - begin
+
+
+def _inspect(scratch: Scratch, label: str, functions: dict[str, bytes], *, plain: bool) -> None:
+    """Whether the cluster can take the file. `functions` gets its libraries."""
+    check_databases(scratch, label, plain=plain)
+    for library, code in sorted(scratch.functions().items()):
+        if functions.setdefault(library, code) != code:
+            raise SnapshotInvalid(
+                f"{label}: the library of functions {library!r} differs from another shard's"
+            )
+
+
+def check_file(rdb: Path) -> None:
+    if not rdb.is_file():
+        raise ConfigError(f"{rdb}: {'not a regular file' if rdb.exists() else 'no such file'}")
+
+
+def import_file(
+    rdb: Path,
+    launcher: Launcher,
+    options: UpOptions | None,
+    report: Report,
+    login: Login | None = None,
+    *,
+    may_pause: bool = True,
+) -> Restored:
+    """The data of any RDB file that the engine loads, into the empty cluster of `launcher`; with `options`
+    into a new one. Raises AzimuthError; then the keys are removed again, or the new cluster is gone. If
+    not, the error says what is left.
+    """
+    begin = time.monotonic()
+    check_file(rdb)
+    if options is None:
+        check_up(launcher)
+    else:
+        check_vacant(launcher)
+    return _restore([file_source(rdb)], launcher, options, report, login, begin, may_pause=may_pause)
+
+
+def file_source(rdb: Path) -> Source:
+    return Source(rdb.name, rdb.stat().st_size, lambda report: nullcontext(DataFile(rdb)))
+
+
+@contextmanager
+def _undone_on_error(target: Target, report: Report) -> Iterator[None]:
+    """Remove the restored keys if the block fails or is interrupted, and add to the error what is left."""
+
+    def report_if_possible(what: str, done: int, total: int) -> None:
+        with suppress(BaseException):  # it may be what has failed: a terminal is gone, a task is cancelled
+            report(what, done, total)
+
+    try:
+        yield
+    except BaseException as why:
+        try:
+            with uninterrupted():
+                kept = target.take_back(report_if_possible) if target.undoes else []
+        except (AzimuthError, redis.exceptions.RedisError) as error:
+            raise RestoreFailed(f"{why}; and what was written could not be removed again: {error}") from None
+        if kept:
+            why.add_note(
+                f"The restored keys stay in shard {', '.join(kept)} and may be incomplete, because a client "
+                "may have written there. To start over, run FLUSHALL on each primary; that also deletes the "
+                "clients' keys."
+            )
+        raise

@@ -1,0 +1,305 @@
+"""A short-lived engine that has loaded one data file, to look into it. It writes nothing.
+
+It runs as a replica without a primary: a primary drops what has expired while it loads, and its digest would
+not be that of the manifest. One database more than the file may use is free for comparing payloads.
+"""
+
+import os
+import re
+import subprocess
+import tempfile
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+from azimuth.cluster.control.snapshots.catalog import Report, no_report
+from azimuth.cluster.control.snapshots.data_files import DataFile
+from azimuth.cluster.control.snapshots.restore.shard_link import Words, ask_raw, for_each, has_errors
+from azimuth.cluster.control.snapshots.store import write_all
+from azimuth.cluster.engine.protocol import DATABASES
+from azimuth.cluster.errors import EngineError, SnapshotInvalid
+from azimuth.cluster.front.protocol.lua import as_written
+from azimuth.cluster.runtime.valkey.binary import GUARD, SOCKET_PATH_BYTES_MAX, guarded, last_words
+from azimuth.cluster.runtime.valkey.negative_zero import normalize_database
+
+POLL_S = 0.01
+BATCH_KEYS: Final = 4096  # a shard takes them in one go: each go waits for a commit
+BATCH_BYTES: Final = 1 << 20
+FREE_DATABASE = DATABASES
+NO_PRIMARY: Final = ("127.0.0.1", "1")  # nothing listens there
+_BULK_BYTES_MAX: Final = 4 << 30
+_REASONS: Final = (
+    re.compile(r"Can't handle RDB format version .*"),
+    re.compile(r"Wrong signature trying to load DB from file"),
+    re.compile(r"(RDB CRC error)"),
+    re.compile(r"Internal error in RDB reading offset \d+, function at \S+ -> (.+)"),
+    re.compile(r"The RDB file contains .*"),
+    re.compile(r"Can't load database .*|FATAL: .*"),
+)
+# By default redis-py gives up after 5 s, which a digest of much data takes, and then sends the command again.
+_make_client: Any = partial(redis.Redis, socket_timeout=None, retry=Retry(NoBackoff(), 0))
+
+
+class Scratch:
+    """What an engine has loaded. Errors of the connection are EngineErrors."""
+
+    def __init__(self, door: Path) -> None:
+        self._door = str(door)
+        self.client: Any = _make_client(unix_socket_path=self._door)
+        self._raw: Any = None
+        self._database = 0
+
+    def batch_keys(self) -> int:
+        """So many keys of average size make a batch."""
+        keys = sum(self.keys_of_databases().values())
+        return max(1, min(BATCH_KEYS, keys * BATCH_BYTES // self.memory_bytes()))
+
+    def memory_bytes(self) -> int:
+        return int(self.client.info("memory")["used_memory"])
+
+    def expiries(self, keys: Sequence[bytes]) -> list[int]:
+        """In ms since 1970; below 0: never."""
+        return _each(self._raw_client(), b"PEXPIRETIME", keys)
+
+    def dumps(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        return _each(self._raw_client(), b"DUMP", keys)
+
+    def strings(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """None for those of other types."""
+        return list(_checked(ask_raw(self._raw_client(), [(b"MGET", *keys)]))[0])
+
+    def _raw_client(self) -> Any:
+        """For one thread."""
+        if self._raw is None:
+            door, database = self._door, self._database
+            self._raw = _make_client(unix_socket_path=door, db=database, single_connection_client=True)
+        return self._raw
+
+    def digest(self) -> str:
+        """40 hex digits over all that is in the file, as those of a manifest: what has expired since counts,
+        hash fields too (`ValkeyEngine.ask_last_digest` says how)."""
+        with self._importer() as importer:
+            return str(importer.execute_command("DEBUG", "DIGEST").decode())
+
+    def everything(self) -> Iterator[tuple[int, list[bytes], list[int], list[bytes]]]:
+        """All that the digest covers, in batches: a database, keys, their `expiries` and their `dumps`."""
+        count = self.batch_keys()
+        with self._importer() as importer:
+            for database, (_, expiring) in self.key_counts().items():
+                importer.select(database)
+                cursor = None
+                while cursor != 0:
+                    cursor, keys = importer.scan(cursor or 0, count=count)
+                    expiries = _each(importer, b"PEXPIRETIME", keys) if expiring else [-1] * len(keys)
+                    yield database, keys, expiries, _each(importer, b"DUMP", keys)
+
+    @contextmanager
+    def _importer(self) -> Iterator[Any]:
+        """A client that sees what has expired, if the engine has such clients."""
+        with _make_client(unix_socket_path=self._door, single_connection_client=True) as importer:
+            if not importer.config_get("import-mode"):
+                yield importer
+                return
+            importer.config_set("import-mode", "yes")
+            importer.execute_command("REPLICAOF", "NO", "ONE")
+            importer.execute_command("CLIENT", "IMPORT-SOURCE", "ON")
+            yield importer
+            importer.execute_command("REPLICAOF", *NO_PRIMARY)
+            importer.config_set("import-mode", "no")
+
+    def select(self, database: int) -> None:
+        """The one that `client` and `key_count` are about; at first it is 0."""
+        self._database = database
+        self.client = _make_client(unix_socket_path=self._door, db=database)
+        self._raw = None
+
+    def key_count(self) -> int:
+        """Expired ones included."""
+        return int(self.client.dbsize())
+
+    def any_expires(self) -> bool:
+        return bool(self.client.info("keyspace").get(f"db{self._database}", {}).get("expires"))
+
+    def keys_of_databases(self) -> dict[int, int]:
+        """How many each holds, of those that hold something."""
+        return {database: keys for database, (keys, _) in self.key_counts().items()}
+
+    def key_counts(self) -> dict[int, tuple[int, int]]:
+        """By database: all its keys, and how many of them may expire, also with their last field."""
+        return {
+            int(name.removeprefix("db")): (
+                said["keys"],
+                min(said["keys"], said["expires"] + said.get("keys_with_volatile_items", 0)),
+            )
+            for name, said in self.client.info("keyspace").items()
+        }
+
+    def expired_count(self) -> int:
+        """In all databases. A replica keeps such keys, and hides them."""
+        shown = "redis.call('SELECT', ARGV[1]) return #redis.call('KEYS', '*')"
+        counts = self.key_counts().items()
+        return sum(keys - self.client.eval(shown, 0, database) for database, (keys, some) in counts if some)
+
+    def has_expiring_fields(self) -> bool:
+        return any(said.get("keys_with_volatile_items") for said in self.client.info("keyspace").values())
+
+    def other_databases(self) -> list[int]:
+        """Those besides 0 that hold something."""
+        return sorted(self.keys_of_databases().keys() - {0})
+
+    def functions(self) -> dict[str, bytes]:
+        """Code by name of library."""
+        found = {}
+        for library in self.client.execute_command("FUNCTION", "LIST", "WITHCODE"):
+            pairs = (
+                library if isinstance(library, dict) else dict(zip(library[::2], library[1::2], strict=True))
+            )
+            found[pairs[b"library_name"].decode()] = as_written(bytes(pairs[b"library_code"]))
+        return found
+
+    def meanings(self, payloads: Sequence[bytes]) -> list[bytes]:
+        """A digest of the value in each payload of DUMP, where sets and hashes come in any order and a
+        score of -0 equals 0. For any thread."""
+        names = [b"%d" % number for number in range(len(payloads))]
+        commands: list[Words] = [("MULTI",)]
+        commands += [("RESTORE", name, 0, payload) for name, payload in zip(names, payloads, strict=True)]
+        commands += [normalize_database(FREE_DATABASE)]
+        commands += [("DEBUG", "DIGEST-VALUE", *names), ("DEL", *names), ("EXEC",)]
+        with _make_client(
+            unix_socket_path=self._door, db=FREE_DATABASE, single_connection_client=True
+        ) as free:
+            return list(_checked(_checked(ask_raw(free, commands))[-1])[-2])
+
+
+def _each(client: Any, command: bytes, keys: Sequence[bytes]) -> list[Any]:
+    """In a pipeline, which takes the engine half as long as a script's loop."""
+    return _checked(ask_raw(client, for_each(command, keys)))
+
+
+def _checked(replies: list[Any]) -> list[Any]:
+    if has_errors(replies):
+        raise next(reply for reply in replies if isinstance(reply, Exception))
+    return replies
+
+
+@contextmanager
+def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) -> Iterator[Scratch]:
+    """An engine that holds `rdb`; it ends with the block. `label` is the file's name in messages.
+    SnapshotInvalid if the engine does not load it.
+    """
+    with tempfile.TemporaryDirectory(prefix="azimuth-load-") as name:
+        directory = Path(name)
+        door = directory / "engine.sock"
+        if len(os.fsencode(door)) > SOCKET_PATH_BYTES_MAX:
+            raise EngineError(f"the temporary directory {directory.parent} has too long a name: set TMPDIR")
+        file = directory / "data.rdb"
+        if rdb.keys is None:
+            file.symlink_to(rdb.path.absolute())
+        else:
+            os.mkfifo(file, 0o600)
+        log = directory / "engine.log"
+        with open(log, "wb") as output:
+            process = subprocess.Popen(
+                guarded(_command_line(binary, directory, door)),
+                stdin=subprocess.PIPE if GUARD == "pipe" else subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
+        try:
+            if rdb.keys is not None:
+                threading.Thread(target=_pour, args=(rdb, file, process), daemon=True).start()
+            scratch = Scratch(door)
+            _wait_loaded(process, scratch, log, label, report)
+            yield scratch
+        except (redis.exceptions.ConnectionError, ConnectionResetError) as error:
+            raise EngineError(f"{label}: the engine that had loaded it is gone ({error})") from None
+        finally:
+            if process.stdin is not None:
+                process.stdin.close()  # the guard ends it
+            else:
+                process.kill()
+            process.wait()
+
+
+def _pour(rdb: DataFile, pipe: Path, process: "subprocess.Popen[bytes]") -> None:
+    """What is encrypted on the disk goes to the engine through a pipe, and is nowhere plain. If it breaks
+    off, the engine says so."""
+    while process.poll() is None:
+        try:
+            descriptor = os.open(pipe, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            break
+        except OSError:  # the engine has not opened it yet
+            time.sleep(POLL_S)
+    else:
+        return
+    pipe.unlink()  # an engine that looks for the reason of a failure must not wait for more
+    os.set_blocking(descriptor, True)
+    with os.fdopen(descriptor, "wb", buffering=0) as target, suppress(OSError):
+        rdb.copy_to(partial(write_all, target.fileno()))
+
+
+def _wait_loaded(
+    process: "subprocess.Popen[bytes]", scratch: Scratch, log: Path, label: str, report: Report
+) -> None:
+    while True:
+        try:
+            scratch.client.ping()
+            return
+        except redis.exceptions.BusyLoadingError:
+            state = scratch.client.info("persistence")
+            report(
+                f"loading {label}",
+                int(state.get("loading_loaded_bytes", 0)),
+                int(state.get("loading_total_bytes", 0)),
+            )
+        except (redis.exceptions.ConnectionError, OSError):
+            if process.poll() is not None:
+                raise SnapshotInvalid(f"{label}: the engine does not load it: {_why(log)}") from None
+        time.sleep(POLL_S)
+
+
+def _why(log: Path) -> str:
+    """The line of an engine's log that says what is wrong with a data file."""
+    text = log.read_bytes()[-(1 << 16) :].decode(errors="replace")
+    for reason in _REASONS:
+        found = reason.search(text)
+        if found is not None:
+            said = found[1] if found.groups() else found[0]
+            return " ".join(said.split())
+    return last_words(log) or "it said nothing"
+
+
+def _command_line(binary: Path, directory: Path, door: Path) -> Sequence[str]:
+    options: list[tuple[str, ...]] = [
+        ("port", "0"),
+        ("unixsocket", str(door)),
+        ("unixsocketperm", "700"),
+        ("dir", str(directory)),
+        ("dbfilename", "data.rdb"),
+        ("daemonize", "no"),
+        ("databases", str(FREE_DATABASE + 1)),
+        ("logfile", ""),
+        ("always-show-logo", "no"),
+        ("save", ""),
+        ("appendonly", "no"),
+        ("replicaof", *NO_PRIMARY),
+        ("replica-read-only", "no"),
+        ("enable-debug-command", "yes"),
+        ("maxmemory", "0"),
+        ("proto-max-bulk-len", str(_BULK_BYTES_MAX)),
+        ("client-query-buffer-limit", str(_BULK_BYTES_MAX)),
+        ("timeout", "0"),
+        ("latency-tracking", "no"),
+    ]
+    argv = [str(binary)]
+    for name, *values in options:
+        argv += [f"--{name}", *values]
+    return argv

@@ -1,0 +1,37 @@
+"""During CLIENT PAUSE the engine does not look for expired keys.
+
+The engine is not paused itself, or one write would hold up all clients on its lane. It still deletes an
+expired key that a command accesses. Its `import-mode` would prevent that too, but must not be used on a
+primary: a write that overlaps with it skips expired keys, and the same write on a replica does not.
+"""
+
+from dataclasses import dataclass
+from functools import partial
+
+from azimuth.cluster.front.engine.reply_rewriting import is_busy
+from azimuth.cluster.front.engine.users import EngineUsers
+
+
+@dataclass(slots=True)
+class Pause:
+    until_us: int = 0  # 0: there is none
+    holds_reads: bool = False
+
+
+class Standstill:
+    def __init__(self, engine: EngineUsers | None) -> None:
+        self._engine = engine
+        self._is_stopped = False  # until the engine confirms that active expiry runs again
+        self._pauses = 0  # tells a late confirmation from that of the newest pause
+
+    def tell(self, *, paused: bool) -> None:
+        """Stop or resume active expiry. Call it when a pause begins or ends, and once a second to retry."""
+        if self._engine is not None and paused:
+            self._is_stopped, self._pauses = True, self._pauses + 1
+            self._engine.set_active_expiry(False, lambda reply: None)
+        elif self._engine is not None and self._is_stopped:
+            self._engine.set_active_expiry(True, partial(self._on_resumed, self._pauses))
+
+    def _on_resumed(self, pauses: int, reply: bytes) -> None:
+        if pauses == self._pauses and not is_busy(reply):
+            self._is_stopped = False

@@ -1,0 +1,226 @@
+"""INFO as a node of a shard says it.
+
+The engine under a node runs by itself, and knows no client, zone, cluster or replica of ours. Clients and
+tools (`redis-cli --cluster`) ask INFO where they are. So these lines of the engine's reply are rewritten, and
+nothing else:
+
+    connected_slaves, slave0 …              → the shard's replicas: to the engine only its node is one
+    master_host, master_port, master_link_status    → the shard's primary: to the engine that is its node
+    redis_mode, cluster_enabled, tcp_port, connected_clients, availability_zone …   → see `Facts`
+    process_id, used_cpu_user, tls_… , rdb_saves …    → see cluster/runtime/info_fields.py
+    errorstat_ERR, total_error_replies …     → with the errors that the node has said itself
+    cmdstat_role, cmdstat_replconf …        → what the node has answered, instead of what it has asked
+
+The reply is one bulk string, or a verbatim string in RESP3; inside EXEC it is an element of an array. Errors
+pass as they are.
+"""
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import accumulate
+from typing import Final, NamedTuple
+
+from azimuth.cluster.front.engine.reply_rewriting import change_pairs, change_text
+from azimuth.cluster.front.protocol.command_table import Disposition, policy
+from azimuth.cluster.front.protocol.resp import encode_bulk, encode_integer, encode_map
+
+_REPLICAS: Final = re.compile(rb"^connected_slaves:\d+\r?\n(?:slave\d+:[^\n]*\n)*", re.M)
+_OF_COMMAND: Final = re.compile(rb"^(?:cmdstat|latency_percentiles_usec)_([a-z|-]+):[^\n]*\n?", re.M)
+_COMMANDS: Final = re.compile(rb"^# Commandstats\r\n((?:cmdstat_[^\n]*\n)*)", re.M)
+_FIELD: Final = re.compile(rb"^([a-z_0-9]+):([^\r\n]*)", re.M)
+_ERRORS: Final = re.compile(rb"^# Errorstats\r\n(?:errorstat_[^\n]*\n)*", re.M)
+_ERROR: Final = re.compile(rb"^errorstat_([^:\r\n]+):count=(\d+)", re.M)
+_PRIMARY: Final = re.compile(rb"^master_host:[^\n]*\nmaster_port:[^\n]*\nmaster_link_status:[^\n]*\n", re.M)
+
+
+class Plus(NamedTuple):
+    """A fact that is added to the engine's value, instead of replacing it."""
+
+    amount: float
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaInfo:
+    host: str
+    port: int
+    state: str  # "online", or "send_bulk" while it is sent a snapshot
+    offset: int  # of the effect stream, in bytes, durable there
+
+
+@dataclass(frozen=True, slots=True)
+class Replication:
+    """Of a primary its replicas that answer, of a replica its primary, if that is known."""
+
+    replicas: tuple[ReplicaInfo, ...] = ()
+    primary: tuple[str, int] | None = None
+    offset: int = 0  # of the effect stream, committed here
+
+
+class Counters:
+    """Fields of INFO that CONFIG RESETSTAT sets to 0."""
+
+    _NAMES: Final = (
+        "acl_access_denied_auth", "rejected_connections", "total_commands_processed",
+        "total_connections_received", "total_net_input_bytes", "total_net_output_bytes",
+        "client_output_buffer_limit_disconnections",
+    )  # fmt: skip
+
+    def __init__(self) -> None:
+        self._before = dict.fromkeys(self._NAMES, 0)
+
+    def reset(self, facts: Mapping[str, object]) -> None:
+        for name in self._NAMES:
+            self._before[name] += int(str(facts[name]))
+
+    def since_reset(self, facts: dict[str, object]) -> dict[str, object]:
+        for name, before in self._before.items():
+            facts[name] = int(str(facts[name])) - before
+        return facts
+
+
+class Answered:
+    """Commands that the node has answered or rejected itself, counted as the engine counts the others."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._calls = defaultdict[str, Counter[int]](Counter)  # by µs, rounded up to a power of two
+        self._took_us = Counter[str]()
+        self.failed = Counter[str]()
+        self.rejected = Counter[str]()
+
+    def add(self, name: str, took_us: int) -> None:
+        self._calls[name][1 << max(took_us - 1, 0).bit_length()] += 1
+        self._took_us[name] += took_us
+
+    def added_to(self, engines: bytes) -> bytes:
+        """The lines of INFO commandstats."""
+        lines = dict(line.removeprefix("cmdstat_").split(":") for line in engines.decode().splitlines())
+        for name in {*self._calls, *self.rejected}:
+            theirs = Counter(
+                {field: int(count) for field, count in re.findall(r"(\w+)=(\d+)", lines.get(name, ""))}
+            )
+            calls = theirs["calls"] + self._calls.get(name, Counter()).total()
+            took_us = theirs["usec"] + self._took_us[name]
+            lines[name] = (
+                f"calls={calls},usec={took_us},usec_per_call={took_us / max(calls, 1):.2f},"
+                f"rejected_calls={theirs['rejected_calls'] + self.rejected[name]},"
+                f"failed_calls={theirs['failed_calls'] + self.failed[name]}"
+            )
+        return "".join(f"cmdstat_{name}:{lines[name]}\r\n" for name in sorted(lines)).encode()
+
+    def histograms(self, asked: Sequence[bytes], protocol: int) -> list[bytes]:
+        """For LATENCY HISTOGRAM: each behind its name."""
+        wanted, found = {word.decode("utf-8", "replace").lower() for word in asked}, []
+        for name, calls in sorted(self._calls.items()):
+            if not wanted or wanted & {name, name.partition("|")[0]}:
+                limits = sorted(calls)
+                below = accumulate(calls[limit] for limit in limits)
+                steps = list(zip(map(encode_integer, limits), map(encode_integer, below), strict=True))
+                fields = [
+                    (encode_bulk(b"calls"), encode_integer(calls.total())),
+                    (encode_bulk(b"histogram_usec"), encode_map(steps, protocol)),
+                ]
+                found.append(encode_bulk(name.encode()) + encode_map(fields, protocol))
+        return found
+
+
+class Rates:
+    """What INFO calls instantaneous: here since it was asked before, or the time before that if it is asked
+    again within a second."""
+
+    def __init__(self, now_us: int) -> None:
+        self._before = self._last = now_us, 0, 0, 0
+
+    def since_last(self, now_us: int, commands: int, bytes_in: int, bytes_out: int) -> dict[str, object]:
+        if now_us - self._last[0] >= 1_000_000:
+            self._before, self._last = self._last, (now_us, commands, bytes_in, bytes_out)
+        seconds = max(now_us - self._before[0], 1) / 1e6
+        return {
+            "instantaneous_ops_per_sec": int((commands - self._before[1]) / seconds),
+            "instantaneous_input_kbps": f"{(bytes_in - self._before[2]) / 1024 / seconds:.2f}",
+            "instantaneous_output_kbps": f"{(bytes_out - self._before[3]) / 1024 / seconds:.2f}",
+        }
+
+
+def _replica_lines(replication: Replication) -> bytes:
+    lines = [f"connected_slaves:{len(replication.replicas)}\r\n"]
+    for number, each in enumerate(replication.replicas):
+        lines.append(
+            f"slave{number}:ip={each.host},port={each.port},state={each.state},offset={each.offset},lag=0,"
+            "type=replica\r\n"
+        )
+    return "".join(lines).encode()
+
+
+def _primary_lines(replication: Replication) -> bytes:
+    host, port = replication.primary or ("", 0)
+    link = "up" if replication.primary else "down"
+    return f"master_host:{host}\r\nmaster_port:{port}\r\nmaster_link_status:{link}\r\n".encode()
+
+
+def as_node(
+    reply: bytes,
+    replication: Replication,
+    facts: Mapping[str, object],
+    errors: Mapping[str, int],
+    answered: Answered,
+) -> bytes:
+    """One whole reply to INFO, rewritten. `facts`: fields of which the engine knows only its own side.
+    `errors`: how often the node itself has said them, by their first word."""
+
+    def change(body: bytes) -> bytes:
+        body = _REPLICAS.sub(lambda found: _replica_lines(replication), body)
+        body = _PRIMARY.sub(lambda found: _primary_lines(replication), body)
+        body = _OF_COMMAND.sub(_of_clients, body)
+        body = _COMMANDS.sub(lambda found: b"# Commandstats\r\n" + answered.added_to(found[1]), body)
+        body = body.replace(
+            b"# Cluster Info\r\n", f"# Cluster Info\r\n{facts.get('cluster_info', '')}".encode()
+        )
+        return _ERRORS.sub(partial(_all_errors, errors), body)
+
+    return with_facts(
+        {**facts, "total_error_replies": Plus(sum(errors.values()))}, change_text(reply, change)
+    )
+
+
+def with_facts(facts: Mapping[str, object], reply: bytes) -> bytes:
+    return change_text(reply, partial(_FIELD.sub, partial(_field, facts)))
+
+
+def _all_errors(errors: Mapping[str, int], found: re.Match[bytes]) -> bytes:
+    counts = Counter({code.decode(): int(count) for code, count in _ERROR.findall(found[0])}) + Counter(
+        errors
+    )
+    lines = [f"errorstat_{code}:count={counts[code]}\r\n" for code in sorted(counts)]
+    return b"# Errorstats\r\n" + "".join(lines).encode()
+
+
+def _of_clients(found: re.Match[bytes]) -> bytes:
+    return found[0] if _is_clients(found[1]) else b""
+
+
+def _is_clients(command: bytes) -> bool:
+    disposition, _ = policy(command.decode())
+    # CONFIG SET the node says far more often than they do.
+    return disposition not in (Disposition.LOCAL, Disposition.REFUSED) and command != b"config|set"
+
+
+def of_clients(reply: bytes, answered: Sequence[bytes] = ()) -> bytes:
+    """The reply to LATENCY HISTOGRAM: names of commands and what is known of each. Like INFO it leaves out
+    what only the node says, and has what the node has `answered`."""
+    return change_pairs(reply, lambda name, head, value: head + value if _is_clients(name) else b"", answered)
+
+
+def _field(facts: Mapping[str, object], found: re.Match[bytes]) -> bytes:
+    name = found[1].decode()
+    if name.startswith("listener"):  # the engine has one, and clients can't reach it
+        name = "listener0"
+    fact = facts.get(name)
+    if isinstance(fact, Plus):
+        fact = f"{float(found[2]) + fact.amount:.{6 if b'.' in found[2] else 0}f}"
+    return found[0] if fact is None else f"{name}:{fact}".encode(errors="surrogateescape")

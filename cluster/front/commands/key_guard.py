@@ -1,0 +1,401 @@
+"""What the front does for a command, done for the calls of a script: keys of other shards are refused, which
+our engine would just not find, cursors are marked (front/engine/cursors.py), and writes that would differ on
+replicas are rewritten (determinism.py).
+
+Where the text does not show that a call needs none of this, `redis.call` is wrapped (front/protocol/lua.py).
+Where it does not even show the calls, or is too long to be read, `redis` itself is replaced, and all that
+leads to it. That costs more, and errors lose their line.
+
+A script is given the shard's slots and the engine's mark as a last argument, which it never sees. FCALL does
+not tell whether its function is edited, so a library asks INFO for them.
+"""
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Final
+
+from azimuth.cluster.az.topology import SlotRange
+from azimuth.cluster.front.commands import determinism
+from azimuth.cluster.front.engine import cursors
+from azimuth.cluster.front.protocol import lua
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
+
+TEXT_BYTES_MAX: Final = 256 << 10  # up to 0.1 s, in which the node sends no heartbeat
+_NAMES_MAX: Final = 8  # each costs a pass over the text; further ones are guarded the slower way
+_TEXT: Final = re.compile(lua.COMMENT_OR_STRING, re.DOTALL)
+_NO_FIELD: Final = rb"(?<![\w:])(?<![^.]\.)"
+_CALLED: Final = re.compile(rb"\s*[(\"]")
+_COMMAND: Final = re.compile(rb"\s*\(\s*\"(\w+)\"\s*(?=[,)])")
+_ELEMENT: Final = re.compile(rb",\s*(\w+)\s*\[[^\[\]]*\]\s*(?=[,)])")
+_SINGLE_VALUES: Final = re.compile(rb"((?:,(?:[^(),{.]|\.(?!\.\.))*+)*+)\)")  # no call and no `...`
+_ASSIGNED: Final = re.compile(rb"(?:\s*,\s*[\w.\[\]]+){0,8}\s*=(?!=)")
+_CALLBACK: Final = rb"(?:register_function\s*\(\s*\"[\w ]*\"\s*,|\bcallback\s*=)\s*"
+_DOORS: Final = b"_G|getfenv|load|loadstring"  # to the real `redis`
+_SET: Final = re.compile(rb"\s*=(?!=)")
+# In `redis.call, x = …` it is not clear whether it is set, or stands in a table.
+_FIELD: Final = re.compile(rb"\s*\.\s*(?!p?call\s*(?=,)%b)\w" % _ASSIGNED.pattern)
+
+_GUARD: Final = b"""
+local azimuth_keys, azimuth_calls do
+  local home, slots, mark, passed, found, ask
+  local function tag_of(key) return key:match('^[^{]*{([^}]+)}') or key end
+  local function begin(keys) passed = keys[1] and tag_of(keys[1]) home = passed or false end
+  %b
+  function azimuth_keys(call, here, one_key)
+    if home == nil or call ~= redis.call and call ~= redis.pcall then return call end
+    return function(...)
+      local name, key = ...
+      %b
+      return here(call, ...)
+    end
+  end
+end
+"""
+_CHECK_KEYS: Final = b"""
+local refusal
+if one_key then refusal = judge(key) else refusal = judge_all({...}) end
+if refusal then return call == redis.pcall and {err = refusal} or here(error, {err = refusal}) end
+"""
+# Without the right to INFO a library makes up a mark, which is lost with its engine like the true one.
+_CHECK_CURSOR: Final = b"""
+local at = not one_key and cursor_at[tostring(name):lower()]
+if at then
+  if not mark then
+    local _, run_id = ask()
+    if run_id == false then
+      local now = redis.acl_check_cmd('time') and redis.call('time') or {}
+      run_id = redis.sha1hex(tostring(now) .. table.concat(now))
+    end
+    mark = run_id and mark_of(run_id)
+  end
+  return scan(mark, at, here, call, ...)
+end
+"""
+# A key with the hash tag of KEYS[1] passes at once. Where the slots are not known, so does one that is there.
+_JUDGE: Final = b"""
+local function slot_of(tag)
+  local crc, xor, band, shift = 0, bit.bxor, bit.band, bit.rshift
+  for at = 1, #tag do
+    local x = xor(shift(crc, 8), tag:byte(at))
+    x = xor(x, shift(x, 4))
+    crc = band(xor(crc * 256, x * 4096, x * 32, x), 65535)
+  end
+  return crc % 16384
+end
+local function judge(key)
+  if type(key) == 'number' then key = ('%.17g'):format(key) elseif type(key) ~= 'string' then return end
+  local tag = tag_of(key)
+  if tag == home or tag == passed then return end
+  local slot = slot_of(tag)
+  slots = slots or ask()
+  for first, last in slots:gmatch('(%d+)-(%d+)') do
+    if slot >= first + 0 and slot <= last + 0 then passed = tag return end
+  end
+  if home and slot == slot_of(home) then return end
+  local refusal = 'ERR Attempted to access a non local key in a cluster node'
+  if slots ~= '?' then return refusal end
+  if found[slot] then return end
+  if not redis.acl_check_cmd('exists', key) or redis.call('exists', key) == 0 then
+    return refusal .. ', or one that may be: pass a key of its slot to FCALL, or use Valkey and a user
+      with +info'
+  end
+  found[slot] = true
+end
+"""
+# `shapes`: see `_shape`.
+_JUDGE_ALL: Final = b"""
+local function judge_all(words)
+  local shapes, name = '$SHAPES', tostring(words[1]):lower()
+  local at = shapes:find(' ' .. name .. '=', 1, true)
+  if not at then return end
+  for kind, first, last, step in shapes:match('=(%S*)', at):gmatch('(%a)(%d+),(-?%d+),(%d+)') do
+    first, last = first + 1, last + 1
+    if kind == 'n' then
+      first, last = first + 1, first + (tonumber(words[first]) or 0) * step
+    elseif kind == 's' then
+      while words[first] and tostring(words[first]):lower() ~= 'streams' do first = first + 1 end
+      first, last = first + 1, (first + #words) / 2
+    elseif last <= 0 then
+      last = #words + last
+    end
+    for at = first, math.min(last, #words), step do
+      local refusal = judge(words[at])
+      if refusal then return refusal end
+    end
+  end
+  at = 3
+  while (name == 'sort' or name == 'sort_ro') and at < #words do
+    local option, word = tostring(words[at]):upper(), tostring(words[at + 1])
+    local is_pattern = option == 'BY' or option == 'GET'
+    if option == 'STORE' and judge(word) then return judge(word) end
+    if is_pattern and word:find('*', 1, true) then
+      local tag = word:match('^[^{*]*{([^}*]+)}')
+      if not tag or slot_of(tag) ~= slot_of(tag_of(tostring(words[2]))) then
+        return 'ERR ' .. option .. ' option of SORT denied in Cluster mode when keys formed by the pattern
+          may be in different slots.'
+      end
+    end
+    at = at + ((is_pattern or option == 'STORE') and 2 or 1)
+  end
+end
+"""
+_BEGIN_SCRIPT: Final = b"begin(KEYS) mark, slots = table.remove(ARGV):match(' (%d+) (%S*)$')"
+# `ask` tells the slots and the `run_id`. Our engines have no port, and Redis has no room in INFO for slots.
+_BEGIN_LIBRARY: Final = b"""
+function ask()
+  local command = 'info'
+  if not redis.acl_check_cmd(command) then return '?', false end
+  local text = redis.call(command, 'server')
+  if type(text) == 'table' then text = text.verbatim_string.string end
+  local at = text:find(';slots=', 1, true)
+  local told = at and text:match('=([%d,-]*)', at)
+    or text:find('tcp_port:0', 1, true) and not text:find('valkey_version:', 1, true) and '?'
+  return told or '0-16383', told and text:match(':(%x+)', text:find('run_id:', 1, true)) or nil
+end
+function azimuth_calls(register, on_call)
+  local function begun(callback)
+    return function(keys, args)
+      begin(keys)
+      slots, found = nil, {}
+      if on_call then on_call() end
+      return callback(keys, args)
+    end
+  end
+  return function(...)
+    local spec, callback, more = ...
+    if callback and not more then return register(spec, begun(callback)) end
+    if spec and spec.callback then spec.callback = begun(spec.callback) end
+    return register(...)
+  end
+end
+"""
+# Local variables hide the globals, also from what is compiled later. While a library loads, the engine shows
+# it another `redis`, and no other global.
+_REPLACE: Final = b"""
+local function azimuth_all() return _G end
+local redis, server, _G, getfenv, load, loadstring = redis do
+  local first, loading = redis
+  local function replace()
+    if _G then return end
+    local real = azimuth_all()
+    local function copy(from)
+      local to = {}
+      for name, value in pairs(from) do to[name] = value end
+      return setmetatable(to, {__index = from, __newindex = from})
+    end
+    local function here(f, ...) return f(...) end
+    if loading then setmetatable(loading, {__index = first, __newindex = first}) end
+    redis, _G = copy(real.redis), copy(real)
+    server, redis.call, redis.pcall = redis, azimuth_keys(redis.call, here), azimuth_keys(redis.pcall, here)
+    function getfenv(of)
+      local found = real.getfenv(type(of) == 'number' and of > 0 and of + 1 or of or 2)
+      return rawget(found, 'redis') == real.redis and _G or getmetatable(found)
+        and getmetatable(found).__index == real and _G or found
+    end
+    function loadstring(text, name)
+      local chunk, why = real.loadstring(text, name)
+      if not chunk then return chunk, why end
+      local head = 'local redis, server, _G, getfenv, load, loadstring = ... return function(...) '
+      chunk = real.loadstring(head .. text .. '\\nend', name or text)
+      return chunk(redis, server, _G, getfenv, load, loadstring)
+    end
+    function load(read, name)
+      local pieces = {}
+      for piece in read do
+        if piece == '' then break end
+        pieces[#pieces + 1] = piece
+      end
+      return loadstring(table.concat(pieces), name or '=(load)')
+    end
+    _G.redis, _G._G, _G.load, _G.loadstring = redis, _G, load, loadstring
+    for name, ours in pairs{server = server, getfenv = getfenv} do
+      if rawget(_G, name) then _G[name] = ours end
+    end
+  end
+  %b
+end
+"""
+_WHILE_LOADING: Final = b"""
+loading = {register_function = azimuth_calls(redis.register_function, replace)}
+local names = 'log LOG_DEBUG LOG_VERBOSE LOG_NOTICE LOG_WARNING REDIS_VERSION REDIS_VERSION_NUM'
+if %b then names = names .. ' SERVER_NAME VALKEY_VERSION VALKEY_VERSION_NUM' end
+for name in names:gmatch('%%S+') do loading[name] = redis[name] end
+redis, server = loading, loading
+"""
+
+
+def slots_text(slots: Iterable[SlotRange]) -> str:
+    return ",".join(f"{first}-{last}" for first, last in slots)
+
+
+def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bool = True) -> bytes:
+    """The text itself if no call needs it. `keys`: there are other shards."""
+    head, code = lua.split(text)
+    if text.startswith(b"#!") and not head:
+        return text  # the engine will say what is wrong
+    if len(text) > TEXT_BYTES_MAX or lua.GUARD_NAMES.search(code):  # with our names edits could not be undone
+        return head + _replacing(code, table, library=library, keys=keys)
+    bare = _TEXT.sub(_blank, code)
+    aliases = list(re.finditer(rb"\blocal\s+(\w+)\s*=\s*(redis|server)(?=\s*;|\s+\w)", bare))
+    api = b"|".join([b"redis|server", *(found[1] for found in aliases)])
+    if _hides_calls(bare, api, {found.start(2) for found in aliases}):
+        return head + _replacing(code, table, library=library, keys=keys)
+    declared = _key_parameters(bare) if library else {b"KEYS"} if _is_only_read(b"KEYS", bare) else set()
+    edits: dict[tuple[int, int], bytes] = {}
+    shaped: set[str] = set()
+    rewritten: set[str] = set()
+    for start, end in _callers(bare, api):
+        named = _COMMAND.match(bare, end)
+        spec = named and table.specs.get(named[1].lower().decode())
+        scans = spec is not None and spec.name in cursors.CURSOR_AT
+        rewrites = bool(named and spec and _may_diverge(spec, table, bare, named.end()))
+        if (
+            named
+            and not (scans or rewrites)
+            and not (keys and spec and not _takes_declared(spec, bare, named.end(), declared))
+        ):
+            continue
+        one_key = spec is not None and spec.key_at == 1 and not scans
+        if not one_key:
+            shaped.update([spec.name] if spec else table.specs)
+        if rewrites or not spec:
+            rewritten.update([spec.name] if spec else table.specs)
+        edits[start, end] = b"azimuth_keys(%b" + lua.HERE + (b", 1)" if one_key else b")")
+    if not edits:
+        return text
+    if library:
+        for found in re.finditer(_NO_FIELD + rb"(?:%b)\s*\.\s*register_function\b" % api, bare):
+            edits[found.span()] = b"azimuth_calls(%b)"
+    pieces, at = [], 0
+    for (start, end), wrapper in sorted(edits.items()):
+        pieces += [code[at:start], wrapper % code[start:end]]
+        at = end
+    return (
+        head
+        + lua.prelude(_wrappers(shaped, rewritten, table, library=library, keys=keys))
+        + b"".join(pieces)
+        + code[at:]
+    )
+
+
+def _may_diverge(spec: CommandSpec, table: CommandTable, bare: bytes, at: int) -> bool:
+    """Return whether a call may need determinism.py. `at`: behind the command's name."""
+    arity = determinism.safe_arity(spec.name, table)
+    if arity is None:
+        return False
+    arguments = _SINGLE_VALUES.match(bare, at)
+    return arguments is None or 1 + arguments[1].count(b",") != arity
+
+
+def _wrappers(
+    commands: set[str], rewritten: set[str], table: CommandTable, *, library: bool, keys: bool
+) -> bytes:
+    """Only the parts that are needed, since a script defines them each time. `commands`: all that may be
+    called, but for those with just one key. `rewritten`: those whose calls may need determinism.py."""
+    parts, checks = _BEGIN_LIBRARY if library else _BEGIN_SCRIPT, b""
+    if keys:
+        shapes = "".join(
+            f" {name}={shape}" for name in sorted(commands) if (shape := _shape(table.specs[name]))
+        )
+        parts += _JUDGE + (_JUDGE_ALL.replace(b"$SHAPES", shapes.encode()) if commands else b"")
+        checks += _CHECK_KEYS
+    if commands & cursors.CURSOR_AT.keys():
+        parts += cursors.IN_LUA
+        checks += _CHECK_CURSOR
+    if rewrites := determinism.for_scripts(rewritten, table):
+        parts += rewrites
+        checks += determinism.CHECK_IN_SCRIPT
+    return _GUARD % (parts, checks)
+
+
+def _replacing(code: bytes, table: CommandTable, *, library: bool, keys: bool) -> bytes:
+    for_valkey = b"true" if b".VALKEY_VERSION" in code or b".SERVER_NAME" in code else b"false"
+    replace = _REPLACE % (_WHILE_LOADING % for_valkey if library else b"replace()")
+    names = set(table.specs)
+    return lua.prelude(_wrappers(names, names, table, library=library, keys=keys) + replace) + code
+
+
+def _hides_calls(bare: bytes, api: bytes, aliased: set[int]) -> bool:
+    """`redis` is used otherwise than as `redis.name`, or may be reached by another name. Attempts to change
+    the globals are left for the engine to refuse."""
+    for use in _uses(api + b"|" + _DOORS, bare):
+        before = bare[max(use.start() - 80, 0) : use.start()].rstrip()
+        is_set = _SET.match(bare, use.end()) or (use[0] == b"_G" and before.endswith(b"metatable("))
+        is_plain = use.start() in aliased or (use[0] != b"_G" and _FIELD.match(bare, use.end()))
+        if not (is_set or is_plain):
+            return True
+    return False
+
+
+def _blank(found: re.Match[bytes]) -> bytes:
+    """A comment or string without its text, and as long as before. A string of one word keeps it."""
+    text = found[0]
+    if text.startswith(b"--"):
+        return b" " * len(text)
+    return b'"%b"' % (text[1:-1] if text[1:-1].replace(b"_", b"").isalnum() else b" " * (len(text) - 2))
+
+
+def _uses(name: bytes, bare: bytes) -> Iterator[re.Match[bytes]]:
+    """Of variables: not fields, nor strings."""
+    found = re.finditer(_NO_FIELD + rb"(?:%b)(?!\w)" % name, bare)
+    return (one for one in found if not bare.startswith(b'"%b"' % one[0], one.start() - 1))
+
+
+def _callers(bare: bytes, api: bytes) -> Iterator[tuple[int, int]]:
+    """Where `redis.call` or `redis.pcall` may stand. Of `local rcall = redis.call` these are the calls of
+    `rcall`, unless it is used in another way, too."""
+    call = rb"(?:%b)\s*\.\s*p?call" % api
+    skipped = {found.end() for found in re.finditer(rb"\bfunction\s+", bare)}
+    names = [call]
+    definitions = defaultdict[bytes, set[int]](set)
+    for found in re.finditer(rb"\blocal\s+(\w+)\s*=\s*(%b)(?=\s*;|\s+\w)" % call, bare):
+        definitions[found[1]] |= {found.start(1), found.start(2)}
+    for alias, places in islice(definitions.items(), _NAMES_MAX):
+        if all(use.start() in places or _CALLED.match(bare, use.end()) for use in _uses(alias, bare)):
+            names.append(alias)
+            skipped |= places
+    for use in _uses(b"|".join(names), bare):
+        if use.start() not in skipped and not _SET.match(bare, use.end()):
+            yield use.span()
+
+
+def _is_only_read(name: bytes, bare: bytes, definitions: int = 0) -> bool:
+    """Does this table hold what the client has sent, wherever the name stands?"""
+    reads = rb"(?:#|\b(?:unpack|i?pairs)\s*\()\s*%b\b|%b%b\s*\[[^\[\]]*\](?!%b)"
+    harmless = re.findall(reads % (name, _NO_FIELD, name, _ASSIGNED.pattern), bare)
+    return len(list(_uses(name, bare))) == len(harmless) + definitions
+
+
+def _key_parameters(bare: bytes) -> set[bytes]:
+    """The names that a library has for KEYS: first parameters of functions that only the engine calls."""
+    names = Counter(re.findall(_CALLBACK + rb"function\s*\(\s*(\w+)", bare))
+    registered, words = Counter(re.findall(_CALLBACK + rb"(\w+)", bare)), Counter(re.findall(rb'"?\w+', bare))
+    for function, name in re.findall(rb"\bfunction\s+(\w+)\s*\(\s*(\w+)", bare):
+        if words[function] == registered[function] + 1:
+            names[name] += 1
+    return {name for name, count in names.most_common(_NAMES_MAX) if _is_only_read(name, bare, count)}
+
+
+def _takes_declared(spec: CommandSpec, bare: bytes, at: int, declared: set[bytes]) -> bool:
+    """`at`: behind the command's name."""
+    count = 0
+    while (element := _ELEMENT.match(bare, at)) and element[1] in declared:
+        count, at = count + 1, element.end()
+    return bare[at] == ord(")") or not _shape(spec) or (spec.first_key > 0 and 0 < spec.last_key <= count)
+
+
+def _shape(spec: CommandSpec) -> str:
+    """Where its keys are: a kind, then first, last and step, for each group of them. Kinds are `r`ange,
+    `n`umber of keys at `first`, and `s`treams. What GEORADIUS stores is left to cross_shard_writes.py."""
+    if spec.subcommands:  # all that have a key have it in the same place
+        return max(map(_shape, spec.subcommands.values()))
+    if spec.first_key:
+        return f"r{spec.first_key},{spec.last_key},{spec.key_step}"
+    shape = ""
+    for keys in spec.key_specs:
+        if keys.keyword in (None, b"STREAMS"):
+            kind = "s" if keys.keyword else "n" if keys.counted else "r"
+            shape += f"{kind}{keys.begin},{keys.begin + keys.last_key},{keys.step}"
+    return shape

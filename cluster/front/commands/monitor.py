@@ -1,0 +1,114 @@
+"""MONITOR: what clients say to this node, as they say it, and what their scripts do.
+
+The node tells the first, since the engine does not know the clients. While a client monitors, all commands
+take the path in Python. Of the engine's own MONITOR only the lines of scripts are passed on.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from azimuth.cluster.engine.protocol import Lane, OpensLanes
+from azimuth.cluster.errors import ReplyError
+from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
+from azimuth.cluster.front.protocol.resp import Command
+
+_SECRET: Final = b'"(redacted)"'
+_ESCAPES: Final = {
+    ord(char): b"\\" + name for char, name in zip('\\"\n\r\t\a\b', b'\\ " n r t a b'.split(), strict=True)
+}
+_NOT_GATHERED: Final = frozenset({"exec", "discard", "quit", "reset"})
+_FROM_SCRIPT: Final = b" lua] "
+
+
+def quoted(word: bytes) -> bytes:
+    """As Valkey prints arguments."""
+    shown = [_ESCAPES.get(byte) or (b"%c" % byte if 32 <= byte < 127 else rb"\x%02x" % byte) for byte in word]
+    return b'"%b"' % b"".join(shown)
+
+
+class Monitors:
+    def __init__(self, wall_ms: Callable[[], int]) -> None:
+        self._wall_ms = wall_ms
+        self._listeners: dict[int, Client] = {}
+        self._lane: Lane | None = None
+        self._rest = b""
+
+    def __bool__(self) -> bool:
+        return bool(self._listeners)
+
+    @property
+    def first(self) -> int:
+        """The number of a client that listens; 0: none does."""
+        return next(iter(self._listeners), 0)
+
+    def has(self, client: Client) -> bool:
+        return client.id in self._listeners
+
+    def add(self, listener: Client) -> None:
+        self._listeners[listener.id] = listener
+
+    def remove(self, listener: Client) -> None:
+        self._listeners.pop(listener.id, None)
+
+    def hear(
+        self, client: Client, command: Command, gathered: list[Command] | None, table: CommandTable
+    ) -> None:
+        """Each command once, when it comes; those `gathered` since MULTI when they are executed."""
+        try:
+            spec = table.lookup(command.args)
+        except ReplyError:
+            return
+        if gathered is not None and spec.name not in _NOT_GATHERED:
+            return
+        if spec.name == "exec":
+            for each in gathered or ():
+                self._hear(client, each, table.lookup(each.args))
+        if spec.name == "reset":  # it monitors no more
+            self.remove(client)
+        self._hear(client, command, spec)
+
+    def _hear(self, client: Client, command: Command, spec: CommandSpec) -> None:
+        if "admin" in spec.flags or not (client.user or "no_auth" in spec.flags):
+            return
+        words = [quoted(word) for word in command.args]
+        if spec.name == "auth":
+            words[1:] = [_SECRET] * len(words[1:])
+        elif spec.name == "hello":
+            words[3:] = [_SECRET] * len(words[3:])
+        now_ms = self._wall_ms()
+        self._tell(
+            b"+%d.%06d [%d %b] %b\r\n"
+            % (
+                now_ms // 1000,
+                now_ms % 1000 * 1000,
+                client.database,
+                client.address.encode(),
+                b" ".join(words),
+            )
+        )
+
+    def _tell(self, line: bytes) -> None:
+        for listener in list(self._listeners.values()):
+            listener.push(line)
+
+    # -- scripts -------------------------------------------------------------------------------------------
+
+    def follow(self, engine: OpensLanes | None) -> None:
+        """To be called now and then, with the engine that serves."""
+        if self._lane is None and self._listeners and engine is not None:
+            self._rest = b""
+            self._lane = engine.open_lane(self._on_engine, self._on_lost)
+            self._lane.write(b"*1\r\n$7\r\nMONITOR\r\n")
+        elif self._lane is not None and not self._listeners:
+            self._lane.close()
+            self._lane = None
+
+    def _on_lost(self) -> None:
+        self._lane = None
+
+    def _on_engine(self, data: bytes) -> None:
+        *lines, self._rest = (self._rest + data).split(b"\r\n")
+        for line in lines:
+            if _FROM_SCRIPT in line[:64]:
+                self._tell(line + b"\r\n")

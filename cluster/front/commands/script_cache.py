@@ -1,0 +1,169 @@
+"""The texts of the Lua scripts that clients have sent to a shard, kept outside the engine.
+
+An engine forgets its scripts when it restarts, and does not replicate them. But clients send a text once per
+connection and then use EVALSHA, also inside MULTI. So each node keeps the texts, the members of a shard
+exchange them (node/script_replication.py), and the engine gets one when it is needed
+(front/session/script_loader.py).
+
+1. Each script and each SCRIPT FLUSH has a timestamp, greater than all that the node has seen. A flush removes
+   the scripts that are not newer, in whichever order the two arrive.
+2. Memory is bounded: each of two pools evicts its oldest scripts. As in Valkey, EVAL never evicts a script of
+   SCRIPT LOAD. A peer cannot bring an evicted script back, so the exchange ends.
+"""
+
+import hashlib
+from collections.abc import Callable
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+POOL_BYTES_MAX: Final = 32 << 20
+LOADED_MAX: Final = 8192
+EVALUATED_MAX: Final = 1024  # Valkey keeps 500, and a script that is in use stays in the newer half
+
+
+class Script(NamedTuple):
+    timestamp: int
+    is_loaded: bool  # by SCRIPT LOAD; otherwise it came with EVAL
+    text: bytes
+
+
+class _Entry(NamedTuple):
+    position: int  # orders the changes of this cache
+    script: Script
+
+
+class _Pool:
+    """Scripts by digest, the oldest first."""
+
+    def __init__(self, count_max: int) -> None:
+        self.entries: dict[bytes, _Entry] = {}
+        self.evicted_up_to = 0  # a timestamp
+        self._weight_min = POOL_BYTES_MAX // count_max
+        self._weight = 0
+
+    def weight_of(self, script: Script) -> int:
+        return max(len(script.text), self._weight_min)
+
+    def add(self, digest: bytes, entry: _Entry) -> None:
+        self.entries[digest] = entry
+        self._weight += self.weight_of(entry.script)
+        while self._weight > POOL_BYTES_MAX:
+            oldest = next(iter(self.entries))
+            self.evicted_up_to = max(self.evicted_up_to, self.entries[oldest].script.timestamp)
+            self.remove(oldest)
+
+    def remove(self, digest: bytes) -> None:
+        if (entry := self.entries.pop(digest, None)) is not None:
+            self._weight -= self.weight_of(entry.script)
+
+
+class ScriptCache:
+    def __init__(self) -> None:
+        self.flushed = 0  # the timestamp of the last SCRIPT FLUSH
+        self.position = 0  # of the last change; it grows by the weight of each script
+        self.wall_us: Callable[[], int] = lambda: 0
+        self.on_local_change: Callable[[], None] = lambda: None
+        self._loaded, self._evaluated = _Pool(LOADED_MAX), _Pool(EVALUATED_MAX)
+        self._newest = 0  # of all timestamps seen
+        self._flush_begun = 0
+
+    def __len__(self) -> int:
+        return len(self._loaded.entries) + len(self._evaluated.entries)
+
+    def find(self, digest: bytes) -> Script | None:
+        entry = self._entry(digest)
+        return None if entry is None else entry.script
+
+    def add(self, text: bytes, *, is_loaded: bool) -> None:
+        """Stores a script that this node is sending to its engine."""
+        digest = digest_of(text)
+        known = self.find(digest)
+        if known is None or is_loaded > known.is_loaded or known.timestamp <= self._flush_begun:
+            self._store_local(digest, Script(self._next_timestamp(), is_loaded, text))
+        else:
+            self.mark_used(digest)
+
+    def add_forwarded(self, text: bytes, *, is_loaded: bool) -> None:
+        """Stores a script that this node forwards to the leader, in case that one fails before it has
+        replicated the script. The timestamp is as old as possible, so that the leader's next flush wins."""
+        digest, pool = digest_of(text), self._pool(is_loaded)
+        if self.find(digest) is None:
+            timestamp = max(self._newest, self.flushed + 1, pool.evicted_up_to + 1)
+            self._store_local(digest, Script(timestamp, is_loaded, text))
+
+    def mark_used(self, digest: bytes) -> None:
+        """Keeps a script that is in use from being evicted, on all members."""
+        entry = self._entry(digest)
+        if entry is not None and self.position - entry.position > POOL_BYTES_MAX // 2:
+            self._store_local(digest, entry.script._replace(timestamp=self._next_timestamp()))
+
+    def begin_flush(self) -> int:
+        """Returns the timestamp for a SCRIPT FLUSH that is being sent to the engine."""
+        self._flush_begun = self._next_timestamp()
+        return self._flush_begun
+
+    def flush(self, timestamp: int) -> None:
+        """Removes the scripts that are not newer than the timestamp."""
+        if timestamp <= self.flushed:
+            return
+        self.flushed, self._newest = timestamp, max(self._newest, timestamp)
+        for pool in (self._loaded, self._evaluated):
+            for digest in [key for key, entry in pool.entries.items() if entry.script.timestamp <= timestamp]:
+                pool.remove(digest)
+        self.on_local_change()
+
+    def merge(self, script: Script) -> None:
+        """Stores a peer's script, unless it is known, flushed or evicted."""
+        digest = digest_of(script.text)
+        known = self.find(digest)
+        if known is None:
+            if script.timestamp > max(self.flushed, self._pool(script.is_loaded).evicted_up_to):
+                self._store(digest, script)
+        elif script.timestamp > known.timestamp or script.is_loaded > known.is_loaded:
+            self._store(digest, script._replace(timestamp=max(script.timestamp, known.timestamp)))
+
+    def changes_after(self, position: int, bytes_max: int) -> tuple[list[Script], int]:
+        """Returns the scripts stored after a position, up to about `bytes_max`, and the position reached."""
+        entries = [
+            entry
+            for pool in (self._loaded, self._evaluated)
+            for entry in takewhile(lambda each: each.position > position, reversed(pool.entries.values()))
+        ]
+        scripts: list[Script] = []
+        size = 0
+        for entry in sorted(entries):
+            scripts.append(entry.script)
+            size += max(len(entry.script.text), 1024)
+            if size >= bytes_max:
+                return scripts, entry.position
+        return scripts, self.position
+
+    def _entry(self, digest: bytes) -> _Entry | None:
+        return self._loaded.entries.get(digest) or self._evaluated.entries.get(digest)
+
+    def _pool(self, is_loaded: bool) -> _Pool:
+        return self._loaded if is_loaded else self._evaluated
+
+    def _next_timestamp(self) -> int:
+        self._newest = max(self._newest + 1, self.wall_us())
+        return self._newest
+
+    def _store_local(self, digest: bytes, script: Script) -> None:
+        self._store(digest, script)
+        self.on_local_change()
+
+    def _store(self, digest: bytes, script: Script) -> None:
+        if len(script.text) > POOL_BYTES_MAX:
+            return
+        script = script._replace(is_loaded=script.is_loaded or digest in self._loaded.entries)
+        self._loaded.remove(digest)
+        self._evaluated.remove(digest)
+        pool = self._pool(script.is_loaded)
+        self.position += pool.weight_of(script)
+        self._newest = max(self._newest, script.timestamp)
+        pool.add(digest, _Entry(self.position, script))
+
+
+def digest_of(text: bytes) -> bytes:
+    """Returns the name by which EVALSHA refers to a script."""
+    return hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()

@@ -1,0 +1,196 @@
+"""Scripts in a cluster, although the engine that runs them is a single server.
+
+* The flags in a script's first line count for EVALSHA as for EVAL, so those that matter here are remembered.
+* A script that calls INFO is edited (front/protocol/lua.py), and so is one that may scan, or reach for keys
+  of other shards (key_guard.py). The engine knows it by another digest, which no client sees.
+"""
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache, partial
+from typing import Final, NamedTuple
+
+from azimuth.cluster.az.topology import SlotRange
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.commands.key_guard import TEXT_BYTES_MAX, guarded, slots_text
+from azimuth.cluster.front.commands.script_cache import EVALUATED_MAX, LOADED_MAX, digest_of
+from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_elements, change_pairs, change_text
+from azimuth.cluster.front.protocol import lua
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
+from azimuth.cluster.front.protocol.resp import Command, encode_bulk, encode_command, strict_integer
+
+KNOWN_MAX: Final = LOADED_MAX + EVALUATED_MAX  # so that one command can refer to the whole script cache
+_KEPT_MAX: Final = 256  # edited texts, for clients that say EVAL each time
+_NO_SCRIPT: Final = b"0" * 40
+_SLOTS_MARK: Final = b"azimuth.slots "
+_ALL_SLOTS: Final = "0-16383"
+_TEXT_AT: Final = {"eval": 1, "eval_ro": 1, "script|load": 2}
+_DIGESTS_AT: Final = {
+    "evalsha": slice(1, 2),
+    "evalsha_ro": slice(1, 2),
+    "script|exists": slice(2, None),
+    "script|show": slice(2, None),
+}
+ABOUT_SCRIPTS: Final = frozenset({*_TEXT_AT, *_DIGESTS_AT})
+_FLAGS: Final = re.compile(rb"#![^\n]*\bflags=(\S*)")
+
+
+class _Known(NamedTuple):
+    flags: list[bytes]
+    digest: bytes  # the engine's
+    takes_slots: bool  # and the mark, as a last argument
+    lacks_guard: bool  # for keys, because it came while there was one shard
+
+
+class Scripts:
+    def __init__(
+        self,
+        place: Callable[[], Mapping[str, object]],
+        table: Callable[[], CommandTable | None] = lambda: None,
+        slots: Callable[[], Sequence[SlotRange] | None] = lambda: None,
+        *,
+        plain: bool = False,
+    ) -> None:
+        """`place`: fields of INFO that never change. `slots`: those of our shard; None: there is no other."""
+        self._place = place
+        self._table = table
+        self._slots = slots
+        self._plain = plain
+        self._edit_again = lru_cache(_KEPT_MAX)(self._edit)
+        # By the clients' digest; only those with flags or edits. As in the engine, EVAL evicts no loaded one.
+        self._loaded: dict[bytes, _Known] = {}
+        self._evaluated: dict[bytes, _Known] = {}
+        self._forgot_unguarded = False  # the engine may still have it: from then on all are remembered
+
+    def may_write(self, command: Command, spec: CommandSpec) -> bool:
+        """Of any command. Raises Err for a script that says that it is not for clusters."""
+        if not spec.name.startswith("eval"):
+            return spec.is_write
+        if spec.name in _TEXT_AT:
+            flags = _flags_of(command.args[1])
+        else:
+            known = self._find(command.args[1].lower())
+            flags = known.flags if known else []
+        if b"no-cluster" in flags and not spec.together:
+            raise Err(lua.NO_CLUSTER)
+        return spec.is_write and b"no-writes" not in flags
+
+    def for_engine(self, command: Command, spec: CommandSpec, mark: int) -> tuple[bytes, Rewrite | None]:
+        """One of ABOUT_SCRIPTS as the engine hears it, and what becomes of its reply. `mark`:
+        front/engine/cursors.py."""
+        args, slots = list(command.args), self._slots()
+        known: _Known | None
+        if at := _TEXT_AT.get(spec.full_name):
+            theirs, args[at], known = self._learn(args[at], is_loaded=spec.name == "script")
+        else:
+            digests = _DIGESTS_AT[spec.full_name]
+            theirs = args[digests][0].lower()
+            known = self._find(theirs)
+            args[digests] = [self._engines(digest, slots is not None) for digest in args[digests]]
+        if args == command.args:
+            return command.raw, None
+        if spec.full_name == "script|show":
+            return encode_command(args), _as_written
+        # With too few keys the engine would take ours for one.
+        if known and known.takes_slots and spec.name != "script" and strict_integer(args[2]) != len(args) - 2:
+            ranges = _ALL_SLOTS if slots is None else slots_text(slots)
+            args.append(b"%b%b %d %b" % (_SLOTS_MARK, theirs, mark, ranges.encode()))
+        return encode_command(args), partial(_with_digest, theirs, known.digest) if known else None
+
+    def edit_for_engine(self, text: bytes, *, is_loaded: bool) -> tuple[bytes, bytes]:
+        """Returns the text that the engine runs for a client's script, and the digest of that text."""
+        _, runs, known = self._learn(text, is_loaded=is_loaded)
+        return runs, known.digest
+
+    def engine_digest(self, digest: bytes) -> bytes:
+        """Returns the digest that the engine is sent in place of a client's."""
+        return self._engines(digest, self._slots() is not None)
+
+    def _learn(self, text: bytes, *, is_loaded: bool) -> tuple[bytes, bytes, _Known]:
+        """Edits a script as `_edit` does, and remembers what a later EVALSHA needs."""
+        edit = self._edit_again if len(text) <= TEXT_BYTES_MAX else self._edit
+        theirs, runs, known = edit(text, self._slots() is not None)
+        is_special = known.flags or known.lacks_guard or known.digest != theirs
+        if is_special or self._forgot_unguarded or self._find(theirs) is not None:
+            self._remember(theirs, known, is_loaded=is_loaded)
+        return theirs, runs, known
+
+    def library_editor(self) -> Callable[[bytes], bytes] | None:
+        """None: the engine has no functions."""
+        table = self._table()
+        return self.library_for_engine if table is not None and "fcall" in table.specs else None
+
+    def library_for_engine(self, text: bytes) -> bytes:
+        guard = partial(self._guarded, keys=self._slots() is not None, library=True)
+        return lua.library_for_engine(text, cluster_enabled=not self._plain, guard=guard)
+
+    def _guarded(self, text: bytes, *, keys: bool, library: bool = False) -> bytes:
+        table = self._table()
+        return text if table is None else guarded(text, table, library=library, keys=keys)
+
+    def _find(self, digest: bytes) -> _Known | None:
+        return self._loaded.get(digest) or self._evaluated.get(digest)
+
+    def _engines(self, digest: bytes, guards: bool) -> bytes:
+        known = self._find(digest.lower())
+        if guards and (known.lacks_guard if known else self._forgot_unguarded):
+            return _NO_SCRIPT  # it came while there was one shard: the client has to send it again
+        return known.digest if known else digest
+
+    def _edit(self, text: bytes, guards: bool) -> tuple[bytes, bytes, _Known]:
+        """Its digest, what the engine runs, and what must be remembered."""
+        edited = self._guarded(text, keys=guards)
+        lacks_guard = not (guards or self._plain) and (
+            edited != text or self._guarded(text, keys=True) != text
+        )
+        runs = lua.script_for_engine(edited, self._place)
+        return digest_of(text), runs, _Known(_flags_of(text), digest_of(runs), edited != text, lacks_guard)
+
+    def _remember(self, digest: bytes, known: _Known, *, is_loaded: bool) -> None:
+        among = self._loaded if is_loaded or digest in self._loaded else self._evaluated
+        among[digest] = known
+        if len(among) > KNOWN_MAX:
+            self._forgot_unguarded |= among.pop(next(iter(among))).lacks_guard
+
+
+def text_in(command: Command, spec: CommandSpec) -> bytes | None:
+    """Returns the script that a command sends, or None if it sends none."""
+    at = _TEXT_AT.get(spec.full_name)
+    return None if at is None else command.args[at]
+
+
+def digests_in(command: Command, spec: CommandSpec) -> list[bytes]:
+    """Returns the digests by which a command refers to scripts, in lower case."""
+    at = _DIGESTS_AT.get(spec.full_name)
+    return [] if at is None else [digest.lower() for digest in command.args[at]]
+
+
+def without_slots(args: list[bytes]) -> list[bytes]:
+    """A command in the engine's slow log. For a guarded script stands the digest that its client knows."""
+    if len(args) < 4 or not (args[0].lower().startswith(b"eval") and args[-1].startswith(_SLOTS_MARK)):
+        return args
+    return [args[0], args[-1].removeprefix(_SLOTS_MARK).partition(b" ")[0], *args[2:-1]]
+
+
+def libraries_as_written(reply: bytes) -> bytes:
+    """The reply to FUNCTION LIST."""
+
+    def field(name: bytes, head: bytes, value: bytes) -> bytes:
+        return head + (_as_written(value) if name == b"library_code" else value)
+
+    return change_elements(reply, lambda place, library: change_pairs(library, field))
+
+
+def _as_written(reply: bytes) -> bytes:
+    return change_text(reply, lua.as_written)
+
+
+def _flags_of(text: bytes) -> list[bytes]:
+    found = _FLAGS.match(text)
+    said = found[1].split(b",") if found else []
+    return [flag for flag in (b"no-cluster", b"no-writes") if flag in said]
+
+
+def _with_digest(theirs: bytes, ours: bytes, reply: bytes) -> bytes:
+    """It stands in errors, and is the reply to SCRIPT LOAD."""
+    return reply.replace(ours, theirs) if reply[:1] == b"-" or reply == encode_bulk(ours) else reply

@@ -1,0 +1,78 @@
+"""CLUSTER COUNTKEYSINSLOT and GETKEYSINSLOT.
+
+The engine's own cluster mode is off, so it does not index keys by slot: they are found with SCAN, a piece at
+a time, on the session's own lane. That takes about a second for a million keys, in which others are served.
+As in Valkey, a slot of another shard has no keys here, also not those that a move has left behind for a
+moment. A key may come and go meanwhile.
+"""
+
+from collections.abc import Callable
+from typing import Final, Protocol
+
+import hiredis
+
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.protocol.resp import (
+    encode_array,
+    encode_bulk,
+    encode_command,
+    encode_integer,
+    strict_integer,
+)
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.types import SLOT_COUNT, Slot
+
+PIECE_KEYS: Final = 1000
+
+
+class Receiver(Protocol):
+    def deliver(self, data: bytes, count: int) -> None: ...
+
+
+class SlotScan:
+    """Stands between a lane and a session for one of these commands. Err if its arguments are wrong."""
+
+    def __init__(
+        self,
+        receiver: Receiver,
+        args: list[bytes],
+        send: Callable[["SlotScan", bytes], None],
+        owns: Callable[[Slot], bool],
+    ) -> None:
+        """`send(self, raw)`: another command on the lane. `owns`: is it a slot of our shard?"""
+        numbers = [strict_integer(word) for word in args[2:]]
+        if None in numbers:
+            raise Err("value is not an integer or out of range")
+        slot, *limit = [number for number in numbers if number is not None]
+        if not 0 <= slot < SLOT_COUNT or any(number < 0 for number in limit):
+            raise Err("Invalid slot or number of keys" if limit else "Invalid slot")
+        self._receiver = receiver
+        self._send = send
+        self._slot = slot if owns(Slot(slot)) else None
+        self._limit = limit[0] if limit else None
+        self._found: dict[bytes, None] = {}  # SCAN may name a key twice
+
+    def begin(self) -> None:
+        self._send(self, _scan(b"0"))
+
+    def deliver(self, data: bytes, count: int) -> None:
+        """The reply to a SCAN, or an error."""
+        if data[:1] == b"-":
+            self._receiver.deliver(data, 1)
+            return
+        reader = hiredis.Reader()
+        reader.feed(data)
+        cursor, keys = reader.gets()
+        self._found.update((key, None) for key in keys if key_slot(key) == self._slot)
+        enough = self._limit is not None and len(self._found) >= self._limit
+        if cursor != b"0" and not enough:
+            self._send(self, _scan(cursor))
+        elif self._limit is None:
+            self._receiver.deliver(encode_integer(len(self._found)), 1)
+        else:
+            named = [encode_bulk(key) for key in list(self._found)[: self._limit]]
+            self._receiver.deliver(encode_array(named), 1)
+
+
+def _scan(cursor: bytes) -> bytes:
+    return encode_command([b"SCAN", cursor, b"COUNT", b"%d" % PIECE_KEYS])

@@ -1,0 +1,47 @@
+"""WAIT and WAITAOF: for how many copies of the writes so far, and how long.
+
+What a client has been told is on disk in a majority of the shard's nodes already. So both are about the same
+here: whose log has it on disk.
+"""
+
+from typing import NamedTuple
+
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.protocol.resp import encode_array, encode_integer, strict_integer
+
+
+class Wanted(NamedTuple):
+    replicas: int
+    timeout_ms: int  # 0: for ever
+    here: int | None = None  # on this node's own disk; None: WAIT, which does not ask
+
+    def is_met(self, replicas: int, *, here: bool) -> bool:
+        return replicas >= self.replicas and here >= (self.here or 0)
+
+    def reply(self, replicas: int, *, here: bool) -> bytes:
+        if self.here is None:
+            return encode_integer(replicas)
+        return encode_array([encode_integer(int(here)), encode_integer(replicas)])
+
+
+def wanted(args: list[bytes]) -> Wanted:
+    """Raises Err, in Valkey's words."""
+    here: int | None = None
+    if args[0].lower() == b"waitaof":
+        here = strict_integer(args[1])
+        if here not in (0, 1):
+            raise Err("value is out of range, must be between 0 and 1")
+    replicas, timeout_ms = map(strict_integer, args[-2:])
+    if replicas is None or (here is not None and replicas < 0):
+        raise Err(
+            "value is not an integer or out of range"
+            if here is None
+            else "value is out of range, must be positive"
+        )
+    if timeout_ms is None:
+        raise Err("timeout is not an integer or out of range")
+    if timeout_ms < 0:
+        raise Err("timeout is negative")
+    if timeout_ms > 2**62:
+        raise Err("timeout is out of range")
+    return Wanted(replicas, timeout_ms, here)

@@ -1,0 +1,1 @@
+"""The connections (lanes) on which clients' commands reach the engine."""

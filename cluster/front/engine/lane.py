@@ -1,0 +1,730 @@
+"""A connection to the engine as the front uses it: commands in, raw replies out, each to its client.
+
+One lane per protocol version is shared by all plain sessions of a node; a session with a WATCH or a
+blocking command owns one. A lane never parses what passes: it counts replies and hands their bytes on. A
+huge one is read in steps, between which the event loop goes round (work_budget.py).
+
+* **Gated** lane (primary): after every batch, and in the middle of a large one, it asks `ROLE` on the same
+  connection. The offset in the answer covers everything before it, and it is a command boundary. The batch
+  then waits in the gate for that offset.
+* **Ungated** lane (replica, which holds committed data only): replies leave as they come.
+
+A batch is what was submitted between two flushes: at the end of a turn of the shell's event loop, but not
+before the engine has answered the batch before. What a batch costs (a write, a wake-up of the engine,
+ROLE, the tap) is then shared by everything that came meanwhile.
+
+The file is long because all of it touches the one order of replies.
+"""
+
+import re
+from collections import deque
+from collections.abc import Callable
+from itertools import takewhile
+from typing import Final, Protocol
+
+from azimuth.cluster.engine.protocol import OpensLanes
+from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command, reply_end
+from azimuth.cluster.types import Offset
+
+
+class Receiver(Protocol):
+    """What gets replies: a session."""
+
+    def deliver(self, data: bytes, count: int) -> None:
+        """`count` replies, in order, ready to be sent."""
+        ...
+
+
+class Blocking(Receiver, Protocol):
+    @property
+    def only_blocks(self) -> bool:
+        """It waits for the reply to a command that may take for ever, and for no other."""
+        ...
+
+
+class LoneRead:
+    """Receives the reply to a read of one key, for a session that had nothing else under way: it may leave
+    before what came earlier (gate.py, rule 3)."""
+
+    __slots__ = ("key", "receiver")
+
+    def __init__(self, receiver: Receiver, key: bytes) -> None:
+        self.receiver = receiver
+        self.key = key
+
+    def deliver(self, data: bytes, count: int) -> None:
+        self.receiver.deliver(data, count)
+
+
+class ReplyTo:
+    """Receives one reply for a callback."""
+
+    __slots__ = ("_on_reply",)
+
+    def __init__(self, on_reply: Callable[[bytes], None]) -> None:
+        self._on_reply = on_reply
+
+    def deliver(self, data: bytes, count: int) -> None:
+        self._on_reply(data)
+
+
+class ScriptReply:
+    """Receives the reply to a script, which may write keys it did not name (shard/cross_shard_writes.py).
+    `apart`: with a boundary on either side, so that its effects are known from those of other scripts."""
+
+    __slots__ = ("_on_executed", "apart", "receiver", "refusal")
+
+    def __init__(
+        self,
+        receiver: Receiver,
+        on_executed: Callable[["ScriptReply", Offset, Offset], None],
+        *,
+        apart: bool,
+    ) -> None:
+        self.receiver = receiver
+        self.apart = apart
+        self.refusal = b""  # instead of the reply
+        self._on_executed = on_executed
+
+    def executed(self, begin: Offset, end: Offset) -> None:
+        self._on_executed(self, begin, end)
+
+    def deliver(self, data: bytes, count: int) -> None:
+        self.receiver.deliver(self.refusal or data, count)
+
+
+class ShowsNoData:
+    """Receives what the engine says of itself. That need not wait for an offset, which a busy one does not
+    tell."""
+
+    __slots__ = ("receiver",)
+
+    def __init__(self, receiver: Receiver) -> None:
+        self.receiver = receiver
+
+    def deliver(self, data: bytes, count: int) -> None:
+        self.receiver.deliver(data, count)
+
+
+class Queued:
+    """Receives what the engine says to the commands of a transaction before EXEC: QUEUED, or why not."""
+
+    __slots__ = ("refusal",)
+
+    def __init__(self) -> None:
+        self.refusal = b""
+
+    def deliver(self, data: bytes, count: int) -> None:
+        refused = data.find(b"-") if not self.refusal else -1
+        if refused >= 0:
+            self.refusal = data[refused : data.index(b"\r\n", refused) + 2]
+
+
+class GateLike(Protocol):
+    @property
+    def committed(self) -> Offset: ...
+    @property
+    def tapped(self) -> Offset: ...
+    def shows_committed(self, key: bytes, offset: Offset) -> bool: ...
+    def submit(self, offset: Offset, deliver: Callable[[], None], size: int = 0) -> None: ...
+
+
+class _Marker:
+    """Stands in the queue of expected replies for one that is not a client's."""
+
+
+_ROLE: Final = _Marker()  # the reply to our ROLE
+_SKIP: Final = _Marker()  # a reply that no client waits for: to our HELLO 3, and QUEUED
+_AUTH: Final = _Marker()  # the reply to our AUTH, before which nothing else may be sent
+_SELECT: Final = _Marker()  # the same of SELECT
+_ID: Final = _Marker()  # the reply to our CLIENT ID
+
+
+class _Local:
+    """A reply that the front made itself, waiting for its turn among the engine's."""
+
+    __slots__ = ("data", "receiver")
+
+    def __init__(self, receiver: Receiver, data: bytes) -> None:
+        self.receiver = receiver
+        self.data = data
+
+    def deliver(self, data: bytes, count: int) -> None:
+        self.receiver.deliver(data, count)
+
+
+SLOW_US = 5_000  # for a batch: half of what SLOWLOG calls slow by default
+SLOW_BYTES = 64 << 10
+STEP_BYTES = 32 << 10  # of a huge reply, that are read at a time
+STEP_WORK = 1_000
+BATCH_BYTES_MAX = 1 << 20
+BATCH_COMMANDS_MAX = 64  # so that a client that reads too slowly is noticed before the engine has sent it all
+_BULK: Final = ord("$")
+_ONE_LINE: Final = frozenset(b"+-:_#,(")
+_PUSH: Final = ord(">")
+_SIZES: Final = {b"%d" % size: size for size in range(4096)}
+_Run = tuple[Receiver, bytes, int]
+# What an engine says that a script keeps busy, or that has none to kill: nothing was executed. More than the
+# first word, since RESTORE says BUSYKEY and a script that has written may answer BUSY for reasons of its own.
+_NOT_EXECUTED: Final = re.compile(
+    rb"(?:-(?:BUSY \w+ is busy running a |UNKILLABLE (?:Sorry the|The busy) script |NOTBUSY No scripts in "
+    rb"|EXECABORT Transaction discarded )[^\r]*\r\n)+"
+)
+
+
+def role_offset(reply: bytes) -> Offset | None:
+    """The offset in the reply to ROLE of a primary: `*3 $6 master :offset *n …`; None if it is not a
+    primary."""
+    if not reply.startswith(b"*3\r\n$6\r\nmaster\r\n:"):
+        return None
+    return Offset(int(reply[17 : reply.index(b"\r\n", 17)]))
+
+
+class ClientLane:
+    """See the module. `on_boundary` hears every offset that ROLE told; `on_role_refused` that it told none:
+    then `ask_role` must be called again, but not at once; `on_lost` that the connection is gone. `user`:
+    logged in on it, with the engine's rules for that user; None is the node itself, which may do everything.
+    `database`: in which its commands are executed; one of them may select another one for all that follow.
+    `learns_id`: the engine is asked for `client_id`, under which CLIENT UNBLOCK knows the connection.
+    `turns`: shared with all other work for clients. `on_slow`: these have taken `slow_us` or more."""
+
+    def __init__(
+        self,
+        *,
+        engine: OpensLanes,
+        protocol: int,
+        gate: GateLike | None,
+        on_boundary: Callable[[Offset], None],
+        on_lost: Callable[[], None],
+        call_soon: Callable[[Callable[[], None]], None],
+        on_role_refused: Callable[["ClientLane"], None] = lambda lane: None,
+        user: str | None = None,
+        database: int = 0,
+        learns_id: bool = False,
+        turns: Turns | None = None,
+        on_slow: Callable[[list[tuple[Receiver, bytes]]], None] = lambda said: None,
+        now_us: Callable[[], int] = lambda: 0,
+        slow_us: Callable[[], int] = lambda: SLOW_US,
+    ) -> None:
+        self._turns = turns or Turns(call_soon)
+        self._on_role_refused = on_role_refused
+        self._gate = gate
+        self._on_boundary = on_boundary
+        self._call_soon = call_soon
+        self._pending: deque[Receiver | _Local | _Marker] = deque()
+        self._out: list[bytes] = []
+        self._on_slow, self._now_us, self._slow_us = on_slow, now_us, slow_us
+        self._said: list[tuple[Receiver, bytes]] = []  # since the last flush
+        self._sent: list[tuple[Receiver, bytes]] = []  # by it
+        self._sent_us = 0
+        self._runs: list[_Run] = []  # replies of the batch whose ROLE has not been answered yet
+        self._early: tuple[list[_Run], Offset] | None = None  # a batch that came before its effects
+        self._undelivered: deque[Offset] = deque()  # where each answered batch began, until it is delivered
+        self._rest = b""  # the beginning of a reply that is not complete
+        self._splitter: ReplySplitter | None = None  # in its place while that reply is huge
+        self._unread: deque[bytes] = deque()  # pieces that the splitter has not been given yet
+        self._scheduled = False
+        self._out_bytes = self._out_commands = 0  # since the last ROLE in `_out`
+        self._gathered = 0  # of the last ones in `_pending`: not sent yet. Or fewer, if `_pending` is shorter
+        self._has_script = self._has_transaction = False  # since the last ROLE in `_out`
+        self._ends_apart = False  # with one that is to have a boundary behind it
+        self._last_offset = Offset(0)  # that ROLE told
+        self._roles_out = 0  # in `_out`
+        self._roles_pending = 0  # sent and not answered
+        self._unselected = False  # the engine has refused our SELECT: it has to be said again
+        self.closed = False
+        self._on_lost = on_lost
+        self._lane = engine.open_lane(self.on_data, on_lost)
+        self.client_id = 0  # not known yet
+        self._database = database
+        self._greeting: list[tuple[_Marker, bytes]] = []
+        if learns_id:
+            self._greeting.append((_ID, b"*2\r\n$6\r\nCLIENT\r\n$2\r\nID\r\n"))
+        if user is not None:
+            self._greeting.append((_AUTH, encode_command([b"AUTH", user.encode(), b""])))
+        if protocol == 3:
+            self._greeting.append((_SKIP, b"*2\r\n$5\r\nHELLO\r\n$1\r\n3\r\n"))
+        if database:
+            self._select()
+        else:
+            self._greet()
+
+    @property
+    def asking(self) -> bool:
+        """An answer to ROLE is on its way."""
+        return self._roles_pending > 0 or self._scheduled
+
+    def waits_since(self, then_us: int) -> bool:
+        """For the answer to its batch. No answer yet to what was sent before `then_us`."""
+        return self._roles_pending > 0 and 0 < self._sent_us <= then_us
+
+    @property
+    def busy(self) -> bool:
+        """Something is on its way to the engine or back."""
+        return bool(self._pending) or self._early is not None
+
+    def began_at_or_after(self, offset: Offset) -> bool:
+        """Return whether every command that waits for its reply is known to have run at or after `offset`."""
+        begin = self._undelivered[0] if self._undelivered else self._last_offset
+        return self._gate is not None and begin >= offset
+
+    def submit(self, receiver: Receiver, raw: bytes) -> None:
+        """One command, as strict RESP bytes; its reply will be delivered to `receiver`."""
+        self._set_apart(receiver)
+        self._submit(receiver, raw)
+
+    def _set_apart(self, receiver: Receiver) -> None:
+        """A boundary before the first script of a batch: what others have done since the last one is not
+        its."""
+        if isinstance(receiver, ScriptReply):
+            if receiver.apart or not self._has_script:
+                self._add_role()
+            self._has_script, self._ends_apart = True, receiver.apart
+        elif self._ends_apart:
+            self._add_role()
+
+    def _submit(self, receiver: Receiver, raw: bytes) -> None:
+        self._pending.append(receiver)
+        self._gathered += 1
+        self._said.append((receiver, raw))
+        self._out.append(raw)
+        self._out_bytes += len(raw)
+        self._out_commands += 1
+        if self._out_bytes > BATCH_BYTES_MAX or self._out_commands >= BATCH_COMMANDS_MAX:
+            self._add_role()  # a boundary in the middle: an entry of the log can end only there
+        if not self._scheduled:
+            self._scheduled = True
+            self._call_soon(self.flush)
+
+    def submit_block(
+        self, receiver: Receiver, raw: bytes, skipped: int, queued: Queued | None = None
+    ) -> None:
+        """Several commands in one piece (MULTI … EXEC); only the last reply is delivered, and those before it
+        to `queued`."""
+        self._set_apart(receiver)
+        if queued is not None and not (self._has_script or self._has_transaction):
+            self._add_role()  # as before a script, for `began_at_or_after`
+            self._has_transaction = True
+        self._pending.extend([queued or _SKIP] * skipped)
+        self._gathered += skipped
+        self._submit(receiver, raw)
+
+    def submit_unheard(self, raw: bytes) -> None:
+        """One command whose reply no client waits for."""
+        self._pending.append(_SKIP)
+        self._gathered += 1
+        self._out.append(raw)
+        self._wake()
+
+    def submit_local(self, receiver: Receiver, data: bytes) -> None:
+        """A reply of the front itself, to be delivered in its turn."""
+        self._pending.append(_Local(receiver, data))
+        self._gathered += 1
+        self._wake()
+
+    def ask_role(self) -> None:
+        """Learn the boundary after effects that no client's command accounts for."""
+        self._wake()
+
+    def _wake(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            self._call_soon(self.flush)
+
+    def flush(self) -> None:
+        """Send the batch, and ROLE behind it; while the engine is busy with one, the next gathers."""
+        if self.closed:
+            return
+        if self._unselected:
+            self._select()
+        if self._roles_pending:
+            return  # `_scheduled` stays: the answer to ROLE flushes
+        self._scheduled = False
+        out = self._out
+        self._add_role()
+        self._gathered = 0
+        self._roles_pending, self._roles_out = self._roles_out, 0
+        if out and not self._sent:  # without a gate several batches are under way
+            self._sent_us = self._now_us()
+        self._sent, self._said = self._sent[-BATCH_COMMANDS_MAX:] + self._said, []
+        if out:
+            self._turns.expect(sum(map(len, out)))
+            self._lane.write(out[0] if len(out) == 1 else b"".join(out))
+            self._out = []
+        if self._pending and isinstance(self._pending[0], _Local):
+            self.on_data(b"")  # nothing of the engine stands before it
+
+    def _add_role(self) -> None:
+        self._has_script = self._has_transaction = self._ends_apart = False
+        self._out_bytes = self._out_commands = 0
+        if self._gate is not None:
+            self._out.append(b"*1\r\n$4\r\nROLE\r\n")
+            self._pending.append(_ROLE)
+            self._gathered += 1
+            self._roles_out += 1
+
+    def refuse_gathered(self, refusal: bytes) -> None:
+        """A script of another client keeps the engine busy, and this lane's last batch waits for its end.
+        What the engine has not been sent yet need not."""
+        if self._gate is None or not (self._roles_pending or self._unselected) or self.closed:
+            return
+        gathered = [self._pending.pop() for _ in range(min(self._gathered, len(self._pending)))]
+        self._out.clear()
+        self._said.clear()
+        self._gathered = self._out_bytes = self._out_commands = self._roles_out = 0
+        early = [] if self._early is None else self._early[0]
+        receivers = [*self._pending, *(run[0] for run in (*early, *self._runs))]
+        awaiting = {client_of(receiver) for receiver in receivers}
+        refused: list[_Run] = []
+        for item in reversed(gathered):
+            if isinstance(item, _Marker):
+                continue
+            receiver, data = (item.receiver, item.data) if isinstance(item, _Local) else (item, refusal)
+            if client_of(receiver) in awaiting:  # in its turn
+                self.submit_local(receiver, data)
+            else:
+                refused.append((receiver, data, 1))
+        self._take_early()
+        self._undelivered.append(self._last_offset)
+        self._hand_over(self._gate, refused, self._gate.committed)
+
+    def close(self) -> None:
+        self.closed = True
+        self._pending.clear()
+        self._runs = []
+        self._early = None
+        self._out.clear()
+        self._lane.close()
+
+    def on_data(self, data: bytes) -> None:
+        """Engine bytes, cut anywhere."""
+        if self.closed:
+            return
+        if self._splitter is not None:
+            self._read(self._splitter, data)
+            return
+        if self._rest:
+            data = self._rest + data
+        position = self._split(data)
+        self._rest = data[position:] if position < len(data) else b""
+        if self._rest and not self._pending and not self.closed:
+            self._on_unasked()
+        if len(self._rest) > SLOW_BYTES:
+            # A huge reply in many pieces: look at each of its elements once, not once a piece.
+            self._splitter = ReplySplitter()
+            rest, self._rest = self._rest, b""
+            self._read(self._splitter, rest)
+        else:
+            self._deliver_ungated()
+
+    def _deliver_ungated(self) -> None:
+        if self._gate is None and self._runs:
+            self._note_slow()
+            runs, self._runs = self._runs, []
+            _deliver(runs)
+
+    def _read(self, splitter: ReplySplitter, data: bytes) -> None:
+        """What belongs to a huge reply, or follows it: now, if it is little, or in turns."""
+        if not self._unread and len(data) <= STEP_BYTES:
+            self._read_step(splitter, data)
+            return
+        if not self._unread:
+            self._turns.wait(self)
+        self._unread.append(data)
+        self._turns.expect(len(self._unread) * len(data))  # roughly: the loop reads faster than we do
+
+    def take_turn(self) -> None:
+        if self.closed or self._splitter is None:
+            return
+        data = self._unread.popleft()
+        if len(data) > STEP_BYTES:
+            self._unread.appendleft(data[STEP_BYTES:])
+            data = data[:STEP_BYTES]
+        self._turns.spend(STEP_WORK)
+        if self._unread:
+            self._turns.wait(self)
+        self._read_step(self._splitter, data)
+
+    def _read_step(self, splitter: ReplySplitter, data: bytes) -> None:
+        self._turns.expect(splitter.buffered)
+        for reply in splitter.feed(data):
+            self._take_whole(reply)
+        if not splitter.buffered and not self._unread:
+            self._splitter = None
+        self._deliver_ungated()
+
+    def _take_whole(self, reply: bytes) -> None:
+        """One reply, that need not be looked at again."""
+        self._take_local()
+        if self.closed:
+            return
+        if not self._pending or reply[0] == _PUSH:
+            self._on_unasked()
+            return
+        item = self._pending.popleft()
+        if isinstance(item, _Marker):
+            if item is not _SKIP:
+                self._on_own_reply(item, reply)
+        else:
+            self._runs.append((item, reply, 1))
+        self._take_local()
+
+    def _take_local(self) -> None:
+        """Replies of the front itself whose turn it is."""
+        while self._pending and isinstance(item := self._pending[0], _Local):
+            self._pending.popleft()
+            self._runs.append((item, item.data, 1))
+
+    def _split(self, data: bytes) -> int:
+        """Hand out the whole replies in `data`; returns where the first incomplete one starts."""
+        pending = self._pending
+        runs = self._runs
+        find = data.find
+        size_of = _SIZES.get
+        total = len(data)
+        position = start = count = 0
+        receiver: Receiver | None = None
+        while pending:
+            item = pending[0]
+            if item.__class__ is _Local:
+                if receiver is not None:
+                    runs.append((receiver, data[start:position], count))
+                    receiver = None
+                pending.popleft()
+                runs.append((item, item.data, 1))
+                continue
+            if position >= total:
+                break
+            # The common replies by hand: a bulk string of a length in the table, or one line.
+            line = find(b"\r\n", position)
+            if line < 0:
+                break
+            kind = data[position]
+            if kind == _BULK and (size := size_of(data[position + 1 : line])) is not None:
+                end = line + size + 4
+                if end > total:
+                    break
+            elif kind in _ONE_LINE:
+                end = line + 2
+            elif kind == _PUSH:
+                self._on_unasked()
+                return total
+            else:
+                end = reply_end(data, position)
+                if end < 0:
+                    break
+            pending.popleft()
+            if item is receiver:
+                count += 1
+            else:
+                if receiver is not None:
+                    runs.append((receiver, data[start:position], count))
+                    receiver = None
+                if item.__class__ is _Marker:
+                    if item is not _SKIP:
+                        self._on_own_reply(item, data[position:end])
+                        if self.closed:
+                            return total
+                        runs = self._runs
+                else:
+                    receiver = item  # type: ignore[assignment]  # neither _Local nor _Marker
+                    start = position
+                    count = 1
+            position = end
+        if receiver is not None:
+            runs.append((receiver, data[start:position], count))
+        return position
+
+    def _on_unasked(self) -> None:
+        """No client asked for that: whose is the next reply then?"""
+        self.close()
+        self._on_lost()
+
+    def _on_own_reply(self, item: object, reply: bytes) -> None:
+        if item is _ROLE:
+            self._on_role(reply)
+        elif item is _AUTH:
+            self._on_auth(reply)
+        elif item is _SELECT:
+            self._on_select(reply)
+        elif reply[:1] == b":":
+            self.client_id = int(reply[1:-2])
+
+    def _greet(self) -> None:
+        """Nothing that was gathered has been sent yet."""
+        self._pending.extendleft(marker for marker, _ in reversed(self._greeting))
+        for marker, raw in self._greeting:
+            # If AUTH failed, what follows would be executed with the node's own rights: nothing follows yet.
+            self._roles_pending += marker is _AUTH
+            self._lane.write(raw)
+
+    def _select(self) -> None:
+        """What follows is for that database, so nothing follows yet. Nor does AUTH: a user need not have the
+        right to SELECT."""
+        self._unselected = False
+        self._roles_pending += 1
+        self._pending.appendleft(_SELECT)
+        self._lane.write(encode_command([b"SELECT", b"%d" % self._database]))
+
+    def _on_select(self, reply: bytes) -> None:
+        self._roles_pending -= 1
+        if reply != b"+OK\r\n":  # a script keeps the engine busy
+            self._unselected, self._scheduled = True, False
+            self._on_role_refused(self)
+            return
+        self._greet()
+        if self._scheduled:
+            self._call_soon(self.flush)
+
+    def _on_auth(self, reply: bytes) -> None:
+        self._roles_pending -= 1
+        if reply != b"+OK\r\n":  # the user was deleted a moment ago
+            self.close()
+            self._on_lost()
+        elif self._scheduled:
+            self._call_soon(self.flush)
+
+    def _note_slow(self) -> None:
+        if self._now_us() - self._sent_us >= self._slow_us():
+            self._on_slow(self._sent)
+            self._sent = []
+        elif self._gate is not None or not self._pending:
+            self._sent = []
+
+    def _on_role(self, reply: bytes) -> None:
+        self._roles_pending -= 1
+        if not self._roles_pending:
+            self._note_slow()
+        if self._scheduled:
+            self._call_soon(self.flush)
+        offset = role_offset(reply)
+        if self._gate is None:
+            return
+        if offset is None:
+            # Demoted under us: the lane is about to be closed and the batch abandoned. Or a script keeps the
+            # engine busy (-BUSY): what the batch shows waits for the next offset.
+            self._let_refusals_out(self._gate)
+            self._on_role_refused(self)
+            return
+        self._on_boundary(offset)
+        begin, self._last_offset = self._last_offset, offset
+        self._take_early()
+        runs = self._runs
+        if runs and not self.closed:
+            self._runs = []
+            self._undelivered.append(begin)
+            for receiver, _, _ in runs:
+                if isinstance(receiver, ScriptReply):
+                    receiver.executed(begin, offset)
+            if offset > self._gate.tapped:  # it usually is not within the same turn
+                self._early = runs, offset
+                self._call_soon(self._take_early)
+            else:
+                self._hand_over(self._gate, runs, offset)
+
+    def _take_early(self) -> None:
+        if self._early is not None and self._gate is not None:
+            (runs, offset), self._early = self._early, None
+            self._hand_over(self._gate, runs, offset)
+
+    def _let_refusals_out(self, gate: GateLike) -> None:
+        """They show nothing that could be lost, and an offset may never come. Nor do the front's own replies.
+        Whatever has to wait keeps back all that came after it: so each client's replies stay in order."""
+        self._take_early()
+        runs = list(takewhile(_shows_nothing, self._runs))
+        del self._runs[: len(runs)]
+        self._undelivered.append(self._last_offset)
+        self._hand_over(gate, runs, gate.committed)
+
+    def _hand_over(self, gate: GateLike, runs: list[_Run], offset: Offset) -> None:
+        if offset > gate.committed:
+            runs = self._let_reads_out(gate, runs, offset)
+        if runs and not self.closed:
+            size = 0
+            for _, data, _ in runs:
+                size += len(data)
+            gate.submit(offset, lambda: self._deliver_unless_closed(runs), size)
+        else:
+            self._undelivered.pop()
+
+    def _let_reads_out(self, gate: GateLike, runs: list[_Run], offset: Offset) -> list[_Run]:
+        """Those that need not wait. Returns the others."""
+        waiting = []
+        for run in runs:
+            receiver, data, count = run
+            if receiver.__class__ is LoneRead and gate.shows_committed(receiver.key, offset):
+                if not self.closed:  # by what an earlier one has set off
+                    receiver.deliver(data, count)
+            else:
+                waiting.append(run)
+        return waiting
+
+    def _deliver_unless_closed(self, runs: list[_Run]) -> None:
+        # Once a lane is lost its sessions have been answered; a parked batch must not answer them again.
+        if not self.closed:
+            _deliver(runs)
+            self._undelivered.popleft()
+
+
+class PushingLane(ClientLane):
+    """One on which the engine also speaks unasked, in RESP3: CLIENT TRACKING.
+
+    What it says keeps its place among the replies, also in the gate. An invalidation that overtook the reply
+    to the read before it would leave the client with the old value for ever.
+    """
+
+    def push_to(self, receiver: Blocking) -> None:
+        """To be called before anything else."""
+        self._receiver = receiver
+
+    def _set_apart(self, receiver: Receiver) -> None:
+        """What the engine has said and has no offset yet leaves before this command, which may
+        block."""
+        if self._runs and not (self._roles_pending or self._roles_out):
+            self._add_role()
+        super()._set_apart(receiver)
+
+    def on_data(self, data: bytes) -> None:
+        if self._splitter is None:
+            self._splitter = ReplySplitter()
+        if not self.closed:
+            self._read(self._splitter, data)
+
+    def _take_whole(self, reply: bytes) -> None:
+        if reply[0] == _PUSH:
+            self._push(reply)
+        else:
+            super()._take_whole(reply)
+
+    def _push(self, frame: bytes) -> None:
+        if self.closed:
+            return
+        if self._pending and self._pending[0] is self._receiver and self._receiver.only_blocks:
+            # Its ROLE is answered after that command, perhaps in hours. All replies before have left, and
+            # that a key has changed shows nothing that could be lost.
+            self._receiver.deliver(frame, 0)
+            return
+        self._runs.append((self._receiver, frame, 0))
+        if self._gate is None:
+            runs, self._runs = self._runs, []
+            _deliver(runs)
+        elif not self.asking:
+            self.ask_role()
+
+
+def client_of(receiver: object) -> object:
+    """The client that a reply reaches in the end, whatever stands in between for it."""
+    while (behind := getattr(receiver, "receiver", None)) is not None:
+        receiver = behind
+    return receiver
+
+
+def _shows_nothing(run: _Run) -> bool:
+    receiver, data, _ = run
+    return receiver.__class__ in (_Local, Queued, ShowsNoData) or _NOT_EXECUTED.fullmatch(data) is not None
+
+
+def _deliver(runs: list[_Run]) -> None:
+    for receiver, data, count in runs:
+        receiver.deliver(data, count)

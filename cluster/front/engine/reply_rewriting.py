@@ -1,0 +1,99 @@
+"""Replies of the engine that its node puts into other words, before a client gets them."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from azimuth.cluster.front.engine.lane import Queued, Receiver
+from azimuth.cluster.front.protocol.resp import reply_end
+
+ABORTED: Final = b"-EXECABORT Transaction discarded because of: "
+Rewrite = Callable[[bytes], bytes]  # called once, when the reply leaves
+
+
+def is_busy(reply: bytes) -> bool:
+    """With a script."""
+    return reply.startswith(b"-BUSY ")
+
+
+class Rewritten:
+    """Stands between a lane and a session for the reply to one command: one to be rewritten, or an EXEC with
+    some among its elements, which are named by their places."""
+
+    __slots__ = ("_queued", "_rewrite", "receiver")
+
+    def __init__(
+        self, receiver: Receiver, rewrite: Rewrite | Mapping[int, Rewrite], queued: Queued | None = None
+    ) -> None:
+        """`queued`: has heard what came before the reply to EXEC."""
+        self.receiver = receiver
+        self._rewrite = rewrite
+        self._queued = queued
+
+    def deliver(self, data: bytes, count: int) -> None:
+        assert count == 1, "one receiver, one reply"
+        rewrite = self._rewrite
+        if self._queued is not None and self._queued.refusal and data.startswith(b"-EXECABORT "):
+            data = ABORTED + self._queued.refusal[1:]
+        self.receiver.deliver(rewrite(data) if callable(rewrite) else rewrite_elements(data, rewrite), 1)
+
+
+def rewrite_elements(reply: bytes, rewrites: Mapping[int, Rewrite]) -> bytes:
+    """The reply to EXEC: an array, unless it was refused."""
+    if is_busy(reply):
+        return ABORTED + reply[1:]
+    return change_elements(reply, lambda place, one: rewrites.get(place, bytes)(one)) if rewrites else reply
+
+
+def change_elements(reply: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
+    """Of an array: `change` gets each element after its place, and returns b"" to drop it. Other replies
+    stay."""
+    if reply[:1] != b"*":
+        return reply
+    position = reply.index(b"\r\n") + 2
+    count, pieces = int(reply[1 : position - 2]), list[bytes]()
+    while position < len(reply):
+        end = reply_end(reply, position)
+        pieces.append(change(len(pieces), reply[position:end]))
+        position = end
+    return b"*%d\r\n%b" % (count - pieces.count(b""), b"".join(pieces))
+
+
+class Noted:
+    """Shows the reply to a callback, just before its client gets it."""
+
+    __slots__ = ("_on_reply", "receiver")
+
+    def __init__(self, receiver: Receiver, on_reply: Callable[[bytes], None]) -> None:
+        self.receiver = receiver
+        self._on_reply = on_reply
+
+    def deliver(self, data: bytes, count: int) -> None:
+        self._on_reply(data)
+        self.receiver.deliver(data, count)
+
+
+def change_text(reply: bytes, change: Callable[[bytes], bytes]) -> bytes:
+    """Of a bulk string or a verbatim one. Other replies stay."""
+    if reply[:1] not in (b"$", b"=") or reply[1:2] == b"-":
+        return reply
+    body, start = reply.partition(b"\r\n")[2][:-2], len(b"txt:") if reply[:1] == b"=" else 0
+    body = body[:start] + change(body[start:])
+    return b"%b%d\r\n%b\r\n" % (reply[:1], len(body), body)
+
+
+def change_pairs(
+    reply: bytes, change: Callable[[bytes, bytes, bytes], bytes], more: Sequence[bytes] = ()
+) -> bytes:
+    """A reply of names and what belongs to each: an array in RESP2, a map in RESP3. `change` hears the name
+    and both elements, and says what becomes of them; nothing: they are left out. `more`: further pairs."""
+    if reply[:1] not in (b"*", b"%"):
+        return reply  # an error
+    pieces, at = [*more], reply.index(b"\r\n") + 2
+    while at < len(reply):
+        value_at = reply_end(reply, at)
+        end = reply_end(reply, value_at)
+        head = reply[at:value_at]
+        pieces.append(change(head.split(b"\r\n")[1], head, reply[value_at:end]))
+        at = end
+    count = sum(map(bool, pieces)) * (2 if reply[:1] == b"*" else 1)
+    return b"%b%d\r\n%b" % (reply[:1], count, b"".join(pieces))

@@ -1,0 +1,278 @@
+"""Users as one engine knows them. The engine decides what a user may do; this tells it the users.
+
+All plain sessions of one user share a connection to the engine on which that user is logged in, so the rules
+of an access string are Valkey's own. For what the front answers by itself, the engine is asked once whether
+the user may (`ACL DRYRUN`), and the answer is cached. An error such as BUSY is no answer and is never cached.
+The permissions in `PREFETCHED` are fetched together with the users, so that these commands need not wait.
+
+1. The engine's `default` user is the node's. It has every right, and only the node can reach the socket. The
+   clients' `default` has another name there.
+2. A user has no password in the engine: the front has checked it before.
+3. Whatever a user may not do, the lane needs a few commands of its own (`LANE_RULES`). So every user may run
+   MULTI, EXEC and UNWATCH, which access no data. For ROLE the front checks a command of the same categories.
+4. What an engine was told is gone with its process, and unknown when the connection on which it was told is
+   lost. Then it is told again; until that is done no user has a lane (`version`).
+5. A user that is deleted, or has rules that this engine does not know, stays there without any rights. A
+   connection that many share changes from user to user (native/c/front.c): if one of them could not log in,
+   the next commands would be executed with the rights of the one before.
+"""
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+import hiredis
+
+from azimuth.cluster.engine.protocol import Engine, Lane
+from azimuth.cluster.errors import Busy, TryAgain
+from azimuth.cluster.front.commands import determinism
+from azimuth.cluster.front.protocol.command_table import CommandSpec
+from azimuth.cluster.front.protocol.resp import (
+    ReplySplitter,
+    encode_array,
+    encode_bulk,
+    encode_command,
+    encode_map,
+    encode_set,
+)
+from azimuth.cluster.front.session.state_commands import is_transient
+from azimuth.cluster.shard.acl import Access, User
+from azimuth.cluster.types import Log
+
+UNTOLD: Final = -1
+DEFAULT: Final = "default"
+LANE_RULES: Final = ("+role", "+multi", "+exec", "+unwatch", "+hello", "+auth")
+# With their arity: commands that change a connection's state, and those that add to the script cache.
+PREFETCHED: Final = {
+    "discard": 1, "select": 2, "readonly": 1, "readwrite": 1, "client|reply": 3,
+    "eval": 3, "eval_ro": 3, "script|load": 3,
+}  # fmt: skip
+_PROBE: Final = "azimuth.probe"
+OnReply = Callable[[bytes], None]
+
+
+def engine_name(user: str) -> str:
+    """Rule 1. No user of ours has a name that begins so."""
+    return "azimuth.default" if user == DEFAULT else user
+
+
+def known_users(access: Access) -> dict[str, User]:
+    """The users that ACL tells of, by name; without any, every client is `default`."""
+    return access.listed() or {DEFAULT: User(DEFAULT, "~* &* +@all")}
+
+
+class EngineUsers:
+    """`on_change`: something that a client may be waiting for is known now."""
+
+    def __init__(self, engine: Engine, log: Log, on_change: Callable[[], None]) -> None:
+        self.version = UNTOLD  # of the record that the engine has been told whole
+        self._engine = engine
+        self._log = log
+        self._on_change = on_change
+        self._lane: Lane | None = None
+        self._splitter = ReplySplitter()
+        self._expected: deque[OnReply] = deque()
+        self._questions: list[OnReply] = []  # a client waits for each
+        self._known: set[str] = set()  # names that this engine has, as it calls them
+        self._confirmed: set[str] = set()  # of them, current users that the engine has certainly created
+        self._rules: dict[str, str] = {}  # the access string of each user
+        # By access string and command. None: the engine is being asked.
+        self._rights: dict[str, dict[str, bool | None]] = {}
+        self._busy = ""  # the engine's BUSY error, only while it is passed on to the clients that wait
+        self.refused: set[str] = set()  # users whose rules this engine does not know: an older one, say
+
+    def forget(self) -> None:
+        """The engine is another process, or none."""
+        if self._lane is not None:
+            self._lane.close()  # or what still comes on it would answer what is asked on the next one
+        self._known.clear()
+        self._confirmed = set()
+        self._on_closed()
+
+    def tell(self, version: int, users: Mapping[str, User]) -> None:
+        """The users from now on. Does nothing while the same is being told."""
+        if self._expected or self.version == version:
+            return
+        refused: set[str] = set()
+        busy = False
+        names = {engine_name(name) for name in users}
+        self._rules = {name: user.access for name, user in users.items()}
+        self._rights = {rules: self._rights.get(rules, {}) for rules in self._rules.values()}
+
+        def answered(name: str | None, reply: bytes) -> None:
+            nonlocal busy
+            if is_transient(reply):
+                busy = True
+            elif reply[:1] == b"-" and name is not None:
+                refused.add(name)
+                self._log.error("user_refused_by_engine", user=name, reason=_text(reply))
+
+        for name in sorted((self._known | names) - (self._confirmed & names)):
+            self._send(
+                ["ACL", "SETUSER", name, "reset", "on", "nopass", *LANE_RULES], partial(answered, None)
+            )
+        self._known |= names
+        self._confirmed &= names
+        for name, user in users.items():
+            rules = ["reset", "on", "nopass", *user.access.split(), *LANE_RULES, *determinism.ACL_RULES]
+            self._send(["ACL", "SETUSER", engine_name(name), *rules], partial(answered, name))
+
+        def told(reply: bytes) -> None:
+            if busy:
+                self.version = UNTOLD  # the next tick sends the users again
+                return
+            self._confirmed, self.refused = names, refused
+            for name in refused:
+                self._rules[name] = f"refused {name}"  # it keeps the rules that it had: share no answers
+            for name in users:
+                for command, arity in PREFETCHED.items():
+                    self._fetch_right(name, command, arity, partial(answered, None))
+            self._send(["PING"], ready)
+
+        def ready(reply: bytes) -> None:
+            self.version = UNTOLD if busy else version
+            self._on_change()
+
+        self._send(["PING"], told)
+
+    def probe(self, access: str, on_done: Callable[[str], None]) -> None:
+        """Does the engine know these rules? "" or what it says. No answer if it dies before."""
+
+        def answered(reply: bytes) -> None:
+            on_done(_text(reply) if reply[:1] == b"-" else "")
+
+        self._send(["ACL", "SETUSER", _PROBE, "reset", *access.split()], answered)
+        self._send(["ACL", "DELUSER", _PROBE], lambda reply: None)
+
+    def may(self, user: str, spec: CommandSpec) -> bool | None:
+        """Returns whether the user may run a command that the front answers, or None while the engine is
+        being asked. Raises Busy if a script has just kept the engine from answering."""
+        if user not in self._rules:
+            return False
+        allowed = self._rights.get(self._rules[user], {}).get(spec.full_name)
+        if allowed is None and self._busy:
+            raise Busy(self._busy)
+        if allowed is None:
+            self._fetch_right(user, spec.full_name, spec.arity, self._on_right)
+        return allowed
+
+    def _fetch_right(self, user: str, command: str, arity: int, on_reply: OnReply) -> None:
+        """Asks the engine for a permission, unless the answer is cached or on its way."""
+        rules = self._rules[user]
+        rights = self._rights.setdefault(rules, {})
+        if command in rights:
+            return
+        rights[command] = None
+        words = command.split("|")
+        if words == ["role"] and "+role" not in rules.lower().split():
+            words = ["lastsave"]
+        words += ["x"] * (abs(arity) - len(words))
+
+        def answered(reply: bytes) -> None:
+            if is_transient(reply):
+                del rights[command]
+            else:
+                rights[command] = reply == b"+OK\r\n"
+            on_reply(reply)
+
+        self._send(["ACL", "DRYRUN", engine_name(user), *words], answered)
+
+    def _on_right(self, reply: bytes) -> None:
+        self._busy = _text(reply).removeprefix("BUSY ") if reply.startswith(b"-BUSY ") else ""
+        self._on_change()
+        self._busy = ""
+
+    def ask_whether(self, user: str, words: list[bytes], on_reply: OnReply) -> None:
+        """Might this user execute this very command? `+OK`, or why not."""
+        self.request([b"ACL", b"DRYRUN", engine_name(user).encode(), *words], on_reply)
+
+    def ping(self, on_reply: OnReply) -> None:
+        """It answers `-BUSY …` while a script runs long."""
+        self.request([b"PING"], on_reply)
+
+    def ask_for_memory(self, on_reply: OnReply) -> None:
+        """It answers `-OOM …` if it would not queue a write now. This one would change nothing."""
+        self._send(["MULTI"], lambda reply: None)
+        self.request([b"SETRANGE", _PROBE.encode(), b"0", b""], on_reply)
+        self._send(["DISCARD"], lambda reply: None)
+
+    def set_active_expiry(self, is_on: bool, on_reply: OnReply) -> None:
+        """Switch the search for expired keys on or off. There is no reply if the engine dies first."""
+        self._write([b"DEBUG", b"SET-ACTIVE-EXPIRE", b"%d" % is_on], on_reply)
+
+    def describe(self, user: User, on_reply: OnReply) -> None:
+        """What ACL GETUSER says of a user with these passwords and rules, in RESP2. Its own entry has no
+        password (rule 2) and some rules more (rule 3)."""
+        passwords = [f"#{password}" for password in user.passwords] or ["nopass"]
+        refusal = b""
+
+        def on_set(reply: bytes) -> None:
+            nonlocal refusal
+            refusal = reply if reply[:1] == b"-" else b""
+
+        self._send(["ACL", "SETUSER", _PROBE, "reset", "on", *passwords, *user.access.split()], on_set)
+        self.request([b"ACL", b"GETUSER", _PROBE.encode()], lambda reply: on_reply(refusal or reply))
+        self._send(["ACL", "DELUSER", _PROBE], lambda reply: None)
+
+    def request(self, words: list[bytes], on_reply: OnReply) -> None:
+        """Sends a command with the node's own rights. The reply is TRYAGAIN if the engine is lost."""
+        self._questions.append(on_reply)
+
+        def answered(reply: bytes) -> None:
+            self._questions.remove(on_reply)
+            on_reply(reply)
+
+        self._write(words, answered)
+
+    def _send(self, words: list[str], on_reply: OnReply) -> None:
+        self._write([word.encode() for word in words], on_reply)
+
+    def _write(self, words: list[bytes], on_reply: OnReply) -> None:
+        if self._lane is None:
+            self._lane = self._engine.open_lane(self._on_data, self._on_closed)
+        self._expected.append(on_reply)
+        self._lane.write(encode_command(words))
+
+    def _on_data(self, data: bytes) -> None:
+        for reply in self._splitter.feed(data):
+            self._expected.popleft()(reply)
+
+    def _on_closed(self) -> None:
+        """Rule 4."""
+        self._lane = None
+        self._splitter = ReplySplitter()
+        self._expected.clear()
+        self._rights = {}
+        self.version = UNTOLD
+        questions, self._questions = self._questions, []
+        for on_reply in questions:
+            on_reply(TryAgain("The engine could not be asked").resp())
+
+
+def as_described(reply: bytes, protocol: int) -> bytes:
+    """The engine's reply to ACL GETUSER, which comes in RESP2, in this protocol."""
+    reader = hiredis.Reader()
+    reader.feed(reply)
+    fields = reader.gets()
+    if protocol == 2 or not isinstance(fields, list):
+        return reply
+
+    def encode(name: bytes, value: bytes | list[Any]) -> bytes:
+        if isinstance(value, bytes):
+            return encode_bulk(value)
+        if name == b"flags":
+            return encode_set([encode_bulk(each) for each in value], protocol)
+        return encode_array(
+            [encode_fields(each) if name == b"selectors" else encode_bulk(each) for each in value]
+        )
+
+    def encode_fields(flat: list[Any]) -> bytes:
+        names = zip(flat[::2], flat[1::2], strict=True)
+        return encode_map([(encode_bulk(name), encode(name, value)) for name, value in names], protocol)
+
+    return encode_fields(fields)
+
+
+def _text(error: bytes) -> str:
+    return error[1:-2].decode("utf-8", "replace")

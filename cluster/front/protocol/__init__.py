@@ -1,0 +1,1 @@
+"""The Redis protocol (RESP) and the table of commands."""

@@ -1,0 +1,145 @@
+"""Edits to Lua text, by which scripts and functions see their node and not its engine.
+
+A call of INFO is wrapped, and so is `register_function` in a library that has the flag `no-cluster`. The
+wrappers are defined at the start of the first line of code, so line numbers stay. `as_written` undoes all.
+
+A library is data: it reaches other nodes by the log, and other servers by FUNCTION DUMP. So it holds no fact
+about a node. It reads them from the engine that runs it, and on any other server the wrappers change nothing.
+"""
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+NO_CLUSTER: Final = "Can not run script on cluster, 'no-cluster' flag is set."
+PLACE_SETTING: Final = "availability-zone"  # the only free text that an engine shows in INFO
+COMMENT_OR_STRING: Final = (
+    rb"--\[(=*)\[.*?\]\1\]|--[^\n]*|\[(=*)\[.*?\]\2\]|\"(?:\\.|[^\"\\\n])*\"|'(?:\\.|[^'\\\n])*'"
+)
+# A name is a variable with its fields. What else could be taken for one is skipped first.
+_TOKEN: Final = re.compile(COMMENT_OR_STRING + rb"|\.\.+|[.:]\s*\w+|(?P<name>\w+(?:\s*\.\s*\w+)*)", re.DOTALL)
+_CALLS_INFO: Final = re.compile(rb"""call\s*(?:\(\s*)?(?:["']|\[\[)(?i:info)\b""")
+_REGISTER: Final = (b"redis.register_function", b"server.register_function")
+_SERVER: Final = re.compile(
+    rb"(?P<own>\blocal\s+server\b(?!\s*=\s*server\b))|(?<![^.]\.)\bserver\s*(?:\.(?!\.)|\[)|=\s*server\b"
+)
+_BEGIN, _END = b"--[[azimuth]] ", b" --[[/azimuth]] "
+# An error names the line of the innermost function, so wrappers call by way of one in the caller's line.
+HERE: Final = b", function(f, ...) return f(...) end"
+_WRAPPED: Final = re.compile(rb"azimuth_(?:info|register)\(([\w.\s]+)(?:%b)?\)" % re.escape(HERE))
+# Of front/commands/key_guard.py, whose edits come first.
+GUARD_NAMES: Final = re.compile(rb"azimuth_(?:keys|calls)")
+_GUARDED: Final = re.compile(
+    rb"azimuth_calls\((.*?register_function)\)|azimuth_keys\((.*?)%b(?:, 1)?\)" % re.escape(HERE), re.DOTALL
+)
+
+_INFO: Final = b"""
+local function azimuth_info(call, here)
+  local function told(text)
+    local place = %b
+    place = type(place) == 'table' and place.verbatim_string and place.verbatim_string.string or place
+    place = tostring(place):match('azimuth(;[^\\r]*)') or ''
+    return (text:gsub('\\n([%%w_]+):[^\\r\\n]*', function(name)
+      local value = place:match(';' .. name .. '=([^;]*)')
+      return value and '\\n' .. name .. ':' .. value
+    end))
+  end
+  local function pass(reply, ...)
+    if type(reply) == 'string' then reply = told(reply) end
+    local verbatim = type(reply) == 'table' and reply.verbatim_string
+    if verbatim then verbatim.string = told(verbatim.string) end
+    return reply, ...
+  end
+  return function(...) return pass(here(call, ...)) end
+end
+"""
+# While a library loads there is no `type` and no `ipairs`. For a user without the right to INFO the function
+# is refused, as it was in the cluster that loaded it.
+_REGISTERS: Final = b"""
+local function azimuth_register(register)
+  return function(spec, ...)
+    local flags = ... == nil and spec and spec.callback and spec.flags or {}
+    for at = 1, #flags do
+      if flags[at] == 'no-cluster' then
+        local callback = spec.callback
+        spec.callback = function(keys, args)
+          if redis.acl_check_cmd('info') and not redis.call('info', 'server'):find(';cluster_enabled=1') then
+            return callback(keys, args)
+          end
+          return {err = "ERR %b"}
+        end
+      end
+    end
+    return register(spec, ...)
+  end
+end
+""" % NO_CLUSTER.encode()
+
+
+def place_text(place: Mapping[str, object]) -> str:
+    """Fields of INFO, as the wrappers read them."""
+    return "azimuth" + "".join(f";{name}={value}" for name, value in place.items())
+
+
+def script_for_engine(text: bytes, place: Callable[[], Mapping[str, object]]) -> bytes:
+    if not _CALLS_INFO.search(text):
+        return text
+    return _wrapped(text, _INFO % f"[==[{place_text(place())}]==]".encode(), registers=False)
+
+
+def library_for_engine(
+    text: bytes, *, cluster_enabled: bool, guard: Callable[[bytes], bytes] = bytes
+) -> bytes:
+    text = guard(as_written(text))
+    registers = cluster_enabled and b"no-cluster" in text
+    if not (registers or _CALLS_INFO.search(text)):
+        return text
+    wrappers = _INFO % b"redis.pcall('info', 'server')" + (_REGISTERS if registers else b"")
+    return _wrapped(text, wrappers, registers=registers)
+
+
+def as_written(text: bytes) -> bytes:
+    head, code = split(text)
+    while code.startswith(_BEGIN) and _END in code:
+        wrappers, _, code = code.partition(_END)
+        if b"azimuth_all" in wrappers:
+            break  # the code behind it has no edits
+        code = _GUARDED.sub(rb"\1\2", code) if GUARD_NAMES.search(wrappers) else _WRAPPED.sub(rb"\1", code)
+    return head + code
+
+
+def prelude(wrappers: bytes) -> bytes:
+    return _BEGIN + b" ".join(wrappers.split()) + _END
+
+
+def split(text: bytes) -> tuple[bytes, bytes]:
+    """The line with `#!`, if there is one, and the code."""
+    at = text.find(b"\n") + 1 if text.startswith(b"#!") else 0
+    return text[:at], text[at:]
+
+
+def _wrapped(text: bytes, wrappers: bytes, *, registers: bool) -> bytes:
+    head, code = split(text)
+
+    def wrap(token: re.Match[bytes]) -> bytes:
+        if token["name"] and token[0].endswith(b"call") and _CALLS_INFO.match(code, token.end() - 4):
+            return b"azimuth_info(%b%b)" % (token[0], HERE)
+        return b"azimuth_register(%b)" % token[0] if registers and token[0] in _REGISTER else token[0]
+
+    wrapped = _TOKEN.sub(wrap, code)
+    if wrapped == code or _WRAPPED.search(code):  # with our own names in it, it could not be undone
+        return text
+    return head + prelude(wrappers) + wrapped
+
+
+def for_redis(library: bytes) -> bytes | None:
+    """With `redis.…` where it says `server.…`, a name that only Valkey 8 and later have for the same. None if
+    that could change its meaning, or would not be enough."""
+    head, code = split(library)
+    names = {b"".join(token[0].split()) for token in _TOKEN.finditer(code) if token["name"]}
+    first = _SERVER.search(re.sub(COMMENT_OR_STRING, b" ", code, flags=re.DOTALL))
+    if first is None or first["own"]:
+        return library
+    if names & {b"server", b"redis"} or any(b".VALKEY_" in name or b".SERVER_" in name for name in names):
+        return None
+    return head + _TOKEN.sub(lambda token: re.sub(rb"^server\b", b"redis", token[0]), code)

@@ -1,0 +1,365 @@
+"""CLIENT: what a node knows of its clients, which it ends, and when it keeps them waiting.
+
+Fields, filters and errors are Valkey 9.1's. Where a client has no part of its own in something, the field
+says nothing: what the engine has buffered for all clients, and descriptors.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, Protocol
+
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_text
+from azimuth.cluster.front.engine.users import known_users
+from azimuth.cluster.front.protocol.resp import (
+    encode_bulk,
+    encode_command,
+    encode_integer,
+    encode_null,
+    encode_verbatim,
+    strict_integer,
+)
+from azimuth.cluster.front.session.connection import OK
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.shard.acl import Access
+
+_FLAGS: Final = frozenset("OSMPxbtRBdcuAUreTIN")
+_TYPES: Final = ("normal", "pubsub", "master", "primary", "replica", "slave")  # only the first two come here
+_CAPABILITIES: Final = frozenset("r")
+
+
+class ClientsView(Protocol):
+    """What is asked of the node."""
+
+    sessions: dict[int, Session]
+
+    @property
+    def address(self) -> str:
+        """At which its clients reach it."""
+        ...
+
+    @property
+    def databases(self) -> int:
+        """That a client may select."""
+        ...
+
+    @property
+    def access(self) -> Access: ...
+    def now_us(self) -> int: ...
+    def pause_clients(self, pause_us: int, *, writes_only: bool) -> None:
+        """Hold their commands back for so long, or for as long as they are held back already."""
+        ...
+
+    def unpause_clients(self) -> None: ...
+
+
+def checked_name(name: bytes, what: str = "Client names") -> bytes:
+    if any(byte < 33 or byte > 126 for byte in name):
+        raise Err(f"{what} cannot contain spaces, newlines or special characters.")
+    return name
+
+
+def describe(session: Session, view: ClientsView, asker: Session | None = None) -> bytes:
+    """One line of CLIENT LIST."""
+    subscriptions = session.subscriptions
+    usage = session.usage()
+    channels, patterns, shard_channels = (0, 0, 0) if subscriptions is None else subscriptions.counts
+    fields = {
+        "id": session.id,
+        "addr": session.address,
+        "laddr": view.address,
+        "fd": -1,
+        "name": session.name.decode(),
+        "age": (view.now_us() - session.since_us) // 1_000_000,
+        "idle": usage.seconds_idle,
+        "flags": session.flags,
+        "capa": session.capabilities,
+        "db": session.database,
+        "sub": channels,
+        "psub": patterns,
+        "ssub": shard_channels,
+        "multi": session.queued,
+        "watch": session.watched,
+        "qbuf": session.buffered,
+        "qbuf-free": 0,
+        "argv-mem": 0,
+        "multi-mem": 0,
+        "rbs": 0,
+        "rbp": 0,
+        "obl": 0,
+        "oll": 0,
+        "omem": session.unread_bytes,
+        "tot-mem": session.buffered + session.unread_bytes,
+        "events": "r",
+        "cmd": usage.last_command or "NULL",
+        "user": session.user,
+        "redir": session.redirects_to,
+        "resp": session.protocol,
+        "lib-name": _library(session, b"lib-name"),
+        "lib-ver": _library(session, b"lib-ver"),
+        "tot-net-in": usage.bytes_in,
+        "tot-net-out": usage.bytes_out,
+        "tot-cmds": usage.commands - (session is asker),  # a command counts when it has ended
+    }
+    return " ".join(f"{name}={value}" for name, value in fields.items()).encode()
+
+
+def _library(session: Session, field: bytes) -> str:
+    return session.library.get(field, b"").decode(errors="replace")
+
+
+# -- the clients a command means ---------------------------------------------------------------------------
+
+Matches = Callable[[Session], bool]
+
+
+def _positive(value: bytes, name: str) -> int:
+    number = strict_integer(value)
+    if number is None:
+        raise Err(f"{name} is not an integer or out of range")
+    if number <= 0:
+        raise Err(f"{name} should be greater than 0")
+    return number
+
+
+def _by_flags(value: bytes, view: ClientsView) -> Matches:
+    flags = value.decode(errors="replace")
+    if not set(flags) <= _FLAGS:
+        raise Err(f"Unknown flags found in the provided filter: {flags}")
+    return lambda one: set(flags) <= set(one.flags)
+
+
+def _by_capability(value: bytes, view: ClientsView) -> Matches:
+    text = value.decode(errors="replace")
+    if not set(text) <= _CAPABILITIES:
+        raise Err(f"Unknown capa found in the provided filter: {text}")
+    return lambda one: set(text) <= set(one.capabilities)
+
+
+def _by_database(value: bytes, view: ClientsView) -> Matches:
+    number = strict_integer(value)
+    if number is None:
+        raise Err("DB is not an integer or out of range")
+    if not 0 <= number < view.databases:
+        raise Err(f"DB number should be between 0 and {view.databases - 1}")
+    return lambda one: one.database == number
+
+
+def _by_user(value: bytes, view: ClientsView) -> Matches:
+    name = value.decode(errors="replace")
+    if name not in known_users(view.access):
+        raise Err(f"No such user '{name}'")
+    return lambda one: one.user == name
+
+
+def _by_type(value: bytes, view: ClientsView) -> Matches:
+    kind = value.decode(errors="replace").lower()
+    if kind not in _TYPES:
+        raise Err(f"Unknown client type '{kind}'")
+    return lambda one: ("pubsub" if "P" in one.flags else "normal") == kind
+
+
+def _by_text(text_of: Callable[[Session, ClientsView], str]) -> Callable[[bytes, ClientsView], Matches]:
+    return lambda value, view: lambda one: text_of(one, view) == value.decode(errors="replace")
+
+
+def _by_age(value: bytes, view: ClientsView) -> Matches:
+    seconds, now_us = _positive(value, "maxage"), view.now_us()
+    return lambda one: (now_us - one.since_us) // 1_000_000 >= seconds
+
+
+def _by_idleness(value: bytes, view: ClientsView) -> Matches:
+    seconds = _positive(value, "idle")
+    return lambda one: one.usage().seconds_idle >= seconds
+
+
+_FILTERS: Final[dict[bytes, Callable[[bytes, ClientsView], Matches]]] = {
+    b"ADDR": _by_text(lambda one, view: one.address),
+    b"CAPA": _by_capability,
+    b"DB": _by_database,
+    b"FLAGS": _by_flags,
+    b"IP": _by_text(lambda one, view: one.address.rpartition(":")[0]),
+    b"LADDR": _by_text(lambda one, view: view.address),
+    b"LIB-NAME": _by_text(lambda one, view: _library(one, b"lib-name")),
+    b"LIB-VER": _by_text(lambda one, view: _library(one, b"lib-ver")),
+    b"NAME": _by_text(lambda one, view: one.name.decode()),
+    b"TYPE": _by_type,
+    b"USER": _by_user,
+}
+_ONLY_POSITIVE: Final[dict[bytes, Callable[[bytes, ClientsView], Matches]]] = {
+    b"IDLE": _by_idleness,
+    b"MAXAGE": _by_age,
+}
+
+
+def chosen(session: Session, words: Sequence[bytes], view: ClientsView, *, skip_me: bool) -> list[Session]:
+    """The clients that pass the filters of LIST and KILL: `option value` each, of a repeated one the last,
+    and ID with several numbers, which add up."""
+    filters: dict[bytes, Matches] = {}
+    ids: dict[bytes, set[int]] = {}
+    at = 0
+    while at < len(words):
+        option, at = words[at].upper(), at + 1
+        if at == len(words):
+            raise Err("syntax error")
+        value, at = words[at], at + 1
+        plain = option.removeprefix(b"NOT-")
+        if plain == b"ID":
+            numbers = ids.setdefault(option, set())
+            number = strict_integer(value)
+            if number is None:
+                raise Err("syntax error")
+            while number is not None:
+                if number <= 0:
+                    raise Err("client-id should be greater than 0")
+                numbers.add(number)
+                number = strict_integer(words[at]) if at < len(words) else None
+                at += number is not None
+        elif option == b"SKIPME" and value.lower() in (b"yes", b"no"):
+            skip_me = value.lower() == b"yes"
+        elif option in _ONLY_POSITIVE:
+            filters[option] = _ONLY_POSITIVE[option](value, view)
+        elif plain in _FILTERS:
+            matches = _FILTERS[plain](value, view)
+            filters[option] = matches if plain == option else _not(matches)
+        else:
+            raise Err("syntax error")
+    return [
+        one
+        for _, one in sorted(view.sessions.items())
+        if (_identity(one) != _identity(session) or not skip_me)
+        and (b"ID" not in ids or one.id in ids[b"ID"])
+        and one.id not in ids.get(b"NOT-ID", ())
+        and all(matches(one) for matches in filters.values())
+    ]
+
+
+def _not(matches: Matches) -> Matches:
+    return lambda one: not matches(one)
+
+
+# -- the command -------------------------------------------------------------------------------------------
+
+
+def kill(session: Session, args: list[bytes], view: ClientsView) -> bytes:
+    """CLIENT KILL address:port, or filters. The caller is spared unless SKIPME no."""
+    if len(args) == 1:
+        found = [one for one in view.sessions.values() if one.address.encode() == args[0]]
+        if not found:
+            raise Err("No such client")
+        _end(session, found)
+        return OK
+    ended = chosen(session, args, view, skip_me=True)
+    _end(session, ended)
+    return encode_integer(len({_identity(one) for one in ended}))
+
+
+def _identity(session: Session) -> object:
+    """A client that another node passes on may have two connections here."""
+    return session.address if session.farewell else session.id
+
+
+def _end(session: Session, ended: list[Session]) -> None:
+    for one in sorted(ended, key=lambda one: one.id):
+        if one is session:
+            one.close_after_reply()
+        else:
+            one.expel()
+
+
+def ask_leader_too(session: Session, args: list[bytes], view: ClientsView) -> tuple[bytes, Rewrite]:
+    """CLIENT LIST and KILL at a node of a plain cluster that does not lead. The leader knows the clients of
+    all nodes, but not those that have said nothing yet. Returns what it is asked, and what becomes of its
+    reply."""
+    if args[1].lower() == b"list":
+        addresses = {one.address for one in view.sessions.values()}
+        merged = partial(_with_lines, _listed(session, args, view), addresses)
+        return encode_command(args), partial(change_text, change=merged)
+    if len(args) == 3:
+        ended = [one for one in view.sessions.values() if one.address.encode() == args[2]]
+    else:
+        ended = chosen(session, args[2:], view, skip_me=True)
+    ids = [b"%d" % one.id for one in ended]
+    asked = [*args, b"NOT-ID", *ids] if len(args) > 3 and ids else args
+
+    def on_reply(reply: bytes) -> bytes:
+        _end(session, ended)
+        if len(args) == 3:
+            return OK if ended else reply
+        return encode_integer(int(reply[1:-2]) + len(ended)) if reply[:1] == b":" else reply
+
+    return encode_command(asked), on_reply
+
+
+def _listed(session: Session, args: list[bytes], view: ClientsView) -> list[bytes]:
+    return [describe(one, view, session) + b"\n" for one in chosen(session, args[2:], view, skip_me=False)]
+
+
+def _with_lines(own: list[bytes], addresses: set[str], text: bytes) -> bytes:
+    """The leader's list, with ours instead of what it knows of our clients."""
+    theirs = text.splitlines(keepends=True)
+    ours = {b" addr=%b " % address.encode() for address in addresses}
+    others = [line for line in theirs if not any(address in line for address in ours)]
+    numbered = [(int(line[3 : line.index(b" ")]), line) for line in (*others, *own)]
+    return b"".join(line for _, line in sorted(numbered))
+
+
+def client(session: Session, args: list[bytes], view: ClientsView) -> bytes:
+    match args[1].lower():
+        case b"id":
+            return encode_integer(session.id)
+        case b"getname":
+            return encode_bulk(session.name) if session.name else encode_null(session.protocol)
+        case b"setname":
+            session.name = checked_name(args[2])
+            return OK
+        case b"setinfo":
+            attribute = args[2].lower()
+            if attribute not in (b"lib-name", b"lib-ver"):
+                raise Err(f"Unrecognized option '{args[2].decode(errors='replace')}'")
+            session.library[attribute] = checked_name(args[3], attribute.decode())
+            return OK
+        case b"info":
+            return encode_verbatim(describe(session, view, asker=session) + b"\n", session.protocol)
+        case b"list":
+            return encode_verbatim(b"".join(_listed(session, args, view)), session.protocol)
+        case b"kill":
+            return kill(session, args[2:], view)
+        case b"reply":
+            if args[2].lower() not in (b"on", b"off", b"skip"):
+                raise Err("syntax error")
+            return session.set_replies(args[2].lower())
+        case b"capa":  # words that we don't know are for others
+            words = set(map(bytes.lower, args[2:]))
+            if b"redirect" in words:  # only shown: we pass commands on, or say MOVED
+                session.capabilities = "r"
+            session.knows_doubt |= b"indoubt" in words
+            return OK
+        case b"pause":
+            view.pause_clients(_pause_us(args), writes_only=args[3:4] != [] and args[3].lower() == b"write")
+            return OK
+        case b"unpause":
+            view.unpause_clients()
+            return OK
+        case b"no-evict":
+            if args[2].lower() not in (b"on", b"off"):
+                raise Err("syntax error")
+            session.no_evict = args[2].lower() == b"on"
+            return OK
+        case _:
+            name = args[1].decode(errors="replace")
+            raise Err(f"CLIENT {name.upper()} is not supported by this version of azimuth")
+
+
+def _pause_us(args: list[bytes]) -> int:
+    """CLIENT PAUSE milliseconds [WRITE | ALL]."""
+    if len(args) > 4 or (len(args) == 4 and args[3].lower() not in (b"write", b"all")):
+        raise Err("CLIENT PAUSE mode must be WRITE or ALL")
+    pause_ms = strict_integer(args[2])
+    if pause_ms is None:
+        raise Err("timeout is not an integer or out of range")
+    if pause_ms < 0:
+        raise Err("timeout is negative")
+    if pause_ms > 2**62:
+        raise Err("timeout is out of range")
+    return pause_ms * 1000

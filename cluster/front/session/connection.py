@@ -1,0 +1,623 @@
+"""The flow of one client connection: bytes in, commands one after the other, replies out in their order.
+
+`_inflight` holds one mark per command whose reply has not left: whether it may have written, or the command
+itself if it can be said again, or the front's own reply. Something may hold back what comes next (`Stall`): a
+command waits for the end of those before it, for a primary, or for its turn (front/engine/work_budget.py).
+While a client does not take its replies, nothing more is executed for it.
+
+What a command does is the business of `Session`.
+"""
+
+from abc import abstractmethod
+from collections import deque
+from collections.abc import Callable
+from enum import Enum, IntEnum
+from typing import NamedTuple
+
+from azimuth.cluster.errors import ClusterDown, Loading, ReplyError
+from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.lane import ClientLane
+from azimuth.cluster.front.engine.native_path import Express, greeting, lost_replies
+from azimuth.cluster.front.engine.work_budget import work_of
+from azimuth.cluster.front.protocol.resp import (
+    COMMAND_BYTES_MAX,
+    Command,
+    CommandParser,
+    CommandTooLarge,
+    ParserLimits,
+    ProtocolError,
+)
+from azimuth.cluster.front.session.effect_limits import limit_effects
+from azimuth.cluster.front.session.host import SessionHost, Transport
+from azimuth.cluster.front.session.unread_replies import SendProgress, UnreadReplies
+from azimuth.cluster.types import Offset
+
+INFLIGHT_MAX = 1024
+WINDOW_WORK = 2_000  # to read a part of a wide command
+TURN_WORK = (
+    2_000  # for one client, before others have their turn: 125 small commands (front/engine/work_budget.py)
+)
+BUFFERED_BYTES_MAX = 1 << 20
+OK = b"+OK\r\n"
+PUSHED_BYTES_MAX = 8 << 20  # of messages for a client that does not read
+REST_OF_COMMAND_S = 30  # without a byte of it
+WHOLE_COMMAND_S = 300  # and a second more for each so many bytes:
+WHOLE_COMMAND_BYTES_S = 4 << 10
+CLOSE_S = 10
+LOGIN_S = 60  # where one is asked for
+
+# As Valkey has it: enough for AUTH and HELLO, and nothing to fill a memory with.
+BEFORE_AUTH = ParserLimits(
+    args_max=10,
+    bulk_bytes_max=16 << 10,
+    inline_bytes_max=16 << 10,
+    query_bytes_max=1 << 20,
+    command_bytes_max=64 << 10,
+)
+
+
+class Mark(IntEnum):
+    READ = 0
+    WRITE = 1
+
+
+def lost_reply(mark: int | bytes | Command, why: str) -> bytes:
+    """What the client hears if the engine's will never come."""
+    if isinstance(mark, bytes):
+        return mark
+    in_doubt, try_again = lost_replies(why)
+    return in_doubt if mark == Mark.WRITE else try_again
+
+
+class Stall(Enum):
+    DRAIN = "drain"  # until nothing is in flight
+    UNAVAILABLE = "unavailable"  # until the shard has a serving primary, or the wait is over
+    TURN = "turn"  # until others have had theirs
+    CLOSING = "closing"  # QUIT or a protocol error: nothing more is read
+
+
+class Usage(NamedTuple):
+    """What a client has done."""
+
+    commands: int
+    last_command: str  # one of the last
+    bytes_in: int
+    bytes_out: int
+    seconds_idle: int
+
+
+class Connection(Client):
+    def __init__(
+        self,
+        session_id: int,
+        host: SessionHost,
+        transport: Transport,
+        address: str,
+        command_bytes_max: int = COMMAND_BYTES_MAX,
+    ) -> None:
+        """`command_bytes_max`: of a command, and of all commands of a transaction together."""
+        super().__init__(session_id, address, host.first_user())
+        self.readonly = False
+        self.commands = 0
+        self.rejected = 0  # of them, before they were executed
+        self.last_command = ""
+        self.since_us = host.now_us()
+        self.seconds_idle = 0
+        self.bytes_in = self.bytes_out = 0
+        self.farewell = (
+            b""  # to a node that passes a client on: that one has to go (front/engine/forwarding.py)
+        )
+        self._host = host
+        self._transport = transport
+        self._command_bytes_max = command_bytes_max
+        self._limits = ParserLimits(command_bytes_max=command_bytes_max)
+        self._parser = CommandParser(self._limits if self.user else BEFORE_AUTH, in_steps=True)
+        self._inflight: deque[int | bytes | Command] = deque()
+        self._again: deque[Command] = deque()  # were in flight, and come before what is read next
+        self._lane: ClientLane | None = None  # the lane of what is in flight
+        self._stall: Stall | None = None
+        self._held: Command | None = None  # the command that the stall holds back
+        self._wait_until_us: int | None = None
+        self._paused = False
+        self._choked = False
+        self.unread_bytes = 0  # since the client stopped reading
+        self._unread_push_bytes = 0  # the part of them that are messages
+        self._unread_replies: UnreadReplies | None = None  # while it is choked
+        # Replaced by a shell that knows how much of the output has been sent.
+        self.send_progress: Callable[[], SendProgress] = lambda: SendProgress(0, self.unread_bytes)
+        self.overflowed = False  # it was disconnected for that
+        # Messages that came while replies were due, and how many of these come first.
+        self._late_pushes: deque[tuple[int, bytes]] = deque()
+        self._leaving = False  # after the reply that is being made
+        self._dismissed = False  # its next reply is the last one here
+        # By a shell that can: keep what is written, so that it leaves together with the connection's end.
+        self.cork: Callable[[bool], None] = lambda corked: None
+        self._silent = False  # CLIENT REPLY: no replies now
+        self._skips_next = False  # … nor to the next command
+        self._skipping = False  # … nor to this one
+        self._blocks: Command | None = None  # in flight, and may block
+        self._may_wait_long = False
+        self._recalled = False  # the engine has been told to give it back
+        self._ended = False  # the client has said that it will send no more
+        self._heard = True  # something came since `sweep` last looked
+        self._seconds_quiet = 0  # in the middle of a command
+        self._seconds_begun = 0  # since a command began of which the rest has not come
+        self._commands_swept = 0  # `commands` at that time
+        self._taken = 0  # work in this turn
+        self._seconds_unnamed = 0
+        self._seconds_closing = 0  # without reading
+        self._sent_closing = 0
+        # With a thread the sockets are there: what comes to us is for us.
+        self._express = None if host.express is None or host.express.has_thread else host.express
+        self.express_id = 0 if self._express is None else self._express.open(self)
+        self._in_express = False  # which has the client's bytes now
+        self._introduced: tuple[int, str | None] | None = None  # protocol and user
+
+    @property
+    @abstractmethod
+    def is_plain(self) -> bool:
+        """As after connecting, as far as replies depend on it, and nothing is under way."""
+
+    @abstractmethod
+    def _as_heard(self, pushed: bytes) -> bytes:
+        """What the engine says unasked, as the client hears it."""
+
+    @property
+    @abstractmethod
+    def gathered(self) -> list[Command] | None:
+        """Commands since MULTI that EXEC will execute; None without MULTI."""
+
+    @abstractmethod
+    def _dispatch(self, command: Command) -> None:
+        """See to it that it gets its reply, or hold it back. Raises ReplyError."""
+
+    @abstractmethod
+    def _refuse(self, error: ReplyError, command: Command | None = None) -> None:
+        """It gets this reply, and was not executed."""
+
+    @abstractmethod
+    def _give_up(self, command: Command) -> None:
+        """No primary came for it."""
+
+    @abstractmethod
+    def _close_own_lane(self) -> None:
+        """The engine forgets what it keeps for this client."""
+
+    @abstractmethod
+    def lanes_lost(self, why: str = "") -> None:
+        """The engine serves no client any more: say to each waiting command what is certain about it."""
+
+    @property
+    def buffered(self) -> int:
+        """Bytes of commands that were not taken yet."""
+        return self._parser.buffered
+
+    @property
+    def is_idle(self) -> bool:
+        """None of its commands is under way."""
+        return not self._inflight
+
+    @property
+    def may_block(self) -> bool:
+        """It is blocked, or may become so without sending more."""
+        return self._blocks is not None or self._stall is not None
+
+    @property
+    def is_blocked(self) -> bool:
+        """By its command, or held back by a pause."""
+        held = self._stall is Stall.UNAVAILABLE and self._host.is_paused
+        return held or (self._blocks is not None and self._may_wait_long)
+
+    def usage(self) -> Usage:
+        own = Usage(
+            self.commands - self.rejected - self.is_blocked,
+            self.last_command,
+            self.bytes_in,
+            self.bytes_out,
+            self.seconds_idle,
+        )
+        express = self._host.express
+        if express is None or not self.express_id or self.closed:
+            return own
+        count, last, bytes_in, bytes_out, heard_us = express.core.taken(self.express_id)
+        commands, last_command = own.commands + count, last.decode() or self.last_command
+        if not express.has_thread:
+            return own._replace(commands=commands, last_command=last_command)
+        idle = (self._host.now_us() - heard_us) // 1_000_000
+        return Usage(commands, last_command, bytes_in, bytes_out, idle)
+
+    # -- from the shell --------------------------------------------------------------------------------
+
+    def receive(self, data: bytes) -> None:
+        if self._stall is Stall.CLOSING:
+            return
+        self._heard = True
+        self.bytes_in += len(data)
+        express = self._express
+        if express is not None and (self._in_express or (express.serves and self.is_plain)):
+            if not self._in_express:
+                self.introduce(express)
+            self._in_express = True
+            express.receive(self.express_id, data)
+        else:
+            self._take(data)
+
+    def _take(self, data: bytes) -> None:
+        self._parser.feed(data)
+        if self._stall is None:
+            self._pump()
+        else:
+            self._back_pressure()
+
+    def end_of_input(self) -> bool:
+        """The client will send no more. True if it may still want what it has asked for (`… | nc host port`);
+        then we close the connection. A blocked client counts as gone, and gets nothing more."""
+        dials = self.leader is not None and not self.leader.reached
+        if (self._blocks and self._may_wait_long) or (self._stall is Stall.UNAVAILABLE and not dials):
+            self._close_own_lane()  # before the next command of another client
+            return False
+        if self._stall is Stall.CLOSING:
+            return bool(self._inflight)
+        self._ended = True
+        if self._in_express and self._express is not None:
+            self._express.end(self.express_id)
+        elif self._stall is None:
+            self._pump()
+        return True
+
+    def choke(self, choked: bool) -> None:
+        """The client doesn't take its replies, or takes them again. Meanwhile no further command is executed,
+        also not of those that were read already: their replies would have to be kept for it."""
+        self._choked = choked
+        self.unread_bytes = self._unread_push_bytes = 0
+        self._unread_replies = UnreadReplies(self.send_progress(), self._host.now_us()) if choked else None
+        if self._express is not None:
+            self._express.choke(self.express_id, choked)
+        if not choked and self._stall is None:
+            self._pump()
+
+    def sweep(self) -> None:
+        """A second has passed. Disconnect a client that takes too long over a command or its login."""
+        self.check_unread()
+        if self._stall is Stall.CLOSING and not self._inflight:
+            sent = self.send_progress().sent
+            self._seconds_closing = 0 if sent > self._sent_closing else self._seconds_closing + 1
+            self._sent_closing = sent
+            if self._seconds_closing >= CLOSE_S:
+                self._transport.abort()  # it does not take what was written
+            return
+        heard, self._heard = self._heard, False
+        self.seconds_idle = 0 if heard else self.seconds_idle + 1
+        awaits_rest = self._parser.buffered > 0 and self._stall is None and not self._choked
+        self._seconds_quiet = self._seconds_quiet + 1 if awaits_rest and not heard else 0
+        same_command = awaits_rest and self.commands == self._commands_swept
+        self._seconds_begun = self._seconds_begun + 1 if same_command else 0
+        self._commands_swept = self.commands
+        self._seconds_unnamed = 0 if self.user else self._seconds_unnamed + 1
+        if (
+            self._seconds_quiet >= REST_OF_COMMAND_S
+            or self._seconds_begun >= WHOLE_COMMAND_S + self._parser.buffered // WHOLE_COMMAND_BYTES_S
+            or self._seconds_unnamed >= LOGIN_S
+        ):
+            self.disconnect()
+
+    # -- the common path (front/engine/native_path.py)
+    # --------------------------------------------------------------------
+
+    def introduce(self, express: Express) -> None:
+        """It has our commands from now on: as which user does it speak to the engine?"""
+        identity = self.protocol, self._host.engine_user(self.user)
+        if identity != self._introduced:
+            self._introduced = identity
+            express.core.introduce(self.express_id, greeting(*identity))
+
+    def say_express(self, data: bytes) -> None:
+        """Replies to its commands there, in their turn."""
+        self._transport.write(data)
+        self.bytes_out += len(data)
+        if self._choked:
+            self.unread_bytes += len(data)
+            self.check_unread()
+
+    def take_back(self, unread: bytes) -> None:
+        """Nothing is in flight there, and what it has not read begins with what is not common."""
+        self._in_express = False
+        if self._stall is not Stall.CLOSING and not self.closed:
+            self._take(unread)
+
+    # -- from lanes and node ---------------------------------------------------------------------------
+
+    def deliver(self, data: bytes, count: int) -> None:
+        inflight = self._inflight
+        if self.closed or (self._stall is Stall.CLOSING and not inflight):
+            return  # gone, or expelled: what was in flight has been answered
+        if self._recalled and count and self._take_back(data):
+            return
+        if not count:
+            data = self._as_heard(data)
+        if data and not (count and (self._silent or self._skipping)):  # what comes unasked is always heard
+            self._transport.write(data)
+            self.bytes_out += len(data)
+            if self._choked:
+                self.unread_bytes += len(data)
+                self.check_unread()
+        if count == 1:
+            inflight.popleft()
+        else:
+            for _ in range(count):
+                inflight.popleft()
+        if self._late_pushes:
+            self._push_late(count)
+        if self._stall is not None and not inflight:
+            self._on_drained()
+
+    @property
+    def waits_in_vain(self) -> bool:
+        """For replies on a lane that is closed."""
+        return bool(self._inflight) and self._lane is not None and self._lane.closed
+
+    @property
+    def only_blocks(self) -> bool:
+        return self._blocks is not None and self._may_wait_long and len(self._inflight) == 1
+
+    @property
+    def blocked_by(self) -> Command | None:
+        return self._blocks if self.only_blocks else None
+
+    def _take_back(self, reply: bytes) -> bool:
+        """Unblocked, a command was not executed: it waits for the new primary as if it had just come. False
+        if it got something before."""
+        self._recalled = False
+        command, self._blocks = self._blocks, None
+        if command is None or not reply.startswith(b"-UNBLOCKED"):
+            return False
+        if command.args[0].lower() == b"xread" and b"$" in command.args:
+            return False  # `$` would be later now: the client has to know that it may have missed something
+        self._inflight.clear()
+        self._lane = None
+        self._push_late(INFLIGHT_MAX)
+        self._skips_next, self._skipping = self._skipping, False
+        self._wait(command)
+        return True
+
+    def push(self, data: bytes) -> None:
+        if self.closed:
+            return
+        if self._choked:
+            self.unread_bytes += len(data)
+            self._unread_push_bytes += len(data)
+            if self._unread_push_bytes > PUSHED_BYTES_MAX:
+                self._overflow()
+                return
+        if self._inflight and not self.only_blocks:
+            # It may be what one of these commands has published: then its reply comes first.
+            self._late_pushes.append((len(self._inflight), data))
+        else:
+            self._transport.write(data)
+        self.bytes_out += len(data)
+
+    def _push_late(self, answered: int) -> None:
+        """So many replies have left since this was last called."""
+        late = self._late_pushes
+        for _ in range(len(late)):
+            due, data = late.popleft()
+            if due <= answered:
+                self._transport.write(data)
+            else:
+                late.append((due - answered, data))
+
+    def check_unread(self) -> None:
+        """Disconnect the client if too many replies wait for it and it has stopped reading."""
+        unread = None if self.closed else self._unread_replies
+        if unread is not None and not unread.update(self.send_progress(), self._host.now_us()):
+            self._overflow()
+
+    def _overflow(self) -> None:
+        self.overflowed = True
+        self._unread_replies = None
+        self._transport.abort()
+
+    def refuse_undone(self, undone_from: Offset, refusal: bytes) -> None:
+        """Answer the writes in flight with a definite error, if their effects lie behind `undone_from`.
+
+        The engine has ended, and its effects from that offset on never reached the log.
+        """
+        lane = self._lane
+        if lane is None or self.asked is not None or not lane.began_at_or_after(undone_from):
+            return
+        if Mark.WRITE in self._inflight:
+            self._close_own_lane()
+            replies = [refusal if mark == Mark.WRITE else lost_reply(mark, "") for mark in self._inflight]
+            self.deliver(b"".join(replies), len(replies))
+
+    def wait_is_over(self, now_us: int) -> bool:
+        waits = self._stall is Stall.UNAVAILABLE and not self.closed
+        return not waits or self._wait_until_us is None or now_us >= self._wait_until_us
+
+    def retry(self) -> None:
+        if not self.closed and self._stall is Stall.UNAVAILABLE:
+            self._stall = None
+            self._pump()
+
+    def take_turn(self) -> None:
+        self._taken = 0
+        if self._stall is Stall.TURN:
+            self._stall = None
+            self._pump()
+
+    def _on_drained(self) -> None:
+        self._lane = self._blocks = None
+        self._recalled = False
+        self._skipping = False
+        if self._stall is Stall.CLOSING:
+            self._transport.close()
+        elif self._stall is Stall.DRAIN:
+            self._stall = None
+            self._pump()
+
+    # -- commands --------------------------------------------------------------------------------------
+
+    def _pump(self) -> None:
+        """Take commands while nothing holds them back."""
+        turns = self._host.turns
+        turns.expect(self._parser.buffered)
+        if self._dismissed and not self.closed:
+            self.cork(True)
+        while self._stall is None and not self.closed and not self._choked:
+            command = self._held
+            if command is None and self._again:
+                command = self._again.popleft()
+            if command is None:
+                try:
+                    command = self._parser.next()
+                except CommandTooLarge as too_large:
+                    self.commands += 1
+                    self._skipping, self._skips_next = self._skips_next, False
+                    self._refuse(too_large)
+                    self._skipping = False
+                    continue
+                except ProtocolError as nonsense:
+                    self._reply(nonsense.resp())
+                    self._close_when_drained()
+                    break
+                if command is None and self._parser.has_more:
+                    turns.spend(WINDOW_WORK)
+                    self._stall = Stall.TURN
+                    turns.wait(self)
+                    break
+                if command is None:
+                    if self._ended or self._may_go:
+                        self._close_when_drained()
+                    break
+                self.commands += 1
+                if self._host.monitors and self._host.table is not None:
+                    self._host.monitors.hear(self, command, self.gathered, self._host.table)
+            self._held = None
+            if len(self._inflight) >= INFLIGHT_MAX:
+                self._hold(command, Stall.DRAIN)
+                break
+            if self._taken >= TURN_WORK or turns.left <= 0:
+                self._hold(command, Stall.TURN)
+                turns.wait(self)
+                break
+            work = work_of(len(command.args), len(command.raw))
+            self._taken += work
+            turns.spend(work)
+            if self._skips_next:
+                self._dispatch_silently(command)
+                continue
+            try:
+                self._dispatch(limit_effects(command))
+            except ReplyError as error:
+                self._refuse(error, command)
+        if self._dismissed and not self.closed and self._stall not in (Stall.CLOSING, Stall.DRAIN):
+            self.cork(False)
+        self._back_pressure()
+
+    def _dispatch_silently(self, command: Command) -> None:
+        """CLIENT REPLY SKIP was the command before: nothing is in flight."""
+        self._skips_next, self._skipping = False, True
+        try:
+            self._dispatch(limit_effects(command))
+        except ReplyError as error:
+            self._refuse(error, command)
+        if self._held is not None:  # it will come again
+            self._skips_next, self._skipping = True, False
+        elif self._inflight:
+            self._stall = self._stall or Stall.DRAIN
+        else:
+            self._skipping = False
+
+    # -- waiting and answering -------------------------------------------------------------------------
+
+    def _wait(self, command: Command) -> None:
+        """Hold the command until the shard has a primary; give up, definitely, when that takes too long."""
+        so_far_us = self._wait_until_us
+        self._wait_until_us = self._host.wait_deadline_us(so_far_us)
+        if so_far_us == self._wait_until_us <= self._host.now_us():
+            self._give_up(command)
+            # Programs that know no cluster know this word: the command was not executed, come again.
+            error = ClusterDown if self._host.cluster_enabled else Loading
+            raise error("The shard has no serving primary")
+        self._hold(command, Stall.UNAVAILABLE)
+
+    def _hold(self, command: Command, stall: Stall) -> None:
+        self._held = command
+        self._stall = stall
+        if stall is Stall.UNAVAILABLE:
+            self._host.add_waiting(self)
+
+    def _reply(self, data: bytes) -> None:
+        """A reply of the front itself, in its turn."""
+        if self._inflight:
+            assert self._lane is not None
+            self._inflight.append(data)
+            self._lane.submit_local(self, data)
+        else:
+            self._say(data)
+
+    def _say(self, data: bytes) -> None:
+        if data and not (self._silent or self._skipping):
+            self._transport.write(data)
+            self.bytes_out += len(data)
+
+    def _close_when_drained(self) -> None:
+        self._stall = Stall.CLOSING
+        if not self._inflight:
+            self._transport.close()
+
+    def _back_pressure(self) -> None:
+        too_much = self._stall is not None and self._parser.buffered > BUFFERED_BYTES_MAX
+        if too_much and not self._paused:
+            self._paused = True
+            self._transport.pause_reading()
+        elif self._paused and not too_much:
+            self._paused = False
+            self._transport.resume_reading()
+
+    def set_replies(self, mode: bytes) -> bytes:
+        """CLIENT REPLY ON, OFF or SKIP. Nothing is in flight. Returns the reply, if there is one."""
+        self._skips_next = mode == b"skip" and not self._silent
+        if mode != b"skip":
+            self._silent = mode == b"off"
+            self._skipping = False
+        return OK if mode == b"on" else b""
+
+    def disconnect(self) -> None:
+        self._stall = Stall.CLOSING
+        if self._in_express and self._express is not None:
+            self._express.disconnect(self.express_id)
+        if self._inflight:
+            self.lanes_lost("This connection is being closed; the write may or may not have happened")
+        else:
+            self._transport.close()
+
+    def dismiss(self) -> None:
+        """The node is about to end. A client is disconnected together with its next reply: at that
+        moment nothing else of a client can be on its way that waits for one reply before it goes on."""
+        self._dismissed = True
+
+    def disconnect_if_silent(self) -> None:
+        """A client whose command has just arrived stays for its reply: it would be in doubt otherwise."""
+        express = self._host.express
+        if self.closed or self._parser.buffered:
+            return
+        if express is None or not express.has_thread or not express.core.has_unread(self.express_id):
+            self.disconnect()
+
+    @property
+    def _may_go(self) -> bool:
+        return self._dismissed and not self._parser.buffered
+
+    def expel(self) -> None:
+        """By CLIENT KILL."""
+        if self.farewell:
+            self._transport.write(self.farewell)
+        self.disconnect()
+
+    def close_after_reply(self) -> None:
+        """It has ended itself."""
+        if self._inflight:
+            self._close_when_drained()
+        else:
+            self._leaving = True

@@ -1,0 +1,762 @@
+"""A session as a client of this node's engine: which of its connections a command takes, and what becomes of
+them.
+
+Plain commands of all clients share a lane. What the engine remembers for one connection (WATCH, CLIENT
+TRACKING), and what blocks, needs a lane of the session's own; subscriptions have a connection besides
+(front/engine/pubsub.py). Two lanes are two connections: before a session changes from one to the other it
+waits until nothing is in flight.
+
+When the lanes are lost (step-down, engine death), each waiting command is told what is certain about it:
+INDOUBT for anything that may have written, TRYAGAIN for a read.
+"""
+
+from abc import abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from azimuth.cluster.errors import Busy, ClusterDown, Err, ReadOnly, ReplyError
+from azimuth.cluster.front.commands.script_cache import ScriptCache
+from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in, text_in
+from azimuth.cluster.front.commands.slot_scan import SlotScan
+from azimuth.cluster.front.commands.tracking_redirect import CHANNEL, Relay, as_message, redirect_at
+from azimuth.cluster.front.engine.cursors import CURSOR_AT
+from azimuth.cluster.front.engine.forwarding import returned_reply
+from azimuth.cluster.front.engine.lane import ClientLane, LoneRead, Receiver, ReplyTo, ShowsNoData
+from azimuth.cluster.front.engine.pubsub import Subscriptions
+from azimuth.cluster.front.engine.reply_rewriting import Noted, Rewrite, Rewritten, is_busy
+from azimuth.cluster.front.protocol import command_sets
+from azimuth.cluster.front.protocol.command_table import CommandSpec
+from azimuth.cluster.front.protocol.resp import Command, encode_bulk, encode_command, strict_integer
+from azimuth.cluster.front.session.connection import INFLIGHT_MAX, OK, Connection, Mark, Stall, lost_reply
+from azimuth.cluster.front.session.effect_limits import pop_refusal, pop_size_check
+from azimuth.cluster.front.session.host import HostAnswer, Likeness, Route, SessionHost, Transport
+from azimuth.cluster.front.session.translation import at_this_port, translated
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.types import Slot
+
+CONNECT_US = 5_000_000  # the timeout of a connection to the leader of a plain cluster
+_CLIENT_ID = b"*2\r\n$6\r\nCLIENT\r\n$2\r\nID\r\n"
+_FORGET_ALL = b">2\r\n$10\r\ninvalidate\r\n_\r\n"
+
+
+class _Confirming(NamedTuple):
+    """Subscriptions inside a transaction."""
+
+    expected: int
+    heard: list[bytes]
+    on_done: Callable[[bytes], None]
+
+
+class EngineClient(Connection):
+    def __init__(
+        self, session_id: int, host: SessionHost, transport: Transport, address: str, command_bytes_max: int
+    ) -> None:
+        super().__init__(session_id, host, transport, address, command_bytes_max)
+        self.likeness = Likeness()
+        self.capabilities = ""  # CLIENT CAPA
+        self.knows_doubt = False  # … the error INDOUBT, also in a plain cluster
+        self.no_evict = False  # only shown: no client is ended for the memory that it takes in the engine
+        self._own: ClientLane | None = None
+        self._own_route: Route | None = None
+        self._own_since_us = 0
+        self._watching = False
+        self._watch_lost = False
+        self._watched: set[bytes] = set()  # also before the last EXEC: more than need be
+        # What the engine remembers for one connection, as the commands that it was told with. Whatever engine
+        # and lane come next are told the same.
+        self._remembered: dict[str, list[bytes]] = {}
+        self._forgotten = False  # … which the engine has refused on the lane that we have now
+        self._confirming: _Confirming | None = None
+        self._relay: Relay | None = None  # where its invalidations are redirected
+        self.relays: set[Relay] = set()  # of others, to it
+        self._caching = b""  # CLIENT CACHING speaks of the next command
+        self._writes: Command | None = None  # an FCALL that has to wait for the end of a pause
+        self.accepts_returns = False  # it is another node's, which takes blocking commands back
+        self._has_returned = False  # such a command; the other node then closes the connection
+        self._load_refused: tuple[Command, Busy] | None = None  # its scripts could not be loaded
+        self._checked_pop: Command | None = None  # an SPOP whose members fit into a log entry
+
+    # -- at another node (front/engine/forwarding.py)
+    # -------------------------------------------------------------------
+
+    def _to_leader(self, command: Command, spec: CommandSpec) -> bool:
+        """As the client has said it: there it has a session of its own. False if it has to wait."""
+        if self.accepts_returns and "blocking" in spec.flags and spec.is_blocking:
+            self._wait_until_us, self._has_returned = None, True
+            self._reply(returned_reply(self.farewell))
+            return False
+        own = self._leader_lane(command)
+        if own is None:
+            return False
+        receiver: Receiver = self
+        raw = command.raw
+        if spec.full_name in command_sets.NOTED:
+            receiver = Noted(self, partial(self._remember, command, spec))
+        elif spec.full_name in command_sets.OF_ALL_NODES:
+            raw, rewrite = self._host.ask_leader_too(self, command.args)
+            receiver = Rewritten(self, rewrite)
+        elif spec.name == "info":
+            receiver = Rewritten(self, partial(at_this_port, self._host))
+        can_be_said_again = (spec.is_read and not spec.is_blocking) or spec.name == "select"
+        self._inflight.append(command if can_be_said_again else Mark.WRITE)
+        own.submit_block(receiver, self._caching + raw, skipped=bool(self._caching))
+        self._use_caching(spec)
+        return True
+
+    def _maybe_reroute(self, reply: bytes) -> bool:
+        """Dispatches a blocking command again that a former leader has returned. Returns whether it did."""
+        if self.leader is None or reply != self.leader.returned_reply:
+            return False
+        self._held, self._skips_next = self._blocks, self._skipping
+        self._inflight.clear()
+        self._push_late(INFLIGHT_MAX)
+        self.lanes_lost()
+        self._on_drained()
+        return True
+
+    def _use_caching(self, spec: CommandSpec) -> None:
+        """It speaks of the next command that is not CLIENT."""
+        if spec.name != "client":
+            self._caching = b""
+
+    def _tell_leader(self, command: Command) -> None:
+        """What it has been told of itself here."""
+        if self._own is not None and self._own_route is Route.LEADER:
+            self._own.submit_unheard(command.raw)
+
+    def _leader_lane(self, command: Command) -> ClientLane | None:
+        """None: the command waits until it can be sent."""
+        if self._must_leave(Route.LEADER, command):
+            return None
+        if self.leader is not None and self.leader.is_left:
+            if self._inflight:
+                self._hold(command, Stall.DRAIN)
+                return None
+            self.lanes_lost()
+        lane = self._own_lane(Route.LEADER)
+        assert self.leader is not None, "its lane leads there"
+        if not self.leader.reached:
+            if self._wait_until_us is not None and self._host.now_us() < self._own_since_us + CONNECT_US:
+                self._hold(command, Stall.UNAVAILABLE)  # there is a leader: it is only slow to accept
+            else:
+                self._wait(command)
+            return None
+        return lane if self._switch_lane(lane, command) else None
+
+    def sweep(self) -> None:
+        if self._forgotten:
+            self._own_lane_lost()  # the next command opens another one
+        super().sweep()
+
+    @property
+    def is_ordinary(self) -> bool:
+        """Nothing is remembered, awaited or subscribed for it."""
+        special = self._remembered or self._watching or self.is_blocked or self.subscriptions
+        return not special
+
+    @property
+    def watched(self) -> int:
+        """Keys, by WATCH."""
+        return len(self._watched) if self._watching else 0
+
+    @property
+    def engine_links(self) -> int:
+        """Connections to the engine that are its own."""
+        return (self._own is not None) + (self.subscriptions is not None) + (self._relay is not None)
+
+    @property
+    def engine_client(self) -> int:
+        return 0 if self._own is None else self._own.client_id
+
+    @property
+    def is_at_primary(self) -> bool:
+        """Its own lane leads to our engine, which serves."""
+        return self._own is not None and self._own_route is Route.PRIMARY
+
+    @property
+    def awaits_primary(self) -> bool:
+        """Something of its own is on its way to the primary's engine or back."""
+        return self._own is not None and self.is_at_primary and self._own.busy
+
+    def blocks_in(self, slots: frozenset[Slot]) -> bool:
+        """It may be waiting for a key of one of these slots."""
+        command, table = self._blocks, self._host.table
+        if command is None or not self._may_wait_long or table is None:
+            return False
+        return table.lookup(command.args).slot(command.args) in slots
+
+    def lane_to_settle(self, slots: frozenset[Slot]) -> ClientLane | None:
+        """Its own lane, if something for these slots may be on its way there. If it blocks for others, it has
+        nothing else there."""
+        waits_elsewhere = self._blocks is not None and self._may_wait_long and not self.blocks_in(slots)
+        return self._own if self.awaits_primary and not waits_elsewhere else None
+
+    def lose_watch(self, slots: frozenset[Slot]) -> None:
+        """This engine can no longer tell whether a key of these slots has changed."""
+        if self._watching and any(key_slot(key) in slots for key in self._watched):
+            self._watch_lost = True
+
+    def slots_given(self, slots: frozenset[Slot]) -> None:
+        """They are another shard's: this engine will send no more messages about them."""
+        if self.subscriptions is not None:
+            self.subscriptions.end_channels(lambda channel: key_slot(channel) in slots)
+        if self._hears_changes:
+            self._transport.write(_FORGET_ALL)
+
+    @property
+    def can_be_recalled(self) -> bool:
+        """Returns whether a command may be blocked in the primary's engine, on a lane whose id is known."""
+        return self._blocks is not None and self.engine_client > 0 and self.awaits_primary
+
+    def recall(self) -> int:
+        """Notes that the blocked command is about to be unblocked. Returns the id for CLIENT UNBLOCK."""
+        self._recalled = True
+        return self.engine_client
+
+    def _take_back(self, reply: bytes) -> bool:
+        is_taken_back = super()._take_back(reply)
+        if is_taken_back and not (self._watching or self._remembered):
+            self._close_own_lane()  # now, or the node would close thousands at once when it steps down
+        return is_taken_back
+
+    @property
+    def is_connecting(self) -> bool:
+        """Returns whether the session still needs its place in the queue of front/engine/lane_queue.py."""
+        if self.closed or self._stall is None:
+            return self._has_returned and not self.closed
+        if self._own is None:
+            return self._stall is Stall.TURN
+        return not (self.engine_client or (self.leader is not None and self.leader.reached))
+
+    def _maybe_queue_for_lane(self, command: Command, route: Route) -> bool:
+        """Holds a blocking command until it may open a lane. Returns False if it need not wait."""
+        if self.likeness.is_recalling():
+            self._wait(command)
+            return True
+        own, queue = self._own, self.likeness.lane_queue
+        if own is not None and self._own_route is route:
+            if own.client_id or own.busy or route is Route.LEADER or not self.is_ordinary:
+                return False
+            self._close_own_lane()  # a busy engine refused CLIENT ID, which a planned failover needs
+        if queue is None or queue.admit(self):
+            return False
+        self._wait_until_us = None
+        self._held, self._stall = command, Stall.UNAVAILABLE  # without a timeout: the queue calls `retry`
+        return True
+
+    def lanes_lost(self, why: str = "") -> None:
+        """The engine serves no client any more: say to each waiting command what is certain about it."""
+        self._say_subscriptions_again()
+        self._close_own_lane()
+        self.leader = None
+        self._confirming = None
+        subscribes = self._lane is None  # one command, whatever it has to be told
+        self._lane = self.asked = None
+        if self.closed or not self._inflight:
+            return
+        inflight = list(self._inflight)
+        self._inflight.clear()
+        hears_errors = self._host.cluster_enabled or self.knows_doubt
+        can_go_on = not self._host.cluster_enabled and all(isinstance(mark, Command) for mark in inflight)
+        if can_go_on or not hears_errors:
+            self._go_on_without(inflight)
+            return
+        self._on_replies_lost()
+        replies = [lost_reply(mark, why) for mark in inflight][: 1 if subscribes else None]
+        self._say(b"".join(replies))
+        self._push_late(INFLIGHT_MAX)
+        if self._stall is not None:
+            self._on_drained()
+
+    @abstractmethod
+    def _on_replies_lost(self) -> None:
+        """Handles that every command in flight is about to get TRYAGAIN or INDOUBT."""
+
+    def _go_on_without(self, inflight: list[int | bytes | Command]) -> None:
+        """These will not be answered. Reads are said again, to the next leader. For a write in doubt,
+        programs that know no cluster know one sign: a broken connection."""
+        again = [mark for mark in inflight if isinstance(mark, Command)]
+        if len(again) < len(inflight):
+            self._stall = Stall.CLOSING
+            self._transport.close()
+            return
+        if self._held is not None:
+            again.append(self._held)
+            self._held = None
+        self._again.extendleft(reversed(again))
+        if self._stall is None:
+            self._pump()
+        else:
+            self._on_drained()
+
+    def _own_lane_lost(self) -> None:
+        """The engine closed our own connection. What is in flight on the shared lane is not touched by it."""
+        if self._lane is self._own:
+            self.lanes_lost()
+        else:
+            self._close_own_lane()
+
+    def _say_subscriptions_again(self) -> None:
+        """On another connection, as soon as there can be one."""
+        if self.subscriptions is not None and not self.subscriptions.lost:
+            self.subscriptions.lose()
+            self._subscriptions_lost()
+
+    def _subscriptions_lost(self) -> None:
+        assert self.subscriptions is not None
+        if not self.subscriptions.lost:
+            self.subscriptions = None  # there were none: the next command opens a connection
+        elif not self.closed:
+            self._host.renew_subscriptions(self)
+
+    def _subscriptions_closed(self) -> None:
+        """By the engine, by themselves. A command that waits for its confirmation is alone in flight."""
+        self._subscriptions_lost()
+        if self._stall is Stall.DRAIN and self._lane is None:
+            self.lanes_lost()
+
+    @property
+    def is_subscriber(self) -> bool:
+        """In RESP2, where little else is possible then."""
+        return self.subscriptions is not None and self.protocol == 2 and self.subscriptions.count > 0
+
+    def _subscribe(self, command: Command, spec: CommandSpec) -> None:
+        """Done before the next command is looked at."""
+        if self._inflight:
+            self._hold(command, Stall.DRAIN)
+            return
+        route = self._host.route(spec.slot(command.args), write=False, readonly=True)
+        if route is Route.WAIT or (self.subscriptions is not None and self.subscriptions.lost):
+            self._wait(command)
+            return
+        self._wait_until_us = None
+        expected = self._say_to_subscriptions(command)
+        self._lane = None  # see `_subscriptions_closed`
+        self._inflight.extend([Mark.READ] * expected)
+        self._stall = Stall.DRAIN
+
+    def _say_to_subscriptions(self, command: Command) -> int:
+        """Returns how many confirmations there will be."""
+        if self.subscriptions is None:
+            engine, user = self._host.engine_for_link(self)
+            self.subscriptions = Subscriptions(
+                engine,
+                self.protocol,
+                user,
+                on_reply=self._on_subscribed,
+                on_message=self.push,
+                on_lost=self._subscriptions_closed,
+                on_refused=self.disconnect,
+            )
+        expected = self.subscriptions.expected(command.args[0].lower(), command.args[1:])
+        self.subscriptions.send(command.raw)
+        return expected
+
+    def subscribe_for_exec(
+        self, command: Command, session: object, args: list[bytes], on_done: Callable[[bytes], None]
+    ) -> None:
+        """Its confirmations stand in the reply to EXEC."""
+        try:
+            self._confirming = _Confirming(self._say_to_subscriptions(command), [], on_done)
+        except ReplyError as error:
+            on_done(error.resp())
+
+    def _on_subscribed(self, data: bytes) -> None:
+        """A confirmation, or an error that stands for all that were expected."""
+        if self._confirming is not None:
+            self._confirming.heard.append(data)
+            if data[:1] == b"-" or len(self._confirming.heard) == self._confirming.expected:
+                confirming, self._confirming = self._confirming, None
+                confirming.on_done(b"".join(confirming.heard))
+        elif self._inflight:
+            if data[:1] == b"-":
+                self.deliver(data, len(self._inflight))
+            else:
+                self._transport.write(data)  # it is heard also where CLIENT REPLY is OFF
+                self.deliver(b"", 1)
+
+    @property
+    def _hears_changes(self) -> bool:
+        """Of keys that it has read."""
+        return self.protocol == 3 and "client|tracking" in self._remembered and self._relay is None
+
+    # -- invalidations on another connection (front/commands/tracking_redirect.py)
+    # -----------------------------------------------
+
+    @property
+    def redirects_to(self) -> int:
+        """A client's number; 0: to itself, -1: it does not track."""
+        if self._relay is not None:
+            return self._relay.listener.id
+        return 0 if "client|tracking" in self._remembered else -1
+
+    def hear_invalidation(self, frame: bytes) -> None:
+        if self.protocol == 3:
+            self.push(frame)
+        elif self.subscriptions is not None and self.subscriptions.hears(CHANNEL):
+            self.push(as_message(frame))
+
+    def _as_heard(self, pushed: bytes) -> bytes:
+        return pushed if self._relay is None else self._relay.as_clients_know(pushed)
+
+    def _is_redirected(self, command: Command) -> bool:
+        """There is a connection for it. False: there will be, and the command comes again."""
+        number = strict_integer(command.args[redirect_at(command.args) + 1])
+        if number is None:
+            raise Err("value is not an integer or out of range")
+        listener = self._host.find_client(number)
+        if listener is None:
+            raise Err("The client ID you want redirect to does not exist")
+        if self._relay is not None and self._relay.is_open:
+            self._relay.turn_to(listener)
+            return True
+        route = self._host.route(None, write=False, readonly=self.readonly)
+        if route is Route.WAIT:
+            self._wait(command)
+            return False
+
+        def open_relay(session: object, args: list[bytes], on_done: Callable[[bytes], None]) -> None:
+            if self._relay is None and self.protocol == 2:
+                self._close_own_lane()  # there will be one on which the engine may speak unasked
+            self._end_redirection()
+            relay = self._relay = Relay(listener)
+
+            def on_number(reply: bytes) -> None:
+                if reply[:1] == b":":
+                    relay.number = int(reply[1:-2])
+                    on_done(b"")
+                else:
+                    self._end_redirection()
+                    on_done(reply)
+
+            relay.lane = self._host.open_relay(route, relay, self._close_own_lane)
+            relay.lane.submit(ReplyTo(on_number), _CLIENT_ID)
+
+        def say_again(reply: bytes) -> bytes:
+            if not reply:
+                self._held = command
+            return reply
+
+        self._ask_host(command, open_relay, on_reply=say_again)
+        return False
+
+    def _end_redirection(self) -> None:
+        """It has said so."""
+        if self._relay is not None:
+            self._relay.close()
+            self._relay = None
+
+    def _remember(self, command: Command, spec: CommandSpec, reply: bytes) -> None:
+        """CLIENT TRACKING or NO-TOUCH, or SELECT, and what the engine has said to it."""
+        if reply != OK:
+            return
+        if spec.name == "select":
+            self.database = int(command.args[1])
+            return
+        words = [word.lower() for word in command.args]
+        if spec.full_name == "client|caching":
+            self._caching = command.raw
+            return
+        if spec.full_name == "client|tracking" and not redirect_at(words):
+            self._end_redirection()
+        if words[2] == b"off":
+            self._remembered.pop(spec.full_name, None)
+        elif b"bcast" in words:  # prefixes add up
+            before = self._remembered.setdefault(spec.full_name, [])
+            if command.raw not in before:
+                before.append(command.raw)
+        else:
+            self._remembered[spec.full_name] = [command.raw]
+
+    def _switch_lane(self, lane: ClientLane, command: Command) -> bool:
+        """Two lanes are two connections: what is in flight on one must be answered before the other is
+        used."""
+        if self._lane is not lane:
+            if self._inflight:
+                self._hold(command, Stall.DRAIN)
+                return False
+            self._lane = lane
+        self._wait_until_us = None
+        return True
+
+    def _must_leave(self, route: Route, command: Command) -> bool:
+        """Its own lane leads elsewhere, and the replies to what is in flight there come first."""
+        if self._own is None or self._own_route is route or self._lane is not self._own or not self._inflight:
+            return False
+        self._hold(command, Stall.DRAIN)
+        return True
+
+    def _own_lane(self, route: Route) -> ClientLane:
+        if self._own is None or self._own.closed or self._own_route is not route:
+            self._close_own_lane()
+            pushes_to = self if self.protocol == 3 or self._relay is not None else None
+            self._own = self._host.open_own_lane(self, route, self._own_lane_lost, pushes_to)
+            self._own_route, self._own_since_us = route, self._host.now_us()
+            for told in self._remembered.values():
+                for raw in told:
+                    self._own.submit(ReplyTo(self._on_told), raw)
+        return self._own
+
+    def _shared_lane(self, route: Route) -> ClientLane:
+        return self._host.shared_lane(route, self.protocol, self.user, self.database)
+
+    def _on_told(self, reply: bytes) -> None:
+        """A script keeps the engine busy: it does not track what is read here, and the client believes so."""
+        self._forgotten |= reply[:1] == b"-"
+        if self._hears_broadcasts and not self.closed:
+            self._transport.write(_FORGET_ALL)  # what the client has read elsewhere since the lane was lost
+
+    @property
+    def _hears_broadcasts(self) -> bool:
+        """Returns whether the client gets invalidations without having read on this connection (BCAST)."""
+        return self._hears_changes and b"bcast" in self._remembered["client|tracking"][0].lower()
+
+    def renew_tracking(self) -> None:
+        """Opens the own lane again for a client that only listens for invalidations and sends no command."""
+        if self._own is not None or self.closed or not self._hears_broadcasts:
+            return
+        with suppress(ReplyError):
+            route = self._host.route(None, write=False, readonly=self.readonly)
+            if route is not Route.WAIT:
+                self._own_lane(route)
+                return
+        self._host.renew_subscriptions(self)
+
+    def _close_own_lane(self) -> None:
+        self._forgotten = False
+        if self._own is not None:
+            self._watch_lost = self._watching
+            self._own.close()
+            self._own = self._own_route = None
+            if self._relay is not None:
+                relay, self._relay = self._relay, None
+                relay.lose()
+                if not self.closed:
+                    self.disconnect()
+            if self._hears_changes and not self.closed:
+                self._transport.write(_FORGET_ALL)  # later changes will not be reported
+                if self._hears_broadcasts:
+                    self._host.renew_subscriptions(self)
+
+    def _to_engine(self, command: Command, spec: CommandSpec, *, own: bool) -> bool:
+        """Route it and send it. False if it has to wait."""
+        slot = spec.slot(command.args)
+        write = self.likeness.scripts.may_write(command, spec)
+        write = write and not (self.readonly and spec.name in command_sets.MAY_ONLY_READ)
+        if slot is None and spec.name in command_sets.CHANGES_ANY and self._host.holds_whole:
+            self._wait(command)
+            return False
+        try:
+            route = self._host.route(slot, write=write, readonly=self.readonly)
+        except ReadOnly:
+            if spec.name != "publish":
+                raise
+            # Its engine could tell only the subscribers here.
+            self._ask_host(command, self._host.publish_from_replica)
+            return False
+        if route is Route.WAIT:
+            if not (spec.name == "fcall" and self._tries_as_read(command, slot, own=own)):
+                self._wait(command)
+            return False
+        if spec.is_blocking and "blocking" in spec.flags and self._maybe_queue_for_lane(command, route):
+            return False
+        if route is Route.LEADER:
+            return self._to_leader(command, spec)
+        if spec.full_name in ABOUT_SCRIPTS and not self._load_scripts(command, digests_in(command, spec)):
+            return False
+        if spec.name == "spop" and self._maybe_check_pop(command):
+            return False
+        if own and self._must_leave(route, command):
+            return False
+        lane = self._own_lane(route) if own else self._shared_lane(route)
+        if not self._switch_lane(lane, command):
+            return False
+        if spec.full_name in command_sets.IN_SLOTS:
+            scan = SlotScan(self, command.args, lane.submit, self._host.owns)
+            self._inflight.append(Mark.READ)
+            scan.begin()
+            return True
+        cursor_at = CURSOR_AT.get(spec.name, 0)
+        is_lone_read = not own and spec.key_at > 0 and spec.is_read and not self._inflight and not cursor_at
+        self._inflight.append(Mark.WRITE if spec.is_write else Mark.READ)
+        if is_lone_read:
+            lane.submit(LoneRead(self, command.args[spec.key_at]), command.raw)
+            return True
+        raw, rewrite = self._translated(command, spec)
+        if spec.name == "pfcount" and route is Route.REPLICA:
+            # Of one key the engine would write down the result, and differ from the others.
+            raw = encode_command([*command.args, command.args[1]])
+        receiver = self._receiver(command, spec, rewrite)
+        if self._caching:
+            lane.submit_block(receiver, self._caching + raw, skipped=1)
+            self._use_caching(spec)
+        else:
+            lane.submit(receiver, raw)
+        return True
+
+    def _load_scripts(self, command: Command, digests: list[bytes]) -> bool:
+        """Makes sure that the engine has the cached scripts with these digests. Returns False if the command
+        has to wait for that. Raises Busy if a script blocks the engine."""
+        loader = self.likeness.script_loader
+        if loader is None:
+            return True
+        refused, self._load_refused = self._load_refused, None
+        if loader.is_ready(digests):
+            for digest in digests:
+                loader.cache.mark_used(digest)
+            return True
+        if refused is not None and refused[0] is command:
+            raise refused[1]
+
+        def on_done(error: bytes) -> None:
+            if self._held is command and self._stall is Stall.DRAIN and not self._inflight:
+                if is_busy(error):
+                    self._load_refused = command, Busy(error[len(b"-BUSY ") : -2].decode(errors="replace"))
+                self._on_drained()
+
+        self._wait_until_us = None
+        self._hold(command, Stall.DRAIN)
+        if not self._inflight:  # otherwise a SCRIPT FLUSH may be among the commands in flight
+            loader.load(digests, on_done)
+        return False
+
+    def _cache_script(self, command: Command, spec: CommandSpec, *, is_forwarded: bool) -> None:
+        """Adds the script that a command sends to the node's cache, if the user may run that command."""
+        loader, text = self.likeness.script_loader, text_in(command, spec)
+        if loader is not None and text is not None and self._host.may(self.user, spec):
+            add = loader.cache.add_forwarded if is_forwarded else loader.cache.add
+            add(text, is_loaded=spec.name == "script")
+
+    def _maybe_check_pop(self, command: Command) -> bool:
+        """Hold an SPOP until the size of its effects is known. Returns False if it may run now."""
+        check = None if command is self._checked_pop else pop_size_check(command.args)
+        execute_in = self.likeness.execute_in
+        if check is None or execute_in is None:
+            return False
+
+        def ask(session: object, args: list[bytes], on_done: Callable[[bytes], None]) -> None:
+            execute_in(self.database, check, on_done)
+
+        def on_reply(reply: bytes) -> bytes:
+            if not (refusal := pop_refusal(reply)):
+                self._held = self._checked_pop = command
+                self._skips_next = self._skipping
+            return refusal
+
+        self._ask_host(command, ask, on_reply=on_reply)
+        return True
+
+    def _tries_as_read(self, command: Command, slot: Slot | None, *, own: bool) -> bool:
+        """FCALL during a pause of writes. Only the engine knows whether that function may write: then it
+        refuses FCALL_RO, and the command comes again to wait."""
+        if not self._host.is_paused or self._writes is command or self._caching:
+            return False
+        if self._host.route(slot, write=False, readonly=False) is not Route.PRIMARY:
+            return False
+        if self._inflight:
+            self._hold(command, Stall.DRAIN)
+            return True
+        lane = self._lane = self._own_lane(Route.PRIMARY) if own else self._shared_lane(Route.PRIMARY)
+
+        def ask(session: object, args: list[bytes], on_done: Callable[[bytes], None]) -> None:
+            lane.submit(ReplyTo(on_done), encode_command([b"FCALL_RO", *args[1:]]))
+
+        def on_reply(reply: bytes) -> bytes:
+            if not reply.startswith((b"-ERR Can not execute a script with write flag", b"-NOPERM")):
+                return reply
+            self._held = self._writes = command
+            self._skips_next = self._skipping
+            return b""
+
+        self._ask_host(command, ask, on_reply=on_reply)
+        return True
+
+    def _pings_engine(self, command: Command, spec: CommandSpec) -> bool:
+        """PING, where the front's own reply would not tell enough: that commands are executed, or that all
+        invalidations so far have come."""
+        if self._host.may_be_busy and len(command.args) <= 2:
+            pong = encode_bulk(command.args[1]) if command.args[1:] else b"+PONG\r\n"
+            self._ask_host(command, self._host.ping_engine, on_reply=lambda it: it if is_busy(it) else pong)
+        elif self.likeness.logs_all() or (self._hears_changes and self.is_at_primary):
+            self._to_engine(command, spec, own=bool(self._remembered))
+        else:
+            return False
+        return True
+
+    def _scan_slots(self, session: object, args: list[bytes], on_done: Callable[[bytes], None]) -> None:
+        """CLUSTER COUNTKEYSINSLOT and GETKEYSINSLOT, for a transaction."""
+        try:
+            route = self._host.route(None, write=False, readonly=True)
+            if route is Route.WAIT:
+                raise ClusterDown("The shard has no serving primary")
+            SlotScan(ReplyTo(on_done), args, self._own_lane(route).submit, self._host.owns).begin()
+        except ReplyError as error:
+            on_done(error.resp())
+
+    def _translated(self, command: Command, spec: CommandSpec) -> tuple[bytes, Rewrite | None]:
+        """The command as this very engine shall hear it, and what becomes of its reply."""
+        if spec.full_name == "client|tracking" and self._relay is not None and redirect_at(command.args):
+            return self._relay.for_engine(command.args), None
+        if spec.full_name in ("client|getredir", "client|trackinginfo"):
+            return command.raw, self._as_heard
+        if spec.full_name == "script|flush" and (loader := self.likeness.script_loader) is not None:
+            return command.raw, partial(_flush_cache, loader.cache, loader.cache.begin_flush())
+        if spec.full_name in ABOUT_SCRIPTS:
+            self._cache_script(command, spec, is_forwarded=False)
+        raw, rewrite = translated(command, spec, self._host, self.likeness, self.protocol)
+        if rewrite is not None and spec.full_name == "config|set":
+            return raw, lambda reply: self._audited(command.args, rewrite(reply))
+        return raw, rewrite
+
+    def _audited(self, args: list[bytes], reply: bytes) -> bytes:
+        """What is refused is not noted: it may be a password."""
+        if reply == OK:
+            given = [word.decode(errors="replace") for word in args[2:]]
+            self._host.note_act("CONFIG SET", given, self.user or "default", self.address)
+        return reply
+
+    def _ask_host(
+        self,
+        command: Command,
+        ask: HostAnswer,
+        mark: Mark = Mark.READ,
+        on_reply: Callable[[bytes], bytes] = lambda reply: reply,
+    ) -> None:
+        """What the engine cannot answer by itself, nor the front at once. `on_reply` returns what the client
+        hears."""
+        if self._inflight:
+            self._hold(command, Stall.DRAIN)
+            return
+        self._wait_until_us = None
+        asked = self.asked = object()
+        self._inflight.append(mark)
+        self._stall = Stall.DRAIN
+
+        def on_done(reply: bytes) -> None:
+            if self.asked is asked:
+                self.asked = None
+                self.deliver(on_reply(reply), 1)
+
+        ask(self, command.args, on_done)
+
+    def _receiver(self, command: Command, spec: CommandSpec, rewrite: Rewrite | None) -> Receiver:
+        if spec.full_name in command_sets.NOTED:
+            return Noted(self, partial(self._remember, command, spec))
+        if spec.full_name == "function|stats":
+            return ShowsNoData(self)
+        receiver = self if rewrite is None else Rewritten(self, rewrite)
+        return self._host.script_receiver(receiver) if spec.name in command_sets.SCRIPTS else receiver
+
+    def _end_subscriptions(self) -> None:
+        if self.subscriptions is not None:
+            self.subscriptions.close()
+            self.subscriptions = None
+
+
+def _flush_cache(cache: ScriptCache, timestamp: int, reply: bytes) -> bytes:
+    """Flushes the node's script cache if the engine has accepted SCRIPT FLUSH. Returns the reply."""
+    if reply == OK:
+        cache.flush(timestamp)
+    return reply

@@ -1,0 +1,280 @@
+"""Commands that the front answers itself, one function each: connection state, and what needs no data.
+
+Every function gets the session, the arguments and a `NodeView`, and returns RESP bytes in the session's
+protocol or raises a ReplyError.
+"""
+
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.errors import Err, NoAuth, ReplyError
+from azimuth.cluster.front.commands.cluster import answer as answer_cluster
+from azimuth.cluster.front.commands.info import Replication
+from azimuth.cluster.front.commands.wait import wanted
+from azimuth.cluster.front.engine.forwarding import INTRODUCTION
+from azimuth.cluster.front.engine.users import DEFAULT, known_users
+from azimuth.cluster.front.protocol.command_table import unknown_command
+from azimuth.cluster.front.protocol.resp import (
+    encode_array,
+    encode_bulk,
+    encode_integer,
+    encode_map,
+    strict_integer,
+)
+from azimuth.cluster.front.session.client_command import ClientsView, checked_name, client
+from azimuth.cluster.front.session.connection import OK
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.shard.acl import User
+from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.types import NodeId
+
+# A login by token ends then, and the connection with it, unless it has logged in again.
+LOGIN_US: Final = 12 * 3600 * 1_000_000
+
+
+class NoProto(ReplyError):
+    code = "NOPROTO"
+
+
+class WrongPass(ReplyError):
+    code = "WRONGPASS"
+
+
+class NodeView(ClientsView, Protocol):
+    """What the answers need to know of the node."""
+
+    node_id: NodeId
+
+    @property
+    def topology(self) -> Topology: ...
+
+    shard_map: ShardMap
+
+    def log_in(self, name: str, password: bytes) -> bool:
+        """Is this a user that the cluster admits, with the right password?"""
+        ...
+
+    def by_token(self, name: str) -> bool:
+        """Does this user log in with tokens (runtime/security/iam.py)?"""
+        ...
+
+    @property
+    def cluster_enabled(self) -> bool:
+        """As in SessionHost."""
+        ...
+
+    @property
+    def is_primary(self) -> bool: ...
+    def monitor(self, session: Session) -> None: ...
+    def introduce(self, session: Session, words: list[bytes]) -> bool:
+        """By another node of a plain cluster: whose client it is. False if it was none."""
+        ...
+
+    @property
+    def engine_version(self) -> str: ...
+    def replication(self) -> Replication: ...
+    def note_refused(self, session: Session, name: str) -> None:
+        """For ACL LOG."""
+        ...
+
+    def replicas_with_all(self) -> int:
+        """How many hold everything that is committed here."""
+        ...
+
+
+Answer = Callable[[Session, list[bytes], NodeView], bytes]
+
+
+def ping(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    if len(args) > 2:
+        raise Err("wrong number of arguments for 'ping' command")
+    if session.is_subscriber:  # where every reply is one of pub/sub
+        return encode_array([encode_bulk(b"pong"), encode_bulk(args[1] if len(args) == 2 else b"")])
+    return encode_bulk(args[1]) if len(args) == 2 else b"+PONG\r\n"
+
+
+def echo(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    return encode_bulk(args[1])
+
+
+def ok(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    return OK
+
+
+def select(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    index = strict_integer(args[1])
+    if index is None:
+        raise Err("value is not an integer or out of range")
+    if not 0 <= index < view.databases:
+        only_0 = ": there is only database 0, so give keys a prefix instead" if view.databases == 1 else ""
+        raise Err(f"DB index is out of range{only_0}")
+    session.database = index
+    return OK
+
+
+def auth(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    """AUTH [user] password."""
+    if len(args) > 3:
+        raise Err("syntax error")
+    if len(args) == 2 and view.access.is_open:
+        raise Err(
+            "AUTH <password> called without any password configured for the default user. "
+            "Are you sure your configuration is correct?"
+        )
+    _log_in(session, DEFAULT if len(args) == 2 else args[1].decode("utf-8", "replace"), args[-1], view)
+    return OK
+
+
+def _log_in(session: Session, name: str, password: bytes, view: NodeView) -> None:
+    if not view.log_in(name, password):
+        view.note_refused(session, name)
+        raise WrongPass("invalid username-password pair or user is disabled.")
+    session.log_in(name)
+    session.login_ends_us = view.now_us() + LOGIN_US if view.by_token(name) else 0
+    if not view.cluster_enabled:
+        session.credentials = name.encode(), password
+
+
+def introduction(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    if not view.introduce(session, args[1:]):
+        raise unknown_command(args[:1])
+    return OK
+
+
+def hello(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    protocol = session.protocol
+    name: bytes | None = None
+    credentials: tuple[str, bytes] | None = None
+    if len(args) > 1:
+        if args[1] not in (b"2", b"3"):
+            if strict_integer(args[1]) is None:
+                raise Err("Protocol version is not an integer or out of range")
+            raise NoProto("unsupported protocol version")
+        protocol = int(args[1])
+        rest = args[2:]
+        while rest:
+            option = rest[0].upper()
+            if option == b"AUTH" and len(rest) >= 3:
+                credentials = rest[1].decode("utf-8", "replace"), rest[2]
+                rest = rest[3:]
+            elif option == b"SETNAME" and len(rest) >= 2:
+                name = checked_name(rest[1])
+                rest = rest[2:]
+            else:
+                raise Err(f"Syntax error in HELLO option '{rest[0].decode(errors='replace')}'")
+    if credentials is not None:
+        _log_in(session, *credentials, view)
+    if not session.user:
+        raise NoAuth(
+            "HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH "
+            "<user> <pass> option can be used to authenticate the client and select the RESP protocol "
+            "version at the same time"
+        )
+    session.set_protocol(protocol)
+    if name is not None:
+        session.name = name
+    product, _, number = view.engine_version.partition(" ")  # empty until the engine has told it
+    fields = [
+        (b"server", encode_bulk((product or "Valkey").lower().encode())),
+        (b"version", encode_bulk((number or "0.0.0").encode())),
+        (b"proto", encode_integer(protocol)),
+        (b"id", encode_integer(session.id)),
+        (b"mode", encode_bulk(b"cluster" if view.cluster_enabled else b"standalone")),
+        (b"role", encode_bulk(b"master" if view.is_primary or not view.cluster_enabled else b"replica")),
+        (b"modules", encode_array([])),
+    ]
+    if (node := view.topology.find(view.node_id)) is not None:
+        fields.append((b"availability_zone", encode_bulk(node.az.encode())))
+    return encode_map([(encode_bulk(key), value) for key, value in fields], protocol)
+
+
+def monitor(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    view.monitor(session)
+    return OK
+
+
+def reset(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    session.reset()
+    return b"+RESET\r\n"
+
+
+def role(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    replication = view.replication()
+    offset = encode_integer(replication.offset)
+    if view.is_primary:
+        replicas = [
+            encode_array([encode_bulk(str(word).encode()) for word in (one.host, one.port, one.offset)])
+            for one in replication.replicas
+        ]
+        return encode_array([encode_bulk(b"master"), offset, encode_array(replicas)])
+    host, port = replication.primary or ("", 0)
+    state = b"connected" if replication.primary else b"connect"
+    words = [encode_bulk(b"slave"), encode_bulk(host.encode()), encode_integer(port), encode_bulk(state)]
+    return encode_array([*words, offset])
+
+
+def wait(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    """Inside a transaction, where nothing waits."""
+    return wanted(args).reply(view.replicas_with_all(), here=True)
+
+
+def readonly(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    session.readonly = True
+    return OK
+
+
+def readwrite(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    session.readonly = False
+    return OK
+
+
+def cluster(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    return answer_cluster(
+        args,
+        topology=view.topology,
+        shard_map=view.shard_map,
+        node_id=view.node_id,
+        protocol=session.protocol,
+    )
+
+
+def acl(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    """WHOAMI, USERS and LIST, of those that the cluster knows; passwords as their hashes."""
+    users = known_users(view.access)
+    match args[1].lower():
+        case b"whoami":
+            return encode_bulk(session.user.encode())
+        case b"users":
+            return encode_array([encode_bulk(name.encode()) for name in users])
+        case _:
+            return encode_array([encode_bulk(_rules(user).encode()) for user in users.values()])
+
+
+def _rules(user: User) -> str:
+    """As ACL LIST prints them."""
+    passwords = [f"#{password}" for password in user.passwords] or ["nopass"]
+    state = ["on"] if user.is_on else []
+    return " ".join(["user", user.name, *state, *passwords, user.access])
+
+
+ANSWERS: dict[str, Answer] = {
+    INTRODUCTION.decode().lower(): introduction,
+    "acl": acl,
+    "ping": ping,
+    "echo": echo,
+    "select": select,
+    "auth": auth,
+    "hello": hello,
+    "monitor": monitor,
+    "reset": reset,
+    "quit": ok,
+    "role": role,
+    "wait": wait,
+    "waitaof": wait,
+    "readonly": readonly,
+    "readwrite": readwrite,
+    "asking": ok,
+    "cluster": cluster,
+    "client": client,
+}

@@ -1,0 +1,90 @@
+"""Commands of which the engine knows only its own side: what it is told, and what becomes of its reply."""
+
+from collections.abc import Iterable
+from functools import partial
+
+from azimuth.cluster.front.commands import config, determinism, info
+from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, libraries_as_written
+from azimuth.cluster.front.engine import cursors
+from azimuth.cluster.front.engine.reply_rewriting import Rewrite
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
+from azimuth.cluster.front.protocol.resp import Command, encode_command, strict_integer
+from azimuth.cluster.front.session import slow_log
+from azimuth.cluster.front.session.connection import OK
+from azimuth.cluster.front.session.host import Likeness, SessionHost
+
+
+def translated(
+    command: Command, spec: CommandSpec, host: SessionHost, likeness: Likeness, protocol: int
+) -> tuple[bytes, Rewrite | None]:
+    """Of any command. None: the reply stays as it is."""
+    name, args, raw = spec.full_name, command.args, command.raw
+    rewrite: Rewrite | None = None
+    if name in ABOUT_SCRIPTS:
+        raw, rewrite = likeness.scripts.for_engine(command, spec, host.engine_mark)
+    elif name == "function|list":
+        rewrite = libraries_as_written
+    elif name in cursors.CURSOR_AT:
+        raw = cursors.for_engine(args, cursors.CURSOR_AT[name], host.engine_mark)
+        rewrite = partial(cursors.for_client, mark=host.engine_mark)
+    elif name in slow_log.LOGS:
+        raw, rewrite = slow_log.for_engine(args), partial(host.rewrite_slow_log, args=args)
+    elif name == "ping":
+        raw = encode_command([b"ping", *args[1:]])  # in capitals, slow_log.py takes it for the node's own
+    elif name == "info":
+        rewrite = partial(_info, host, likeness)
+    elif name == "lastsave":
+        rewrite = partial(_last_save, host)
+    elif name == "latency|histogram":
+        rewrite = partial(info.of_clients, answered=likeness.answered.histograms(args[2:], protocol))
+    elif name == "config|get":
+        rewrite = partial(config.shown, parameters=host.parameters)
+    elif name == "config|set":
+        raw, rewrite = config.for_engine(args, host.parameters)
+    elif name == "config|resetstat":
+        rewrite = partial(_reset, host)
+    elif name == "acl|log":
+        rewrite = partial(host.rewrite_acl_log, args=args, protocol=protocol)
+    elif name == "client|unblock" and (number := strict_integer(args[2])) is not None:
+        raw = encode_command([*args[:2], b"%d" % host.engine_client(number), *args[3:]])
+    elif spec.is_write and host.table is not None:
+        raw = determinism.as_script(args, spec, host.table) or raw
+    return raw, rewrite
+
+
+def add_probes(
+    queued: Iterable[tuple[Command, CommandSpec]],
+    table: CommandTable | None,
+    commands: list[bytes],
+    rewrites: dict[int, Rewrite],
+) -> None:
+    """Append a transaction's probes (front/commands/determinism.py) to its `commands`, and drop their
+    replies."""
+    for command, spec in queued:
+        if table is not None and (probe := determinism.probe(command.args, spec, table)):
+            rewrites[len(commands)] = lambda reply: b""
+            commands.append(probe)
+
+
+def _info(host: SessionHost, likeness: Likeness, reply: bytes) -> bytes:
+    return info.as_node(reply, host.replication(), host.facts(), host.errors, likeness.answered)
+
+
+def _last_save(host: SessionHost, reply: bytes) -> bytes:
+    saved = host.facts().get("rdb_last_save_time")
+    return f":{saved}\r\n".encode() if saved and reply[:1] == b":" else reply
+
+
+def at_this_port(host: SessionHost, reply: bytes) -> bytes:
+    """The leader's reply to INFO, for a client of another node of a plain cluster."""
+    about_port = ("tcp_port", "listener0", "availability_zone", "tls_")
+    return info.with_facts(
+        {name: fact for name, fact in host.facts().items() if name.startswith(about_port)}, reply
+    )
+
+
+def _reset(host: SessionHost, reply: bytes) -> bytes:
+    """What the node counts begins anew, too."""
+    if reply == OK:
+        host.reset_statistics()
+    return reply

@@ -1,0 +1,157 @@
+"""What people would take instead, run by itself on loopback, in a throw-away directory.
+
+* `plain_valkey`: one server, nothing durable, nothing replicated (P3's peer).
+* `durable_valkey`: a primary and two replicas, each `appendonly yes`, `appendfsync always`; with `WAITAOF 1 1
+  0` after a write that is the promise closest to ours: on disk at the primary and at one replica of two (P1's
+  peer).
+* `redis_cluster`: three nodes as they come, one shard; with `WAIT 1 0` after a write it is in the memory of
+  two nodes and on no disk.
+
+Data lie in the same file system as ours would by default, so both sides fsync to the same disk. Each server
+is the leader of a session of its own, as ours are: Linux shares processors out among sessions.
+"""
+
+import shutil
+import socket
+import subprocess
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import redis
+
+from azimuth.cluster.control.local.processes import end_children, uninterrupted
+from azimuth.cluster.live.bench.targets import Side, wait_until
+from azimuth.cluster.types import SLOT_COUNT
+
+DURABLE = "Valkey, 3 nodes, appendfsync always, WAITAOF 1 1"
+PLAIN = "Valkey alone, not durable"
+BEHIND = "the peer's replicas did not catch up"
+CLUSTER = "Redis Cluster, 3 nodes, WAIT 1, on no disk"
+
+
+def free_ports(count: int) -> list[int]:
+    """Ports on loopback that were free a moment ago, all different."""
+    sockets = [socket.socket() for _ in range(count)]
+    try:
+        for one in sockets:
+            one.bind(("127.0.0.1", 0))
+        return [one.getsockname()[1] for one in sockets]
+    finally:
+        for one in sockets:
+            one.close()
+
+
+@contextmanager
+def running(commands: Sequence[Sequence[str]]) -> Iterator[list[int]]:
+    """These servers, each in a directory of its own; yields their pids. They end with the block."""
+    root = Path(tempfile.mkdtemp(prefix="azimuth-bench-"))
+    processes: list[subprocess.Popen[bytes]] = []
+    try:
+        for number, command in enumerate(commands):
+            directory = root / str(number)
+            directory.mkdir()
+            processes.append(
+                subprocess.Popen(
+                    command,
+                    cwd=directory,
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.DEVNULL,
+                    stderr=subprocess.DEVNULL,
+                    start_new_session=True,
+                )
+            )
+        yield [process.pid for process in processes]
+    finally:
+        with uninterrupted():
+            end_children(processes)
+            shutil.rmtree(root, ignore_errors=True)
+
+
+class Server(NamedTuple):
+    port: int
+    bus: int  # the port on which nodes of a Redis Cluster talk
+    pid: int
+
+
+@contextmanager
+def plain_valkey(binary: Path) -> Iterator[Side]:
+    """One Valkey that keeps everything in memory."""
+    with _valkeys(binary, 1, "--save", "", "--appendonly", "no") as servers:
+        yield _side(PLAIN, servers)
+
+
+@contextmanager
+def durable_valkey(binary: Path) -> Iterator[Side]:
+    """A primary with two replicas, all fsyncing every write."""
+    options = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
+    with _valkeys(binary, 3, *options, "--repl-diskless-sync-delay", "0") as servers:
+        for server in servers[1:]:
+            with client(server.port) as replica:
+                replica.replicaof("127.0.0.1", str(servers[0].port))
+        wait_until(lambda: _is_confirmed(servers[0].port, "WAITAOF 1 2 1000"), BEHIND)
+        yield _side(DURABLE, servers, "WAITAOF 1 1 0")
+
+
+@contextmanager
+def redis_cluster(binary: Path) -> Iterator[Side]:
+    """One shard of three nodes with the defaults of Redis Cluster."""
+    with _valkeys(binary, 3, "--cluster-enabled", "yes") as servers:
+        first = servers[0]
+        with client(first.port) as primary:
+            primary.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, SLOT_COUNT - 1)
+            primary_id = primary.execute_command("CLUSTER", "MYID")
+        for server in servers[1:]:
+            with client(server.port) as replica:
+                replica.execute_command("CLUSTER", "MEET", "127.0.0.1", first.port, first.bus)
+            wait_until(partial(_follows, server.port, primary_id), BEHIND)
+        wait_until(lambda: _is_confirmed(first.port, "WAIT 2 1000"), BEHIND)
+        yield _side(CLUSTER, servers, "WAIT 1 0")
+
+
+def _side(name: str, servers: Sequence[Server], confirm: str = "") -> Side:
+    return Side(name, servers[0].port, {"servers": [server.pid for server in servers]}, confirm)
+
+
+def client(port: int) -> redis.Redis:
+    return redis.Redis(host="127.0.0.1", port=port, socket_timeout=10)
+
+
+@contextmanager
+def _valkeys(binary: Path, count: int, *options: str) -> Iterator[list[Server]]:
+    """So many servers that answer."""
+    ports = free_ports(2 * count)
+    pairs = list(zip(ports[::2], ports[1::2], strict=True))
+    commands = [
+        [str(binary), "--port", str(port), "--cluster-port", str(bus), "--bind", "127.0.0.1", *options]
+        for port, bus in pairs
+    ]
+    with running(commands) as pids:
+        for port, _ in pairs:
+            wait_until(partial(_answers, port), f"the peer Valkey on port {port} did not start")
+        yield [Server(port, bus, pid) for (port, bus), pid in zip(pairs, pids, strict=True)]
+
+
+def _answers(port: int) -> bool:
+    with suppress(redis.RedisError), client(port) as one:
+        return bool(one.ping())
+    return False
+
+
+def _follows(port: int, primary_id: str) -> bool:
+    """Whether it has become a replica; it must have heard of its primary first."""
+    with suppress(redis.ResponseError), client(port) as one:
+        return bool(one.execute_command("CLUSTER", "REPLICATE", primary_id))
+    return False
+
+
+def _is_confirmed(port: int, confirm: str) -> bool:
+    """Whether a write is where `confirm` wants it, at both replicas."""
+    with suppress(redis.ResponseError), client(port) as primary:
+        primary.set("warm", "up")
+        answer = primary.execute_command(*confirm.split())
+        return bool((answer[1] if isinstance(answer, list) else answer) >= 2)
+    return False

@@ -1,0 +1,1 @@
+"""The client processes of a live run and of the demo, and their operation logs."""

@@ -1,0 +1,98 @@
+"""Starts and stops the client processes of the demo and of live runs.
+
+They end when their standard input closes, so they cannot outlive us.
+"""
+
+import json
+import subprocess
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from azimuth.cluster.control.local.launcher import tail
+from azimuth.cluster.control.local.processes import end_children
+from azimuth.cluster.errors import AzimuthError
+
+STOP_TIMEOUT_S = 30.0
+POLL_S = 0.05
+
+
+class WorkerFailed(AzimuthError):
+    """A client process ended, or would not."""
+
+
+class ClientProcesses:
+    """Each reads its job from standard input, writes operations to its log, and prints totals as JSON."""
+
+    good_ends: tuple[int, ...] = (0,)  # exit codes
+
+    def __init__(self) -> None:
+        self._processes: list[subprocess.Popen[str]] = []
+        self._outputs: list[Path] = []
+        self._reports: list[dict[str, int]] = []
+        self.logs: list[Path] = []
+
+    def begin(self, argv: Sequence[str], job: Mapping[str, Any]) -> None:
+        output_path = Path(f"{job['log']}.progress")
+        with open(output_path, "w", encoding="utf-8") as output:
+            # A separate session: only this process gets Ctrl-C, and then closes their input.
+            process = subprocess.Popen(
+                argv, stdin=subprocess.PIPE, stdout=output, stderr=subprocess.STDOUT, text=True,
+                start_new_session=True,
+            )  # fmt: skip
+        self._processes.append(process)
+        self._outputs.append(output_path)
+        self._reports.append({})
+        self.logs.append(Path(job["log"]))
+        assert process.stdin is not None
+        process.stdin.write(json.dumps(job) + "\n")
+        process.stdin.flush()
+
+    def _read_reports(self) -> None:
+        for index, path in enumerate(self._outputs):
+            for line in reversed(tail(path, 50)):
+                try:
+                    self._reports[index] = json.loads(line)
+                    break
+                except ValueError:
+                    continue
+
+    def totals(self) -> Counter[str]:
+        """The sums of what they printed last. WorkerFailed if one has ended in error."""
+        for index, process in enumerate(self._processes):
+            if process.poll() not in (None, *self.good_ends):
+                lines = tail(self._outputs[index], 1)
+                raise WorkerFailed(f"a client process ended: {lines[-1] if lines else 'it printed nothing'}")
+        self._read_reports()
+        return sum(map(Counter, self._reports), Counter[str]())
+
+    def wait_first_acks(self, timeout_s: float) -> None:
+        deadline = time.monotonic() + timeout_s
+        while True:
+            self.totals()
+            if all(report.get("acked", 0) > 0 for report in self._reports):
+                return
+            if time.monotonic() > deadline:
+                raise WorkerFailed(f"the clients got nothing acknowledged in {timeout_s:.0f} s")
+            time.sleep(POLL_S)
+
+    def stop(self) -> None:
+        """Let every operation under way end and be recorded."""
+        for process in self._processes:
+            assert process.stdin is not None
+            process.stdin.close()
+        self._wait(STOP_TIMEOUT_S)
+
+    def _wait(self, timeout_s: float) -> None:
+        deadline = time.monotonic() + timeout_s
+        for process in self._processes:
+            try:
+                process.wait(max(0.1, deadline - time.monotonic()))
+            except subprocess.TimeoutExpired:
+                raise WorkerFailed("a client process did not stop") from None
+        self.totals()
+
+    def kill(self) -> None:
+        end_children(self._processes)

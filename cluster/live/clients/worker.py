@@ -1,0 +1,416 @@
+"""A client process of a live run: `python -P -m azimuth.cluster.live.clients.worker`, its job JSON on stdin.
+
+| key of the job | meaning |
+|---|---|
+| `worker` | its number; no other process that works at the same time has it |
+| `via` | `cluster`: redis-py's RedisCluster, except for pipelines and plain clusters; `raw`: sockets |
+| `addresses` | `[[host, port], …]` of all nodes that clients may ask |
+| `shards` | `{"0001": [[0, 5460]], …}`: slots of each shard |
+| `seed` | what the clients' draws come from |
+| `clients` | `[{"client": 12, "kind": "register", "ops_per_second": 3.75, "keys": 2}, …]`, see `ClientSpec` |
+| `log` | the operation log to write (`cluster/live/clients/oplog.py`); there must be no such file |
+| `op_timeout_ms` | how long an operation waits; 3000 if left out |
+| `mode` | `work` if left out, or `final` |
+| `final_timeout_s` | how long `final` tries; 60 if left out |
+| `setup` | the fields of `Setup` (cluster/sim/workloads/base.py); its defaults if left out |
+| `authority` | the file of the certificate authority, in a cluster with TLS |
+
+*work*: each client draws an operation, waits for its answer, and pauses as the simulator's `Driver` does:
+gaps are exponential, one operation is under way, what falls due meanwhile is not done. It works until stdin
+closes; then operations under way end, and it exits with 0.
+
+*final*: every final read of the clients' kinds, until each was answered once. It exits with 0, or with 3 if
+the time was over before. Each attempt is an operation of its own in the log.
+
+Every 250 ms it prints totals: `{"acked": 17, "failed": 0, "in_doubt": 1}`, in `final` also `"unread"`.
+Errors that no workload may cause go to stderr. It ends with its parent, whatever ends that. A client whose
+log cannot be written stops the whole process: exit code 1, as for any bug of ours. A job that cannot be done:
+one line on stderr, exit code 2.
+
+Each client is a thread with a connection of its own, so one that waits blocks no other client. Clients of one
+kind draw from one `Workload`, as in the simulator.
+"""
+
+import copy
+import itertools
+import json
+import os
+import random
+import select
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import redis
+
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.live.clients.oplog import OpLog
+from azimuth.cluster.live.clients.raw_client import Address, Answer, Caller, RawClient, Security
+from azimuth.cluster.live.clients.stock_client import StockClient
+from azimuth.cluster.sim.workloads.base import Request, Setup, Workload
+from azimuth.cluster.sim.workloads.history import Op, Result
+from azimuth.cluster.sim.workloads.kinds import KINDS, find_tags
+from azimuth.cluster.sim.workloads.pipelines import PIPELINE, Pipeline
+from azimuth.cluster.types import ShardId, Slot
+
+REPORT_S = 0.25
+CONNECT_PAUSE_S = 0.1
+RETRY_PAUSE_S = 0.1  # between two attempts at a final read
+TROUBLES_MAX = 20  # told on stderr; the log has all operations anyway
+END_TIMEOUTS = 6  # so many operation timeouts may the last operations take: redis-py asks several nodes
+EXIT_UNREAD = 3
+VIAS = ("cluster", "raw")
+MODES = ("work", "final")
+
+
+class BadJob(AzimuthError):
+    """The job cannot be done. The text is one clear line."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClientSpec:
+    """One client."""
+
+    client: int
+    kind: str
+    ops_per_second: float
+    keys: int  # a shard
+    shards: tuple[ShardId, ...] = ()  # it works on these alone; empty: on all
+    reads_only: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """The job, checked."""
+
+    worker: int
+    via: str
+    addresses: list[Address]
+    shards: dict[ShardId, list[tuple[int, int]]]
+    seed: int
+    clients: list[ClientSpec]
+    log: Path
+    op_timeout_s: float
+    mode: str
+    final_timeout_s: float
+    setup: Setup
+    authority: str | None
+
+    @classmethod
+    def parse(cls, line: bytes) -> "Job":
+        """BadJob if anything is missing or cannot be."""
+        try:
+            raw = json.loads(line)
+            job = cls(
+                worker=int(raw["worker"]),
+                via=str(raw["via"]),
+                addresses=[(str(host), int(port)) for host, port in raw["addresses"]],
+                shards={
+                    ShardId(str(shard)): [(int(first), int(last)) for first, last in ranges]
+                    for shard, ranges in sorted(raw["shards"].items())
+                },
+                seed=int(raw["seed"]),
+                clients=[
+                    ClientSpec(
+                        int(c["client"]),
+                        str(c["kind"]),
+                        float(c["ops_per_second"]),
+                        int(c["keys"]),
+                        tuple(ShardId(str(shard)) for shard in c.get("shards", ())),
+                        bool(c.get("reads_only", False)),
+                    )
+                    for c in raw["clients"]
+                ],
+                log=Path(raw["log"]),
+                op_timeout_s=float(raw.get("op_timeout_ms", 3000)) / 1000,
+                mode=str(raw.get("mode", "work")),
+                final_timeout_s=float(raw.get("final_timeout_s", 60)),
+                setup=Setup(**raw.get("setup", {})),
+                authority=raw.get("authority"),
+            )
+        except KeyError as error:
+            raise BadJob(f"the job has no {error}") from None
+        except (ValueError, TypeError, AttributeError) as error:
+            raise BadJob(f"the job is invalid: {error}") from None
+        job.check()
+        return job
+
+    def check(self) -> None:
+        if self.via not in VIAS or self.mode not in MODES:
+            raise BadJob(f"via {self.via!r}, mode {self.mode!r}: must be of {VIAS} and {MODES}")
+        if not self.addresses or not self.shards or not all(self.shards.values()):
+            raise BadJob("the job has no addresses, or shards without slots")
+        if not self.clients:
+            raise BadJob("the job has no clients")
+        for client in self.clients:
+            if client.kind not in KINDS:
+                raise BadJob(f"client {client.client}: no kind {client.kind!r}")
+            if not set(client.shards) <= self.shards.keys():
+                raise BadJob(f"client {client.client}: no such shard")
+            if client.ops_per_second <= 0 or client.keys < 1:
+                raise BadJob(f"client {client.client}: ops_per_second and keys must be positive")
+
+
+class Scene:
+    """The `Stage` of the workloads: shards by their slots, values that no other process writes."""
+
+    def __init__(
+        self, worker: int, slots: Mapping[ShardId, Sequence[tuple[int, int]]], setup: Setup | None = None
+    ) -> None:
+        self.setup = setup or Setup()
+        self.shards = sorted(slots)
+        self.tags = find_tags(self.shards, lambda slot: self._shard_of(slots, slot))
+        # A worker that is started again began at another time.
+        self._stem = f"w{worker}-{time.monotonic_ns() // 1_000_000:x}"
+        self._count = itertools.count()
+
+    def _shard_of(self, slots: Mapping[ShardId, Sequence[tuple[int, int]]], slot: Slot) -> ShardId:
+        for shard in self.shards:
+            if any(first <= slot <= last for first, last in slots[shard]):
+                return shard
+        return self.shards[0]  # a slot of a shard that the job leaves out
+
+    def unique(self) -> str:
+        return f"{self._stem}-{next(self._count)}"
+
+    def part(self, shards: Sequence[ShardId]) -> "Scene":
+        """The same with these shards alone, if any are named."""
+        if not shards:
+            return self
+        part = copy.copy(self)
+        part.shards = sorted(shards)
+        return part
+
+
+@dataclass(slots=True)
+class Shared:
+    """What the threads of the process have in common."""
+
+    job: Job
+    log: OpLog
+    stop: threading.Event = field(default_factory=threading.Event)
+    drawing: threading.Lock = field(default_factory=threading.Lock)
+    troubles: "itertools.count[int]" = field(default_factory=itertools.count)
+
+    def tell(self, client: int, command: str, key: str, trouble: str) -> None:
+        if next(self.troubles) < TROUBLES_MAX:
+            print(f"client {client}: {command} {key}: {trouble}", file=sys.stderr, flush=True)
+
+
+class Client(threading.Thread):
+    """One client: connects, works until it shall stop. `broken` if it ended by an error of ours."""
+
+    def __init__(self, shared: Shared, number: int, workload: Workload) -> None:
+        super().__init__(name=f"client {number}", daemon=True)
+        self.shared = shared
+        self.number = number
+        self.workload = workload
+        self.rng = random.Random(f"client {shared.job.seed} {number}")
+        self.broken = False
+
+    def run(self) -> None:
+        try:
+            caller = self._connect()
+            if caller is not None:
+                self.work(caller)
+                caller.close()
+        except Exception:
+            traceback.print_exc()
+            self.broken = True
+            self.shared.stop.set()
+
+    def work(self, caller: Caller) -> None:
+        raise NotImplementedError  # a client that paces itself, or one that reads at the end
+
+    def over(self) -> bool:
+        return self.shared.stop.is_set()
+
+    def _connect(self) -> Caller | None:
+        """Connecting is no operation: tried until it works, or the work is over."""
+        job = self.shared.job
+        security = Security(job.setup.users, job.authority)
+        if job.via == "raw" or job.setup.plain or isinstance(self.workload, Pipeline):
+            return RawClient(job.addresses, job.op_timeout_s, self.rng, security)
+        while not self.over():
+            addresses = self.rng.sample(job.addresses, len(job.addresses))
+            try:
+                return StockClient(addresses, job.op_timeout_s, security)
+            except (redis.RedisError, redis.exceptions.RedisClusterException):
+                self.shared.stop.wait(CONNECT_PAUSE_S)
+        return None
+
+    def perform(self, caller: Caller, request: Request, *, final: bool) -> Result:
+        """One operation, recorded before and after."""
+        log = self.shared.log
+        number = log.begin(self.number, self.workload.kind, request, final=final)
+        answer = caller.call(request)
+        result, reply = answer.result, None
+        if result is Result.OK or request.command == PIPELINE:
+            result, reply = self._understand(request, answer)
+        log.end(number, result, reply, answer.by)
+        if answer.trouble:
+            self.shared.tell(self.number, request.command, request.key, answer.trouble)
+        return result
+
+    def _understand(self, request: Request, answer: Answer) -> tuple[Result, object]:
+        op = Op(0, self.number, self.workload.kind, request.command, request.key, request.argument, 0)
+        try:
+            return answer.result, self.workload.understand(op, answer.reply)
+        except (ValueError, TypeError, LookupError) as error:
+            self.shared.tell(self.number, request.command, request.key, f"{error} in {answer.reply!r:.200}")
+            return Result.DOUBT, None
+
+
+class WorkloadClient(Client):
+    """Draws, waits, pauses."""
+
+    def __init__(self, shared: Shared, spec: ClientSpec, workload: Workload) -> None:
+        super().__init__(shared, spec.client, workload)
+        self._mean_s = 1 / spec.ops_per_second
+
+    def work(self, caller: Caller) -> None:
+        due = time.monotonic()
+        while True:
+            due += self.rng.expovariate(1.0) * self._mean_s
+            now = time.monotonic()
+            if due < now:
+                continue  # it fell due while another was under way
+            if self.shared.stop.wait(due - now):
+                return
+            with self.shared.drawing:
+                request = self.workload.draw()
+            self.perform(caller, request, final=False)
+
+
+class Reading(Client):
+    """Reads everything of one kind, each until it is answered."""
+
+    def __init__(self, shared: Shared, number: int, workload: Workload, deadline: float) -> None:
+        super().__init__(shared, number, workload)
+        self.unread = workload.final_reads()
+        self._deadline = deadline
+
+    def over(self) -> bool:
+        return self.shared.stop.is_set() or time.monotonic() > self._deadline
+
+    def work(self, caller: Caller) -> None:
+        while self.unread and not self.over():
+            if self.perform(caller, self.unread[0], final=True) is Result.OK:
+                del self.unread[0]
+            else:
+                self.shared.stop.wait(RETRY_PAUSE_S)
+
+
+def make_clients(shared: Shared) -> Sequence[Client]:
+    job = shared.job
+    scene = Scene(job.worker, job.shards, job.setup)
+    if job.mode == "final":
+        return _make_readers(shared, scene)
+    workloads: dict[tuple[str, int, tuple[ShardId, ...], bool], Workload] = {}
+    clients: list[Client] = []
+    for spec in job.clients:
+        about = (spec.kind, spec.keys, spec.shards, spec.reads_only)
+        if about not in workloads:
+            rng = random.Random(f"workload {job.seed} {job.worker} {spec.kind} {spec.keys} {spec.shards}")
+            workloads[about] = KINDS[spec.kind](scene.part(spec.shards), spec.keys, rng)
+            if spec.reads_only:
+                workloads[about].write_percent = 0
+        clients.append(WorkloadClient(shared, spec, workloads[about]))
+    return clients
+
+
+def _make_readers(shared: Shared, scene: Scene) -> Sequence[Reading]:
+    """One for each kind, with the number of that kind's first client, and all keys that any of them had."""
+    deadline = time.monotonic() + shared.job.final_timeout_s
+    readers: list[Reading] = []
+    for kind in sorted({spec.kind for spec in shared.job.clients}):
+        specs = [spec for spec in shared.job.clients if spec.kind == kind]
+        workload = KINDS[kind](scene, max(spec.keys for spec in specs), random.Random(0))
+        readers.append(Reading(shared, specs[0].client, workload, deadline))
+    return readers
+
+
+class Supervisor:
+    """The main thread: starts the clients, tells the totals, knows when it is time to stop."""
+
+    def __init__(self, shared: Shared, clients: Sequence[Client]) -> None:
+        self._shared = shared
+        self._clients = clients
+        self._parent = os.getppid()
+        self._final = shared.job.mode == "final"
+
+    def run(self) -> int:
+        """The exit code."""
+        for client in self._clients:
+            client.start()
+        while not self._is_time():
+            self._report()
+        self._shared.stop.set()
+        patience = time.monotonic() + END_TIMEOUTS * self._shared.job.op_timeout_s
+        for client in self._clients:
+            client.join(max(0.0, patience - time.monotonic()))  # what still runs then is in doubt
+        self._report()
+        if any(client.broken for client in self._clients):
+            return 1
+        return EXIT_UNREAD if self._final and self._unread() else 0
+
+    def _is_time(self) -> bool:
+        """Waits a while. Whether stdin is closed, the parent gone, or all is done."""
+        if self._final:
+            for client in self._clients:
+                client.join(REPORT_S / len(self._clients))
+            done = not any(client.is_alive() for client in self._clients)
+        else:
+            done = bool(select.select([0], [], [], REPORT_S)[0]) and not os.read(0, 4096)
+        return done or os.getppid() != self._parent or self._shared.stop.is_set()
+
+    def _unread(self) -> int:
+        return sum(len(client.unread) for client in self._clients if isinstance(client, Reading))
+
+    def _report(self) -> None:
+        totals = self._shared.log.totals()
+        shown = {
+            "acked": totals[Result.OK],
+            "failed": totals[Result.FAIL],
+            "in_doubt": totals[Result.DOUBT],
+        }
+        if self._final:
+            shown["unread"] = self._unread()
+        if not select.select([], [1], [], 0)[1]:
+            return  # no reader: the work goes on, and ends when it should
+        try:
+            os.write(1, json.dumps(shown).encode() + b"\n")
+        except BrokenPipeError:
+            self._shared.stop.set()
+
+
+def main() -> int:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent, which closes stdin
+    try:
+        job = Job.parse(_read_line())
+        log = OpLog(job.log)
+    except (BadJob, OSError) as error:
+        print(f"worker: {error}", file=sys.stderr)
+        return 2
+    shared = Shared(job, log)
+    return Supervisor(shared, make_clients(shared)).run()
+
+
+def _read_line() -> bytes:
+    """The first line of stdin, without a buffer that would hide its end."""
+    line = b""
+    while not line.endswith(b"\n"):
+        data = os.read(0, 65536)
+        if not data:
+            break
+        line += data
+    return line
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,113 @@
+"""Distributes the clients of a live run over processes.
+
+Half of the processes go through redis-py's cluster client, half through sockets of their own
+(`cluster/live/clients/worker.py`).
+"""
+
+import sys
+from collections.abc import Mapping
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.live.clients.client_processes import STOP_TIMEOUT_S, ClientProcesses
+from azimuth.cluster.live.clients.worker import EXIT_UNREAD
+from azimuth.cluster.live.harness.cluster import LiveCluster, shard_ranges
+from azimuth.cluster.runtime.security.tls import AUTHORITY
+from azimuth.cluster.sim.scenario.schema import Scenario, WorkloadKind
+from azimuth.cluster.types import ShardId
+
+WORKERS = 4
+# Two more clients for each shard, so that its gaps can be told finely: all that one does is writes, and the
+# other one only reads.
+PROBE_KIND: WorkloadKind = "chain"
+READ_PROBE_KIND: WorkloadKind = "register"
+PROBES_PER_SECOND = 20.0
+PROBE_KEYS = 2
+OP_TIMEOUT_MS = 3000
+FINAL_TIMEOUT_S = 60.0  # to read everything back
+FIRST_FINAL_CLIENT = 10_000  # clients that read everything back have numbers of their own
+ARGV = (sys.executable, "-P", "-m", "azimuth.cluster.live.clients.worker")
+
+
+class Workers(ClientProcesses):
+    """The clients of a scenario."""
+
+    good_ends = (0, EXIT_UNREAD)
+
+    def __init__(self, directory: Path, cluster: LiveCluster) -> None:
+        super().__init__()
+        self._directory = directory
+        self._cluster = cluster
+        self._shards: dict[ShardId, list[list[int]]] = {}
+        self._addresses: list[tuple[str, int]] = []
+
+    def start(self) -> None:
+        # Kept for reading back: keys are named after the slots that the shards have now.
+        self._shards, self._addresses = shard_ranges(self._cluster.topology), self._cluster.addresses()
+        for number, clients in enumerate(share_out(self._cluster.scenario, self._shards)):
+            if clients:
+                self._begin(number, clients, "work")
+
+    def read_back(self) -> int:
+        """One process reads everything, and ends by itself. Returns how many keys it could not read."""
+        keys = {PROBE_KIND: PROBE_KEYS}
+        for work in self._cluster.scenario.workloads:
+            keys[work.kind] = max(keys.get(work.kind, 0), keys_per_shard(work.keys, self._shards))
+        clients = [
+            client(FIRST_FINAL_CLIENT + number, kind, 1.0, keys[kind])
+            for number, kind in enumerate(sorted(keys))
+        ]
+        self._begin(WORKERS, clients, "final")
+        self._wait(FINAL_TIMEOUT_S * slowness() + STOP_TIMEOUT_S)
+        return self.totals()["unread"]
+
+    def _begin(self, number: int, clients: list[dict[str, Any]], mode: str) -> None:
+        # Each begins with another node, so that no one of them must be alive.
+        first = number % len(self._addresses)
+        launcher = self._cluster.launcher
+        certificates = launcher.config.tls_in(launcher.directory)
+        job = {
+            "worker": number,
+            "via": "cluster" if number % 2 else "raw",
+            "addresses": self._addresses[first:] + self._addresses[:first],
+            "shards": self._shards,
+            "seed": self._cluster.seed,
+            "clients": clients,
+            "log": str(self._directory / f"ops-{number}"),
+            "op_timeout_ms": round(OP_TIMEOUT_MS * slowness()),
+            "final_timeout_s": FINAL_TIMEOUT_S * slowness(),
+            "mode": mode,
+            "setup": asdict(self._cluster.scenario.setup),
+            "authority": str(certificates / f"{AUTHORITY}.crt") if launcher.config.tls else None,
+        }
+        self.begin(self._cluster.client_argv(ARGV), job)
+
+
+def client(number: int, kind: str, ops_per_second: float, keys: int) -> dict[str, Any]:
+    return {"client": number, "kind": kind, "ops_per_second": ops_per_second, "keys": keys}
+
+
+def keys_per_shard(keys: int, shards: Mapping[ShardId, object]) -> int:
+    return max(1, keys // len(shards))
+
+
+def share_out(scenario: Scenario, shards: Mapping[ShardId, object]) -> list[list[dict[str, Any]]]:
+    """The clients of each process: every workload's in turn, so that each process has some of each kind."""
+    shared: list[list[dict[str, Any]]] = [[] for _ in range(WORKERS)]
+    number = 0
+    for work in scenario.workloads:
+        for _ in range(work.clients):
+            rate_of_each = work.ops_per_second / work.clients
+            keys = keys_per_shard(work.keys, shards)
+            # What is judged by search must stay short, and a process counts its own operations only.
+            place = 0 if work.kind == "small" else number % WORKERS
+            shared[place].append(client(number, work.kind, rate_of_each, keys))
+            number += 1
+    for shard in sorted(shards):
+        for kind, reads_only in ((PROBE_KIND, False), (READ_PROBE_KIND, True)):
+            probe = client(number, kind, PROBES_PER_SECOND, PROBE_KEYS)
+            shared[number % WORKERS].append({**probe, "shards": [shard], "reads_only": reads_only})
+            number += 1
+    return shared

@@ -1,0 +1,1 @@
+"""Faults for real processes: network links, disks, clocks and power cuts."""

@@ -1,0 +1,265 @@
+"""Injects faults into the links between real nodes.
+
+    links = HopLinks(config.topology)
+    links.start()
+    files = links.write_configs(config, directory)     # node id to the file that it must be started with
+    undo = links.cut([(a, b), (b, a)])                 # a directed pair: what a sends to b
+    undo()
+    links.close()
+
+Rules, for all kinds of `Links`:
+1. A fault has taken effect when the call returns, and so has its end.
+2. Each undo undoes just its own fault: a link that was cut twice is whole when both are undone. It may be
+   called again, or after a `heal` or `close`, and then does nothing.
+3. `heal` ends all faults of all links that begin or end at the given nodes.
+4. A `LinksError` says in one line that the links cannot be trusted any more.
+
+`HopLinks` leads all links through one process (`cluster/live/faults/proxy.py`); it needs no privileges and no
+support by the kernel. `cluster/live/faults/netns.py` has the other kind.
+
+**Addresses.** Each node gets its own configuration, in which the `peer_port` of every other node is the hop's
+listener for what this node dials to that one. Hosts and client ports stay as they are, so clients are sent to
+the nodes themselves; only the bus port in CLUSTER NODES, which no client uses, is the hop's. All directed
+pairs get a listener, though of two nodes just one dials: then no connection can bypass the hop. Status and
+other admin calls go to the nodes themselves and work while all links are cut.
+"""
+
+import json
+import select
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import IO, Any, Protocol
+
+from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.live.faults.proxy import Address, Listener
+from azimuth.cluster.runtime.config import ClusterConfig, save
+from azimuth.cluster.types import NodeId
+
+HOP_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.faults.proxy")
+ANSWER_TIMEOUT_S = 30.0
+CLOSE_TIMEOUT_S = 10.0
+
+Pair = tuple[NodeId, NodeId]  # from, to
+Undo = Callable[[], None]
+
+
+class LinksError(AzimuthError):
+    """A fault could not be made or mended. The text is one clear line."""
+
+
+class Links(Protocol):
+    """What a scenario does to the links between nodes. The module has the rules."""
+
+    def start(self) -> None: ...
+    def close(self) -> None: ...
+    def cut(self, pairs: Collection[Pair]) -> Undo: ...
+    def slow(self, pairs: Collection[Pair], delay_ms: int) -> Undo: ...
+    def lossy(self, pairs: Collection[Pair], drop_percent: float) -> Undo: ...
+    def heal(self, nodes: Collection[NodeId] | None = None) -> None: ...
+
+
+class HopProcess:
+    """The hop as a child process: a line to it, a line from it. For several threads."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._child: subprocess.Popen[bytes] | None = None
+        self._stderr: IO[bytes] | None = None
+        self._unread = b""
+
+    @property
+    def pid(self) -> int | None:
+        return None if self._child is None else self._child.pid
+
+    def start(self, listeners: Sequence[Listener], avoid: Collection[int], seed: int) -> list[Address]:
+        """Returns where it listens, in the order of the listeners. Raises LinksError; then nothing runs."""
+        assert self._child is None, "started twice"
+        self._stderr = tempfile.TemporaryFile()  # noqa: SIM115  # closed by close()
+        try:
+            self._child = subprocess.Popen(
+                HOP_COMMAND,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=self._stderr,
+                bufsize=0,
+                start_new_session=True,  # Ctrl-C is for us; it ends when we close its stdin
+            )
+            rows = [listener.as_json() for listener in listeners]
+            answer = self.ask({"listeners": rows, "avoid": sorted(avoid), "seed": seed})
+        except OSError as error:
+            self.close()
+            raise LinksError(f"the link proxy cannot be started: {error.strerror}") from None
+        except BaseException:
+            self.close()
+            raise
+        return [(str(host), int(port)) for host, port in answer["listening"]]
+
+    def ask(self, command: dict[str, Any]) -> dict[str, Any]:
+        """Send a line and wait for the answer. Raises LinksError if it is an error or does not come."""
+        with self._lock:
+            child = self._child
+            if child is None or child.stdin is None:
+                raise LinksError("the link proxy is not running")
+            try:
+                child.stdin.write(json.dumps(command).encode() + b"\n")
+            except BrokenPipeError:
+                raise LinksError(f"the link proxy has ended: {self._last_error_line()}") from None
+            answer: dict[str, Any] = json.loads(self._read_line(child))
+        if not answer["ok"]:
+            raise LinksError(f"the hop: {answer['error']}")
+        return answer
+
+    def _read_line(self, child: subprocess.Popen[bytes]) -> bytes:
+        assert child.stdout is not None
+        deadline = time.monotonic() + ANSWER_TIMEOUT_S
+        while b"\n" not in self._unread:
+            left_s = deadline - time.monotonic()
+            if left_s <= 0 or not select.select([child.stdout], [], [], left_s)[0]:
+                raise LinksError(f"the link proxy has not answered within {ANSWER_TIMEOUT_S:.0f} s")
+            data = child.stdout.read(1 << 16)
+            if not data:
+                raise LinksError(f"the link proxy has ended: {self._last_error_line()}")
+            self._unread += data
+        line, _, self._unread = self._unread.partition(b"\n")
+        return line
+
+    def _last_error_line(self) -> str:
+        assert self._stderr is not None
+        self._stderr.seek(0)
+        lines = self._stderr.read().decode(errors="replace").split("\n")
+        return next((line for line in reversed(lines) if line.strip()), "it said nothing")
+
+    def close(self) -> None:
+        """End it and wait until it is gone. Idempotent."""
+        with self._lock:
+            child, self._child = self._child, None
+            if child is not None:
+                assert child.stdin is not None and child.stdout is not None
+                child.stdin.close()
+                try:
+                    child.wait(CLOSE_TIMEOUT_S)
+                except subprocess.TimeoutExpired:
+                    child.kill()
+                    child.wait()
+                child.stdout.close()
+            if self._stderr is not None:
+                self._stderr.close()
+                self._stderr = None
+
+
+class HopLinks:
+    """`Links` through one hop.
+
+    By default there is a listener for each directed pair of the topology's nodes. Give `listeners` where
+    nodes find each other in another way; then names are whatever those say, and there are no `configs`.
+    """
+
+    def __init__(
+        self, topology: Topology, listeners: Sequence[Listener] | None = None, *, seed: int = 0
+    ) -> None:
+        self._topology = topology
+        self._pairs: list[Pair] = []  # of our own listeners
+        if listeners is None:
+            self._pairs = [(a.id, b.id) for a in topology.nodes for b in topology.nodes if a is not b]
+            listeners = [self._between(dialer, to) for dialer, to in self._pairs]
+        self._listeners = list(listeners)
+        self._seed = seed
+        self._process = HopProcess()
+        self._fault = 0
+        self._counting = threading.Lock()
+        self.listening: list[Address] = []  # in the order of the listeners; empty before the start
+
+    def _between(self, dialer: NodeId, to: NodeId) -> Listener:
+        spec = self._topology.node(to)
+        # On the same host as the node itself: the description has one host for clients and for peers.
+        return Listener(listen=(spec.host, 0), to=(spec.host, spec.peer_port), to_node=to, from_node=dialer)
+
+    @property
+    def pid(self) -> int | None:
+        """Of the hop; None if it does not run."""
+        return self._process.pid
+
+    def start(self) -> None:
+        """Returns when the hop listens. Raises LinksError; then nothing runs."""
+        avoid = {port for node in self._topology.nodes for port in (node.port, node.peer_port)}
+        self.listening = self._process.start(self._listeners, avoid, self._seed)
+
+    def close(self) -> None:
+        """End the hop, and with it all connections through it. Idempotent."""
+        self._process.close()
+
+    # -- what nodes must be told ---------------------------------------------------------------------------
+
+    def configs(self, config: ClusterConfig) -> dict[NodeId, ClusterConfig]:
+        """For each node the description that it must be started with. `start` comes first."""
+        assert self._pairs, "with listeners of one's own there is no description to change"
+        assert self.listening, "the ports are known after the start"
+        ports = {pair: address[1] for pair, address in zip(self._pairs, self.listening, strict=True)}
+        return {
+            node.id: replace(config, topology=_seen_by(node.id, config.topology, ports))
+            for node in config.topology.nodes
+        }
+
+    def write_configs(self, config: ClusterConfig, directory: Path) -> dict[NodeId, Path]:
+        """`configs` as files in this directory, which is made if need be. Raises ConfigError."""
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        paths = {}
+        for node, seen in self.configs(config).items():
+            paths[node] = directory / f"{node}.toml"
+            save(seen, paths[node])
+        return paths
+
+    # -- faults --------------------------------------------------------------------------------------------
+
+    def cut(self, pairs: Collection[Pair]) -> Undo:
+        return self._apply("cut", pairs)
+
+    def slow(self, pairs: Collection[Pair], delay_ms: int) -> Undo:
+        """Delays of several faults on a link add up."""
+        return self._apply("slow", pairs, delay_ms=delay_ms)
+
+    def lossy(self, pairs: Collection[Pair], drop_percent: float) -> Undo:
+        """As TCP lets one feel lost packets: what they carry, and all behind it, comes later."""
+        return self._apply("lossy", pairs, drop_percent=drop_percent)
+
+    def heal(self, nodes: Collection[NodeId] | None = None) -> None:
+        self._process.ask({"do": "heal", "nodes": None if nodes is None else sorted(nodes)})
+
+    def figures(self) -> dict[tuple[str, str], tuple[int, int]]:
+        """Of each link that was used: bytes that have passed, bytes that wait."""
+        rows = self._process.ask({"do": "figures"})["links"]
+        return {(row["from"], row["to"]): (row["passed"], row["waiting"]) for row in rows}
+
+    def _apply(self, kind: str, pairs: Collection[Pair], **options: float) -> Undo:
+        with self._counting:
+            self._fault += 1
+            fault = self._fault
+        self._process.ask({"do": kind, "fault": fault, "pairs": sorted(pairs), **options})
+
+        def undo() -> None:
+            if self._process.pid is not None:
+                self._process.ask({"do": "undo", "fault": fault})
+
+        return undo
+
+
+def _seen_by(node: NodeId, topology: Topology, ports: Mapping[Pair, int]) -> Topology:
+    """The topology with every other node's peer port as this one must dial it."""
+    shards = tuple(
+        replace(
+            shard,
+            nodes=tuple(
+                spec if spec.id == node else replace(spec, peer_port=ports[node, spec.id])
+                for spec in shard.nodes
+            ),
+        )
+        for shard in topology.shards
+    )
+    return replace(topology, shards=shards)

@@ -1,0 +1,401 @@
+"""Availability zones as network namespaces of this machine, and real cuts between them. Linux, root, `ip`.
+
+    network = NetnsNetwork(topology.azs)
+    network.create()
+    topology = network.place(topology)              # every node at the address of its zone
+    ... network.argv(az, command) ...               # the command line that starts it inside the zone
+    links = NetnsLinks(network, topology)
+    undo = links.cut(pairs)
+    links.close()                                   # removes everything
+
+Every zone is a namespace of its own, joined to the others by a bridge. The clients have one, too; what runs
+outside (the root namespace) reaches all of them at all times, which is for status and other admin calls:
+
+    10.211.n.1        the bridge, outside
+    10.211.n.2        the clients
+    10.211.n.11 …     the zones, in their order
+
+`n` is free when the network is made, and all names carry the maker's process id, so several runs do not
+meet. No packet leaves the machine: nothing is forwarded from or to the bridge.
+
+**A cut** from X to Y is one entry of X's neighbour table: the address of Y at an unused MAC. Packets go out
+and never arrive, as on a wire that is broken in one direction; sockets notice nothing but silence. All
+entries are permanent from the beginning, so nothing is ever resolved and a healed table is equal to the first
+one. The kernel needs neither netfilter nor netem for this; where the latter is missing there is no slow or
+lossy link either, and `NetnsLinks` refuses both. Rules of `cluster/live/faults/links.py` hold here, too.
+
+What is real here and only imitated by the hop: retransmission and its timeouts, also after healing; the end
+of the other direction when acknowledgements are lost; connections that time out instead of being held.
+
+**Leaving nothing behind.** `close` removes what there is, also after a half-made `create`. A maker that was
+killed leaves its namespaces; `leftovers` lists what carries our names, `remove_leftovers` removes what
+belongs to processes that are gone. Processes inside are not ours to end: end them first.
+"""
+
+import itertools
+import json
+import os
+import random
+import re
+import shutil
+import subprocess
+import sys
+import threading
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.live.faults.links import LinksError, Pair, Undo
+from azimuth.cluster.types import Az, NodeId
+
+CLIENTS: Final = Az("(clients)")  # no zone can have this name
+_OUTSIDE: Final = Az("(outside)")
+PREFIX: Final = "azl"
+_NAME: Final = re.compile(PREFIX + r"(?P<pid>\d+)[a-z](?P<kind>b|v|-)\d*")  # bridge, its ports, namespaces
+_NETWORK: Final = "10.211.{}.{}"
+_FIRST_ZONE: Final = 11  # the last part of its address
+AZS_MAX: Final = 200
+_BLACKHOLE: Final = "ff:ff:ff"  # the end of the MAC at which packets get lost
+_CAP_NET_ADMIN, _CAP_SYS_ADMIN = 12, 21
+COMMAND_TIMEOUT_S = 30.0
+
+AzPair = tuple[Az, Az]  # from, to
+_counter = itertools.count()
+
+
+def check_possible() -> None:
+    """ConfigError of one line if this machine or this user cannot have network namespaces."""
+    if sys.platform != "linux":
+        raise ConfigError("--netns: network namespaces exist on Linux only")
+    if os.geteuid() != 0 or not _has_capabilities():
+        raise ConfigError("--netns: network namespaces need root (CAP_NET_ADMIN and CAP_SYS_ADMIN)")
+    if shutil.which("ip") is None:
+        raise ConfigError("--netns: the command `ip` is missing: install iproute2")
+
+
+def _has_capabilities() -> bool:
+    for line in Path("/proc/self/status").read_text(encoding="utf-8").splitlines():
+        if line.startswith("CapEff:"):
+            mask = int(line.split()[1], 16)
+            return bool(mask >> _CAP_NET_ADMIN & 1 and mask >> _CAP_SYS_ADMIN & 1)
+    return False
+
+
+def _ip(commands: Iterable[str], namespace: str | None = None) -> None:
+    """Run several `ip` commands, up to the first one that fails. Raises LinksError."""
+    _run(
+        ["ip", *(("-n", namespace) if namespace else ()), "-batch", "-"], "".join(f"{c}\n" for c in commands)
+    )
+
+
+def _run(argv: Sequence[str], stdin: str = "") -> str:
+    try:
+        done = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise LinksError(f"--netns: {' '.join(argv)}: {error}") from None
+    if done.returncode:
+        lines = done.stderr.strip().splitlines() or [f"exit code {done.returncode}"]
+        place = re.match(r"Command failed -:(\d+)", lines[-1])
+        command = stdin.splitlines()[int(place[1]) - 1] if place else " ".join(argv[1:])
+        raise LinksError(f"--netns: ip {command}: {lines[0].removeprefix('RTNETLINK answers: ')}")
+    return done.stdout
+
+
+def _ask(*arguments: str) -> list[dict[str, Any]]:
+    rows: list[dict[str, Any]] = json.loads(_run(["ip", "-j", *arguments]) or "[]")
+    return rows
+
+
+@dataclass(frozen=True, slots=True)
+class _Place:
+    """A zone, the clients, or outside."""
+
+    address: str
+    mac: str
+    namespace: str | None  # None: outside
+    device: str  # through which it reaches the others
+    port: str | None  # its end at the bridge
+
+
+class NetnsNetwork:
+    """The namespaces of one run. Cuts may be made and mended by several threads."""
+
+    def __init__(self, azs: Sequence[Az]) -> None:
+        """Nothing is made yet. Raises ConfigError, see `check_possible`."""
+        check_possible()
+        if len(azs) > AZS_MAX:
+            raise ConfigError(f"--netns: at most {AZS_MAX} availability zones, not {len(azs)}")
+        self.azs = tuple(azs)
+        self.name = ""  # what all names begin with; "" before `create`
+        self._places: dict[Az, _Place] = {}
+        self._faults: dict[int, frozenset[AzPair]] = {}
+        self._fault = 0
+        self._cut: frozenset[AzPair] = frozenset()  # what the neighbour tables say
+        self._lock = threading.Lock()
+
+    # -- making and removing -------------------------------------------------------------------------------
+
+    def create(self) -> None:
+        """Raises LinksError; then nothing is left."""
+        assert not self.name, "created twice"
+        try:
+            subnet = self._create_bridge()
+            self._places = self._plan(subnet)
+            for place in self._places.values():
+                if place.namespace is not None:
+                    self._create_namespace(place)
+            for az, place in self._places.items():
+                others = [other for other in self._places if other != az]
+                _ip((self._neighbour(az, other, cut=False) for other in others), place.namespace)
+        except BaseException:
+            self.close()
+            raise
+
+    def _create_bridge(self) -> int:
+        """Find an unused name and subnet, and take both. Returns the subnet's number."""
+        chance = random.SystemRandom()
+        for _ in range(100):
+            subnet = chance.choice(sorted(set(range(256)) - set(_subnets_in_use())))
+            self.name = f"{PREFIX}{os.getpid()}{chr(ord('a') + next(_counter) % 26)}"
+            if any(name.startswith(self.name) for name in leftovers()):
+                continue  # of an earlier process of our number
+            bridge, address = self._bridge, _NETWORK.format(subnet, 1)
+            _ip(
+                [
+                    f"link add {bridge} type bridge",
+                    # Without IPv6 addresses the only traffic is what the processes inside cause.
+                    f"link set {bridge} address {_mac(subnet, 1)} addrgenmode none",
+                    f"addr add {address}/24 dev {bridge}",
+                    f"link set {bridge} up",
+                ]
+            )
+            if _subnets_in_use().count(subnet) == 1:
+                return subnet
+            _ip([f"link del {bridge}"])  # another run took the same one at the same moment; both try again
+        raise LinksError("--netns: no free subnet found in 10.211.0.0/16")
+
+    @property
+    def _bridge(self) -> str:
+        return f"{self.name}b"
+
+    def _plan(self, subnet: int) -> dict[Az, _Place]:
+        outside = _Place(_NETWORK.format(subnet, 1), _mac(subnet, 1), None, self._bridge, None)
+        inside = {CLIENTS: 2, **{az: _FIRST_ZONE + index for index, az in enumerate(self.azs)}}
+        return {_OUTSIDE: outside} | {
+            az: _Place(
+                _NETWORK.format(subnet, host),
+                _mac(subnet, host),
+                f"{self.name}-{host}",
+                "eth0",
+                f"{self.name}v{host}",
+            )
+            for az, host in inside.items()
+        }
+
+    def _create_namespace(self, place: _Place) -> None:
+        _ip(
+            [
+                f"netns add {place.namespace}",
+                f"link add {place.port} type veth "
+                f"peer name {place.device} address {place.mac} netns {place.namespace}",
+                f"link set {place.port} addrgenmode none",
+                f"link set {place.port} master {self._bridge} up",
+            ]
+        )
+        _ip(
+            [
+                "link set lo up",
+                f"link set {place.device} addrgenmode none",
+                f"addr add {place.address}/24 dev {place.device}",
+                f"link set {place.device} up",
+            ],
+            place.namespace,
+        )
+
+    def close(self) -> None:
+        """Remove everything that was made. Idempotent. Raises LinksError if something stays."""
+        if self.name:
+            _remove([name for name in leftovers() if name.startswith(self.name)])
+        self.name = ""
+        self._places = {}
+        self._faults = {}
+        self._cut = frozenset()
+
+    # -- addresses --- --------------------------------------------------------------------------------------
+
+    def address(self, az: Az) -> str:
+        """The IPv4 address of everything in this zone (or of CLIENTS)."""
+        return self._places[az].address
+
+    def place(self, topology: Topology) -> Topology:
+        """The same topology with every node at the address of its zone."""
+        shards = tuple(
+            replace(shard, nodes=tuple(replace(node, host=self.address(node.az)) for node in shard.nodes))
+            for shard in topology.shards
+        )
+        return replace(topology, shards=shards)
+
+    def argv(self, az: Az, argv: Sequence[str]) -> list[str]:
+        """The command line that starts a command in this zone (or among CLIENTS).
+
+        `ip` replaces itself by the command: pid, parent, session and open files stay, so the caller has the
+        command's own process. Its command line in the process list is the bare one.
+        """
+        namespace = self._places[az].namespace
+        assert namespace is not None
+        return ["ip", "netns", "exec", namespace, *argv]
+
+    # -- cuts ----------------------------------------------------------------------------------------------
+
+    def cut(self, pairs: Collection[AzPair]) -> Undo:
+        """From now on nothing that the first zone sends arrives at the second one. Raises LinksError."""
+        assert all(a != b and {a, b} <= self._places.keys() - {_OUTSIDE} for a, b in pairs)
+        with self._lock:
+            self._fault += 1
+            fault = self._fault
+            self._faults[fault] = frozenset(pairs)
+            self._apply()
+
+        def undo() -> None:
+            with self._lock:
+                if self._faults.pop(fault, None) is not None:
+                    self._apply()
+
+        return undo
+
+    def cut_clients(self, azs: Collection[Az]) -> Undo:
+        """Clients do not reach these zones, nor hear from them. Processes outside still do."""
+        return self.cut([pair for az in azs for pair in ((CLIENTS, az), (az, CLIENTS))])
+
+    def heal(self, azs: Collection[Az] | None = None) -> None:
+        """End every cut from or to these zones (None: all), those of clients included."""
+        with self._lock:
+            left = {
+                fault: frozenset(pair for pair in pairs if azs is not None and not {*pair} & {*azs})
+                for fault, pairs in self._faults.items()
+            }
+            self._faults = {fault: pairs for fault, pairs in left.items() if pairs}
+            self._apply()
+
+    def _apply(self) -> None:
+        """Make the neighbour tables say what all faults together do."""
+        wanted = frozenset(pair for pairs in self._faults.values() for pair in pairs)
+        for az, place in self._places.items():
+            changed = sorted(pair for pair in wanted ^ self._cut if pair[0] == az)
+            if changed:
+                _ip((self._neighbour(*pair, cut=pair in wanted) for pair in changed), place.namespace)
+        self._cut = wanted
+
+    def _neighbour(self, sender: Az, to: Az, *, cut: bool) -> str:
+        place = self._places[to]
+        mac = place.mac[: -len(_BLACKHOLE)] + _BLACKHOLE if cut else place.mac
+        return f"neigh replace {place.address} lladdr {mac} nud permanent dev {self._places[sender].device}"
+
+
+def _mac(subnet: int, host: int) -> str:
+    return f"02:d3:{subnet:02x}:00:00:{host:02x}"
+
+
+def _subnets_in_use() -> list[int]:
+    """The `n` of every address 10.211.n.x that this machine has outside."""
+    addresses = [info["local"] for row in _ask("-4", "addr") for info in row["addr_info"]]
+    parts = [address.split(".") for address in addresses]
+    return [int(part[2]) for part in parts if part[:2] == _NETWORK.split(".")[:2]]
+
+
+def leftovers() -> list[str]:
+    """Namespaces and links of this machine that carry our names, those of a run under way included."""
+    found: list[str] = []
+    for directory in ("/run/netns", "/sys/class/net"):
+        if os.path.isdir(directory):
+            found += [name for name in os.listdir(directory) if _NAME.fullmatch(name)]
+    return sorted(found)
+
+
+def remove_leftovers() -> list[str]:
+    """Remove what belongs to processes that are gone; returns the names. Raises LinksError."""
+    names = [name for name in leftovers() if not psutil.pid_exists(int(_part(name, "pid")))]
+    _remove(names)
+    return names
+
+
+def _part(name: str, part: str) -> str:
+    matched = _NAME.fullmatch(name)
+    assert matched is not None
+    return matched[part]
+
+
+def _remove(names: Sequence[str]) -> None:
+    trouble = ""
+    # Ports first: then traffic ends at once, also of processes that still live inside.
+    for name in sorted(names, key=lambda name: "v-b".index(_part(name, "kind"))):
+        try:
+            _ip([f"netns del {name}" if _part(name, "kind") == "-" else f"link del {name}"])
+        except LinksError as error:
+            trouble = str(error)  # or it has gone by itself meanwhile: what counts is whether it is there
+    left = sorted(set(names) & set(leftovers()))
+    if left:
+        raise LinksError(f"{trouble}; left are {', '.join(left)}")
+
+
+class NetnsLinks:
+    """`Links` between zones that are namespaces. A fault must take whole zones, and may only be a cut.
+
+    `close` removes the network; `start` makes it, if that was not done before (the addresses are needed for
+    the topology that nodes are started with).
+    """
+
+    def __init__(self, network: NetnsNetwork, topology: Topology) -> None:
+        self.network = network
+        self._topology = topology
+
+    def start(self) -> None:
+        if not self.network.name:
+            self.network.create()
+
+    def close(self) -> None:
+        self.network.close()
+
+    def cut(self, pairs: Collection[Pair]) -> Undo:
+        """ConfigError if the pairs are not all those from some zones to some others."""
+        return self.network.cut(self._between_zones(pairs))
+
+    def slow(self, pairs: Collection[Pair], delay_ms: int) -> Undo:
+        raise ConfigError("slow: --netns can only cut links; run this scenario without it")
+
+    def lossy(self, pairs: Collection[Pair], drop_percent: float) -> Undo:
+        raise ConfigError("lossy: --netns can only cut links; run this scenario without it")
+
+    def cut_clients(self, azs: Collection[Az]) -> Undo:
+        return self.network.cut_clients(azs)
+
+    def heal(self, nodes: Collection[NodeId] | None = None) -> None:
+        """ConfigError if the nodes are not all those of some zones."""
+        if nodes is None:
+            self.network.heal()
+            return
+        azs = {self._topology.node(node).az for node in nodes}
+        for az in sorted(azs):
+            missing = [node.id for node in self._topology.nodes_in(az) if node.id not in nodes]
+            if missing:
+                raise ConfigError(f"heal: --netns heals whole zones, and {missing[0]} is in {az}, too")
+        self.network.heal(azs)
+
+    def _between_zones(self, pairs: Collection[Pair]) -> set[AzPair]:
+        az_of = {node.id: node.az for node in self._topology.nodes}
+        counts = Counter((az_of[a], az_of[b]) for a, b in set(pairs))
+        size = Counter(az_of.values())
+        for (sender, to), count in sorted(counts.items()):
+            if sender == to:
+                raise ConfigError(f"cut: --netns cuts between zones only, and this link is within {sender}")
+            if count < size[sender] * size[to]:
+                raise ConfigError(
+                    f"cut: --netns cuts whole zones only; these are not all links from {sender} to {to}"
+                )
+        return set(counts)

@@ -1,0 +1,314 @@
+"""The hop: a TCP proxy process for all traffic between nodes. It can cut links, and delay or drop data.
+
+    python -P -m azimuth.cluster.live.faults.proxy
+
+The first line on stdin is the configuration, `{"listeners": [...], "avoid": [port, ...], "seed": 7}`; the
+answer is `{"ok": true, "listening": [[host, port], ...]}`, in the order of the listeners. Each further line
+is a command, and each gets a line in answer, `{"ok": true}` or `{"ok": false, "error": "..."}`, when it has
+taken effect:
+
+    {"do": "cut", "fault": 7, "pairs": [["0001-001", "0001-002"], ...]}  the number is chosen by the caller
+    {"do": "slow", "fault": 8, "pairs": [...], "delay_ms": 30}
+    {"do": "lossy", "fault": 9, "pairs": [...], "drop_percent": 5}
+    {"do": "undo", "fault": 7}             just this one; nothing if there is none of this number
+    {"do": "heal", "nodes": ["0001-001"]}  all faults on links from and to these; null: on all links
+    {"do": "figures"}                      {"ok": true, "links": [{"from", "to", "passed", "waiting"}, ...]}
+
+`cluster/live/faults/proxy_stream.py` describes the effect of each fault. Faults on one link add up: it is
+whole when each of its cuts has been undone. The hop ends when stdin closes, so it cannot outlive its parent.
+
+**Identifying peers.** Each listener has one destination. The dialing peer is either configured (`from_node`)
+or looked up by the connection's source address (`from_by_source`). There "*" matches all unlisted addresses;
+without "*" their connections are reset. The lookup is for systems in which all peers reach a member at the
+same address.
+
+**Opening a connection** takes both directions, as TCP's handshake does. While one is cut, a new connection is
+accepted and held; if its dialer gives up before that has healed, the other side never hears of it, as of a
+lost SYN. A slow link takes a round trip longer, a lost SYN is sent again after a second. Unlike on a real
+network, a dialer to a dead node is accepted and then reset, not refused.
+"""
+
+import asyncio
+import json
+import random
+import resource
+import signal
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, TextIO
+
+import uvloop
+
+from azimuth.cluster.live.faults.proxy_stream import TIMEOUT_MAX_S, Flow, Link, Side
+
+SYN_TIMEOUT_S = 1.0
+ANY_SOURCE = "*"
+LINE_BYTES_MAX = 16 << 20  # all pairs of a large cluster
+FAULTS = {"cut": "", "slow": "delay_ms", "lossy": "drop_percent"}  # and what says how much
+
+Address = tuple[str, int]
+Pair = tuple[str, str]
+
+
+class BadCommand(Exception):
+    """A line on stdin that cannot be carried out. The text says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class Listener:
+    """Where connections are taken, where they lead, and whose they are."""
+
+    listen: Address  # port 0: one that the system chooses
+    to: Address
+    to_node: str
+    from_node: str | None = None  # None: see from_by_source
+    from_by_source: Mapping[str, str] = field(default_factory=dict)  # source address, or "*", to name
+
+    def dialer(self, source: str) -> str | None:
+        """The peer that dials from this address, or None if it is unknown."""
+        if self.from_node is not None:
+            return self.from_node
+        return self.from_by_source.get(source, self.from_by_source.get(ANY_SOURCE))
+
+    def names(self) -> set[str]:
+        dialers = {*self.from_by_source.values()} if self.from_node is None else {self.from_node}
+        return {self.to_node} | dialers
+
+    def as_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+    @classmethod
+    def from_json(cls, raw: dict[str, Any]) -> "Listener":
+        listen, to = raw.pop("listen"), raw.pop("to")
+        return cls(listen=(str(listen[0]), int(listen[1])), to=(str(to[0]), int(to[1])), **raw)
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """What one command did to some links."""
+
+    kind: str
+    pairs: frozenset[Pair]
+    amount: float
+
+
+class Hop:
+    """All listeners, links and faults of this process. What is being established is a task of `tasks`."""
+
+    def __init__(self, listeners: Iterable[Listener], rng: random.Random, tasks: asyncio.TaskGroup) -> None:
+        self.listeners = tuple(listeners)
+        names = sorted({name for listener in self.listeners for name in listener.names()})
+        self.links = {(a, b): Link(rng) for a in names for b in names}
+        self._tasks = tasks
+        self._faults: dict[int, Fault] = {}
+        self._changed = asyncio.Event()  # set at the next change, and then replaced
+        self._commands: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
+            **dict.fromkeys(FAULTS, self._on_fault),
+            "undo": self._on_undo,
+            "heal": self._on_heal,
+            "figures": self._on_figures,
+        }
+
+    # -- connections ---------------------------------------------------------------------------------------
+
+    async def listen(self, avoid: set[int]) -> list[Address]:
+        """Take all addresses; where the system chooses the port, none of `avoid`. Raises OSError."""
+        return [await self._listen(listener, avoid) for listener in self.listeners]
+
+    async def _listen(self, listener: Listener, avoid: set[int]) -> Address:
+        loop = asyncio.get_running_loop()
+        host, port = listener.listen
+        unwanted: list[
+            asyncio.Server
+        ] = []  # open until we have another one, or the same port would come again
+        try:
+            while True:
+                server = await loop.create_server(lambda: self._accept(listener), host, port, backlog=1024)
+                found = int(server.sockets[0].getsockname()[1])
+                if port or found not in avoid:
+                    return host, found
+                unwanted.append(server)
+        finally:
+            for server in unwanted:
+                server.close()
+
+    def _accept(self, listener: Listener) -> Side:
+        return Side(lambda dialer: self._on_dialed(listener, dialer))
+
+    def _on_dialed(self, listener: Listener, dialer: Side) -> None:
+        name = listener.dialer(dialer.address())
+        if name is None:
+            dialer.abort()
+            return
+        target = Side()
+        dialer.out = target.inbound = Flow(self.links[name, listener.to_node], dialer, target)
+        target.out = dialer.inbound = Flow(self.links[listener.to_node, name], target, dialer)
+        self._tasks.create_task(self._establish(listener.to, dialer.out, dialer.inbound))
+
+    async def _establish(self, to: Address, forth: Flow, back: Flow) -> None:
+        dialer, target = forth.source, forth.sink
+        try:
+            if not (forth.link.is_clean and back.link.is_clean):
+                await self._shake_hands(forth, back)
+            await asyncio.get_running_loop().create_connection(lambda: target, *to)
+        except (OSError, asyncio.CancelledError) as error:
+            forth.close()
+            back.close()
+            dialer.abort()
+            target.abort()
+            if isinstance(error, OSError):
+                return
+            raise
+        forth.open()
+        back.open()
+
+    async def _shake_hands(self, forth: Flow, back: Flow) -> None:
+        """Until a SYN and its answer have passed. If the dialer gives up before, this task is cancelled."""
+        task = asyncio.current_task()
+        assert task is not None
+        dialer = forth.source
+        dialer.on_gone = task.cancel
+        if dialer.is_gone:
+            task.cancel()
+        timeout_s = SYN_TIMEOUT_S
+        try:
+            while True:
+                if forth.link.cuts or back.link.cuts:
+                    await self._changed.wait()
+                elif forth.link.loses() or back.link.loses():
+                    await asyncio.sleep(timeout_s)
+                    timeout_s = min(2 * timeout_s, TIMEOUT_MAX_S)
+                else:
+                    await asyncio.sleep(forth.link.delay_s + back.link.delay_s)
+                    if not forth.link.cuts and not back.link.cuts:
+                        return
+        finally:
+            dialer.on_gone = None
+
+    # -- commands ------------------------------------------------------------------------------------------
+
+    def do(self, command: dict[str, Any]) -> dict[str, Any]:
+        """Carry out one command. Raises BadCommand."""
+        handler = self._commands.get(str(command.get("do")))
+        if handler is None:
+            raise BadCommand(f"do: there are {', '.join(self._commands)}, not {command.get('do')!r}")
+        return {"ok": True, **handler(command)}
+
+    def _on_fault(self, command: dict[str, Any]) -> dict[str, Any]:
+        number, kind = int(command["fault"]), str(command["do"])
+        if number in self._faults:
+            raise BadCommand(f"fault {number} is there already")
+        pairs = frozenset((str(a), str(b)) for a, b in command["pairs"])
+        for a, b in sorted(pairs - set(self.links)):
+            raise BadCommand(f"there is no link from {a} to {b}")
+        amount = float(command[FAULTS[kind]]) if FAULTS[kind] else 1.0
+        self._faults[number] = Fault(kind, pairs, amount)
+        self._apply(pairs)
+        return {}
+
+    def _on_undo(self, command: dict[str, Any]) -> dict[str, Any]:
+        fault = self._faults.pop(int(command["fault"]), None)
+        if fault is not None:
+            self._apply(fault.pairs)
+        return {}
+
+    def _on_heal(self, command: dict[str, Any]) -> dict[str, Any]:
+        nodes = command["nodes"]
+        healed = {pair for pair in self.links if nodes is None or pair[0] in nodes or pair[1] in nodes}
+        left = {number: replace(fault, pairs=fault.pairs - healed) for number, fault in self._faults.items()}
+        self._faults = {number: fault for number, fault in left.items() if fault.pairs}
+        self._apply(healed)
+        return {}
+
+    def _on_figures(self, command: dict[str, Any]) -> dict[str, Any]:
+        rows = [
+            {"from": pair[0], "to": pair[1], "passed": link.passed, "waiting": link.waiting}
+            for pair, link in sorted(self.links.items())
+            if link.passed or link.flows
+        ]
+        return {"links": rows}
+
+    def _apply(self, pairs: Iterable[Pair]) -> None:
+        """Make these links what all faults together say. All are changed before anything passes."""
+        ordered = sorted(pairs)
+        for pair in ordered:
+            link = self.links[pair]
+            link.cuts = int(self._total("cut", pair))
+            link.delay_s = self._total("slow", pair) / 1000
+            link.drop = min(1.0, self._total("lossy", pair) / 100)
+        for pair in ordered:
+            self.links[pair].flush()
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    def _total(self, kind: str, pair: Pair) -> float:
+        return sum(f.amount for f in self._faults.values() if f.kind == kind and pair in f.pairs)
+
+
+# -- the process -------------------------------------------------------------------------------------------
+
+
+class _StdinClosed(Exception):
+    """The end: takes down what is still being established."""
+
+
+async def serve(stdin: TextIO, stdout: TextIO) -> None:
+    """Until stdin closes. An exception in a callback ends it too: a bug must not look like a network."""
+    loop = asyncio.get_running_loop()
+    main = asyncio.current_task()
+    assert main is not None
+    bugs: list[BaseException] = []
+
+    def on_bug(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        bugs.append(context.get("exception") or RuntimeError(str(context.get("message"))))
+        main.cancel()
+
+    loop.set_exception_handler(on_bug)
+    reader = asyncio.StreamReader(limit=LINE_BYTES_MAX)
+    await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), stdin)
+    try:
+        await _serve_commands(reader.readline, stdout)
+    except asyncio.CancelledError:
+        if bugs:
+            raise bugs[0] from None
+        raise
+
+
+async def _serve_commands(readline: Callable[[], Awaitable[bytes]], stdout: TextIO) -> None:
+    config = json.loads(await readline())
+    listeners = [Listener.from_json(raw) for raw in config["listeners"]]
+    async with asyncio.TaskGroup() as tasks:
+        hop = Hop(listeners, random.Random(config.get("seed", 0)), tasks)
+        try:
+            listening = await hop.listen(set(config.get("avoid", ())))
+        except OSError as error:
+            _answer(stdout, {"ok": False, "error": f"cannot listen: {error.strerror or error}"})
+            return
+        _answer(stdout, {"ok": True, "listening": listening})
+        while line := await readline():
+            try:
+                answer = hop.do(json.loads(line))
+            except (BadCommand, ValueError, KeyError, TypeError) as error:
+                answer = {"ok": False, "error": f"{type(error).__name__}: {error}"}
+            _answer(stdout, answer)
+        raise _StdinClosed
+
+
+def _answer(stdout: TextIO, answer: dict[str, Any]) -> None:
+    stdout.write(json.dumps(answer) + "\n")
+    stdout.flush()
+
+
+def main() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C, and then closes stdin
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    try:
+        uvloop.run(serve(sys.stdin, sys.stdout))
+    except* _StdinClosed:
+        pass
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,512 @@
+"""Runs a node with disk and clock faults: `python -P -m azimuth.cluster.live.faults.shim`, with a node's
+arguments.
+
+It runs cluster/runtime/main.py as it is, in the same process, after putting itself between the node and what
+the node calls: functions of `os`, of `time`, and the event loop's timers. It is a layer of Python, no FUSE
+and no LD_PRELOAD; a run that uses it tells the user. It is controlled through `DIR/shim` (`shim_control.py`)
+and keeps its record of un-synced changes in `DIR/shim.unsynced` (`power_cut.py`).
+
+**Files** under DIR, except the directories of engines and of admin's sockets, text logs, and our own files:
+
+| fault | what the node sees |
+|---|---|
+| full | ENOSPC from what would allocate: new names, reserving, longer files; on a thin volume all writes |
+| stall | the bytes are in the page cache, and the call does not return before the stall is over |
+| lying syncs | success at once; nothing became safer |
+| power cut | `lose_unsynced` once the process is dead |
+
+**Clocks**: CLOCK_BOOTTIME and the wall clock, by `clock_gettime`, `time` and their `_ns`. A jump moves only
+them, as a suspend does. A drift also changes how long the loop's `call_later` waits, since a quartz that runs
+fast does so for everything. CLOCK_MONOTONIC stays true: the fault injection itself is measured by it.
+
+What cannot be modelled stops the node (AssertionError): hard links, renames across directories (other than
+out of an engine's) and of directories, descriptors duplicated. What would slip past is named in `READS` and
+`WRITES`, and a test holds the log's code to these.
+
+The core in C writes and reads its clock through `cluster/native/include/faults.h`, so it gets the same
+faults.
+
+Left out: the engine process, which sees the real disk and clocks (it keeps nothing on disk with us, and its
+expiries are the primary's decisions); a read that fails or rots (simulator).
+"""
+
+import argparse
+import errno
+import json
+import os
+import shutil  # noqa: F401  # looks at which functions of `os` take descriptors, and must see the real ones
+import stat
+import sys
+import tempfile  # noqa: F401  # the same
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import uvloop
+
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.live.faults.power_cut import SIDE_NAME, Lost, Recorder, lose_unsynced
+from azimuth.cluster.live.faults.shim_control import BOOTTIME, CONTROL_NAME, FULL_THIN, ShimControl
+
+__all__ = ["Lost", "Shim", "ShimControl", "lose_unsynced", "main"]
+
+NOT_WATCHED = frozenset({"admin", "engine", "snapshot-engine", "node.log", CONTROL_NAME, SIDE_NAME})
+TEXT_LOGS = ".jsonl"  # events and audit: no data depend on them
+STALL_STEP_S = 0.005  # a stall may be ended before its time
+
+# Functions of `os` that the log may call: those that we stand in for, and those that change nothing.
+WRITES = ("open", "close", "write", "writev", "pwrite", "pwritev", "fsync", "fdatasync", "posix_fallocate",
+          "ftruncate", "rename", "replace", "unlink", "remove", "mkdir", "rmdir")  # fmt: skip
+READS = ("fstat", "stat", "lseek", "pread", "listdir", "getpid")
+_NEVER_ON_PATHS = ("link", "symlink", "truncate", "mknod", "mkfifo", "renames", "removedirs")
+_NEVER_ON_DESCRIPTORS = ("dup", "dup2", "sendfile", "copy_file_range", "splice", "fdopen")
+
+_SYNC_FLAGS = getattr(os, "RWF_DSYNC", 0) | getattr(os, "RWF_SYNC", 0)
+_SYNC_OPEN = os.O_DSYNC  # O_SYNC contains it
+_BLOCK_BYTES = 512  # what st_blocks counts
+
+
+@dataclass(slots=True)
+class _Open:
+    """A descriptor of a file or directory that we watch."""
+
+    directory: str | None  # of a directory: its path relative to the data's
+    number: int  # of a file: its number in the recorder
+    reader: int  # a descriptor to read what a write is about to replace
+    durable: bool  # opened with O_DSYNC: every write is synced
+    append: bool
+
+
+class Shim:
+    """Everything that stands between one node and its system. Install it before the node runs."""
+
+    def __init__(self, data: Path) -> None:
+        """Makes the control file if it is missing. Raises ConfigError; OSError if the disk is really full."""
+        self._data = os.path.abspath(data)
+        data.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.control = ShimControl.create(data / CONTROL_NAME)
+        try:
+            self._recorder = Recorder(data)
+        except BaseException:
+            self.control.close()
+            raise
+        self._open_files: dict[int, _Open] = {}
+        self._real: dict[str, Callable[..., Any]] = {}
+        self._undo: list[Callable[[], None]] = []
+        self._last_boottime_ns = 0
+
+    # -- putting it in and taking it out --------------------------------------------------------------------
+
+    def install(self) -> None:
+        self.control.say_started()
+        for name in WRITES:
+            if hasattr(os, name):  # not all exist on macOS
+                self._patch(os, name, getattr(self, f"_{name}"))
+        for name in (*_NEVER_ON_PATHS, *_NEVER_ON_DESCRIPTORS):
+            if hasattr(os, name):
+                self._patch(os, name, self._refusing(name, getattr(os, name)))
+        for name in ("clock_gettime", "clock_gettime_ns", "time", "time_ns"):
+            self._patch(time, name, getattr(self, f"_{name}"))
+        self._patch(uvloop, "new_event_loop", self._new_event_loop)
+
+    def _patch(self, module: Any, name: str, ours: Callable[..., Any]) -> None:
+        real = self._real[name] = getattr(module, name)
+        setattr(module, name, ours)
+        self._undo.append(lambda: setattr(module, name, real))
+        for group in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+            if real in group:
+                group.add(ours)
+                self._undo.append(lambda group=group: group.discard(ours))  # type: ignore[misc]
+
+    def uninstall(self) -> None:
+        """For tests. What was opened through us must be closed already."""
+        while self._undo:
+            self._undo.pop()()
+        self._recorder.close()
+        self.control.close()
+
+    def __enter__(self) -> "Shim":
+        self.install()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.uninstall()
+
+    # -- which files ---------------------------------------------------------------------------------------
+
+    def _watched(self, path: Any, dir_fd: int | None) -> tuple[str, str] | None:
+        """Directory (relative to the data's) and name; None if it is none of ours. The data directory itself
+        is ("", "")."""
+        if isinstance(path, int):
+            return None
+        path = os.fsdecode(path)
+        if not os.path.isabs(path) and dir_fd is not None:
+            entry = self._open_files.get(dir_fd)
+            if entry is None or entry.directory is None:
+                return None
+            path = os.path.join(self._data, entry.directory, path)
+        path = os.path.abspath(path)
+        if path == self._data:
+            return "", ""
+        if not path.startswith(self._data + os.sep):
+            return None
+        inside = path[len(self._data) + 1 :]
+        top = inside.split(os.sep, 1)[0]
+        return None if top in NOT_WATCHED or TEXT_LOGS in top else os.path.split(inside)
+
+    def _path(self, where: tuple[str, str]) -> str:
+        return os.path.join(self._data, *where)
+
+    # -- faults --------------------------------------------------------------------------------------------
+
+    def _refuse_if_full(self, descriptor: int | None = None, end: int = 0) -> None:
+        """ENOSPC if this would allocate: a new name, or bytes up to `end`."""
+        full = self.control.full
+        if not full:
+            return
+        if descriptor is not None and full != FULL_THIN:
+            status = os.fstat(descriptor)
+            if end <= status.st_size <= status.st_blocks * _BLOCK_BYTES:
+                return  # all of its blocks are its own
+        self.control.say_refused()
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def _wait_stall(self) -> None:
+        left_ns = self.control.stall_left_ns
+        if left_ns > 0:
+            self.control.say_stalled()
+        while left_ns > 0:
+            time.sleep(min(STALL_STEP_S, left_ns / 1e9))
+            left_ns = self.control.stall_left_ns
+
+    # -- functions of os: descriptors ----------------------------------------------------------------------
+
+    def _open(self, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
+        where = self._watched(path, dir_fd)
+        real = self._real["open"]
+        if where is None:
+            descriptor: int = real(path, flags, mode, dir_fd=dir_fd)
+            self._open_files.pop(descriptor, None)
+            return descriptor
+        assert flags & getattr(os, "O_TMPFILE", 0) & ~os.O_DIRECTORY == 0, "a file without a name"
+        fresh = bool(flags & os.O_CREAT) and not os.path.lexists(self._path(where))
+        if fresh:
+            self._refuse_if_full()
+            self._recorder.before_name_change(where[0], "create", where[1])
+        descriptor = real(path, flags & ~os.O_TRUNC, mode, dir_fd=dir_fd)
+        try:
+            self._watch(descriptor, where, flags, fresh=fresh)
+            if flags & os.O_TRUNC and not fresh:
+                self._ftruncate(descriptor, 0)
+        except BaseException:
+            self._close(descriptor)
+            raise
+        return descriptor
+
+    def _watch(self, descriptor: int, where: tuple[str, str], flags: int, *, fresh: bool) -> None:
+        status = os.fstat(descriptor)
+        if stat.S_ISDIR(status.st_mode):
+            inside = os.path.join(*where) if where[0] else where[1]
+            self._open_files[descriptor] = _Open(inside, 0, -1, False, False)
+            return
+        reader = descriptor
+        if flags & os.O_ACCMODE == os.O_WRONLY:
+            reader = self._real["open"](self._path(where), os.O_RDONLY | os.O_CLOEXEC)
+        self._open_files[descriptor] = _Open(
+            directory=None,
+            number=self._recorder.file_number(status.st_ino, fresh=fresh),
+            reader=reader,
+            durable=flags & _SYNC_OPEN == _SYNC_OPEN,
+            append=bool(flags & os.O_APPEND),
+        )
+
+    def _close(self, fd: int) -> None:
+        entry = self._open_files.pop(fd, None)
+        if entry is not None and entry.reader not in (-1, fd):
+            self._real["close"](entry.reader)
+        self._real["close"](fd)
+
+    # -- functions of os: bytes ----------------------------------------------------------------------------
+
+    def _write(self, fd: int, data: Any) -> int:
+        real = self._real["write"]
+        entry = self._open_files.get(fd)
+        if entry is None:
+            return int(real(fd, data))
+        return self._write_here(entry, fd, memoryview(data).nbytes, lambda: real(fd, data))
+
+    def _writev(self, fd: int, buffers: Sequence[Any]) -> int:
+        real = self._real["writev"]
+        entry = self._open_files.get(fd)
+        if entry is None:
+            return int(real(fd, buffers))
+        return self._write_here(entry, fd, _bytes_of(buffers), lambda: real(fd, buffers))
+
+    def _write_here(self, entry: _Open, fd: int, size: int, call: Callable[[], int]) -> int:
+        """At the descriptor's own position, which a second call would not find again."""
+        position = os.fstat(fd).st_size if entry.append else os.lseek(fd, 0, os.SEEK_CUR)
+        return self._write_at(entry, fd, position, size, call)
+
+    def _pwrite(self, fd: int, data: Any, offset: int) -> int:
+        real = self._real["pwrite"]
+        entry = self._open_files.get(fd)
+        if entry is None:
+            return int(real(fd, data, offset))
+        assert not entry.append, "a position in a file that only grows"
+        return self._write_at(entry, fd, offset, memoryview(data).nbytes, lambda: real(fd, data, offset))
+
+    def _pwritev(self, fd: int, buffers: Sequence[Any], offset: int, flags: int = 0) -> int:
+        real = self._real["pwritev"]
+        entry = self._open_files.get(fd)
+        if entry is None:
+            return int(real(fd, buffers, offset, flags))
+        assert not entry.append, "a position in a file that only grows"
+        synced = None
+        if flags & _SYNC_FLAGS:
+            synced = lambda: real(fd, buffers, offset, flags)  # noqa: E731
+        return self._write_at(
+            entry,
+            fd,
+            offset,
+            _bytes_of(buffers),
+            lambda: real(fd, buffers, offset, flags & ~_SYNC_FLAGS),
+            synced,
+        )
+
+    def _write_at(
+        self,
+        entry: _Open,
+        fd: int,
+        position: int,
+        size: int,
+        call: Callable[[], int],
+        call_synced: Callable[[], int] | None = None,
+    ) -> int:
+        """`call` writes into the page cache; `call_synced` does so as well, and on to the disk."""
+        self._refuse_if_full(fd, position + size)
+        file_size = os.fstat(fd).st_size
+        self._recorder.before_change(
+            entry.number,
+            position,
+            size,
+            os.pread(entry.reader, size, position),
+            file_size if position + size > file_size else None,
+        )
+        serial = self._recorder.serial
+        control = self.control
+        if call_synced is None or control.lying or control.stall_left_ns > 0:
+            count = call()
+            self._wait_stall()
+        if call_synced is not None and not control.lying:
+            count = call_synced()
+        if (call_synced is not None or entry.durable) and not control.lying:
+            self._recorder.synced(entry.number, serial, position, position + count)
+        return count
+
+    def _posix_fallocate(self, fd: int, offset: int, length: int) -> None:
+        entry = self._open_files.get(fd)
+        if entry is not None:
+            self._refuse_if_full(fd, offset + length)
+            size = os.fstat(fd).st_size
+            if offset + length > size:
+                self._recorder.before_change(entry.number, size, 0, b"", size)
+        self._real["posix_fallocate"](fd, offset, length)
+        if entry is not None:
+            self._wait_stall()
+
+    def _ftruncate(self, fd: int, length: int) -> None:
+        entry = self._open_files.get(fd)
+        if entry is not None:
+            size = os.fstat(fd).st_size
+            cut = max(0, size - length)
+            self._recorder.before_change(
+                entry.number, min(size, length), cut, os.pread(entry.reader, cut, length), size
+            )
+        self._real["ftruncate"](fd, length)
+        if entry is not None:
+            self._wait_stall()
+
+    # -- functions of os: syncs ----------------------------------------------------------------------------
+
+    def _fsync(self, fd: Any) -> None:
+        self._sync(fd, self._real["fsync"])
+
+    def _fdatasync(self, fd: Any) -> None:
+        self._sync(fd, self._real["fdatasync"])
+
+    def _sync(self, fd: Any, real: Callable[[Any], None]) -> None:
+        entry = self._open_files.get(fd) if isinstance(fd, int) else None
+        if entry is None:
+            real(fd)
+            return
+        self._wait_stall()
+        if self.control.lying:
+            return
+        serial = self._recorder.serial  # what comes later may have come too late for this sync
+        real(fd)
+        if entry.directory is None:
+            self._recorder.synced(entry.number, serial)
+        else:
+            self._recorder.names_synced(entry.directory, serial)
+
+    # -- functions of os: names ----------------------------------------------------------------------------
+
+    def _rename(
+        self, src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None
+    ) -> None:
+        self._rename_as("rename", src, dst, src_dir_fd, dst_dir_fd)
+
+    def _replace(
+        self, src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None
+    ) -> None:
+        self._rename_as("replace", src, dst, src_dir_fd, dst_dir_fd)
+
+    def _rename_as(self, name: str, src: Any, dst: Any, src_fd: int | None, dst_fd: int | None) -> None:
+        here, there = self._watched(src, src_fd), self._watched(dst, dst_fd)
+        if here is None and there is not None and os.fsdecode(src).startswith(self._data + os.sep):
+            # What an engine has dumped comes among our files: a new name, and a sync is still to come.
+            self._refuse_if_full()
+            if os.path.lexists(self._path(there)):
+                self._unlink(self._path(there))
+            self._recorder.before_name_change(there[0], "create", there[1])
+        elif here is not None or there is not None:
+            assert here is not None and there is not None and here[0] == there[0], (
+                "renamed across directories"
+            )
+            source, target = self._path(here), self._path(there)
+            if os.path.lexists(source):
+                assert not os.path.isdir(source), "a directory is renamed"
+                keep = Path(target) if os.path.lexists(target) else None
+                inode = os.lstat(source).st_ino
+                self._recorder.before_name_change(here[0], "rename", here[1], there[1], inode, keep)
+        self._real[name](src, dst, src_dir_fd=src_fd, dst_dir_fd=dst_fd)
+
+    def _unlink(self, path: Any, *, dir_fd: int | None = None) -> None:
+        where = self._watched(path, dir_fd)
+        if where is not None and os.path.lexists(self._path(where)):
+            target = Path(self._path(where))
+            inode = target.lstat().st_ino
+            self._recorder.before_name_change(where[0], "unlink", where[1], inode=inode, keep=target)
+        self._real["unlink"](path, dir_fd=dir_fd)
+
+    _remove = _unlink
+
+    def _mkdir(self, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+        where = self._watched(path, dir_fd)
+        if where is not None and not os.path.lexists(self._path(where)):
+            self._refuse_if_full()
+            self._recorder.before_name_change(where[0], "mkdir", where[1])
+        self._real["mkdir"](path, mode, dir_fd=dir_fd)
+
+    def _rmdir(self, path: Any, *, dir_fd: int | None = None) -> None:
+        where = self._watched(path, dir_fd)
+        if where is not None and os.path.isdir(self._path(where)):
+            self._recorder.before_name_change(where[0], "rmdir", where[1])
+        self._real["rmdir"](path, dir_fd=dir_fd)
+
+    def _refusing(self, name: str, real: Callable[..., Any]) -> Callable[..., Any]:
+        """For what the model of a power cut does not know."""
+
+        def checked(*arguments: Any, **options: Any) -> Any:
+            for argument in arguments:
+                if isinstance(argument, int):
+                    watched = name in _NEVER_ON_DESCRIPTORS and argument in self._open_files
+                else:
+                    watched = (
+                        name in _NEVER_ON_PATHS
+                        and isinstance(argument, (str, bytes, os.PathLike))
+                        and self._watched(argument, None) is not None
+                    )
+                assert not watched, f"os.{name} on a file whose power may be cut"
+            return real(*arguments, **options)
+
+        return checked
+
+    # -- clocks --------------------------------------------------------------------------------------------
+
+    def _clock_gettime_ns(self, clock: int) -> int:
+        real: int = self._real["clock_gettime_ns"](clock)
+        if clock == BOOTTIME:
+            seen = real + self.control.clock_ahead_ns(real)
+            if seen < self._last_boottime_ns:  # read on both sides of a change
+                return self._last_boottime_ns
+            self._last_boottime_ns = seen
+            return seen
+        if clock == time.CLOCK_REALTIME:
+            return real + self.control.clock_ahead_ns(self._real["clock_gettime_ns"](BOOTTIME))
+        return real
+
+    def _clock_gettime(self, clock: int) -> float:
+        if clock in (BOOTTIME, time.CLOCK_REALTIME):
+            return self._clock_gettime_ns(clock) / 1e9
+        return float(self._real["clock_gettime"](clock))
+
+    def _time_ns(self) -> int:
+        return self._clock_gettime_ns(time.CLOCK_REALTIME)
+
+    def _time(self) -> float:
+        return self._clock_gettime_ns(time.CLOCK_REALTIME) / 1e9
+
+    def _new_event_loop(self) -> uvloop.Loop:
+        control = self.control
+
+        class DriftingLoop(uvloop.Loop):
+            """Timers go by the node's quartz. The rate is that of the moment when the timer is set."""
+
+            def call_later(  # type: ignore[override]
+                self, delay: float, callback: Any, *args: Any, context: Any = None
+            ) -> Any:
+                ppm = control.clock_ppm
+                if ppm:
+                    delay = delay / (1 + ppm / 1e6)
+                return super().call_later(delay, callback, *args, context=context)
+
+        return DriftingLoop()
+
+
+def _bytes_of(buffers: Sequence[Any]) -> int:
+    return sum(memoryview(buffer).nbytes for buffer in buffers)
+
+
+def _write_for_core(file: int, data: bytes, position: int, syncs: bool) -> int:
+    """Writes for the core's disk thread, which exists only on Linux.
+
+    A Python that was built for an old C library, as conda-forge's is, lacks RWF_DSYNC."""
+    if hasattr(os, "RWF_DSYNC"):
+        return os.pwritev(file, [data], position, os.RWF_DSYNC if syncs else 0)
+    written = os.pwrite(file, data, position)
+    if syncs:
+        os.fdatasync(file)
+    return written
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Runs the node; its exit code. 64 if the shim cannot be put in, 74 if its own disk is really full."""
+    arguments = list(sys.argv[1:] if argv is None else argv)
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--data", type=Path, required=True)
+    data: Path = parser.parse_known_args(arguments)[0].data
+    from azimuth.cluster import native
+    from azimuth.cluster.runtime.main import main as run_node
+    from azimuth.cluster.runtime.system.process_setup import EXIT_DISK, EXIT_USAGE, Stderr
+
+    stderr = Stderr()
+    try:
+        shim = Shim(data)
+    except ConfigError as error:
+        stderr.write(f"azimuth: {error}\n")
+        return EXIT_USAGE
+    except OSError as error:
+        stderr.write(f"azimuth: --data {data}: {error.strerror}\n")
+        return EXIT_DISK
+    shim.install()
+    if native.core is not None:
+        native.core.inject_faults(_write_for_core, *shim.control.clock_fields)
+    stderr.write(json.dumps({"event": "shim_installed", "level": "info", "data": str(data)}) + "\n")
+    return run_node(arguments)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

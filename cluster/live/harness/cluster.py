@@ -1,0 +1,571 @@
+"""Injects faults into a cluster of real processes: the live implementation of a scenario's actions.
+
+| fault | by |
+|---|---|
+| kill, pause, resume, restart, start, engine_kill, engine_hang | signals, through the launcher |
+| isolate, cut, slow, lossy | a hop between the nodes (`live/faults/links.py`), or real links (`live/faults/netns.py`) |
+| power_cut, disk_full, disk_stall, clock_jump, clock_drift | a shim under the node's calls (`live/faults/shim.py`) |
+| disk_full, where we may mount | also a small file system that is filled (`live/faults/tmpfs.py`) |
+| transfer, empty, drain | the admin service |
+
+Only what the scenario needs is put in: without faults of links there is no hop, without faults of disks and
+clocks the nodes run as they always do. `FaultTools.words` describes what was set up.
+
+Everything that makes a fault returns how to undo just that, as in the simulator.
+"""
+
+import json
+import random
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from copy import copy
+from dataclasses import dataclass
+from pathlib import Path
+
+from azimuth.cluster.az.topology import NodeSpec, Topology, plan_topology
+from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.local.launcher import NODE_COMMAND, Launcher, Progress
+from azimuth.cluster.control.local.processes import ProcessRef, identify, kill_families, send_signal
+from azimuth.cluster.control.local.up import BASE_PORTS, HOST, free_base_port, without_journals
+from azimuth.cluster.control.slowness import patient, slowness
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.live.faults.links import HopLinks, Links
+from azimuth.cluster.live.faults.netns import CLIENTS, NetnsLinks, NetnsNetwork, remove_leftovers
+from azimuth.cluster.live.faults.power_cut import lose_unsynced as lose_unsynced_of
+from azimuth.cluster.live.faults.proxy import Listener
+from azimuth.cluster.live.faults.shim_control import ShimControl
+from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
+from azimuth.cluster.live.harness.maintenance import Draining, Scaling, Upgrading, Work
+from azimuth.cluster.live.harness.resharding import Emptying
+from azimuth.cluster.live.harness.setup import configured, create_users
+from azimuth.cluster.runtime.config import ClusterConfig, Durability, bus_port, load
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.sim.scenario.schema import Action, Scenario, Step
+from azimuth.cluster.types import NodeId, ShardId
+
+Undo = Callable[[], None]
+
+LINK_ACTIONS: frozenset[Action] = frozenset({"isolate", "cut", "slow", "lossy"})
+SHIM_ACTIONS: frozenset[Action] = frozenset({"power_cut", "disk_stall", "clock_jump", "clock_drift"})
+DISK_MB = 256  # of each node's small file system
+NOT_ASYNC: frozenset[Action] = frozenset(
+    {"disk_full", "disk_stall", "disk_heal", "clock_jump", "clock_drift"}
+)
+SHIM_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.faults.shim")
+ASYNC_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.runtime.async_node")
+STATUS_TIMEOUT_S = 0.4
+ANSWER_S = 5.0  # how long a step waits for an answer
+RETRY_S = 0.1
+
+
+def nothing() -> None:
+    """There is nothing to undo."""
+
+
+@dataclass(frozen=True, slots=True)
+class FaultTools:
+    """What has to stand between the nodes and the world, so that a scenario's faults can be made."""
+
+    hop: bool = False  # links go through a process that can cut and delay them
+    namespaces: bool = False  # every AZ in a network namespace; links are cut for real
+    shim: bool = False  # file and clock calls of the nodes go through ours
+    small_disks: bool = False  # node directories on file systems that can be filled
+
+    def words(self) -> list[str]:
+        """One sentence for each, to show to the user."""
+        found = []
+        if self.namespaces:
+            found.append("each AZ in a network namespace of its own; links are cut for real")
+        if self.hop:
+            found.append("links between nodes go through a proxy that can cut them, and delay or drop data")
+        if self.small_disks:
+            found.append(f"node directories are tmpfs of {DISK_MB} MB, to be filled for real")
+        if self.shim:
+            found.append("file and clock calls of the nodes go through a shim; no FUSE")
+        return found
+
+
+def fault_tools_for(scenario: Scenario, *, durability: Durability, netns: bool) -> FaultTools:
+    """What this scenario needs. ConfigError, one line, that names the first step which cannot be done so."""
+    actions = {step.action for step in scenario.steps}
+    for step in scenario.steps:
+        if (why := why_not(step, durability=durability, netns=netns)) is not None:
+            raise ConfigError(f"{scenario.name}: line {step.line}: {step.action}: {why}")
+    full = "disk_full" in actions
+    loses = any(step.action == "kill" and step.options.lose_unsynced for step in scenario.steps)
+    journal = durability == "journal"
+    return FaultTools(
+        hop=bool(actions & LINK_ACTIONS) and not netns,
+        namespaces=netns,
+        shim=journal and (bool(actions & SHIM_ACTIONS) or loses or full),
+        small_disks=journal and full and can_mount(),
+    )
+
+
+def why_not(step: Step, *, durability: Durability, netns: bool) -> str | None:
+    """Why a step cannot be done to real processes in this way; None if it can."""
+    if durability == "async" and step.action in NOT_ASYNC:
+        return "disk and clock faults cannot be injected into stock Valkey without persistence"
+    if step.options.clients and not netns:
+        return "clients can only be cut off with --netns"
+    if netns and step.action in ("slow", "lossy"):
+        return "is not possible with network namespaces; leave --netns out"
+    if netns and step.action in ("cut", "isolate"):
+        ends = [step.target, step.options.link_from, step.options.link_to]
+        kinds = {end.kind for end in ends if end is not None}
+        if kinds & {"node", "primary", "replica", "random_node"}:
+            return "with --netns only whole AZs can be cut off"
+    return None
+
+
+class LiveLauncher(Launcher):
+    reachable = True  # whether the nodes' ports are ours to look at
+
+    def _check_ports(self, nodes: Sequence[NodeId]) -> None:
+        if self.reachable:
+            super()._check_ports(nodes)
+
+    def strike(self, nodes: Sequence[NodeId]) -> None:
+        """Like `kill`, but ignores the lock: a fault does not wait for other work on the cluster."""
+        kill_families([ref for node, ref in self.running().items() if node in nodes])
+
+
+class LiveCluster:
+    """Nodes as processes in `directory`, which is ours alone and disappears with `close`."""
+
+    def __init__(
+        self, scenario: Scenario, directory: Path, *, durability: Durability, tools: FaultTools, seed: int,
+        ports: Sequence[int] = BASE_PORTS,
+    ) -> None:  # fmt: skip
+        self.scenario = scenario
+        self.tools = tools
+        self.durability = durability
+        self.chance = random.Random(f"live {scenario.name} {seed}")
+        self.node_logs: dict[NodeId, bytes] = {}  # read when all has ended; directories may be unmounted then
+        self.down: set[NodeId] = set()  # dead because a step killed them
+        self._directory = directory
+        self._network: NetnsNetwork | None = None
+        self._links: Links | None = None
+        self._disks: dict[NodeId, SmallDisk] = {}
+        self._controls: dict[NodeId, ShimControl] = {}
+        self._configs: dict[NodeId, Path] = {}
+        self._extra: list[str] = []
+        self.seed = seed
+        self._ports = ports
+        self.launcher = LiveLauncher(directory, argv_of=self._argv)
+        self._supervisor = copy(self.launcher)
+        self._supervisor.lock_timeout_s = 0
+        self.known: dict[NodeId, NodeSpec] = {}  # all nodes that there ever were
+        self.admin: AdminClient
+        self._works: list[Work] = []
+        self._scalings: dict[ShardId, Scaling] = {}
+        self._topology: Topology | None = None
+        self._read_ns = 0
+
+    @property
+    def topology(self) -> Topology:
+        """As it is now: what `maintenance.py` begins has a launcher of its own, and brings other members."""
+        path = self.launcher.config_path
+        changed_ns = path.stat().st_mtime_ns
+        if self._topology is None or changed_ns != self._read_ns:
+            self._topology, self._read_ns = load(path).topology, changed_ns
+        return self._topology
+
+    @property
+    def works(self) -> bool:
+        """A planned step is under way: it takes as long as it takes."""
+        return any(work.is_alive() for work in self._works)
+
+    # -- life ------------------------------------------------------------------------------------------
+
+    def up(self, say: Progress) -> None:
+        """Start everything and wait until every shard serves. Raises AzimuthError; `close` is due anyhow."""
+        part = self.scenario.cluster
+        engine = find_engine(None)
+        check_engine(engine)
+        topology = plan_topology(
+            name="azimuth",
+            cluster_id=f"live{random.SystemRandom().getrandbits(32):08x}",
+            shards=part.shards,
+            replicas=part.replicas,
+            azs=part.azs,
+            host=HOST,
+            base_port=free_base_port(part.shards, part.replicas, part.azs, self._ports),
+        )
+        if self.tools.namespaces:
+            say("making network namespaces")
+            remove_leftovers()
+            self._network = network = NetnsNetwork(part.azs)
+            network.create()
+            topology = network.place(topology)
+            self.launcher.reachable = False
+        if self.durability == "async":
+            topology = without_journals(topology)
+        config = ClusterConfig(
+            topology, self.scenario.raft, part.read_mode, durability=self.durability,
+            allow_insecure_network=self._network is not None,  # namespaces of our own
+        )  # fmt: skip
+        if self.durability == "journal":
+            config = patient(config, slowness())
+        config = configured(config, self.scenario.setup, self._directory)
+        self.launcher.create(config)
+        self.known.update((node.id, node) for node in self.topology.nodes)
+        self._make_disks()
+        self._make_links(config)
+        self.admin = self.launcher.admin()
+        self.launcher.start(self.launcher.node_ids())
+        self.launcher.wait_serving(on_progress=say)
+        if self.scenario.setup.users:
+            create_users(self.launcher)
+
+    def _make_disks(self) -> None:
+        for node in self.topology.nodes:
+            directory = self.launcher.node_directory(node.id)
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if self.tools.small_disks:
+                self._disks[node.id] = disk = SmallDisk(directory, DISK_MB)
+                disk.mount()
+            if self.tools.shim:
+                self._controls[node.id] = ShimControl.create(directory / "shim")
+
+    def _make_links(self, config: ClusterConfig) -> None:
+        if self._network is not None:
+            self._links = NetnsLinks(self._network, self.topology)
+            self._links.start()
+        elif self.tools.hop:
+            listeners = None if self.durability == "journal" else async_listeners(self.topology)
+            self._links = hop = HopLinks(self.topology, listeners, seed=self.seed)
+            hop.start()
+            if self.durability == "journal":
+                self._configs = hop.write_configs(config, self.launcher.directory / "nodes" / "seen")
+            else:
+                path = self.launcher.directory / "nodes" / "links.json"
+                path.write_text(json.dumps(async_links(self.topology)))
+                self._extra = ["--links", str(path)]
+
+    def _argv(self, node: NodeId) -> list[str]:
+        command: Sequence[str] = NODE_COMMAND
+        if self.durability == "async":
+            command = ASYNC_COMMAND
+        elif self.tools.shim:
+            command = SHIM_COMMAND
+        config = self._configs.get(node, self.launcher.config_path)
+        data = self.launcher.node_directory(node)
+        argv = [*command, "--config", str(config), "--node", node, "--data", str(data)]
+        argv += self._extra
+        return argv if self._network is None else self._network.argv(self.topology.node(node).az, argv)
+
+    def close(self) -> None:
+        """End and remove everything that this cluster made, whatever state it is in. Idempotent."""
+        with ExitStack() as undo:  # last one first; each is done, whatever becomes of the others
+            if self._network is not None:
+                undo.callback(self._network.close)
+            for disk in self._disks.values():
+                undo.callback(disk.close)
+            for control in self._controls.values():
+                undo.callback(control.close)
+            if self._links is not None:
+                undo.callback(self._links.close)
+            if self.launcher.exists():
+                undo.callback(self._read_logs)
+                undo.callback(lambda: self.launcher.kill(list(self.known)))
+                undo.callback(self._end_works)
+            if hasattr(self, "admin"):
+                undo.callback(self.admin.close)
+
+    def _end_works(self) -> None:
+        """Without nodes they come to nothing, and let go of the lock."""
+        for work in self._works:
+            work.stop()
+        if self.works:
+            self.launcher.strike(list(self.known))
+
+    def _read_logs(self) -> None:
+        for node in self.known:
+            with suppress(OSError):
+                self.node_logs[node] = self.launcher.log_path(node).read_bytes()
+
+    # -- what can be seen ------------------------------------------------------------------------------
+
+    def statuses(self, admin: AdminClient | None = None) -> dict[NodeId, admin_pb2.StatusReply]:
+        nodes, client = self.topology.nodes, admin or self.admin
+        self.known.update((node.id, node) for node in nodes)
+        client.learn(nodes)
+        return client.statuses([node.id for node in nodes], timeout_s=STATUS_TIMEOUT_S)
+
+    def client_argv(self, argv: Sequence[str]) -> list[str]:
+        """The command line that starts a client where it can be cut off from zones, if that is possible."""
+        return list(argv) if self._network is None else self._network.argv(CLIENTS, argv)
+
+    def addresses(self) -> list[tuple[str, int]]:
+        """Where clients begin."""
+        return [(node.host, node.port) for node in self.topology.nodes if not node.journal_only]
+
+    def ended(self) -> list[NodeId]:
+        """Nodes that ended although no step killed them."""
+        running = self.launcher.running()
+        return [node.id for node in self.topology.nodes if node.id not in {*running, *self.down}]
+
+    # -- processes -------------------------------------------------------------------------------------
+
+    def restart(self, node: NodeId) -> bool:
+        """Restart a node that ended by itself. False if it still runs. LaunchError: try later, since another
+        command that works on the cluster may have stopped it."""
+        return bool(self._supervisor.start([node]))
+
+    def kill(self, nodes: Sequence[NodeId], *, lose_unsynced: bool) -> Undo:
+        self.down.update(nodes)
+        self.launcher.strike(nodes)
+        if lose_unsynced:
+            for node in nodes:
+                if node in self._controls:
+                    lose_unsynced_of(self.launcher.node_directory(node), self.chance)
+        return lambda: self.start(nodes)
+
+    def start(self, nodes: Sequence[NodeId]) -> None:
+        self.down.difference_update(nodes)
+        self.launcher.start(nodes)
+
+    def pause(self, nodes: Sequence[NodeId]) -> Undo:
+        stopped = self.launcher.pause(nodes)
+        return lambda: self.resume(stopped)
+
+    def resume(self, nodes: Sequence[NodeId]) -> None:
+        self.launcher.resume(nodes)
+
+    def _engines(self, nodes: Sequence[NodeId]) -> list[ProcessRef]:
+        """Of those that run. A busy node may not answer at once, and must not be left out for that."""
+        launcher, found = self.launcher, dict[NodeId, ProcessRef | None]()
+        awake = set(launcher.running()) - launcher.paused()
+        wanted = {node for node in nodes if node in awake and not launcher.node(node).journal_only}
+        deadline = time.monotonic() + ANSWER_S * slowness()
+        while wanted - found.keys() and time.monotonic() < deadline:
+            for node, answer in self.statuses().items():
+                if node in wanted:
+                    found[node] = identify(answer.engine_pid)
+        return [ref for ref in found.values() if ref is not None]
+
+    def kill_engines(self, nodes: Sequence[NodeId]) -> Undo:
+        for ref in self._engines(nodes):
+            send_signal(ref, signal.SIGKILL)
+        return nothing
+
+    def hang_engines(self, nodes: Sequence[NodeId]) -> Undo:
+        engines = self._engines(nodes)
+        for ref in engines:
+            send_signal(ref, signal.SIGSTOP)
+
+        def wake() -> None:
+            for ref in engines:
+                send_signal(ref, signal.SIGCONT)
+
+        return wake
+
+    def transfer(self, primary: NodeId) -> Undo:
+        deadline = time.monotonic() + ANSWER_S * slowness()
+        while time.monotonic() < deadline:
+            try:
+                if self.admin.transfer(primary).accepted:
+                    break
+            except Unreachable:
+                break  # it died meanwhile: there is nothing to hand over
+            time.sleep(RETRY_S)  # another failover is under way, or no replica has caught up yet
+        return nothing
+
+    # -- links -----------------------------------------------------------------------------------------
+
+    @property
+    def links(self) -> Links:
+        assert self._links is not None, "fault_tools_for has seen no step that needs them"
+        return self._links
+
+    def isolate(self, nodes: Sequence[NodeId], direction: str, *, clients: bool) -> Undo:
+        inside = set(nodes)
+        pairs = [
+            (a, b)
+            for a, b in self._pairs()
+            if (a in inside) != (b in inside)
+            and (direction == "both" or (direction == "out") == (a in inside))
+        ]
+        undo = self.links.cut(pairs)
+        if not clients:
+            return undo
+        assert isinstance(self._links, NetnsLinks), "fault_tools_for has refused it"
+        let_in = self._links.cut_clients({self.topology.node(node).az for node in inside})
+
+        def mend() -> None:
+            undo()
+            let_in()
+
+        return mend
+
+    def cut(self, senders: Sequence[NodeId], receivers: Sequence[NodeId]) -> Undo:
+        return self.links.cut([(a, b) for a in senders for b in receivers if a != b])
+
+    def slow(self, nodes: Sequence[NodeId], delay_ms: int) -> Undo:
+        inside = set(nodes)
+        pairs = [(a, b) for a, b in self._pairs() if (a in inside) != (b in inside)]
+        return self.links.slow(pairs, delay_ms)
+
+    def lossy(self, nodes: Sequence[NodeId], drop_percent: int) -> Undo:
+        inside = set(nodes)
+        return self.links.lossy(
+            [(a, b) for a, b in self._pairs() if a in inside or b in inside], drop_percent
+        )
+
+    def heal(self, nodes: Sequence[NodeId] | None) -> Undo:
+        if self._links is not None:
+            self._links.heal(nodes)
+        return nothing
+
+    def _pairs(self) -> list[tuple[NodeId, NodeId]]:
+        nodes = [node.id for node in self.topology.nodes]
+        return [(a, b) for a in nodes for b in nodes if a != b]
+
+    # -- disks and clocks ------------------------------------------------------------------------------
+
+    def disk_full(self, nodes: Sequence[NodeId]) -> Undo:
+        for node in nodes:
+            # What a log has reserved can still be written on a full tmpfs; so the shim is asked as well.
+            self._controls[node].disk_full(True)
+            if node in self._disks:
+                self._disks[node].fill()
+        return lambda: self.disk_heal(nodes)
+
+    def disk_heal(self, nodes: Sequence[NodeId]) -> None:
+        for node in nodes:
+            if node in self._disks:
+                self._disks[node].free()
+            if node in self._controls:
+                self._controls[node].disk_free()
+
+    def disk_stall(self, nodes: Sequence[NodeId], stall_ms: int) -> Undo:
+        for node in nodes:
+            self._controls[node].disk_stall(stall_ms)
+        return nothing
+
+    def clock_jump(self, nodes: Sequence[NodeId], jump_ms: int) -> Undo:
+        for node in nodes:
+            self._controls[node].clock_jump(jump_ms)
+        return nothing
+
+    def clock_drift(self, nodes: Sequence[NodeId], percent: int) -> Undo:
+        for node in nodes:
+            self._controls[node].clock_drift(percent)
+
+        def stop() -> None:
+            for node in nodes:
+                self._controls[node].clock_drift(0)
+
+        return stop
+
+    # -- the end ---------------------------------------------------------------------------------------
+
+    def heal_everything(self) -> None:
+        """Links and disks are whole, clocks run evenly, what is paused or dead runs."""
+        self.heal(None)
+        all_nodes = [node.id for node in self.topology.nodes]
+        self.disk_heal(all_nodes)
+        for control in self._controls.values():
+            control.clock_drift(0)
+        self.resume(all_nodes)
+        self.start(all_nodes)
+
+    def act(self, step: Step, nodes: Sequence[NodeId]) -> Undo:
+        """Do one step now; `cut`, `transfer` and `restart` have methods of their own."""
+        options = step.options
+        match step.action:
+            case "kill" | "power_cut":
+                return self.kill(nodes, lose_unsynced=options.lose_unsynced)
+            case "start":
+                self.start(nodes)
+            case "pause":
+                return self.pause(nodes)
+            case "resume":
+                self.resume(nodes)
+            case "isolate":
+                return self.isolate(nodes, options.direction, clients=options.clients)
+            case "slow":
+                return self.slow(nodes, options.delay_ms)
+            case "lossy":
+                return self.lossy(nodes, options.drop_percent)
+            case "heal":
+                return self.heal(nodes if step.target is not None else None)
+            case "disk_full":
+                return self.disk_full(nodes)
+            case "disk_heal":
+                self.disk_heal(nodes)
+            case "disk_stall":
+                return self.disk_stall(nodes, options.stall_ms)
+            case "clock_jump":
+                return self.clock_jump(nodes, options.jump_ms)
+            case "clock_drift":
+                return self.clock_drift(nodes, options.percent)
+            case "engine_kill":
+                return self.kill_engines(nodes)
+            case "engine_hang":
+                return self.hang_engines(nodes)
+            case "drain":
+                self.down.update(nodes)
+                az = self.topology.node(nodes[0]).az
+                draining = Draining(self.launcher, az, lambda: self.down.difference_update(nodes))
+                self._works.append(draining)
+                return draining.come_back
+            case "replicas":
+                shard = self.topology.node(nodes[0]).shard
+                before = self._scalings.get(shard)
+                self._scalings[shard] = Scaling(self.launcher, shard, options.count, before)
+                return self._stop_of(self._scalings[shard])
+            case "upgrade":
+                return self._stop_of(Upgrading(self.launcher))
+            case "empty":
+                return Emptying(self.launcher, self.topology.node(nodes[0]).shard).come_back
+            case _:
+                raise AssertionError(f"{step.action} is done elsewhere")
+        return nothing
+
+    def _stop_of(self, work: Scaling | Upgrading) -> Undo:
+        self._works.append(work)
+        return work.stop
+
+
+def async_links(topology: Topology) -> dict[str, object]:
+    """What `--links` of an asynchronous node wants: its peers reach it at an address of the hop's, and know
+    it by the address from which it calls. Both are loopback addresses, which Linux has without asking."""
+    nodes = {
+        node.id: {
+            "announce_host": hop_address(number),
+            "bind_source": source_address(number),
+            "announce_client_host": node.host,
+        }
+        for number, node in enumerate(topology.nodes, 1)
+    }
+    return {"nodes": nodes}
+
+
+def async_listeners(topology: Topology) -> list[Listener]:
+    """One for each port of each engine: replication goes to the clients' port, gossip to the bus."""
+    sources = {source_address(number): str(node.id) for number, node in enumerate(topology.nodes, 1)}
+    return [
+        Listener(
+            listen=(hop_address(number), port), to=(node.host, port), to_node=node.id, from_by_source=sources
+        )
+        for number, node in enumerate(topology.nodes, 1)
+        for port in (node.port, bus_port(node))
+    ]
+
+
+def hop_address(number: int) -> str:
+    return f"127.2.{number // 250}.{number % 250 + 1}"
+
+
+def source_address(number: int) -> str:
+    return f"127.1.{number // 250}.{number % 250 + 1}"
+
+
+def shard_ranges(topology: Topology) -> dict[ShardId, list[list[int]]]:
+    return {shard.id: [[first, last] for first, last in shard.slots] for shard in topology.shards}

@@ -1,0 +1,30 @@
+"""Gives the cluster of a live run the users, certificates and limits that its scenario asks for."""
+
+from dataclasses import replace
+from pathlib import Path
+
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.operations.users import change_access
+from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig
+from azimuth.cluster.sim.workloads.base import Setup
+from azimuth.cluster.sim.workloads.users import ACCESS
+
+# Commands then time out before most faults end, so nodes recover in the middle of pipelines.
+SHORT_WAIT_MS = 100
+
+
+def configured(config: ClusterConfig, setup: Setup, directory: Path) -> ClusterConfig:
+    """Returns the configuration with the settings of `setup`. `directory` is the cluster's."""
+    limits = config.limits
+    if setup.command_bytes_max:
+        limits = replace(limits, command_bytes_max=setup.command_bytes_max, unavailable_wait_ms=SHORT_WAIT_MS)
+    # An absolute path, because each node may get its own copy of cluster.toml in another directory.
+    tls = str((directory / TLS_NAME).absolute()) if setup.tls else ""
+    return replace(config, plain=setup.plain, tls=tls, limits=limits)
+
+
+def create_users(launcher: Launcher) -> None:
+    """Creates the users of a test cluster, and waits until the nodes know them. Raises ConfigError."""
+    for user in ACCESS.users.values():
+        fields = {"name": user.name, "rules": user.access, "passwords": list(user.passwords)}
+        change_access(launcher, "user create", fields)

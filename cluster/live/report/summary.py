@@ -1,0 +1,92 @@
+"""Summarizes a run for the terminal: a rich console can print `summary(result)`.
+
+It needs 80 columns and no colour: every verdict is a word, colours only repeat it.
+"""
+
+from rich.console import Group, RenderableType
+from rich.markup import escape
+from rich.table import Table
+from rich.text import Text
+
+from azimuth.cluster.live.report.text import (
+    MEASURES,
+    Measure,
+    Result,
+    is_comparison,
+    name_of,
+    repeat_commands,
+    runs_of,
+    unmet,
+    value_at,
+    verdict,
+    with_unit,
+)
+
+VIOLATIONS_SHOWN = 5
+
+
+def summary(result: Result) -> RenderableType:
+    """The title, a table, one line of verdict, what was not as expected, and where to look next."""
+    parts: list[RenderableType] = [heading(result), table(result), ""]
+    found = verdict(result)
+    parts.append(Text.assemble((f"{found.word}. ", "bold green" if found.held else "bold red"), found.text))
+    for subject, run in runs_of(result):
+        parts += failure_lines(subject if is_comparison(result) else "", run)
+    parts += hints(result)
+    return Group(*parts)
+
+
+def heading(result: Result) -> Text:
+    run = runs_of(result)[0][1]
+    text = Text(str(run.get("title") or "A run"), style="bold")
+    where = [str(run.get("scenario") or ""), f"on {run.get('on') or 'live'}"]
+    if run.get("seed") is not None:
+        where.append(f"seed {run['seed']}")
+    text.append("\n" + ", ".join(filter(None, where)), style="dim not bold")
+    return text
+
+
+def table(result: Result) -> Table:
+    runs = runs_of(result)
+    shown = Table(box=None, pad_edge=False, show_header=is_comparison(result), padding=(0, 2, 0, 0))
+    shown.add_column("")
+    for subject, _ in runs:
+        shown.add_column(escape(name_of(subject)), justify="right")
+    for measure in MEASURES:
+        if any(value_at(run, measure.path) is not None for _, run in runs):
+            shown.add_row(measure.label, *(cell(run, measure) for _, run in runs))
+    return shown
+
+
+def cell(run: Result, measure: Measure) -> Text:
+    value = value_at(run, measure.path)
+    broken = value is False or (measure.bad_above_zero and isinstance(value, int) and value > 0)
+    return Text(with_unit(value, measure.unit), style="bold red" if broken else "")
+
+
+def failure_lines(subject: str, run: Result) -> list[RenderableType]:
+    """What is not as expected. Violations of a subject that is meant to break are what the run was for; the
+    table counts them."""
+    before = f"{name_of(subject)}: " if subject else ""
+    lines: list[RenderableType] = [Text(f"✕ {before}not met: {what}") for what in unmet(run)]
+    found = run.get("violations") or ()
+    if found and subject in ("", "azimuth"):
+        lines += [
+            Text(f"✕ {before}{each.get('kind')} {each.get('key')}: {each.get('text')}")
+            for each in found[:VIOLATIONS_SHOWN]
+        ]
+        if len(found) > VIOLATIONS_SHOWN:
+            lines.append(Text(f"  and {len(found) - VIOLATIONS_SHOWN} more, all of them in the report"))
+    return lines
+
+
+def hints(result: Result) -> list[RenderableType]:
+    reports = [run.get("report") for _, run in runs_of(result)] + [result.get("report")]
+    lines = [("Report", str(report)) for report in dict.fromkeys(filter(None, reports))]
+    lines += [("Again", command) for label, command in repeat_commands(result) if label.startswith("Run it")]
+    shown = Table(box=None, pad_edge=False, show_header=False, padding=(0, 2, 0, 0))
+    shown.add_column("", style="dim", no_wrap=True)
+    shown.add_column("", overflow="fold")
+    for label, text in lines:
+        shown.add_row(label, Text(text))
+    return ["", shown] if lines else []

@@ -1,0 +1,456 @@
+"""Runs a scenario file on real processes: real nodes, real Valkey, real clients, and the checkers of the
+simulator on what the clients saw.
+
+The rules of a file are those of `cluster/sim/scenario/steps.py`; this module provides its `Scene` in real
+time. One thread does everything that is done to the cluster, in the order in which it falls due: a heap of
+times, like the simulator's, but with waiting. A fault that takes its time (a kill waits until the processes
+are gone) delays what comes after it; the record holds when each really began. A second thread asks all nodes
+for their state, since a paused node blocks the caller.
+
+Where a step waits for a condition and the machine is slow, the run goes on longer than the file says, within
+bounds: a step that never began would have tested nothing.
+
+A run goes: start the cluster, start the clients, wait until each of them got something done, let steps
+happen for `duration_ms`, let the clients end, heal everything, wait until every shard serves and all nodes
+have caught up, read every key back, compare the replicas' digests, judge.
+
+Whatever ends a run, also Ctrl-C or SIGKILL, its processes, namespaces, mounts and files go with it.
+"""
+
+import heapq
+import itertools
+import random
+import shutil
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+
+from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.control.local.launcher import LaunchError
+from azimuth.cluster.control.local.processes import uninterrupted
+from azimuth.cluster.control.local.up import BASE_PORTS
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.live.clients.oplog import answered_by, now_us, read_log
+from azimuth.cluster.live.clients.workers import FINAL_TIMEOUT_S, Workers
+from azimuth.cluster.live.demo import has_caught_up
+from azimuth.cluster.live.faults.lost_disk import erase_data
+from azimuth.cluster.live.harness.cluster import FaultTools, LiveCluster, Undo, fault_tools_for
+from azimuth.cluster.live.harness.result import Record, StepDone
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
+from azimuth.cluster.runtime.config import Durability
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.sim.checkers import check_digests, check_history
+from azimuth.cluster.sim.scenario.expectations import LIVENESS
+from azimuth.cluster.sim.scenario.schema import Scenario, Step
+from azimuth.cluster.sim.scenario.steps import DISTURBING, StepRunner
+from azimuth.cluster.sim.workloads.history import DIVERGED, Violation
+from azimuth.cluster.types import NodeId, ShardId
+
+LOOK_S = 0.1  # how often conditions and nodes are looked at
+SUPERVISE_S = 0.3
+ENGINE_AWAKE_US = 30_000  # between two stalls of a slow engine
+FIRST_ACK_TIMEOUT_S = 60.0
+SERVE_TIMEOUT_S = 60.0
+DIGEST_TIMEOUT_S = 60.0
+RESTART_PAUSE_S = 1.0  # a supervisor does not start what ends at once again and again
+GOALS_US_MAX = 2_000_000  # an older look at what was committed counts no more
+LATE_US_MAX = 60_000_000  # how long a step is waited for: a busy machine takes its time
+
+
+@dataclass(slots=True)
+class View:
+    """The state that the live display shows. Another thread may read it at any moment."""
+
+    phase: str = "starting the cluster"
+    fraction: float = 0.0  # of duration_ms
+    acked: int = 0
+    failed: int = 0
+    in_doubt: int = 0
+    says: list[tuple[float, str]] = field(default_factory=list)  # (seconds since the start, what)
+
+
+class StatusWatch(threading.Thread):
+    """Asks every node again and again, and keeps the newest answers."""
+
+    def __init__(self, cluster: LiveCluster) -> None:
+        super().__init__(name="status", daemon=True)
+        self._cluster = cluster
+        self._over = threading.Event()
+        self.answers: dict[NodeId, admin_pb2.StatusReply] = {}
+
+    def run(self) -> None:
+        with self._cluster.launcher.admin() as admin:
+            while not self._over.is_set():
+                self.answers = self._cluster.statuses(admin)
+                self._over.wait(LOOK_S)
+
+    def end(self) -> None:
+        self._over.set()
+        self.join()
+
+
+class LiveScene:
+    """Real time and real processes as a place where steps happen
+    (`azimuth.cluster.sim.scenario.steps.Scene`)."""
+
+    def __init__(
+        self, cluster: LiveCluster, watch: StatusWatch, chance: random.Random, record: Record
+    ) -> None:
+        self.chance = chance
+        self.is_open = False
+        self._cluster = cluster
+        self._watch = watch
+        self._record = record
+        self._due: list[tuple[int, int, Callable[[], None]]] = []
+        self._order = itertools.count()
+        self._goals: dict[str, int] = {}
+        self._goals_us = 0
+        self.on_step: Callable[[Step, Sequence[NodeId]], None] = lambda step, nodes: None
+
+    @property
+    def topology(self) -> Topology:
+        """Replicas come and go."""
+        return self._cluster.topology
+
+    def now_us(self) -> int:
+        return now_us()
+
+    def after(self, delay_us: int, callback: Callable[[], None]) -> None:
+        heapq.heappush(self._due, (now_us() + delay_us, next(self._order), callback))
+
+    def watch(self, look: Callable[[], None]) -> None:
+        self.after(int(LOOK_S * 1e6), look)
+
+    def run_until(self, end_us: int) -> None:
+        """Do what falls due until then."""
+        while (now := now_us()) < end_us:
+            if self._due and self._due[0][0] <= now:
+                heapq.heappop(self._due)[2]()
+                continue
+            next_us = self._due[0][0] if self._due else end_us
+            time.sleep(max(0.0, min(next_us, end_us) - now) / 1e6)
+
+    # -- what can be seen ------------------------------------------------------------------------------
+
+    def serving(self) -> bool:
+        return all(self.primaries_of(shard.id) for shard in self.topology.shards)
+
+    def caught_up(self) -> bool:
+        """Whether all live nodes have applied what was committed when we looked before: while clients write,
+        no replica has ever applied everything."""
+        answers = self._cluster.statuses()  # of now: an older one may be of before the fault
+        goals = self._goals if now_us() - self._goals_us <= GOALS_US_MAX else {}
+        self._goals_us = now_us()
+        self._goals = {
+            answer.shard: answer.commit_offset for answer in answers.values() if answer.serving == "primary"
+        }
+        paused = self._cluster.launcher.paused()
+        alive = [node for node in self._cluster.launcher.running() if node not in paused]
+        return len(goals) == len(self._goals) == len(self.topology.shards) and all(
+            has_caught_up(answers.get(node), goals) for node in alive
+        )
+
+    def primaries_of(self, shard: ShardId) -> list[NodeId]:
+        answers = self._watch.answers
+        found = [a for a in answers.values() if a.shard == shard and a.serving == "primary"]
+        return [NodeId(a.node) for a in sorted(found, key=lambda a: -a.term)]
+
+    def primary_of(self, shard: ShardId) -> NodeId | None:
+        return next(iter(self.primaries_of(shard)), None)
+
+    def leader_of(self, shard: ShardId) -> NodeId | None:
+        answers = self._watch.answers
+        leads = (a for a in answers.values() if a.shard == shard and a.raft_role == "leader")
+        return next((NodeId(a.node) for a in leads), None)
+
+    # -- what is done ----------------------------------------------------------------------------------
+
+    def note(self, step: Step, nodes: Sequence[NodeId]) -> None:
+        hit: list[ShardId] = []
+        if step.action in DISTURBING or step.action == "transfer":
+            primaries = {shard.id: self.primary_of(shard.id) for shard in self.topology.shards}
+            hit = [shard for shard, primary in primaries.items() if primary in nodes]
+        # Of `heal`: all links.
+        named = tuple(nodes) if step.target is not None or step.action == "cut" else ()
+        self._record.steps.append(StepDone(now_us(), None, step, named, tuple(hit)))
+        self.on_step(step, named)
+
+    def act(self, step: Step, nodes: Sequence[NodeId]) -> Undo:
+        if step.action == "restart":
+            start = self._cluster.kill(nodes, lose_unsynced=False)
+            self.after(step.options.down_ms * 1000, self._ending(start))
+            return lambda: None
+        if step.action == "lose_disk":
+            return self._ending(self._lose_disks(nodes))
+        if step.action == "engine_slow":
+            return self._ending(self._slow_engines(nodes, step.options.delay_ms * 1000))
+        undo = self._ending(self._cluster.act(step, nodes))
+        if step.options.stall_ms:
+            self._record.steps[-1].until_us = now_us() + step.options.stall_ms * 1000
+        elif step.action in ENDS:
+            self._end_others(ENDS[step.action], nodes if step.target is not None else None)
+        return undo
+
+    def _lose_disks(self, nodes: Sequence[NodeId]) -> Undo:
+        start = self._cluster.kill(nodes, lose_unsynced=False)
+        for node in nodes:
+            erase_data(self._cluster.launcher.node_directory(node))
+        return start
+
+    def _slow_engines(self, nodes: Sequence[NodeId], stall_us_max: int) -> Undo:
+        """Stops and resumes the engines of these nodes in turn, until it is undone or the run ends."""
+        chance = random.Random(self.chance.random())  # the number of stalls must not change other draws
+        is_slow = True
+
+        def stall() -> None:
+            if is_slow and self.is_open:
+                stall_us = chance.randrange(stall_us_max)
+                self.after(stall_us, self._cluster.hang_engines(nodes))
+                self.after(stall_us + ENGINE_AWAKE_US, stall)
+
+        def end() -> None:
+            nonlocal is_slow
+            is_slow = False
+
+        stall()
+        return end
+
+    def cut(self, step: Step, senders: Sequence[NodeId], receivers: Sequence[NodeId]) -> Undo:
+        return self._ending(self._cluster.cut(senders, receivers))
+
+    def transfer(self, step: Step, primary: NodeId) -> Undo:
+        return self._cluster.transfer(primary)
+
+    def _ending(self, undo: Undo) -> Undo:
+        """The same, and the record says when the fault was over."""
+        done = self._record.steps[-1]
+
+        def end() -> None:
+            undo()
+            done.until_us = done.until_us or now_us()
+
+        return end
+
+    def _end_others(self, actions: Sequence[str], nodes: Sequence[NodeId] | None) -> None:
+        """A step that ends what others have begun, for the record."""
+        for done in self._record.steps:
+            named = nodes is None or set(done.nodes) <= set(nodes)
+            if done.step.action in actions and done.until_us is None and named:
+                done.until_us = now_us()
+
+
+ENDS: dict[str, tuple[str, ...]] = {
+    "start": ("kill", "power_cut", "lose_disk"),
+    "resume": ("pause",),
+    "heal": ("isolate", "cut", "slow", "lossy"),
+    "disk_heal": ("disk_full", "disk_stall"),
+}
+
+
+class LiveRun:
+    """One run of one scenario. `view` changes while `run` goes on."""
+
+    def __init__(
+        self, scenario: Scenario, *, seed: int, durability: Durability = "journal", netns: bool = False,
+        keep: Path | None = None, ports: Sequence[int] = BASE_PORTS,
+    ) -> None:  # fmt: skip
+        """`keep`: a directory in which the logs of nodes and operations outlive the run. `ports`: where its
+        nodes listen for clients."""
+        self.scenario = scenario
+        self.seed = seed
+        self.durability = durability
+        self._keep = keep
+        self._ports = ports
+        self.tools: FaultTools = fault_tools_for(scenario, durability=durability, netns=netns)
+        self.view = View()
+        self.on_change: Callable[[View], None] = lambda view: None
+        self._began = time.monotonic()
+        self._restarted: dict[NodeId, float] = {}
+
+    def run(self) -> Record:
+        """Raises AzimuthError if it cannot be carried out to its end."""
+        temporary = TemporaryClusters()
+        work = temporary.directory
+        cluster = LiveCluster(
+            self.scenario, work / "c", durability=self.durability, tools=self.tools, seed=self.seed,
+            ports=self._ports,
+        )  # fmt: skip
+        workers = Workers(work, cluster)
+        watch: StatusWatch | None = None
+        try:
+            for words in self.tools.words():
+                self._say(words)
+            cluster.up(self._set_phase)
+            self._say(f"{len(cluster.topology.nodes)} nodes serve")
+            record = Record(
+                self.scenario, self.seed, self.durability, self.tools.words(), cluster.topology,
+                datetime.now(UTC).isoformat(timespec="seconds"), known=cluster.known,
+            )  # fmt: skip
+            watch = StatusWatch(cluster)
+            watch.start()
+            self._run_phases(cluster, workers, watch, record)
+            return record
+        finally:
+            with uninterrupted(), ExitStack() as undo:  # each is done, whatever becomes of the others
+                undo.callback(temporary.close)
+                undo.callback(self._keep_logs, cluster, workers)
+                undo.callback(cluster.close)
+                undo.callback(workers.kill)
+                if watch is not None:
+                    undo.callback(watch.end)
+
+    def _keep_logs(self, cluster: LiveCluster, workers: Workers) -> None:
+        if self._keep is None:
+            return
+        shutil.rmtree(self._keep, ignore_errors=True)  # of an earlier run
+        self._keep.mkdir(parents=True)
+        for path in workers.logs:
+            if path.exists():
+                shutil.copy(path, self._keep / f"{path.name}.msgpack")
+        for node, text in cluster.node_logs.items():
+            (self._keep / f"{node}.log").write_bytes(text)
+
+    # -- the phases ------------------------------------------------------------------------------------
+
+    def _run_phases(self, cluster: LiveCluster, workers: Workers, watch: StatusWatch, record: Record) -> None:
+        scenario = self.scenario
+        workers.start()
+        self._set_phase("waiting for the clients")
+        workers.wait_first_acks(FIRST_ACK_TIMEOUT_S * slowness())
+        scene = LiveScene(cluster, watch, random.Random(f"live {scenario.name} {self.seed}"), record)
+        scene.on_step = self._say_step
+        steps = StepRunner(scene, scenario.steps, scenario.cluster)
+        record.offset_us = int(time.time() * 1e6) - now_us()
+        record.began_us = now_us()
+        end_us = record.began_us + scenario.duration_ms * 1000
+        scene.is_open = True
+        self._look(scene, cluster, workers, end_us)
+        self._look_for_recovery(scene, steps, record)
+        steps.start()
+        self._set_phase("running")
+        scene.run_until(end_us)
+        late_us = int(LATE_US_MAX * slowness())
+        while (steps.missing() or cluster.works) and now_us() < end_us + late_us:
+            self._set_phase("waiting for the last steps")
+            scene.run_until(now_us() + int(LOOK_S * 1e6))
+        scene.is_open = False
+        record.ended_us = now_us()
+        record.missing = steps.missing()
+        self._set_phase("ending the clients")
+        workers.stop()
+        self._count(workers)
+        self._heal(cluster, scene, record)
+        self._set_phase("reading everything back")
+        if unread := workers.read_back():
+            text = f"{unread} keys could not be read back in {FINAL_TIMEOUT_S * slowness():.0f} s"
+            record.violations.append(Violation(LIVENESS, "", text))
+        record.history, record.shard_of = read_log(workers.logs)
+        record.answered_by = answered_by(workers.logs)
+        self._set_phase("judging")
+        record.violations += check_history(record.history)
+        self._compare_digests(cluster, record)
+        record.read_node_logs({node: cluster.launcher.log_path(node) for node in cluster.known})
+        record.versions = versions(watch.answers)
+
+    def _look(self, scene: LiveScene, cluster: LiveCluster, workers: Workers, end_us: int) -> None:
+        """Again and again: start what ended by itself, count, show."""
+        self._count(workers)
+        self.view.fraction = min(1.0, 1 - (end_us - now_us()) / 1e3 / self.scenario.duration_ms)
+        self.on_change(self.view)
+        self._supervise(cluster)
+        if scene.is_open:
+            scene.after(int(SUPERVISE_S * 1e6), lambda: self._look(scene, cluster, workers, end_us))
+
+    def _look_for_recovery(self, scene: LiveScene, steps: StepRunner, record: Record) -> None:
+        """Clients may go on for long after the last fault."""
+        over = record.last_fault_us()
+        healed = over is not None and not steps.missing() and not record.fault_lasts()
+        if over is not None and healed and scene.serving() and scene.caught_up():
+            record.recovery_ms = (now_us() - over) // 1000
+            return
+        scene.watch(lambda: self._look_for_recovery(scene, steps, record))
+
+    def _supervise(self, cluster: LiveCluster) -> None:
+        """As a supervisor would: a process that ended by itself is started again."""
+        for node in cluster.ended():
+            last = self._restarted.get(node, 0.0)
+            if time.monotonic() - last >= RESTART_PAUSE_S:
+                self._restarted[node] = time.monotonic()
+                try:
+                    if cluster.restart(node):
+                        self._say(f"{node} ended by itself and is started again")
+                except LaunchError as error:  # its disk is full: again, later
+                    if not cluster.works:
+                        self._say(f"{node}: {error}")
+
+    def _heal(self, cluster: LiveCluster, scene: LiveScene, record: Record) -> None:
+        self._set_phase("healing everything")
+        cluster.heal_everything()
+        began = now_us()
+        for done in record.steps:
+            if done.until_us is None and done.lasts:
+                done.until_us = began
+        deadline = time.monotonic() + SERVE_TIMEOUT_S * slowness()
+        serves_us: int | None = None
+        while True:
+            self._supervise(cluster)
+            if serves_us is None and scene.serving():
+                serves_us = now_us()
+            if serves_us is not None and scene.caught_up():
+                if record.recovery_ms is None:
+                    record.recovery_ms = (now_us() - (record.last_fault_us() or began)) // 1000
+                return
+            if time.monotonic() > deadline:
+                what = "nodes did not catch up" if serves_us is not None else "not every shard serves"
+                text = f"{what} {SERVE_TIMEOUT_S * slowness():.0f} s after everything was healed"
+                record.violations.append(Violation(LIVENESS, "", text))
+                return
+            time.sleep(LOOK_S)
+
+    def _compare_digests(self, cluster: LiveCluster, record: Record) -> None:
+        for shard in cluster.topology.shards:
+            nodes = [node.id for node in shard.nodes if not node.journal_only]
+            deadline = time.monotonic() + DIGEST_TIMEOUT_S * slowness()
+            while True:
+                found = cluster.admin.digests(nodes)
+                if len(found) == len(nodes) and len({reply.offset for reply in found.values()}) == 1:
+                    break
+                if time.monotonic() > deadline:
+                    text = f"{len(found)} of {len(nodes)} replicas answered, at no common offset"
+                    record.violations.append(Violation(DIVERGED, shard.id, text))
+                    break
+                time.sleep(LOOK_S)
+            digests = {str(node): (reply.offset, reply.digest) for node, reply in found.items()}
+            record.digests[shard.id] = {node: digest for node, (_, digest) in sorted(digests.items())}
+            record.violations += check_digests(shard.id, digests)
+
+    # -- words -----------------------------------------------------------------------------------------
+
+    def _count(self, workers: Workers) -> None:
+        totals = workers.totals()
+        self.view.acked, self.view.failed = totals["acked"], totals["failed"]
+        self.view.in_doubt = totals["in_doubt"]
+
+    def _say(self, text: str) -> None:
+        self.view.says = [*self.view.says, (time.monotonic() - self._began, text)]
+        self.on_change(self.view)
+
+    def _say_step(self, step: Step, nodes: Sequence[NodeId]) -> None:
+        self._say(f"{step.action} {' '.join(nodes)}".rstrip())
+
+    def _set_phase(self, text: str) -> None:
+        self.view.phase = text
+        self.on_change(self.view)
+
+
+def versions(answers: dict[NodeId, admin_pb2.StatusReply]) -> dict[str, str]:
+    from importlib.metadata import version
+
+    from azimuth import __version__
+
+    engines = sorted({answer.engine_version for answer in answers.values() if answer.engine_version})
+    return {"azimuth": __version__, "engine": ", ".join(engines), "redis-py": version("redis")}

@@ -1,0 +1,412 @@
+#include "log.h"
+
+#include "encrypt.h"
+
+enum { DATA = 0, WINDOW_UPDATE = 8, CREDIT_BYTES = 8 << 20, EFFECTS_HEAD_BYTES = 16, EFFECTS_FORMAT = 1,
+       RECORD_BYTES_MAX = RECORD_HEAD_BYTES + EFFECTS_HEAD_BYTES + SEAL_BYTES + 8 /* besides its effects */ };
+
+static const char NO_MEMORY[] = "no memory";
+
+static int64_t least(int64_t one, int64_t other) { return one < other ? one : other; }
+static int64_t quiet_step_us(const Log *log) { return log->heartbeat_us * 5 / 4; }
+
+/* -- saying it ------------------------------------------------------------------------------------------------ */
+
+static void put_big_endian(char *data, int size, uint64_t value) {
+    while (size-- > 0) {
+        data[size] = (char)value;
+        value >>= 8;
+    }
+}
+
+static uint64_t big_endian(const char *data, int size) {
+    uint64_t value = 0;
+    for (int i = 0; i < size; i++)
+        value = value << 8 | (uint8_t)data[i];
+    return value;
+}
+
+static void put_frame_head(char *head, size_t size, int kind, uint32_t stream) {
+    put_big_endian(head, 3, size);
+    head[3] = (char)kind;
+    head[4] = 0;
+    put_big_endian(head + 5, 4, stream);
+}
+
+/* One message in one frame. A peer that has no room for it is Python's. */
+static void say(Log *log, Peer *peer, Head *head, Slice payload) {
+    char heads[FRAME_HEAD_BYTES + PREFIX_BYTES];
+    if (peer->wire.socket < 0)
+        return;
+    write_frame(head, peer->session, peer->frames_said + 1);
+    size_t written = sizeof head->bytes - head->at, size = PREFIX_BYTES + written + payload.size;
+    if ((int64_t)size > peer->call_window || (int64_t)size > peer->connection_window) {
+        log->stops = "a peer has no room";
+        return;
+    }
+    peer->frames_said++;
+    log->bytes_said += size;
+    peer->call_window -= (int64_t)size;
+    peer->connection_window -= (int64_t)size;
+    put_frame_head(heads, size, DATA, peer->stream);
+    heads[FRAME_HEAD_BYTES] = 0; /* not compressed */
+    put_big_endian(heads + FRAME_HEAD_BYTES + 1, 4, size - PREFIX_BYTES);
+    buffer_append(&peer->out, heads, sizeof heads);
+    buffer_append(&peer->out, head->bytes + head->at, written);
+    buffer_append(&peer->out, payload.data, payload.size);
+    if (peer->out.failed)
+        log->stops = NO_MEMORY;
+}
+
+void log_say(Log *log, Peer *peer, Slice message) {
+    Head head = {.at = sizeof head.bytes, .behind = message.size};
+    say(log, peer, &head, message);
+}
+
+static void give_credit(Peer *peer) {
+    char update[FRAME_HEAD_BYTES + 4];
+    if (peer->taken < CREDIT_BYTES)
+        return;
+    put_big_endian(update + FRAME_HEAD_BYTES, 4, peer->taken);
+    put_frame_head(update, 4, WINDOW_UPDATE, 0);
+    buffer_append(&peer->out, update, sizeof update);
+    put_frame_head(update, 4, WINDOW_UPDATE, peer->stream);
+    buffer_append(&peer->out, update, sizeof update);
+    peer->taken = 0;
+}
+
+/* -- what is durable, and where --------------------------------------------------------------------------------- */
+
+static uint64_t end_of_records(const Log *log) { return log->position + buffer_size(&log->records); }
+
+static void record(Log *log, const Entry *entry) {
+    add_record(&log->records, end_of_records(log), entry, log->has_room);
+    log->last = entry->index;
+    if (log->records.failed)
+        log->stops = NO_MEMORY;
+}
+
+Slice log_unwritten(Log *log) {
+    size_t size = buffer_size(&log->records) - log->durable;
+    if (size == 0)
+        return (Slice){"", 0};
+    char *start = buffer_start(&log->records) + log->durable;
+    end_batch(start, size, log->seed, log->position + log->durable);
+    return (Slice){start, size};
+}
+
+bool log_write(Log *log, Slice *batch, uint64_t *position) {
+    if (log->writing > log->durable || buffer_size(&log->records) == log->durable)
+        return false;
+    *batch = log_unwritten(log);
+    *position = log->position + log->durable;
+    log->writing = log->durable + batch->size;
+    log->writing_last = log->last;
+    return true;
+}
+
+/* -- leader --------------------------------------------------------------------------------------------------- */
+
+/* What a majority has reached. */
+static int64_t majority(int64_t *reached, int count) {
+    for (int i = 1; i < count; i++)
+        for (int j = i; j > 0 && reached[j - 1] > reached[j]; j--) {
+            int64_t larger = reached[j - 1];
+            reached[j - 1] = reached[j];
+            reached[j] = larger;
+        }
+    return reached[(count - 1) / 2];
+}
+
+void log_count_answers(Log *log) {
+    int64_t durable[PEERS_MAX + 1] = {(int64_t)log->stable}, sent_us[PEERS_MAX + 1] = {INT64_MAX};
+    for (int i = 0; i < log->peers_count; i++) {
+        durable[i + 1] = (int64_t)log->peers[i].match;
+        sent_us[i + 1] = log->peers[i].sent_us;
+    }
+    log->lease_until_us = majority(sent_us, log->peers_count + 1) + log->lease_us;
+    /* Not beyond our own disk: Python could not follow. If that stays behind it takes the log back. */
+    uint64_t index = (uint64_t)least(majority(durable, log->peers_count + 1), (int64_t)log->stable);
+    if (index <= log->committed)
+        return;
+    int committed = 0;
+    while (committed < log->inflight_count && log->inflight[committed].index <= index)
+        committed++;
+    uint64_t before = log->committed_offset, tapped = log->proposed + buffer_size(&log->effects);
+    log->committed = index;
+    if (committed > 0)
+        log->committed_offset = log->inflight[committed - 1].end;
+    log->inflight_count -= committed;
+    memmove(log->inflight, log->inflight + committed, (size_t)log->inflight_count * sizeof *log->inflight);
+    log->usual_bytes = tapped - before > log->usual_bytes * 7 / 8 ? tapped - before : log->usual_bytes * 7 / 8;
+}
+
+/* False: it is not what a follower of a stable term says. */
+static bool hear_answer(Log *log, Peer *peer, const AppendResponse *response) {
+    if (response->term != log->term || !response->success || response->match_index > log->last ||
+        (response->match_index > peer->match && response->match_term != log->term))
+        return false;
+    if (response->match_index > peer->match)
+        peer->match = response->match_index;
+    if (response->round > peer->round && response->round <= log->round) {
+        peer->round = response->round;
+        if (response->round >= log->first_round && log->round - response->round < ROUNDS_KEPT)
+            peer->sent_us = log->sent_us[response->round % ROUNDS_KEPT];
+    }
+    log_count_answers(log);
+    return true;
+}
+
+void log_boundary(Log *log, uint64_t offset) {
+    uint64_t newest = log->boundaries_count > 0 ? log->boundaries[log->boundaries_count - 1] : log->proposed;
+    if (offset > newest)
+        log->boundaries[log->boundaries_count < BOUNDARIES_MAX ? log->boundaries_count++ : BOUNDARIES_MAX - 1] = offset;
+}
+
+/* Is this the first part of a usual entry, its rest about to come? An entry also waits for the writes that the engine
+   has when it is due: they are a moment away, and would otherwise wait for a whole round of syncs. */
+static bool holds(Log *log, uint64_t gathered, int64_t now_us) {
+    if (log->holds_until_us == 0) {
+        log->holds_until_us = now_us + HOLD_US;
+        log->awaited = 0;
+    }
+    if (log->awaited == 0) {
+        if (gathered * 4 < log->usual_bytes * 3 && now_us < log->holds_until_us)
+            return true;
+        log->awaited = log->last_write;
+        log->holds_until_us = now_us + ENGINE_HOLD_US;
+    }
+    return log->executed < log->awaited && now_us < log->holds_until_us;
+}
+
+/* `entry`: NULL for a heartbeat. */
+static void tell_followers(Log *log, AppendEntries append, const Entry *entry, int64_t now_us) {
+    for (int i = 0; i < log->peers_count; i++) {
+        Head message;
+        append.round = ++log->round;
+        log->sent_us[log->round % ROUNDS_KEPT] = now_us;
+        write_append(&message, &append, entry);
+        say(log, &log->peers[i], &message, entry == NULL ? (Slice){"", 0} : entry->payload);
+    }
+    log->said_us = now_us;
+    log->told = log->committed;
+}
+
+static void propose(Log *log, uint64_t end, int64_t now_us) {
+    size_t size = (size_t)(end - log->proposed);
+    char *payload = malloc(EFFECTS_HEAD_BYTES + size);
+    if (payload == NULL) {
+        log->stops = NO_MEMORY;
+        return;
+    }
+    payload[0] = EFFECTS_FORMAT;
+    memcpy(payload + 1, log->series, sizeof log->series);
+    write_number(payload + 4, 4, log->crc);
+    write_number(payload + 8, 8, log->proposed);
+    memcpy(payload + EFFECTS_HEAD_BYTES, buffer_start(&log->effects), size);
+    Entry entry = {log->last + 1, log->term, EFFECTS, {payload, EFFECTS_HEAD_BYTES + size}};
+    AppendEntries append = {log->term, log->last, log->term, log->committed, 0, {0}};
+    record(log, &entry);
+    log->crc = crc32c(log->crc, buffer_start(&log->effects), size);
+    buffer_take(&log->effects, size);
+    log->proposed = end;
+    log->inflight[log->inflight_count++] = (Proposal){entry.index, end};
+    tell_followers(log, append, &entry, now_us);
+    free(payload);
+}
+
+static void cut(Log *log, int64_t now_us) {
+    uint64_t tapped = log->proposed + buffer_size(&log->effects);
+    while (!log->stops && !log->is_stuck && log->inflight_count < INFLIGHT_MAX_ENTRIES) {
+        int whole = 0, fits = 0;
+        while (whole < log->boundaries_count && log->boundaries[whole] <= tapped)
+            if (log->boundaries[whole++] - log->proposed <= ENTRY_BYTES_MAX)
+                fits = whole;
+        /* Early, so that Python gets a large effect in pieces, and not all of it in one long turn. */
+        log->is_stuck = fits == 0 && buffer_size(&log->effects) > 2 * ENTRY_BYTES_MAX;
+        uint64_t gathered = whole > 0 ? log->boundaries[whole - 1] - log->proposed : 0;
+        bool is_large = gathered >= GATHER_BYTES, waits = gathered == 0 || (log->inflight_count > 0 && !is_large);
+        if (!waits && !is_large && holds(log, gathered, now_us))
+            return;
+        log->holds_until_us = 0;
+        if (waits)
+            return;
+        uint64_t end = fits > 0 ? log->boundaries[fits - 1] : log->proposed;
+        if (fits == 0 || end_of_records(log) + RECORD_BYTES_MAX + (end - log->proposed) > log->segment_end) {
+            log->is_stuck = true;
+            return;
+        }
+        log->boundaries_count -= fits;
+        memmove(log->boundaries, log->boundaries + fits, (size_t)log->boundaries_count * sizeof *log->boundaries);
+        propose(log, end, now_us);
+    }
+}
+
+/* -- follower ------------------------------------------------------------------------------------------------- */
+
+static void acknowledge(Log *log) {
+    Head message;
+    write_response(&message, &(AppendResponse){log->term, true, log->stable, log->term, log->round});
+    say(log, &log->peers[0], &message, (Slice){"", 0});
+}
+
+/* Only what continues our log in its last term. */
+static bool follow(Log *log, const AppendEntries *append, int64_t now_us) {
+    Slice fields = append->fields;
+    Entry entry;
+    uint64_t last = log->last, end = end_of_records(log);
+    if (append->term != log->term || append->prev_index != last || append->prev_term != log->term)
+        return false;
+    while (next_entry(&fields, &entry)) {
+        if (entry.payload.data == NULL || entry.kind != EFFECTS || entry.term != log->term || entry.index != ++last)
+            return false;
+        end += RECORD_BYTES_MAX + entry.payload.size;
+    }
+    if (fields.size > 0 || end > log->segment_end)
+        return false;
+    for (fields = append->fields; next_entry(&fields, &entry);)
+        record(log, &entry);
+    log->heard_us = now_us;
+    log->round = append->round;
+    uint64_t committed = append->commit_index < last ? append->commit_index : last;
+    log->committed = committed > log->committed ? committed : log->committed;
+    if (last == append->prev_index)
+        acknowledge(log);
+    return true;
+}
+
+/* -- both ------------------------------------------------------------------------------------------------------ */
+
+static int64_t silent_until_us(const Log *log) {
+    bool has_news = log->told < log->committed && log->inflight_count == 0;
+    return log->said_us + (has_news ? NEWS_US : log->heartbeat_us);
+}
+
+bool log_needs_boundary(Log *log, int64_t now_us) {
+    bool is_stray = log->boundaries_count == 0 && buffer_size(&log->effects) > 0;
+    bool is_due = is_stray && log->stray_since_us > 0 && now_us >= log->stray_since_us + STRAY_US;
+    if (!is_stray || log->stray_since_us == 0 || is_due)
+        log->stray_since_us = is_stray ? now_us : 0;
+    return is_due;
+}
+
+bool log_has_commits(const Log *log) {
+    return !log->leads && log->committed > log->fetched && log->stable > log->fetched;
+}
+
+int64_t log_due_us(const Log *log) {
+    int64_t silent_us = silent_until_us(log), stray_us = log->stray_since_us + STRAY_US;
+    if (log->holds_until_us > 0)
+        return log->holds_until_us;
+    if (log->leads)
+        return log->stray_since_us > 0 ? least(stray_us, silent_us) : silent_us;
+    if (log_has_commits(log))
+        return log->fetched_us + FEED_US;
+    return least(log->turned_us + quiet_step_us(log), log->heard_us + SILENT_HEARTBEATS * log->heartbeat_us);
+}
+
+static void say_heartbeat(Log *log, int64_t now_us) {
+    tell_followers(log, (AppendEntries){log->term, log->last, log->term, log->committed, 0, {0}}, NULL, now_us);
+}
+
+/* Is there a new commit, and one of few? Followers hear of that at once, for its client may read from a replica next.
+   Many commits travel with the entries that follow them. */
+static bool is_rare(Log *log, int64_t now_us) {
+    if (log->counted == log->committed)
+        return false;
+    log->counted = log->committed;
+    int64_t until_us = (log->busy_until_us > now_us ? log->busy_until_us : now_us) + NEWS_US;
+    log->busy_until_us = least(until_us, now_us + BUSY_US);
+    return until_us <= now_us + BUSY_US;
+}
+
+void log_end(Log *log, int64_t now_us) {
+    if (log->leads && log->stops == NULL)
+        say_heartbeat(log, now_us);
+}
+
+void log_turn(Log *log, int64_t now_us) {
+    if (log->writing == log->durable)
+        log->disk_idle_us = now_us;
+    if (now_us > log->disk_idle_us + SLOW_DISK_US)
+        log->stops = "a slow disk";
+    if (!log->leads) {
+        bool has_heard = log->heard_us >= log->turned_us;
+        int64_t step_us = now_us - (has_heard ? log->heard_us : log->turned_us);
+        log->quiet_us = (has_heard ? 0 : log->quiet_us) + least(step_us, quiet_step_us(log));
+        log->turned_us = now_us;
+        if (now_us > log->heard_us + SILENT_HEARTBEATS * log->heartbeat_us)
+            log->stops = "the leader is silent";
+        return;
+    }
+    cut(log, now_us);
+    bool has_news = is_rare(log, now_us) && log->told < log->committed;
+    if (log->stops == NULL && (has_news || now_us >= silent_until_us(log)))
+        say_heartbeat(log, now_us);
+    if (now_us > log->lease_until_us)
+        log->stops = "no majority answers";
+}
+
+void log_written(Log *log) {
+    log->durable = log->writing;
+    log->stable = log->writing_last;
+    if (log->leads)
+        log_count_answers(log);
+    else
+        acknowledge(log);
+}
+
+static void pass_on(Log *log, const Peer *peer, Slice message) {
+    char head[PASSED_HEAD_BYTES];
+    write_number(head, 4, (uint64_t)(peer - log->peers));
+    write_number(head + 4, 4, message.size);
+    buffer_append(&log->passed, head, sizeof head);
+    buffer_append(&log->passed, message.data, message.size);
+}
+
+/* All messages of a frame. False: one is Python's, which hears the others a second time; that does no harm. */
+static bool hear_frame(Log *log, Peer *peer, Slice frame, int64_t now_us) {
+    AppendEntries append;
+    AppendResponse response;
+    Slice other;
+    int kind;
+    if (!read_frame(frame, peer->session, peer->frames_heard + 1))
+        return false;
+    while ((kind = next_message(&frame, &append, &response, &other)) != 0) {
+        if (kind == OTHER_MESSAGE)
+            pass_on(log, peer, other);
+        else if (log->leads ? kind != APPEND_RESPONSE || !hear_answer(log, peer, &response)
+                            : kind != APPEND_ENTRIES || !follow(log, &append, now_us))
+            return false;
+    }
+    peer->frames_heard++;
+    return true;
+}
+
+void log_hear(Log *log, Peer *peer, int64_t now_us) {
+    while (!log->stops && buffer_size(&peer->input) >= FRAME_HEAD_BYTES) {
+        const char *head = buffer_start(&peer->input), *body = head + FRAME_HEAD_BYTES;
+        size_t size = (size_t)big_endian(head, 3);
+        uint32_t stream = (uint32_t)big_endian(head + 5, 4);
+        bool is_message = head[3] == DATA && head[4] == 0 && stream == peer->stream && size >= PREFIX_BYTES;
+        if (!is_message && (head[3] != WINDOW_UPDATE || size != 4 || (stream != 0 && stream != peer->stream))) {
+            log->stops = "another frame";
+            return;
+        }
+        if (buffer_size(&peer->input) < FRAME_HEAD_BYTES + size)
+            return;
+        if (is_message) {
+            Slice frame = {body + PREFIX_BYTES, size - PREFIX_BYTES};
+            if (big_endian(body, PREFIX_BYTES) != frame.size || !hear_frame(log, peer, frame, now_us)) {
+                log->stops = "another message";
+                return;
+            }
+            peer->taken += size;
+            log->bytes_heard += size;
+            give_credit(peer);
+        } else {
+            *(stream == 0 ? &peer->connection_window : &peer->call_window) += (int64_t)big_endian(body, 4);
+        }
+        buffer_take(&peer->input, FRAME_HEAD_BYTES + size);
+    }
+}

@@ -1,0 +1,346 @@
+#define _GNU_SOURCE
+#include "thread.h"
+
+#include <poll.h>
+
+#include "system.h"
+
+enum {
+    EVENTS_MAX = 64, /* a turn: others wait for the lock meanwhile */
+    READ_BYTES_MAX = 16 << 10, /* of one client in a turn */
+    LOG_READ_BYTES_MAX = 64 << 10,
+    ENGINE_READ_BYTES_MAX = 256 << 10,
+    LARGE_BYTES = 2 << 20, /* of replies and effects here: then Python asks for a grace (node/grace.py) */
+    UNTAKEN_BYTES_MAX = 128 << 10, /* of commands that wait: then nothing more of that client is read */
+    CHOKED_BYTES = 1 << 20,        /* of replies that it does not take: then no more commands of it are taken */
+    UNREAD_BYTES_MAX = 256 << 20,  /* beyond it Python checks that the client reads (front/session/unread_replies.py) */
+};
+
+void thread_init(DataThread *thread) {
+    pthread_mutexattr_t recursive; /* Python may collect garbage during a call, and what goes may call us */
+    pthread_mutexattr_init(&recursive);
+    pthread_mutexattr_settype(&recursive, PTHREAD_MUTEX_RECURSIVE);
+    pthread_mutex_init(&thread->lock, &recursive);
+    pthread_mutex_init(&thread->turnstile, NULL);
+    pthread_mutex_init(&thread->disk.working, NULL);
+    pthread_mutexattr_destroy(&recursive);
+}
+
+void thread_lock(DataThread *thread) {
+    pthread_mutex_lock(&thread->turnstile);
+    pthread_mutex_lock(&thread->lock);
+    pthread_mutex_unlock(&thread->turnstile);
+}
+
+void thread_unlock(DataThread *thread) { pthread_mutex_unlock(&thread->lock); }
+
+void thread_wake(DataThread *thread) {
+    if (thread->runs && !thread->are_woken) {
+        thread->are_woken = true;
+        signal_event(thread->wakes_us);
+    }
+}
+
+static void wake_python(DataThread *thread) {
+    if (!thread->python_is_woken) {
+        thread->python_is_woken = true;
+        signal_event(thread->wakes_python);
+    }
+}
+
+static void note(DataThread *thread, Client *client) {
+    if (!client->noted && !client->gone) {
+        client->noted = true;
+        buffer_append(&thread->noted, &client->id, sizeof client->id);
+        wake_python(thread);
+    }
+}
+
+/* -- clients ------------------------------------------------------------------------------------------------ */
+
+static void lose_client(DataThread *thread, Client *client) {
+    if (!client->lost) {
+        client->lost = true;
+        epoll_ctl(thread->epoll, EPOLL_CTL_DEL, client->wire.socket, NULL);
+        note(thread, client);
+    }
+}
+
+/* Does it have the floor? Not while Python works on what it said, or while enough of it waits here. */
+static bool may_read(const Client *client) {
+    if (client->ended || client->closing)
+        return false;
+    return client->holder == LENT ? !client->told : buffer_size(&client->input) < UNTAKEN_BYTES_MAX;
+}
+
+static bool has_unsent(const Client *client) { return wire_has_unsent(&client->wire, &client->out); }
+
+static void update_interest(DataThread *thread, Client *client) {
+    uint32_t wanted = (may_read(client) ? EPOLLIN : 0) | (has_unsent(client) ? EPOLLOUT : 0);
+    if (!client->lost && client->interest != wanted) {
+        struct epoll_event event = {.events = wanted, .data.u64 = client->id};
+        epoll_ctl(thread->epoll, EPOLL_CTL_MOD, client->wire.socket, &event);
+        client->interest = wanted;
+    }
+}
+
+/* Send what there is for it, as far as it takes that. */
+static void send_replies(DataThread *thread, Client *client) {
+    size_t before = buffer_size(&client->out);
+    if (!client->lost && !wire_send(&client->wire, &client->out))
+        lose_client(thread, client);
+    size_t left = buffer_size(&client->out);
+    client->bytes_out += before - left;
+    if (client->choked != (left > CHOKED_BYTES)) {
+        client->choked = left > CHOKED_BYTES;
+        note(thread, client);
+        client_has_news(&thread->front, client); /* its commands may go on */
+    }
+    if (left > UNREAD_BYTES_MAX)
+        note(thread, client);
+    if (client->out.failed || client->input.failed || (client->closing && !has_unsent(client)))
+        lose_client(thread, client);
+}
+
+static void receive(DataThread *thread, Client *client) {
+    size_t before = buffer_size(&client->input);
+    WireState state = wire_receive(&client->wire, &client->input, READ_BYTES_MAX);
+    client->bytes_in += buffer_size(&client->input) - before;
+    client->heard_us = now_us();
+    client->ended = state == WIRE_ENDED;
+    if (state == WIRE_BROKEN)
+        lose_client(thread, client);
+}
+
+static void on_client(DataThread *thread, Client *client, uint32_t events) {
+    if (client->lost)
+        return;
+    if (events & EPOLLIN && may_read(client))
+        receive(thread, client);
+    else if (events & (EPOLLHUP | EPOLLERR))
+        lose_client(thread, client);
+    if (client->may_block && (client->ended || client->lost)) {
+        client->may_block = false;
+        thread->hangups++;
+        wake_python(thread);
+    }
+    front_take_commands(&thread->front, client); /* before the log's turn: its next entry waits for them */
+    client_has_news(&thread->front, client);
+}
+
+static void serve_client(DataThread *thread, Client *client) {
+    front_take_commands(&thread->front, client);
+    send_replies(thread, client);
+    if (client->holder == LENT && !client->told && (buffer_size(&client->input) > 0 || client->ended))
+        note(thread, client);
+    update_interest(thread, client);
+}
+
+/* -- the engine --------------------------------------------------------------------------------------------- */
+
+static void hear_engine(DataThread *thread) {
+    if (wire_receive(&(Wire){thread->engine, NULL}, &thread->front.heard, ENGINE_READ_BYTES_MAX) == WIRE_OPEN)
+        front_heard(&thread->front, now_us());
+    else
+        thread->front.broken = true;
+}
+
+static void tell_engine(DataThread *thread) {
+    if (thread->engine < 0)
+        return;
+    if (thread->hangups == thread->hangups_told)
+        front_flush(&thread->front, &thread->for_engine, now_us());
+    if (!wire_send(&(Wire){thread->engine, NULL}, &thread->for_engine))
+        thread->front.broken = true;
+}
+
+/* -- the log ------------------------------------------------------------------------------------------------- */
+
+static const char CLOSED[] = "a peer has closed";
+
+static void hear_tap(DataThread *thread) {
+    Buffer *effects = &thread->log.effects;
+    size_t before = buffer_size(effects);
+    if (wire_receive(&(Wire){thread->tap, NULL}, effects, LOG_READ_BYTES_MAX) != WIRE_OPEN)
+        thread->log.stops = "the engine has closed";
+    front_effects(&thread->front, buffer_start(effects) + before, buffer_size(effects) - before);
+}
+
+static void hear_peer(Log *log, Peer *peer) {
+    WireState state = wire_receive(&peer->wire, &peer->input, LOG_READ_BYTES_MAX);
+    log->heard_us = now_us(); /* also by a part of something large */
+    log_hear(log, peer, log->heard_us);
+    if (state != WIRE_OPEN)
+        log->stops = CLOSED;
+}
+
+bool thread_log_calls(const DataThread *thread, int64_t now_us) {
+    const Log *log = &thread->log;
+    bool has_commits = log_has_commits(log) && now_us >= log->fetched_us + FEED_US;
+    return log->runs && (log->stops != NULL || log->is_stuck || log->committed_offset >= thread->wanted || has_commits ||
+                         buffer_size(&log->passed) > 0 || buffer_size(&log->records) > RECORDS_BYTES_MAX);
+}
+
+void thread_turn_log(DataThread *thread, int64_t now_us) {
+    Log *log = &thread->log;
+    if (log->stops != NULL)
+        return;
+    if (log->leads) {
+        log_boundary(log, thread->front.boundary);
+        log->last_write = thread->front.replies.last_write;
+        if (thread->front.boundary <= thread->front.uncommitted.tapped)
+            log->executed = thread->front.replies.stamped;
+    }
+    log_turn(log, now_us);
+    if (log->leads) {
+        if (log_needs_boundary(log, now_us) && thread->front.serves)
+            front_ask_role(&thread->front);
+        if (log->committed_offset > thread->front.uncommitted.committed)
+            thread->front.uncommitted.committed = log->committed_offset;
+        thread->front.lease_until_us = log->lease_until_us;
+    }
+}
+
+static void turn_log(DataThread *thread) {
+    Log *log = &thread->log;
+    Slice batch;
+    uint64_t position;
+    int64_t now = now_us();
+    if (disk_is_written(&thread->disk))
+        log_written(log);
+    thread_turn_log(thread, now);
+    for (int i = 0; i < log->peers_count; i++)
+        if (log->peers[i].wire.socket >= 0 && !wire_send(&log->peers[i].wire, &log->peers[i].out))
+            log->stops = CLOSED;
+    if (log->stops == NULL && log_write(log, &batch, &position))
+        disk_write(&thread->disk, batch, position);
+    if (thread_log_calls(thread, now))
+        wake_python(thread);
+}
+
+/* -- turns --------------------------------------------------------------------------------------------------- */
+
+/* Until there is something to do. While the engine works on a batch clients can wait: what they send meanwhile is
+   the next one, and costs one awakening instead of one each. But not for longer than a millisecond. */
+enum { WAKES, ENGINE, TAP, PEERS, CLIENTS = PEERS + PEERS_MAX, WATCHED };
+static void wait_for_work(struct pollfd *watched, bool engine_works, int64_t log_due_us) {
+    int64_t until_us = log_due_us - now_us();
+    int timeout = log_due_us == 0 ? -1 : until_us < 0 ? 1 : (int)(until_us / 1000) + 1;
+    poll(watched, engine_works ? CLIENTS : WATCHED, engine_works ? 1 : timeout);
+}
+
+/* The sockets to wait for. */
+static void watch(DataThread *thread, struct pollfd *watched) {
+    const Log *log = &thread->log;
+    bool is_well = thread->engine >= 0 && !thread->front.broken, has_log = log->runs && !log->stops;
+    watched[ENGINE].fd = is_well ? thread->engine : -1;
+    watched[ENGINE].events = (short)(POLLIN | (buffer_size(&thread->for_engine) > 0 ? POLLOUT : 0));
+    watched[TAP] = (struct pollfd){has_log ? thread->tap : -1, POLLIN, 0};
+    for (int i = 0; i < PEERS_MAX; i++) {
+        watched[PEERS + i].fd = has_log && i < log->peers_count ? log->peers[i].wire.socket : -1;
+        bool has_more = has_log && wire_has_unsent(&log->peers[i].wire, &log->peers[i].out);
+        watched[PEERS + i].events = (short)(POLLIN | (has_more ? POLLOUT : 0));
+    }
+}
+
+static void take_events(DataThread *thread, const struct pollfd *watched) {
+    struct epoll_event events[EVENTS_MAX];
+    Log *log = &thread->log;
+    uint64_t times;
+    if (watched[WAKES].revents != 0 && read(thread->wakes_us, &times, sizeof times) > 0)
+        thread->are_woken = false;
+    if (thread->engine >= 0 && thread->engine == watched[ENGINE].fd && watched[ENGINE].revents & ~POLLOUT)
+        hear_engine(thread);
+    if (log->runs && thread->tap >= 0 && thread->tap == watched[TAP].fd && watched[TAP].revents != 0)
+        hear_tap(thread);
+    for (int i = 0; log->runs && i < log->peers_count; i++)
+        if (log->peers[i].wire.socket == watched[PEERS + i].fd && watched[PEERS + i].revents & ~POLLOUT)
+            hear_peer(log, &log->peers[i]);
+    int count = epoll_wait(thread->epoll, events, EVENTS_MAX, 0);
+    for (int i = 0; i < count; i++) {
+        Client *client = client_find(&thread->front, events[i].data.u64);
+        if (client != NULL)
+            on_client(thread, client, events[i].events);
+    }
+}
+
+static void end_turn(DataThread *thread) {
+    Front *front = &thread->front;
+    bool has_log = thread->log.runs;
+    if (has_log && !thread->log.stops)
+        turn_log(thread);
+    else if (has_log)
+        wake_python(thread); /* it stopped while it heard: a vote or a takeover may wait for that */
+    front_release(front, now_us()); /* the clock is read after the engine: gate.py, rule 2 */
+    for (Client *client; (client = front_next_news(front)) != NULL;)
+        serve_client(thread, client);
+    tell_engine(thread);
+    if ((front->boundary > thread->boundary_told && !has_log) || front->role_refused || front->broken ||
+        buffer_size(&front->slow) > 0 || buffer_size(&front->heard) + buffer_size(&thread->log.effects) >= LARGE_BYTES)
+        wake_python(thread);
+}
+
+static void *run(void *argument) {
+    DataThread *thread = argument;
+    struct pollfd watched[WATCHED] = {[WAKES] = {thread->wakes_us, POLLIN, 0}, [CLIENTS] = {thread->epoll, POLLIN, 0}};
+    bool engine_works = false;
+    int64_t due_us = 0; /* 0: nothing will be by itself */
+    thread_lock(thread);
+    watch(thread, watched);
+    thread_unlock(thread);
+    while (!__atomic_load_n(&thread->stops, __ATOMIC_ACQUIRE)) {
+        wait_for_work(watched, engine_works, due_us);
+        pthread_mutex_lock(&thread->turnstile);
+        pthread_mutex_unlock(&thread->turnstile);
+        pthread_mutex_lock(&thread->lock);
+        take_events(thread, watched);
+        end_turn(thread);
+        watch(thread, watched);
+        engine_works = watched[ENGINE].fd >= 0 && thread->front.roles_awaited > 0;
+        due_us = thread->log.runs && thread->log.stops == NULL ? log_due_us(&thread->log) : 0;
+        pthread_mutex_unlock(&thread->lock);
+    }
+    return NULL;
+}
+
+/* -- from Python ---------------------------------------------------------------------------------------------- */
+
+int thread_start(DataThread *thread) {
+    int error = pthread_create(&thread->disk.thread, NULL, disk_run, &thread->disk);
+    if (error == 0 && (error = pthread_create(&thread->thread, NULL, run, thread)) != 0)
+        disk_stop(&thread->disk);
+    return error;
+}
+
+void thread_stop(DataThread *thread) {
+    __atomic_store_n(&thread->stops, true, __ATOMIC_RELEASE);
+    signal_event(thread->wakes_us);
+    pthread_join(thread->thread, NULL);
+    disk_stop(&thread->disk);
+}
+
+bool thread_watch(DataThread *thread, const Client *client) {
+    struct epoll_event event = {.data.u64 = client->id};
+    return epoll_ctl(thread->epoll, EPOLL_CTL_ADD, client->wire.socket, &event) == 0;
+}
+
+void thread_write(DataThread *thread, Client *client, const char *data, size_t size) {
+    buffer_append(&client->out, data, size);
+    send_replies(thread, client);
+    update_interest(thread, client);
+}
+
+void thread_finish(DataThread *thread, Client *client, bool at_once) {
+    client->closing = client->told = true;
+    client->holder = LENT; /* no more of its commands is taken */
+    if (at_once) {
+        lose_client(thread, client);
+    } else {
+        send_replies(thread, client);
+        if (client->lost) { /* with its last reply, so that it says nothing more; the socket itself goes later */
+            wire_end(&client->wire);
+            shutdown(client->wire.socket, SHUT_WR);
+        }
+    }
+    update_interest(thread, client);
+}

@@ -1,0 +1,129 @@
+#include "tls.h"
+
+#include "openssl.h"
+#include "system.h"
+
+enum {
+    WANT_READ = 2,   /* SSL_ERROR_… */
+    MEMORY_INFO = 3, /* BIO_CTRL_… */
+    KIND_SSL = 0,    /* CRYPTO_EX_INDEX_… */
+    RECORD_BYTES = 16 << 10,
+    SEND_BYTES_MAX = 1 << 20, /* in a turn */
+};
+
+OpenSsl openssl;
+
+static _Thread_local void *created;
+static _Thread_local size_t created_count;
+
+static void on_created(void *tls, void *data, void *all_data, int index, long number, void *argument) {
+    (void)data, (void)all_data, (void)index, (void)number, (void)argument;
+    created = tls;
+    created_count++;
+}
+
+bool tls_watch_creation(void) { return openssl.CRYPTO_get_ex_new_index(KIND_SSL, 0, NULL, on_created, NULL, NULL) >= 0; }
+
+void *tls_take_created(void) {
+    void *tls = created_count == 1 ? created : NULL;
+    created_count = 0;
+    return tls;
+}
+
+static size_t held_in(void *memory, char **data) {
+    long size = openssl.BIO_ctrl(memory, MEMORY_INFO, 0, data);
+    return size > 0 ? (size_t)size : 0;
+}
+
+/* What it has encrypted and not sent. */
+static size_t unsent(const Wire *wire, char **data) { return held_in(openssl.SSL_get_wbio(wire->tls), data); }
+
+bool wire_has_unsent(const Wire *wire, const Buffer *out) {
+    char *data;
+    return buffer_size(out) > 0 || (wire->tls != NULL && unsent(wire, &data) > 0);
+}
+
+/* False: the socket does not take all of it now; errno says why. */
+static bool flush(const Wire *wire) {
+    char *data, sent[RECORD_BYTES];
+    for (size_t size; (size = unsent(wire, &data)) > 0;) {
+        ssize_t count = send(wire->socket, data, size < sizeof sent ? size : sizeof sent, MSG_NOSIGNAL | MSG_DONTWAIT);
+        if (count < 0 && errno != EINTR)
+            return false;
+        if (count > 0)
+            openssl.BIO_read(openssl.SSL_get_wbio(wire->tls), sent, (int)count); /* they are not needed any more */
+    }
+    return true;
+}
+
+static ssize_t send_some(const Wire *wire, const char *data, size_t size) {
+    if (wire->tls == NULL)
+        return send(wire->socket, data, size, MSG_NOSIGNAL | MSG_DONTWAIT);
+    if (!flush(wire))
+        return -1;
+    openssl.ERR_clear_error();
+    int taken = size > 0 ? openssl.SSL_write(wire->tls, data, (int)size) : 0;
+    if (taken < 0 || (size > 0 && taken == 0)) {
+        errno = EPROTO;
+        return -1;
+    }
+    flush(wire); /* what is left goes the next time */
+    return taken;
+}
+
+static bool may_try_again(void) { return errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR; }
+
+bool wire_send(const Wire *wire, Buffer *out) {
+    for (size_t left = SEND_BYTES_MAX; left > 0 && wire_has_unsent(wire, out);) {
+        ssize_t sent = send_some(wire, buffer_start(out), buffer_size(out) < left ? buffer_size(out) : left);
+        if (sent < 0)
+            return may_try_again();
+        buffer_take(out, (size_t)sent);
+        left -= (size_t)sent;
+    }
+    return true;
+}
+
+static ssize_t receive_plain(const Wire *wire, Buffer *buffer, size_t size) {
+    char *room = buffer_room(buffer, size);
+    errno = ENOMEM;
+    ssize_t count = room == NULL ? -1 : recv(wire->socket, room, size, MSG_DONTWAIT);
+    if (count > 0)
+        buffer_added(buffer, (size_t)count);
+    return count;
+}
+
+static ssize_t receive_encrypted(const Wire *wire, Buffer *buffer, size_t size) {
+    char encrypted[4 * RECORD_BYTES], *room, *rest;
+    void *incoming = openssl.SSL_get_rbio(wire->tls);
+    size_t before = buffer_size(buffer);
+    ssize_t count = recv(wire->socket, encrypted, size < sizeof encrypted ? size : sizeof encrypted, MSG_DONTWAIT);
+    int error = errno, result = 0;
+    if (count > 0)
+        openssl.BIO_write(incoming, encrypted, (int)count);
+    openssl.ERR_clear_error();
+    do { /* a record at a time */
+        room = buffer_room(buffer, RECORD_BYTES);
+        result = room == NULL ? -1 : openssl.SSL_read(wire->tls, room, RECORD_BYTES);
+        buffer_added(buffer, result > 0 ? (size_t)result : 0);
+    } while (result > 0 && held_in(incoming, &rest) > 0);
+    bool goes_on = result > 0 || (room != NULL && openssl.SSL_get_error(wire->tls, result) == WANT_READ);
+    flush(wire); /* TLS may have answered something itself */
+    if (buffer_size(buffer) > before)
+        return (ssize_t)(buffer_size(buffer) - before);
+    errno = !goes_on ? EPROTO : count > 0 ? EAGAIN : error;
+    return count == 0 ? 0 : -1;
+}
+
+WireState wire_receive(const Wire *wire, Buffer *buffer, size_t size) {
+    ssize_t count = wire->tls == NULL ? receive_plain(wire, buffer, size) : receive_encrypted(wire, buffer, size);
+    return count == 0 ? WIRE_ENDED : count > 0 || may_try_again() ? WIRE_OPEN : WIRE_BROKEN;
+}
+
+void wire_end(const Wire *wire) {
+    if (wire->tls != NULL) {
+        openssl.ERR_clear_error();
+        openssl.SSL_shutdown(wire->tls);
+        flush(wire);
+    }
+}

@@ -1,0 +1,39 @@
+/* What the threads need of the system. Where it has no epoll they are not started; the core works without. */
+
+#pragma once
+
+#include <errno.h>
+#include <sys/socket.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "faults.h"
+
+#ifdef __linux__
+#include <sys/epoll.h>
+#else
+enum { EPOLLIN = 1, EPOLLOUT = 4, EPOLLERR = 8, EPOLLHUP = 16 };
+enum { EPOLL_CTL_ADD, EPOLL_CTL_DEL, EPOLL_CTL_MOD };
+
+struct epoll_event {
+    uint32_t events;
+    union {
+        uint64_t u64;
+    } data;
+};
+
+static inline int epoll_ctl(int epoll, int operation, int descriptor, struct epoll_event *event) { return -1; }
+static inline int epoll_wait(int epoll, struct epoll_event *events, int count, int timeout) { return -1; }
+#endif
+
+#ifndef MSG_NOSIGNAL
+#define MSG_NOSIGNAL 0
+#endif
+#ifndef CLOCK_BOOTTIME
+#define CLOCK_BOOTTIME CLOCK_MONOTONIC
+#endif
+
+int64_t now_us(void); /* as Python's clock in runtime/system/process_setup.py: it goes on while the process is stopped */
+/* As pwrite. With `syncs` the bytes are on the disk when it returns. */
+ssize_t write_at(int file, const char *data, size_t size, uint64_t position, bool syncs);
+void signal_event(int descriptor); /* of an eventfd */

@@ -1,0 +1,96 @@
+"""A node's part in forming its shard: it collects the evidence that cluster/raft/bootstrap.py asks for.
+
+A shard that has lost all its disks looks new to its own voters. Two other sources may know better: the
+node's `HistoryStore`, and the nodes of other shards, which remember each shard's last leader. Both can only
+prevent the shard from forming. So the timeout for other shards never allows a vote that Raft would not allow.
+"""
+
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.gossip import Gossiping
+from azimuth.cluster.node.host import HistoryStore
+from azimuth.cluster.raft.bootstrap import NOT_STARTED, ShardHistory
+from azimuth.cluster.raft.messages import BootstrapPhase
+from azimuth.cluster.shard.routing.gossip import Gossip
+from azimuth.cluster.shard.routing.members import shard_of
+from azimuth.cluster.types import NodeId
+
+WITNESS_TIMEOUT_US = 2_000_000  # other shards may not run yet, or may not know a shard that is being added
+WITNESS_RETRY_US = 100_000
+
+
+class Forming:
+    def __init__(self, context: NodeContext, gossip: Gossiping, store: HistoryStore | None) -> None:
+        self._context = context
+        self._gossip = gossip
+        self._store = store
+        self.history: ShardHistory | None = None if store is None else store.history
+        self._unanswered = _witnesses(context)
+        self._deadline_us: int | None = None
+        self._next_question_us = 0
+        self._was_founder = False
+        self._recorded = False
+        if self.history is not None:
+            self.history.complete = not self._unanswered
+
+    @property
+    def phase(self) -> BootstrapPhase:
+        bootstrap = self._context.raft.bootstrap
+        return BootstrapPhase.NONE if bootstrap is None else bootstrap.phase
+
+    def on_tick(self, now_us: int) -> None:
+        history, phase = self.history, self.phase
+        if history is None or phase is BootstrapPhase.NONE:
+            return
+        self._was_founder = not self._context.raft.recovering
+        if self._deadline_us is None:
+            self._deadline_us = now_us + WITNESS_TIMEOUT_US
+        history.complete |= now_us >= self._deadline_us
+        if now_us >= self._next_question_us:
+            self._next_question_us = now_us + WITNESS_RETRY_US
+            for witness in _witnesses(self._context):  # also those that have answered: they may wait for us
+                self._gossip.tell(witness)
+
+    def on_gossip(self, sender: NodeId, gossip: Gossip) -> None:
+        """Answer a node that knows no leader of its own shard, and take evidence from the shard map."""
+        context, history = self._context, self.history
+        if history is None:
+            return
+        asks = all(shard != shard_of(sender) for shard, _, _ in gossip.leaderships)
+        if asks and context.raft.leader is not None:  # then our answer is no question
+            self._gossip.tell(sender)
+        if self.phase not in NOT_STARTED:
+            return
+        history.term = context.shard_map.term(context.shard.id)
+        history.formed_before |= history.term > 0
+        self._unanswered = [witness for witness in self._unanswered if witness != sender]
+        history.complete |= not self._unanswered
+
+    def on_leader_known(self) -> None:
+        if self._store is not None and not self._recorded:
+            self._recorded = True
+            self._store.record_formed(as_founder=self._was_founder)
+
+    def accept_loss(self) -> None:
+        """Allow the shard to form again, until this process ends. Does nothing if this node has a log."""
+        if self.history is not None and self.phase is not BootstrapPhase.NONE:
+            self.history.loss_accepted = True
+            self._context.log.warning("data_loss_accepted")
+
+    def counters(self) -> dict[str, int]:
+        """Return what cluster/control/local/bootstrap.py needs to explain a shard that does not form."""
+        bootstrap, phase = self._context.raft.bootstrap, self.phase
+        if bootstrap is None or phase is BootstrapPhase.NONE:
+            return {"bootstrap_phase": BootstrapPhase.NONE.value}
+        return {
+            "bootstrap_phase": phase.value,
+            "bootstrap_lacks_seed": int(bootstrap.lacks_seed),
+            "bootstrap_unanswered": len(bootstrap.missing()),
+        }
+
+
+def _witnesses(context: NodeContext) -> list[NodeId]:
+    """Return the nodes of the shards before and after this node's shard in the topology."""
+    ids = [shard.id for shard in context.topology.shards]
+    own = ids.index(context.shard.id)
+    neighbours = {ids[own - 1], ids[(own + 1) % len(ids)]} - {context.shard.id}
+    return [node.id for node in context.topology.nodes if node.shard in neighbours]

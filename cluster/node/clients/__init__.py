@@ -1,0 +1,1 @@
+"""All clients of a node: routing, waiting, forwarding and their lanes."""

@@ -1,0 +1,117 @@
+"""A plain cluster: clients of a node that does not lead are passed on to the one that does.
+
+A client stays where it is when the leader changes. What it has under way at the old one is still answered by
+that one, which passes on what it has not executed; terms only grow, so nothing goes round in circles. A
+client with nothing under way, or that has waited too long, goes on to the new one.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.forwarding import (
+    ACCEPTS_RETURNS,
+    INTRODUCTION,
+    Connect,
+    LeaderFront,
+    farewell_of,
+    token_of,
+)
+from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.session.host import Route
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.shard.routing.health import Health
+from azimuth.cluster.types import NodeId
+
+SHUT_US: Final = 20_000  # after it could not be reached
+FORMER_LEADER_US: Final = 10_000_000  # for the replies of a former leader that is known to be alive
+SESSIONS_PER_TICK_MAX: Final = 256  # closing thousands of connections at once would delay heartbeats
+
+
+class Passing:
+    def __init__(self, context: NodeContext, sessions: Mapping[int, Session], connect: Connect) -> None:
+        self.token = token_of(context.topology.cluster_id)
+        self._context = context
+        self._sessions = sessions
+        self._connect = connect
+        self._leader: NodeId | None = None
+        self._changed_us = 0
+        self._left: list[Session] = []  # at a node that does not lead any more
+        self._shut_until_us = 0
+
+    @property
+    def is_open(self) -> bool:
+        """There is a leader to which commands can be passed."""
+        leader = self._context.topology.find(self._context.raft.leader)
+        return (
+            leader is not None
+            and leader.id != self._context.node_id
+            and not leader.journal_only
+            and self._context.host.now_us() >= self._shut_until_us
+        )
+
+    @property
+    def route(self) -> Route:
+        return Route.LEADER if self.is_open else Route.WAIT
+
+    def _shut(self) -> None:
+        """It was not reached: it may be gone, and we shall hear."""
+        self._shut_until_us = self._context.host.now_us() + SHUT_US
+
+    def front(self, session: Client) -> LeaderFront:
+        leader = self._context.raft.leader
+        assert leader is not None, "there is a route"
+        return LeaderFront(
+            leader,
+            self._connect,
+            session,
+            lambda: self._greeting(session),
+            self._shut,
+            farewell_of(self.token),
+        )
+
+    def _greeting(self, session: Client) -> list[bytes]:
+        library = [session.library.get(field, b"") for field in (b"lib-name", b"lib-ver")]
+        words = [
+            INTRODUCTION,
+            self.token,
+            ACCEPTS_RETURNS + b"%d" % session.id,
+            session.address.encode(),
+            session.name,
+            *library,
+        ]
+        login = [encode_command([b"AUTH", *session.credentials])] if session.credentials else []
+        selects = [encode_command([b"SELECT", b"%d" % session.database])] if session.database else []
+        return [*login, encode_command(words), *selects]
+
+    @property
+    def awaits_tick(self) -> bool:
+        return bool(self._left) or self._leader != self._context.raft.leader
+
+    def on_tick(self, now_us: int) -> None:
+        if self._context.awaits_file:
+            return  # no node serves: the one that has a client's command keeps it
+        leader = self._context.raft.leader
+        if leader != self._leader:
+            self._leader, self._changed_us = leader, now_us
+            self._left = [one for one in self._sessions.values() if one.leader is not None]
+        if not self._left:
+            return
+        left, self._left = self._left[:SESSIONS_PER_TICK_MAX], self._left[SESSIONS_PER_TICK_MAX:]
+        waited = now_us - self._changed_us >= self._context.settings.unavailable_wait_us
+        health, shard = self._context.shard_map.health, self._context.shard.id
+        for session in left:
+            if session.closed or session.leader is None or session.leader.node == leader:
+                continue
+            if leader is None and not waited:
+                self._left.append(session)
+                continue
+            silent = health.of(session.leader.node, shard) is Health.FAIL
+            is_alive = self._context.gossip_heard_us.get(session.leader.node, 0) > self._changed_us
+            is_late = now_us - self._changed_us >= FORMER_LEADER_US if is_alive else waited
+            if session.is_idle or silent or (is_late and not session.only_blocks):
+                session.lanes_lost()
+            else:
+                session.leader.is_left = True
+                self._left.append(session)

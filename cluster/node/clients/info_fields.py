@@ -1,0 +1,150 @@
+"""What INFO and CONFIG GET say about a node's clients, which its engine does not know."""
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from azimuth.cluster.az.topology import SlotRange, redis_shard_id
+from azimuth.cluster.front.commands.client_pause import Pause
+from azimuth.cluster.front.commands.cluster import ClusterView
+from azimuth.cluster.front.commands.info import Answered, Counters, Rates
+from azimuth.cluster.front.protocol.command_table import PLAIN_DATABASES
+from azimuth.cluster.front.protocol.resp import ParserLimits
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.node.context import NodeContext
+
+
+@dataclass(slots=True)
+class Totals:
+    """Since the node started. Open sessions keep their own counts."""
+
+    sessions_opened: int = 0
+    sessions_refused: int = 0
+    commands_of_closed: int = 0
+    bytes_in_of_closed: int = 0
+    bytes_out_of_closed: int = 0
+    overflowed: int = 0
+
+    def add_closed(self, session: Session) -> None:
+        usage = session.usage()
+        self.commands_of_closed += session.commands
+        self.bytes_in_of_closed += usage.bytes_in
+        self.bytes_out_of_closed += usage.bytes_out
+        self.overflowed += session.overflowed
+
+
+class Facts:
+    def __init__(
+        self,
+        context: NodeContext,
+        sessions: Mapping[int, Session],
+        pause: Pause,
+        commands_seen: Callable[[], int],
+        *,
+        plain: bool,
+    ) -> None:
+        self.totals = Totals()
+        self.errors = Counter[str]()  # that the front has replied with, by their first word
+        self.answered = Answered()
+        self.of_process: Callable[[], Mapping[str, object]] = dict  # given by the shell
+        self._sessions = sessions
+        self._pause = pause
+        self._commands_seen = commands_seen
+        self._cluster_enabled = not plain
+        self._context = context
+        self._since_us = context.host.now_us()
+        self._rates = Rates(self._since_us)
+        self._counters = Counters()
+
+    def reset(self) -> None:
+        """CONFIG RESETSTAT."""
+        self._counters.reset(self.now())
+        self.errors.clear()
+        self.answered.reset()
+
+    def place(self) -> dict[str, object]:
+        """The fields that never change."""
+        spec, cluster_enabled = self._context.spec, self._cluster_enabled
+        mode = "cluster" if cluster_enabled else "standalone"
+        return {
+            "server_mode": mode,
+            "redis_mode": mode,
+            "cluster_enabled": int(cluster_enabled),
+            "tcp_port": spec.port,
+            "availability_zone": spec.az,
+        }
+
+    def slots(self) -> list[SlotRange] | None:
+        """Those of our shard; None: there is no other shard."""
+        context = self._context
+        if len(context.topology.shards) == 1:
+            return None
+        return context.shard_map.slots_of(context.shard.id)
+
+    def settings(self) -> dict[str, str]:
+        """What programs look up with CONFIG GET, to learn where they are and whether writes are kept."""
+        spec, settings = self._context.spec, self._context.settings
+        return {
+            "appendfsync": "always",
+            "appendonly": "yes",
+            "availability-zone": spec.az,
+            "bind": spec.host,
+            "client-query-buffer-limit": str(ParserLimits().query_bytes_max),
+            "cluster-enabled": "yes" if self._cluster_enabled else "no",
+            "databases": str(1 if self._cluster_enabled else PLAIN_DATABASES),
+            "maxclients": str(settings.sessions_max),
+            "maxmemory-clients": "0",
+            "port": str(spec.port),
+            "proto-max-bulk-len": str(settings.command_bytes_max),
+            "requirepass": "",  # passwords are those of users
+            "save": "",
+        }
+
+    def now(self) -> dict[str, object]:
+        """Of the engine's fields those that are about clients, as the node's clients see them."""
+        totals, context, spec = self.totals, self._context, self._context.spec
+        sessions, now_us = self._sessions.values(), context.host.now_us()
+        special = [one.flags for one in sessions if not one.is_ordinary]
+        usages = [session.usage() for session in sessions]
+        commands = self._commands_seen()
+        bytes_in = totals.bytes_in_of_closed + sum(usage.bytes_in for usage in usages)
+        bytes_out = totals.bytes_out_of_closed + sum(usage.bytes_out for usage in usages)
+        uptime_s = (now_us - self._since_us) // 1_000_000
+        paused_ms = max(0, self._pause.until_us - now_us) // 1000
+        facts = {
+            **self.place(),
+            "aof_enabled": 1,  # as `appendonly` says
+            "listener0": f"name=tcp,bind={spec.host},port={spec.port}",
+            "uptime_in_seconds": uptime_s,
+            "uptime_in_days": uptime_s // 86_400,
+            "total_commands_processed": commands,
+            "total_net_input_bytes": bytes_in,
+            "total_net_output_bytes": bytes_out,
+            **self._rates.since_last(now_us, commands, bytes_in, bytes_out),
+            "rejected_connections": totals.sessions_refused,
+            "connected_clients": len(sessions),
+            "maxclients": context.settings.sessions_max,
+            "blocked_clients": sum("b" in flags for flags in special),
+            "tracking_clients": sum("t" in flags for flags in special),
+            "pubsub_clients": sum("P" in flags for flags in special),
+            "watching_clients": sum(one.watched > 0 for one in sessions),
+            "paused_reason": "client_pause" if paused_ms else "none",
+            "paused_actions": ("all" if self._pause.holds_reads else "write") if paused_ms else "none",
+            "paused_timeout_milliseconds": paused_ms,
+            "total_connections_received": totals.sessions_opened,
+            "acl_access_denied_auth": context.users.logins_refused,
+            "master_last_io_seconds_ago": -1 if context.raft.leader is None else 0,  # heartbeats, not pings
+            "master_replid": redis_shard_id(
+                context.topology.cluster_id, spec.shard
+            ),  # a shard has one history
+            "master_replid2": "0" * 40,
+            "second_repl_offset": -1,
+            "client_recent_max_input_buffer": max((one.buffered for one in sessions), default=0),
+            "client_recent_max_output_buffer": max((one.unread_bytes for one in sessions), default=0),
+            "client_output_buffer_limit_disconnections": totals.overflowed,
+            **self.of_process(),
+        }
+        if self._cluster_enabled and context.topology.find(spec.id) is not None:
+            facts["cluster_connections"] = 2 * len(context.peers)  # Valkey's estimate
+            facts["cluster_info"] = ClusterView(context.topology, context.shard_map, spec.id, 2).info_text()
+        return self._counters.since_reset(facts)

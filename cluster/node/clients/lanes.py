@@ -1,0 +1,183 @@
+"""Connections to the engine that carry clients' commands. Plain sessions of one user share one."""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from azimuth.cluster.engine.protocol import OpensLanes
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.forwarding import LeaderFront
+from azimuth.cluster.front.engine.lane import Blocking, ClientLane, PushingLane, ReplyTo
+from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.session.host import Route
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.slow_log import SlowClients
+from azimuth.cluster.node.clients.forwarding import Passing
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX
+from azimuth.cluster.types import Offset
+
+UNDONE = Err(
+    f"A script or transaction changed more than {ENTRY_BYTES_MAX >> 20} MB at once, more than the log can "
+    "carry. It was undone, and this command had no effect"
+).resp()
+
+
+class Lanes:
+    def __init__(
+        self,
+        context: NodeContext,
+        sessions: Mapping[int, Session],
+        turns: Turns,
+        on_lost: Callable[[], None],
+        slow_clients: SlowClients,
+    ) -> None:
+        """`on_lost`: the engine has closed a shared lane. It is about to be declared dead, or misbehaves."""
+        self._context = context
+        self._sessions = sessions
+        self._turns = turns
+        self._on_lost = on_lost
+        self._shared: dict[tuple[Route, int, str | None, int], ClientLane] = {}
+        self._owing: list[ClientLane] = []  # lanes, also sessions' own, whose ROLE was refused
+        self.passing: Passing | None = None
+        self.slow_clients = slow_clients
+        self._engine_links = 0  # at most so many connections to the engine do sessions of ours have
+
+    def shared(self, route: Route, protocol: int, user: str | None, database: int = 0) -> ClientLane:
+        """`user`: as the engine calls it; None: the node itself, or all clients where none needs a name."""
+        lane = self._shared.get((route, protocol, user, database))
+        if lane is None:
+            on_lost = partial(self.on_shared_lost, protocol)
+            lane = self._open(route, protocol, user, on_lost, database=database)
+            self._shared[route, protocol, user, database] = lane
+        return lane
+
+    def execute(self, words: Sequence[bytes], on_reply: Callable[[bytes], None]) -> None:
+        """With every right. The reply comes when it is committed, or never."""
+        self.shared(Route.PRIMARY, 2, None).submit(ReplyTo(on_reply), encode_command(words))
+
+    def execute_in(self, database: int, raw: bytes, on_reply: Callable[[bytes], None]) -> None:
+        """Run an encoded command in that database, like `execute`."""
+        self.shared(Route.PRIMARY, 2, None, database).submit(ReplyTo(on_reply), raw)
+
+    def open_own(
+        self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
+    ) -> ClientLane:
+        engine, user = self.engine_for_link(session)
+        if isinstance(engine, LeaderFront):
+            session.leader = engine
+        return self._open(
+            route, session.protocol, user, on_lost, pushes_to, engine, database=session.database
+        )
+
+    def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
+        """For invalidations that are redirected."""
+        self._check_engine_links()
+        return self._open(route, 3, None, on_lost, relay, self._context.replica.engine)
+
+    def engine_of(self, session: Client) -> tuple[OpensLanes, str | None]:
+        """What executes its commands, and its user there."""
+        if self.passing is not None and not self._context.is_primary:
+            front = self.passing.front(session)
+            session.leader = session.leader or front
+            return front, None
+        engine = self._context.replica.engine
+        assert engine is not None
+        return engine, self._context.users.engine_user(session.user)
+
+    def engine_for_link(self, session: Client) -> tuple[OpensLanes, str | None]:
+        """The same, for one more connection. Raises Err when there are too many."""
+        self._check_engine_links()
+        return self.engine_of(session)
+
+    def _open(
+        self,
+        route: Route,
+        protocol: int,
+        user: str | None,
+        on_lost: Callable[[], None],
+        pushes_to: Blocking | None = None,
+        engine: OpensLanes | None = None,
+        database: int = 0,
+    ) -> ClientLane:
+        """`engine`: for a lane of a session's own; else the node's."""
+        replica = self._context.replica
+        serves = engine or replica.engine
+        assert serves is not None and route is not Route.WAIT
+        make = ClientLane if pushes_to is None else PushingLane
+        lane = make(
+            engine=serves,
+            protocol=protocol,
+            gate=replica.gate if route is Route.PRIMARY else None,
+            on_boundary=self._on_boundary,
+            on_role_refused=self._owing.append,
+            on_lost=on_lost,
+            call_soon=self._context.host.call_soon,
+            user=user,
+            database=0 if route is Route.LEADER else database,  # there the greeting says it (forwarding.py)
+            learns_id=engine is not None and route is not Route.LEADER,
+            turns=self._turns,
+            on_slow=self.slow_clients.note,
+            slow_us=self.slow_clients.slow_us,
+            now_us=self._context.host.now_us,
+        )
+        if isinstance(lane, PushingLane) and pushes_to is not None:
+            lane.push_to(pushes_to)
+        return lane
+
+    def _on_boundary(self, offset: Offset) -> None:
+        self._context.replica.on_boundary(offset, is_awaited=True)
+        self._context.touch()  # what comes with it may ask Raft for a round
+
+    def _check_engine_links(self) -> None:
+        """A descriptor each, here and in the engine."""
+        links_max = self._context.settings.sessions_max
+        if self._engine_links >= links_max:
+            self._engine_links = sum(session.engine_links for session in self._sessions.values())
+            if self._engine_links >= links_max:
+                raise Err("max number of clients with a connection of their own to the engine reached")
+        self._engine_links += 1
+
+    def of_primary(self) -> list[ClientLane]:
+        return [lane for (route, *_), lane in self._shared.items() if route is Route.PRIMARY]
+
+    def waits_since(self, then_us: int) -> bool:
+        return any(lane.waits_since(then_us) for lane in self._shared.values())
+
+    def open_routes(self) -> list[Route]:
+        return [route for (route, *_), lane in self._shared.items() if not lane.closed]
+
+    def refuse_gathered(self, busy_reply: bytes) -> None:
+        for lane in list(self._shared.values()):
+            lane.refuse_gathered(busy_reply)
+
+    def ask_boundaries(self) -> None:
+        """Effects without a client (an expiry): learn where they end, so that they can be cut."""
+        if self._context.replica.cutter.wants_boundary:
+            lane = self.shared(Route.PRIMARY, 2, None)
+            if not lane.asking:
+                lane.ask_role()
+        owing, self._owing[:] = list(self._owing), []
+        for lane in owing:
+            if not lane.closed and not lane.asking:
+                lane.ask_role()
+
+    def keep_only(self, users: set[str]) -> None:
+        """And the node's own, on which a move of slots waits for its replies."""
+        for key in [key for key in self._shared if key[2] is not None and key[2] not in users]:
+            self._shared.pop(key).close()
+
+    def close(self) -> None:
+        keys = sorted(self._shared, key=lambda key: (key[0].value, key[1], key[2] or "", key[3]))
+        lanes = [self._shared[key] for key in keys]
+        self._shared.clear()
+        for lane in lanes:
+            lane.close()
+        if (undone_from := self._context.replica.undone_from) is not None:
+            for session_id in sorted(self._sessions):
+                self._sessions[session_id].refuse_undone(undone_from, UNDONE)
+
+    def on_shared_lost(self, protocol: int) -> None:
+        self._context.log.warning("shared_lane_lost", protocol=protocol)
+        self._on_lost()

@@ -1,0 +1,644 @@
+"""The clients of a node: their sessions, where a command of theirs goes, and what they wait for."""
+
+import hmac
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from itertools import zip_longest
+
+from azimuth.cluster.az.topology import NodeSpec, Topology
+from azimuth.cluster.errors import ClusterDown, Err, Loading, Moved, ReadOnly, ReplyError
+from azimuth.cluster.front.commands.acl_log import RefusedLogins
+from azimuth.cluster.front.commands.client_pause import Pause, Standstill
+from azimuth.cluster.front.commands.config import TIMEOUT
+from azimuth.cluster.front.commands.monitor import Monitors
+from azimuth.cluster.front.commands.scripts import Scripts
+from azimuth.cluster.front.engine.barrier import Carries, Settling
+from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.forwarding import ACCEPTS_RETURNS, Connect, farewell_of
+from azimuth.cluster.front.engine.lane import ClientLane
+from azimuth.cluster.front.engine.lane_queue import LaneQueue
+from azimuth.cluster.front.engine.native_path import Express
+from azimuth.cluster.front.engine.reply_rewriting import Rewrite
+from azimuth.cluster.front.engine.work_budget import COMMAND_WORK, Turns
+from azimuth.cluster.front.protocol.command_table import PLAIN_DATABASES, CommandSpec, CommandTable
+from azimuth.cluster.front.session.client_command import ask_leader_too, describe
+from azimuth.cluster.front.session.host import HostAnswer, Likeness, Route, Transport
+from azimuth.cluster.front.session.local_commands import ANSWERS
+from azimuth.cluster.front.session.script_loader import ScriptLoader
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.slow_log import SlowClients
+from azimuth.cluster.node.clients.forwarding import Passing
+from azimuth.cluster.node.clients.info_fields import Facts
+from azimuth.cluster.node.clients.lanes import Lanes
+from azimuth.cluster.node.clients.replica_offsets import Replicas
+from azimuth.cluster.node.clients.unblock import unblock
+from azimuth.cluster.node.clients.unblock_queue import Recalls
+from azimuth.cluster.node.clients.wait_queue import HeldClients
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.cross_shard import CrossShardEffects
+from azimuth.cluster.node.parameters import Parameters
+from azimuth.cluster.shard.acl import Access
+from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.types import Offset, Slot
+
+SILENT_US = 100_000  # an engine that has not answered for so long may have a script that runs long
+# Of replies that wait for a commit, and effects without one; meanwhile no more commands are executed.
+PARKED_BYTES_MAX = 64 << 20
+NAME_CHARS_MAX = 200  # of a refused login
+SWEPT_PER_TURN_MAX = 512
+# Work that grows with the number of sessions asks for a grace (grace.py), as for so many bytes each.
+RECALL_BYTES_PER_SESSION = 2048
+INFO_BYTES_PER_SESSION = 512
+
+
+class Clients:
+    """`SessionHost` of all sessions, and the `NodeView` of what the front answers."""
+
+    def __init__(self, context: NodeContext, connect: Connect | None = None) -> None:
+        """`connect`: to the front of another node. With it the cluster is a plain one."""
+        self._context = context
+        self.node_id = context.node_id
+        self.shard_map = context.shard_map
+        self.table: CommandTable | None = None  # of the engine; None: it has not booted yet
+        self.engine_mark = 0  # tells its life from those before
+        self.sessions: dict[int, Session] = {}
+        self.turns = Turns(context.host.call_soon)
+        slow_clients = SlowClients(lambda: self.parameters.values)
+        self.lanes = Lanes(context, self.sessions, self.turns, self.lose_lanes, slow_clients)
+        self.passing = None if connect is None else Passing(context, self.sessions, connect)
+        self.lanes.passing = self.passing
+        self.rewrite_slow_log, self.on_slow = slow_clients.rewrite, slow_clients.note
+        self.cross_shard = CrossShardEffects(context, self.lanes, self.sessions, self.keys_of)
+        self.now_us = context.host.now_us
+        self._replicas = Replicas(context)
+        self.replication, self.replicas_with_all = self._replicas.replication, self._replicas.with_all
+        self.wait_for_replicas = self._replicas.wait_for
+        users = context.users
+        self.engine_user = users.engine_user
+        self.first_user, self.may, self.log_in = users.first_user, users.may, users.log_in
+        self.by_token = users.by_token
+        self.describe_user = partial(users.describe, context.host.call_soon)
+        self.ping_engine = users.ping_engine
+        self.open_own_lane, self.engine_for_link = self.lanes.open_own, self.lanes.engine_for_link
+        self.open_relay, self.find_client = self.lanes.open_relay, self.sessions.get
+        self.script_receiver = self.cross_shard.script_receiver
+        self.publish_from_replica = self.cross_shard.publish_from_replica
+        self.call_soon = context.host.call_soon
+        self.express: Express | None = None
+        self._told_slots: tuple[object, ...] = ()  # what the slots that `express` knows were made of
+        self._hosts: Counter[str] = Counter()  # where they come from
+        self._refused_logins = RefusedLogins()
+        self.monitors = Monitors(lambda: self.wall_ms())
+        self.parameters = Parameters()
+        self.wall_ms: Callable[[], int] = lambda: 0  # since 1970, for people
+        self._first_number = 0
+        if connect is not None:  # a client has one number, at whichever node it is heard of
+            self._first_number = [node.id for node in context.topology.nodes].index(context.node_id) << 32
+        self._dismisses = False
+        self._pause = Pause()
+        self.info = Facts(context, self.sessions, self._pause, self.commands_seen, plain=connect is not None)
+        self.totals, self.errors, self.answered = self.info.totals, self.info.errors, self.info.answered
+        self.reset_statistics = self.info.reset
+        self._waiting = HeldClients(self._conditions)
+        self.retry_waiting = self._waiting.retry
+        self._no_timeout_until_us = 0  # for commands that wait: blocked clients are being recalled
+        self._recalls = Recalls(
+            self.sessions, partial(self.lanes.shared, Route.PRIMARY, 2, None), self._on_recalled
+        )
+        self.lane_queue = LaneQueue(self.now_us, context.host.call_later)
+        self._unsubscribed: dict[int, Client] = {}  # the engine has forgotten their subscriptions
+        scripts = Scripts(self.info.place, lambda: self.table, self.info.slots, plain=connect is not None)
+        self.library_editor = scripts.library_editor
+        self.standstill = Standstill(users.engine)
+        context.script_cache.wall_us = lambda: self.wall_ms() * 1000
+        loader = None
+        if users.engine is not None:
+            loader = ScriptLoader(context.script_cache, scripts, users.engine, self.call_soon)
+        self._likeness = Likeness(
+            scripts,
+            self.answered,
+            self._logs_all,
+            self._memory_check,
+            loader,
+            self.lanes.execute_in,
+            self.lane_queue,
+            self._is_recalling,
+        )
+
+    # -- sessions --------------------------------------------------------------------------------------
+
+    def open_session(self, transport: Transport, address: str) -> Session:
+        """A client connected. Raises Err when there are too many."""
+        if self._context.roster.was_removed:
+            raise ClusterDown("This node was removed from the cluster")
+        if crowded := self.crowded(address.rpartition(":")[0]):
+            self.totals.sessions_refused += 1
+            raise Err(crowded)
+        self._count_host(address, 1)
+        self.totals.sessions_opened += 1
+        limit = self._context.settings.command_bytes_max
+        session = Session(self._first_number + self.totals.sessions_opened, self, transport, address, limit)
+        session.likeness = self._likeness
+        self.sessions[session.id] = session
+        if self._dismisses:
+            session.dismiss()
+        return session
+
+    def crowded(self, host: str, arriving: int = 0, arriving_from_there: int = 0) -> str:
+        """Why no other client may come in from that host while so many are arriving; "" if one may."""
+        sessions_max = self._context.settings.sessions_max
+        if len(self.sessions) + arriving >= sessions_max:
+            return "max number of clients reached"
+        from_there = self._hosts.get(host, 0) + arriving_from_there
+        if from_there * 2 >= sessions_max and not is_loopback(host):
+            return "max number of clients from one address reached"
+        return ""
+
+    def close_session(self, session: Session) -> None:
+        self.turns.spend(COMMAND_WORK)
+        self.totals.add_closed(session)
+        session.connection_lost()
+        self.monitors.remove(session)
+        if self.sessions.pop(session.id, None) is not None:
+            self._count_host(session.address, -1)
+
+    def commands_seen(self) -> int:
+        """Client commands since the start, those of closed connections included."""
+        in_express = 0 if self.express is None else self.express.core.counters()[0]
+        return (
+            self.totals.commands_of_closed + sum(one.commands for one in self.sessions.values()) + in_express
+        )
+
+    def sweep(self) -> None:
+        self._sweep_sessions(list(self.sessions.values()))
+        self._follow_scripts()
+        if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
+            self.standstill.tell(paused=self.is_paused)
+        if self.express is not None:
+            self.express.sweep()
+
+    def _sweep_sessions(self, sessions: list[Session]) -> None:
+        """Applies the timeouts of sessions, a part of them in each turn of the event loop."""
+        timeout_s = int(self.parameters.values.get(TIMEOUT, 0))
+        for session in sessions[:SWEPT_PER_TURN_MAX]:
+            if session.closed:
+                continue
+            session.sweep()
+            if session.login_ends_us and self.now_us() > session.login_ends_us:
+                session.disconnect()
+            if timeout_s and session.usage().seconds_idle > timeout_s and not session.is_owed_something:
+                session.disconnect()
+        if len(sessions) > SWEPT_PER_TURN_MAX:
+            self.call_soon(partial(self._sweep_sessions, sessions[SWEPT_PER_TURN_MAX:]))
+
+    def disconnect_strangers(self, *, all_clients: bool) -> None:
+        """Clients that could not come in now; and when names begin or cease to matter, all others: their
+        connections to the engine have the rights of before."""
+        users = self._context.users
+        for session_id in sorted(self.sessions):
+            session = self.sessions[session_id]
+            if all_clients or not users.may_stay(session.user):
+                session.disconnect()
+        self.lanes.keep_only(users.engine_names())
+
+    def disconnect_hosts(self, may_not_stay: Callable[[str], bool]) -> None:
+        for session_id in sorted(self.sessions):
+            session = self.sessions[session_id]
+            if may_not_stay(session.address.rpartition(":")[0]):
+                session.disconnect()
+
+    def dismiss_all(self) -> None:
+        """Also clients that connect from now on."""
+        self._dismisses = True
+        for session in self.sessions.values():
+            session.dismiss()
+
+    def disconnect_all(self) -> None:
+        for session_id in sorted(self.sessions):
+            self.sessions[session_id].disconnect()
+
+    def monitor(self, session: Session) -> None:
+        self.monitors.add(session)
+        self._follow_scripts()
+        self.tell_express()
+
+    def _follow_scripts(self) -> None:
+        """For MONITOR: where the engine is that executes them."""
+        listener = self.monitors.first
+        if self.is_primary:
+            self.monitors.follow(self._context.replica.engine)
+        elif self.passing is not None and self.passing.is_open and listener in self.sessions:
+            self.monitors.follow(self.passing.front(self.sessions[listener]))
+        else:
+            self.monitors.follow(None)
+
+    def introduce(self, session: Session, words: list[bytes]) -> bool:
+        """A node that does not lead passes on what a client of its own says: this one."""
+        token, number, address, name, library, version = words
+        if self.passing is None or not hmac.compare_digest(token, self.passing.token):
+            return False
+        self._count_host(session.address, -1)
+        self.sessions.pop(session.id)
+        if int(number) not in self.sessions:  # its subscriptions have a connection of their own
+            session.id = int(number)
+        self.sessions[session.id] = session
+        session.address = address.decode()
+        self._count_host(session.address, 1)
+        session.farewell = farewell_of(self.passing.token)
+        session.accepts_returns = number.startswith(ACCEPTS_RETURNS)
+        session.name, session.library = name, {b"lib-name": library, b"lib-ver": version}
+        return True
+
+    def _count_host(self, address: str, change: int) -> None:
+        host = address.rpartition(":")[0]
+        self._hosts[host] += change
+        if not self._hosts[host]:
+            del self._hosts[host]
+
+    def take_parameters(self, parameters: Mapping[str, str]) -> None:
+        """`[engine.parameters]`, complete."""
+        self.parameters.read(parameters, self.info.settings())
+
+    # -- what sessions and answers ask of the node -----------------------------------------------------
+
+    @property
+    def cluster_enabled(self) -> bool:
+        return self.passing is None
+
+    @property
+    def databases(self) -> int:
+        return 1 if self.cluster_enabled else PLAIN_DATABASES
+
+    @property
+    def passes_on(self) -> bool:
+        return self.passing is not None and not self.is_primary
+
+    @property
+    def topology(self) -> Topology:
+        return self._context.topology
+
+    @property
+    def access(self) -> Access:
+        return self._context.users.access
+
+    @property
+    def is_primary(self) -> bool:
+        return self._context.is_primary
+
+    @property
+    def may_be_busy(self) -> bool:
+        engine = self._context.replica.engine
+        known = engine is not None and bool(engine.busy_reply)
+        return known or self.lanes.waits_since(self.now_us() - SILENT_US)
+
+    def facts(self) -> Mapping[str, object]:
+        self.turns.expect(len(self.sessions) * INFO_BYTES_PER_SESSION)
+        return self.info.now()
+
+    def _memory_check(self) -> HostAnswer | None:
+        has_limit = self.is_primary and self.parameters.values.get("maxmemory", "0") != "0"
+        return self._context.users.ask_for_memory if has_limit and not self.is_paused else None
+
+    def _logs_all(self) -> bool:
+        return self.is_primary and not self.lanes.slow_clients.slow_us()
+
+    @property
+    def engine_version(self) -> str:
+        return self._context.replica.engine_version
+
+    @property
+    def holds_whole(self) -> bool:
+        return self._context.moves.holds_whole
+
+    def owns(self, slot: Slot) -> bool:
+        return self.shard_map.owner(slot) == self._context.shard.id
+
+    def engine_client(self, session_id: int) -> int:
+        session = self.sessions.get(session_id)
+        return 0 if session is None else session.engine_client
+
+    def unblock(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
+        lane = self.shared_lane(Route.PRIMARY if self.is_primary else Route.REPLICA, 2, session.user, 0)
+        unblock(lane, self.sessions, self.replicas_with_all, words, on_done)
+
+    def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
+        return ask_leader_too(self.sessions[session.id], args, self)
+
+    def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
+        self._context.functions.ask(words, on_done)
+
+    # -- where a command goes --------------------------------------------------------------------------
+
+    def route(self, slot: Slot | None, *, write: bool, readonly: bool) -> Route:
+        """PRIMARY, REPLICA (committed data, ungated) or WAIT; raises Moved, ReadOnly, Loading, ClusterDown.
+
+        Keyless commands are for this node's own engine, as in Redis Cluster."""
+        context = self._context
+        if self.passing is not None and not self.is_primary:
+            return self.passing.route
+        moving = slot is not None and slot in context.moves.held
+        if slot is not None and not moving:
+            owner = context.shard_map.owner(slot)
+            if owner != context.shard.id:
+                nodes = next((shard.nodes for shard in context.topology.shards if shard.id == owner), None)
+                if nodes is None:  # it has just come, or has given its slots away and gone: we shall hear
+                    return Route.WAIT
+                primary = context.shard_map.leader(owner)
+                if primary is not None and primary.journal_only:
+                    return Route.WAIT  # no client can reach it, and it hands over if it can
+                raise _moved(slot, primary or next((node for node in nodes if not node.journal_only), None))
+        if context.roster.was_removed and slot is not None:
+            raise _moved(slot, context.shard_map.last_leader(context.shard.id))
+        replica = context.replica
+        if self._holds_back(write=write):
+            return Route.WAIT
+        knows_users = context.users.lanes_open
+        if context.installing or (moving and (readonly or replica.serving is Serving.PRIMARY)):
+            return Route.WAIT  # what served a moment ago is gone, or on its way to another shard
+        if replica.serving is Serving.PRIMARY:
+            serves = replica.draining_to is None or self._is_recalling()
+            return Route.PRIMARY if serves and knows_users else Route.WAIT
+        if not write and (slot is None or readonly):
+            if replica.serving is Serving.REPLICA:
+                return Route.REPLICA if knows_users else Route.WAIT
+            if readonly and replica.loads and not context.awaits_file:
+                raise Loading("this replica is being rebuilt from the log")
+        leader = context.raft.leader
+        if leader is None or leader == self.node_id:
+            return Route.WAIT
+        if slot is None:
+            if write:
+                raise ReadOnly("You can't write against a read only replica.")
+            return Route.WAIT
+        node = context.topology.find(leader)
+        if node is None or node.journal_only:  # it came while we were away, and we shall hear where it is
+            return Route.WAIT
+        raise _moved(slot, node)
+
+    @property
+    def is_moving_blocked(self) -> bool:
+        """Returns whether many blocked clients are being recalled or sent on, which takes seconds."""
+        return self._recalls.is_busy or bool(self.lane_queue)
+
+    def _is_recalling(self) -> bool:
+        """Returns whether a planned failover still has many blocked clients to recall. That takes a while,
+        and meanwhile only blocking commands wait."""
+        return self._recalls.is_busy and self._context.replica.draining_to not in (None, self.node_id)
+
+    def _holds_back(self, *, write: bool) -> bool:
+        """Commands that could be executed wait: for the end of a pause, or because too many replies wait for
+        their commit."""
+        if self._pause.until_us:
+            if self.now_us() >= self._pause.until_us:
+                self._end_pause()
+            elif write or self._pause.holds_reads:
+                return True
+        return self.waiting_bytes > PARKED_BYTES_MAX
+
+    @property
+    def waiting_bytes(self) -> int:
+        """Of replies that wait for a commit, and of effects that have none yet."""
+        in_express = 0 if self.express is None else self.express.core.waiting_bytes()
+        return self._context.replica.waiting_bytes + in_express
+
+    def _conditions(self) -> object:
+        """All that can change about whether a command waits, see `route`."""
+        context, replica = self._context, self._context.replica
+        held = self._holds_back(write=True), self._holds_back(write=False)
+        moving = context.moves.held, context.moves.holds_whole
+        return (
+            replica.serving,
+            replica.draining_to,
+            context.raft.leader,
+            self.table is None,
+            context.users.lanes_open,
+            held,
+            moving,
+            self.passing is not None and self.passing.is_open,
+        )
+
+    @property
+    def is_paused(self) -> bool:
+        return self._pause.until_us > self.now_us()
+
+    @property
+    def holds_all(self) -> bool:
+        """CLIENT PAUSE ALL: also what needs no engine waits."""
+        return self._pause.holds_reads and self.is_paused
+
+    def pause_clients(self, pause_us: int, *, writes_only: bool) -> None:
+        """CLIENT PAUSE. Of two that overlap the longer one counts, and the stricter one."""
+        self._pause.holds_reads = self.holds_all or not writes_only
+        self._pause.until_us = max(self._pause.until_us, self.now_us() + pause_us)
+        if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
+            self.standstill.tell(paused=self.is_paused)
+        self.tell_express()
+
+    def _end_pause(self) -> None:
+        self._pause.until_us = 0
+        if self.is_primary:
+            self.standstill.tell(paused=False)
+
+    def unpause_clients(self) -> None:
+        self._end_pause()
+        self.tell_express()
+        self.retry_soon()
+
+    # -- waiting ---------------------------------------------------------------------------------------
+
+    def wait_deadline_us(self, so_far_us: int | None) -> int:
+        if so_far_us is not None and not self.is_paused and not self._context.awaits_file:
+            return max(so_far_us, self._no_timeout_until_us)
+        return max(self.now_us(), self._pause.until_us) + self._context.settings.unavailable_wait_us
+
+    def add_waiting(self, session: Client) -> None:
+        self._waiting.add(session)
+        self._context.end_rest()
+
+    def retry_soon(self) -> None:
+        self._context.host.call_soon(self.retry_waiting)
+
+    def on_topology(self) -> None:
+        """A client may have waited for a shard or a leader that we did not know."""
+        if self._waiting:
+            self.retry_soon()
+
+    @property
+    def awaits_tick(self) -> bool:
+        """A client waits for what is looked at in a tick."""
+        passing = self.passing is not None and self.passing.awaits_tick
+        return passing or bool(self._waiting or self.lane_queue or self._replicas.are_awaited)
+
+    def on_tick(self, now_us: int) -> None:
+        if self._unsubscribed:
+            self._renew_subscriptions()
+        if self._waiting:
+            self._waiting.retry_due(now_us, may_time_out=now_us >= self._no_timeout_until_us)
+        if self.lane_queue:
+            self.turns.expect(len(self.sessions) * RECALL_BYTES_PER_SESSION)
+        if self._replicas.are_awaited:
+            self._replicas.look()
+        if self.passing is not None:
+            self.passing.on_tick(now_us)
+
+    # -- lanes -----------------------------------------------------------------------------------------
+
+    def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane:
+        """Of all plain sessions of this user in that database; of all users where no client needs a name."""
+        return self.lanes.shared(route, protocol, self.engine_user(user), database)
+
+    def renew_subscriptions(self, session: Client) -> None:
+        self._unsubscribed[session.id] = session
+        self._context.end_rest()
+
+    @property
+    def _takes_subscriptions(self) -> bool:
+        replica = self._context.replica
+        if self.passing is not None and self.passes_on:
+            return self.passing.is_open
+        serves = replica.serving in (Serving.PRIMARY, Serving.REPLICA) and self._context.users.lanes_open
+        return serves and replica.engine is not None and not replica.engine.busy_reply
+
+    def _renew_subscriptions(self) -> None:
+        if not self._takes_subscriptions:
+            return
+        sessions, self._unsubscribed = self._unsubscribed, {}
+        for session in sessions.values():
+            if not session.closed and session.subscriptions is not None and session.subscriptions.lost:
+                session.subscriptions.renew(*self.lanes.engine_of(session), session.protocol)
+            session.renew_tracking()
+
+    def lose_lanes(self) -> None:
+        context = self._context
+        self.lanes.close()
+        self._recalls.forget()
+        why, context.replica.lost_because = context.replica.lost_because, ""
+        if self.express is not None:
+            self.express.lose(why, breaks=not self.cluster_enabled)
+        context.functions.forget()
+        context.moves.forget(is_primary=self.is_primary)
+        self.cross_shard.forget()
+        if self._likeness.script_loader is not None:
+            self._likeness.script_loader.forget()
+        for session_id in sorted(self.sessions):
+            session = self.sessions[session_id]
+            # Else its lanes are another node's: but one that listens there may still wait for our engine.
+            if session.leader is None or session.is_at_primary or session.waits_in_vain:
+                session.lanes_lost(why)
+
+    def lanes_busy(self) -> bool:
+        shared = self._recalls.is_busy or any(lane.busy for lane in self.lanes.of_primary())
+        shared = shared or (self.express is not None and self.express.busy)
+        return shared or any(session.awaits_primary for session in self.sessions.values())
+
+    def recall_blocked(self, slots: frozenset[Slot] | None = None) -> None:
+        """A planned failover need not leave clients in doubt: commands that block are taken back. Nor need a
+        move of slots."""
+        self.turns.expect(len(self.sessions) * RECALL_BYTES_PER_SESSION)
+        if slots is None:
+            self._recalls.start(lambda session: self._context.replica.draining_to is not None)
+        else:
+            self._recalls.start(lambda session: session.blocks_in(slots))
+
+    def _on_recalled(self) -> None:
+        """Postpones the timeouts of the failover and of waiting commands while the recall makes progress."""
+        self._no_timeout_until_us = self.now_us() + self._context.settings.unavailable_wait_us
+        self._context.replica.extend_drain()
+
+    def settle(self, slots: frozenset[Slot], on_settled: Callable[[bool], None]) -> Settling:
+        self._context.raft.take_back()  # the log's holder does not tell when replies have left
+        lanes: list[Carries] = [*self.lanes.of_primary()]
+        if self.express is not None and not self.express.closed:
+            lanes.append(self.express)
+        for session in self.sessions.values():
+            session.lose_watch(slots)
+            own = session.lane_to_settle(slots)
+            if own is not None:
+                lanes.append(own)
+        return Settling(lanes, partial(self.recall_blocked, slots), on_settled)
+
+    def on_slots_given(self, slots: frozenset[Slot]) -> None:
+        for session_id in sorted(self.sessions):
+            self.sessions[session_id].slots_given(slots)
+
+    # -- the common path of commands, in C (front/engine/native_path.py)
+    # ------------------------------------------
+
+    def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
+        self._context.replica.on_boundary(offset, is_awaited=is_awaited)
+
+    def on_express_lost(self) -> None:
+        self.lanes.on_shared_lost(2)
+
+    def tell_express(self) -> None:
+        """What holds now for plain commands. Before any message leaves, since our lease may end with it."""
+        express, context = self.express, self._context
+        if express is None or not self.is_primary:
+            return
+        replica, held = context.replica, context.moves.held
+        rules = context.topology, self.shard_map.ownership, held
+        if any(a is not b for a, b in zip_longest(rules, self._told_slots)):
+            self._told_slots = rules
+            express.own(self.shard_map.slots_of(context.shard.id), held)
+        express.note_slow_from(self.lanes.slow_clients.slow_us())
+        express.hold(
+            context.installing
+            or not context.users.lanes_open
+            or context.roster.was_removed
+            or replica.draining_to is not None
+            or self._holds_back(write=True)
+            or bool(self.monitors)
+            or self._logs_all()  # the core has room to note only some commands
+        )
+        if express.closed and replica.engine is not None and not context.installing:
+            express.serve(replica.engine)
+        express.advance(replica.gate.committed, context.raft)
+
+    def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None:
+        """That it changes. None: any."""
+        assert self.table is not None, "an engine that serves has told its commands"
+        try:
+            spec = self.table.lookup(effect)
+        except Err:
+            return None
+        return spec.keys(effect) or (None if "write" in spec.flags else ())
+
+    # -- what the front answers ------------------------------------------------------------------------
+
+    def answer(self, session: Session, spec: CommandSpec, args: list[bytes]) -> bytes:
+        began_us = self.now_us()
+        try:
+            return ANSWERS[spec.name](session, args, self)
+        except ReplyError:
+            self.answered.failed[spec.full_name] += 1
+            raise
+        finally:
+            if spec.name != "azimuth.client":
+                self.answered.add(spec.full_name, self.now_us() - began_us)
+
+    def note_refused(self, session: Session, name: str) -> None:
+        self._context.log.warning("login_refused", user=name[:NAME_CHARS_MAX], address=session.address)
+        self._refused_logins.add(name, describe(session, self), self.now_us(), self.wall_ms())
+
+    def note_act(self, what: str, given: list[str], user: str, address: str) -> None:
+        self._context.log.info("administered", what=what, by=user, address=address, **{"with": given})
+
+    def rewrite_acl_log(self, reply: bytes, args: list[bytes], protocol: int) -> bytes:
+        return self._refused_logins.rewrite(reply, args, self.now_us(), protocol)
+
+    @property
+    def address(self) -> str:
+        """At which clients reach us."""
+        spec = self._context.spec
+        return f"{spec.host}:{spec.port}"
+
+
+def is_loopback(host: str) -> bool:
+    return host.startswith("127.") or host in ("::1", "localhost", "")
+
+
+def _moved(slot: Slot, node: NodeSpec | None) -> Moved | ClusterDown:
+    if node is None:
+        return ClusterDown("The slot's shard has no node that serves clients")
+    return Moved(f"{slot} {node.host}:{node.port}")

@@ -1,0 +1,50 @@
+"""CLIENT UNBLOCK: a client that CLIENT LIST shows as blocked can be unblocked, wherever its command is.
+
+The engine is always asked, because it checks the arguments and the user's rights. It answers 0 in two cases
+in which a client blocks all the same: the command has not reached it yet, or it is WAIT, which the node
+answers.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from azimuth.cluster.front.commands.wait import wanted
+from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
+from azimuth.cluster.front.protocol.resp import encode_command, encode_integer, strict_integer
+from azimuth.cluster.front.session.session import Session
+
+ATTEMPTS: Final = 20  # each is a round trip, in which the engine also reads the other client's connection
+_UNBLOCKED: Final = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n"
+
+
+def unblock(
+    lane: ClientLane,
+    sessions: Mapping[int, Session],
+    replicas: Callable[[], int],
+    words: list[bytes],
+    on_done: Callable[[bytes], None],
+) -> None:
+    """`replicas`: how many hold all that is committed."""
+    number = strict_integer(words[2])
+    target = sessions.get(number or 0)
+    blocked_by, attempts = None if target is None else target.blocked_by, 0
+
+    def ask() -> None:
+        known_as = words[2] if number is None else b"%d" % (0 if target is None else target.engine_client)
+        lane.submit(ReplyTo(hear), encode_command([*words[:2], known_as, *words[3:]]))
+
+    def hear(reply: bytes) -> None:
+        nonlocal attempts
+        attempts += 1
+        missed = reply == encode_integer(0) and attempts < ATTEMPTS
+        if not missed or target is None or blocked_by is None or target.blocked_by is not blocked_by:
+            on_done(reply)
+        elif blocked_by.args[0].lower() in (b"wait", b"waitaof"):
+            target.asked = None
+            so_far = wanted(blocked_by.args).reply(replicas(), here=True)
+            target.deliver(_UNBLOCKED if words[-1].lower() == b"error" else so_far, 1)
+            on_done(encode_integer(1))
+        else:
+            ask()
+
+    ask()

@@ -1,0 +1,63 @@
+"""Unblocks clients for a planned failover or a move of slots, one batch at a time.
+
+Each unblocked client costs the event loop a reply and a closed connection. Thousands at once would delay the
+heartbeats and cost the node its leadership, so the next batch waits for the engine's reply to the last one.
+"""
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
+from azimuth.cluster.front.protocol.resp import encode_command, encode_integer
+from azimuth.cluster.front.session.session import Session
+
+BATCH_CLIENTS_MAX: Final = 64
+
+
+class Recalls:
+    def __init__(
+        self, sessions: Mapping[int, Session], lane: Callable[[], ClientLane], on_progress: Callable[[], None]
+    ) -> None:
+        """`lane` returns a lane with the node's own rights. `on_progress` is called between two batches."""
+        self._sessions = sessions
+        self._lane = lane
+        self._on_progress = on_progress
+        self._queue: deque[Session] = deque()
+        self._is_wanted: Callable[[Session], bool] = lambda session: False
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._queue)
+
+    def start(self, is_wanted: Callable[[Session], bool]) -> None:
+        """Unblocks the clients that are wanted, unless an earlier call is still at work. Call it on every
+        tick, because a command that has not reached the engine yet cannot be unblocked."""
+        if not self._queue:
+            self._is_wanted = is_wanted
+            self._queue.extend(
+                one for one in self._sessions.values() if one.can_be_recalled and is_wanted(one)
+            )
+            self._send_batch()
+
+    def forget(self) -> None:
+        """Stops, because the lanes are closed."""
+        self._queue.clear()
+
+    def _send_batch(self) -> None:
+        sent = 0
+        while self._queue and sent < BATCH_CLIENTS_MAX:
+            session = self._queue.popleft()
+            if not (session.can_be_recalled and self._is_wanted(session)):
+                continue
+            sent += 1
+            raw = encode_command([b"CLIENT", b"UNBLOCK", b"%d" % session.recall(), b"ERROR"])
+            if sent == BATCH_CLIENTS_MAX and self._queue:
+                self._lane().submit(ReplyTo(self._on_batch_done), raw)
+            else:
+                self._lane().submit_unheard(raw)
+
+    def _on_batch_done(self, reply: bytes) -> None:
+        if reply == encode_integer(1):
+            self._on_progress()
+        self._send_batch()

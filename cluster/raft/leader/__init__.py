@@ -1,0 +1,1 @@
+"""What only a leader keeps: the progress of each follower, and the lease."""

@@ -1,0 +1,393 @@
+"""What exists only while a member leads: one `Leadership` for one term.
+
+It replicates (3.5) with pipelining (10.2), commits by counting (3.6.2), steps down without a quorum (6.2),
+proves reads (6.4), begins and ends changes of members (4.3), and hands over (3.10). `RaftNode` makes it when
+it is elected and drops it when it follows again, so nothing that was heard in one term can count in another.
+"""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from azimuth.cluster.raft.leader.lease import LeaderLease
+from azimuth.cluster.raft.leader.progress import Progress, ProgressState
+from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX
+from azimuth.cluster.raft.membership import encode_membership, joint, left
+from azimuth.cluster.raft.messages import (
+    AppendEntries,
+    AppendResponse,
+    Entry,
+    EntryKind,
+    Membership,
+    TimeoutNow,
+)
+from azimuth.cluster.raft.state import RaftState
+from azimuth.cluster.types import Index, NodeId, Term
+
+_NO_READ_ROUND = 0
+_STALLS_MAX = 3  # whole election timeouts for which a leader waits for its own disk, if it needs it
+
+
+@dataclass(slots=True)
+class _Transfer:
+    """A handing over under way (3.10)."""
+
+    to: NodeId
+    give_up_ticked_us: int
+    timeout_now_sent: bool = False
+
+
+class Leadership:
+    def __init__(self, node: RaftState) -> None:
+        """The member has just been elected."""
+        self._node = node
+        self._log = node.log
+        self._clock = node.clock
+        self._events = node.events
+        lease_us = node.config.lease_ms * 1000
+        self.lease = LeaderLease(node.node_id, node.peers, node.quorum, lease_us, node.round)
+        self.progress: dict[NodeId, Progress] = {peer: self._new_progress() for peer in node.peers}
+        self.transfer: _Transfer | None = None
+        self.send_wanted = False  # there is something to send in the next Ready
+        self.read_wanted = False
+        self._read_sent_round = _NO_READ_ROUND  # last round sent for reads and not yet confirmed
+        self.committed_us = 0  # when it last committed something
+        self._commit_seen = self._log.commit_index  # when it last moved, and when that was
+        self._commit_moved_ticked_us = self._clock.ticked_us
+        self.noop_index = self.append(EntryKind.NOOP, b"")  # the first entry of its term
+
+    def _new_progress(self) -> Progress:
+        next_index = Index(self._log.last_index + 1)
+        inflight_max = self._node.config.inflight_messages_max
+        return Progress(next_index, inflight_max, self.lease.round, self._clock.ticked_us)
+
+    # ── time ────────────────────────────────────────────────────────────────────────────────────────────────
+
+    def rest_us(self) -> int:
+        """See `RaftNode.rest_us`."""
+        if self.transfer is not None or self._log.commit_index < self._log.last_index:
+            return 0
+        sent_us = self._clock.now_us
+        for progress in self.progress.values():
+            if progress.heartbeat_due:
+                continue  # it leaves in this turn
+            if progress.told_commit < self._log.commit_index or progress.sent_at_us is None:
+                return 0
+            sent_us = min(sent_us, progress.sent_at_us)
+        return max(0, sent_us + self._node.config.heartbeat_ms * 1000 - self._clock.now_us)
+
+    def tick(self) -> bool:
+        """False: it has no quorum, and must step down."""
+        node, clock = self._node, self._clock
+        if self.transfer is not None and clock.ticked_us >= self.transfer.give_up_ticked_us:
+            self._events.warning("transfer_aborted", term=node.term, to=self.transfer.to)
+            self.transfer = None
+        self._maybe_leave_joint()
+        if self._has_lost_quorum():
+            self._events.warning("quorum_lost", term=node.term)
+            return False
+        if self._disk_holds_up():
+            self._events.warning("durable_quorum_lost", term=node.term, stable_index=self._log.stable_index)
+            return False
+        heartbeat_us = node.config.heartbeat_ms * 1000
+        commit_index, transfer = self._log.commit_index, self.transfer
+        for peer in node.peers:
+            progress = self.progress[peer]
+            if (
+                progress.sent_at_us is None
+                or clock.now_us - progress.sent_at_us >= heartbeat_us
+                or progress.told_commit < commit_index
+            ):
+                progress.heartbeat_due = True
+                self.send_wanted = True
+                if transfer is not None and transfer.timeout_now_sent and peer == transfer.to:
+                    node.messages.append((peer, TimeoutNow(node.term)))  # it may have been lost
+        return True
+
+    def _has_lost_quorum(self) -> bool:
+        """Check-quorum (6.2): too few members have answered a leader within the patience of a follower."""
+        impatient_before_us = self._clock.ticked_us - self._clock.patience_us - self._clock.grace_us()
+        for progress in self.progress.values():
+            if progress.heard_ticked_us < impatient_before_us:
+                break
+        else:
+            return False  # nearly always: no member is missing, so there is nothing to count
+        heard = {peer: progress.heard_ticked_us for peer, progress in self.progress.items()}
+        heard[self._node.node_id] = self._clock.ticked_us
+        return self._node.quorum.value(heard) < impatient_before_us
+
+    def _disk_holds_up(self) -> bool:
+        """Nothing has been committed for long, though there is something, and our own disk has taken none of
+        it: with the members that we reach there is no durable quorum. One that reaches others may have one,
+        but as long as we are heard no member elects it. With enough others we go on without our disk."""
+        log, ticked_us = self._log, self._clock.ticked_us
+        if log.commit_index == log.last_index or log.commit_index > self._commit_seen or not self.progress:
+            self._commit_seen = log.commit_index
+            self._commit_moved_ticked_us = ticked_us
+            return False
+        waited_us = ticked_us - self._commit_moved_ticked_us - self._clock.grace_us()
+        return log.stable_index <= log.commit_index and waited_us >= _STALLS_MAX * self._clock.patience_us
+
+    # ── reads ───────────────────────────────────────────────────────────────────────────────────────────────
+
+    def lease_until_us(self) -> int:
+        """See `RaftNode.lease_until_us`."""
+        if self.transfer is not None or self._log.commit_index < self.noop_index:
+            return 0
+        return max(0, self.lease.until_us)
+
+    def read_round(self) -> int:
+        """See `RaftNode.read_round`."""
+        self.read_wanted = True
+        self.send_wanted = True
+        return self.lease.round + 1
+
+    def read_confirmed(self, round_: int) -> bool:
+        """See `RaftNode.read_confirmed`."""
+        return self._log.commit_index >= self.noop_index and self.lease.confirms(round_)
+
+    # ── entries and members ─────────────────────────────────────────────────────────────────────────────────
+
+    def append(self, kind: EntryKind, payload: bytes) -> Index:
+        index = Index(self._log.last_index + 1)
+        self._log.append(Entry(index, self._node.term, kind, payload))
+        self.send_wanted = True
+        return index
+
+    def change_membership(self, wanted: Membership) -> Index:
+        """See `RaftNode.change_membership`."""
+        node, commit_index = self._node, self._log.commit_index
+        current = node.membership
+        if commit_index < self.noop_index:
+            raise ValueError("this leader has committed nothing yet")
+        if current.outgoing or node.membership_index > commit_index:
+            raise ValueError("another change is under way")
+        if not wanted.voters:
+            raise ValueError("no member would vote")
+        for peer in sorted(wanted.voters - current.voters):
+            if not self.has_caught_up(peer):
+                raise ValueError(f"{peer} has not caught up")
+        step = wanted if wanted.voters == current.voters else joint(current, wanted)
+        return self._append_membership(step)
+
+    def _append_membership(self, membership: Membership) -> Index:
+        index = self.append(EntryKind.MEMBERSHIP, encode_membership(membership))
+        node, known = self._node, self.progress
+        node.memberships.append(index, membership)
+        node.go_by_newest_membership()
+        self.lease.change_quorum(node.peers, node.quorum)
+        self.progress = {peer: known[peer] if peer in known else self._new_progress() for peer in node.peers}
+        return index
+
+    def _maybe_leave_joint(self) -> None:
+        """The joint membership is committed: go on to the new one alone."""
+        node, commit_index = self._node, self._log.commit_index
+        if (
+            node.membership.outgoing
+            and node.membership_index <= commit_index
+            and commit_index >= self.noop_index
+            and self.transfer is None
+            and not node.must_hand_over
+        ):
+            self._append_membership(left(node.membership))
+
+    # ── answers ─────────────────────────────────────────────────────────────────────────────────────────────
+
+    def on_append_response(self, from_node: NodeId, message: AppendResponse) -> None:
+        """An answer of no later term."""
+        progress, term = self.progress.get(from_node), self._node.term
+        if message.term < term or progress is None or self._ignore_foreign_ack(from_node, message):
+            return
+        progress.heard_ticked_us = self._clock.ticked_us
+        self.lease.answered(from_node, message.round)
+        if message.success:
+            rose = progress.maybe_match(message.match_index, message.round)
+            if rose and message.match_index > self._log.commit_index:
+                self.maybe_commit()
+        elif not progress.ignore_rejection(message.round):
+            self._back_up(from_node, progress, message)
+        self._maybe_send_timeout_now(from_node)
+        if progress.next_index <= self._log.last_index and progress.can_send():
+            self.send_wanted = True
+        if self.read_wanted and self.lease.confirms(self._read_sent_round):
+            self.send_wanted = True
+
+    def _ignore_foreign_ack(self, from_node: NodeId, message: AppendResponse) -> bool:
+        """An ack must name an entry of *our* log: same index, same term (regression 12)."""
+        log = self._log
+        if not message.success or log.first_index - 1 > message.match_index:
+            return False
+        if message.match_index <= log.last_index and log.term(message.match_index) == message.match_term:
+            return False
+        self._events.warning("ack_ignored", from_node=from_node, match_index=message.match_index)
+        return True
+
+    def _back_up(self, peer: NodeId, progress: Progress, message: AppendResponse) -> None:
+        """The peer has not what we supposed. Go back to where the logs may agree (3.5)."""
+        compacted = Index(self._log.first_index - 1)
+        if message.hint_index < compacted and progress.match_index < compacted:  # else it is old news
+            self._needs_snapshot(peer, progress)
+            return
+        high = min(message.hint_index, self._log.last_index)
+        next_index = Index(self._log.newest_of_term(high, message.hint_term) + 1)
+        stuck = progress.state is ProgressState.PROBE and (
+            max(next_index, progress.match_index + 1) >= progress.next_index
+        )
+        progress.become_probe(min(next_index, progress.next_index), self.lease.round)
+        if stuck:
+            # It denies what it acknowledged. Never retried faster than heartbeats, and never believed.
+            self._events.warning("peer_forgot_entries", peer=peer, match_index=progress.match_index)
+            progress.probe_sent = True
+
+    def on_recall(self, from_node: NodeId, life: int) -> None:
+        """The peer lost its memory, in that life of it."""
+        progress = self.progress.get(from_node)
+        if progress is not None and progress.life != life:
+            self._events.warning("peer_lost_its_memory", peer=from_node, match_index=progress.match_index)
+            progress.forget(life, Index(self._log.last_index + 1), self.lease.round)
+
+    def maybe_commit(self) -> None:
+        """Commit by counting, but only up to an entry of our own term (3.6.2)."""
+        node, now_us = self._node, self._clock.now_us
+        matched = {peer: int(progress.match_index) for peer, progress in self.progress.items()}
+        matched[node.node_id] = self._log.stable_index
+        index = Index(node.quorum.value(matched))
+        if index <= self._log.commit_index or self._log.term(index) != node.term:
+            return
+        if now_us - self.committed_us >= self._clock.tick_us:
+            # Nothing may follow for a while that would carry the news to replicas, which clients read from.
+            self.send_wanted = True
+            for progress in self.progress.values():
+                progress.heartbeat_due = True
+        self.committed_us = now_us
+        self._log.maybe_commit(index)
+        self._maybe_leave_joint()
+
+    # ── sending ─────────────────────────────────────────────────────────────────────────────────────────────
+
+    def send_appends(self) -> None:
+        """Fill every peer's window; then heartbeats to those that got nothing and are due."""
+        self.send_wanted = False
+        node = self._node
+        if self.read_wanted and (
+            self._read_sent_round == _NO_READ_ROUND or self.lease.confirms(self._read_sent_round)
+        ):
+            self.read_wanted = False
+            self._read_sent_round = self.lease.round + 1
+            for peer in node.peers:
+                self.progress[peer].heartbeat_due |= peer in node.quorum.voters
+        last_index = self._log.last_index
+        for peer in node.peers:
+            progress = self.progress[peer]
+            turn_end = progress.next_index + SLICE_ENTRIES_MAX
+            while progress.next_index <= last_index and progress.can_send():
+                if progress.next_index >= turn_end:  # a peer that catches up must not hold up writes
+                    self.send_wanted = True
+                    break
+                self._send_entries(peer, progress)
+            if progress.heartbeat_due:
+                self._send_heartbeat(peer, progress)
+
+    def _send_entries(self, peer: NodeId, progress: Progress) -> None:
+        if progress.next_index < self._log.first_index:
+            self._needs_snapshot(peer, progress)
+            return
+        entries = self._log.slice_to_send(progress.next_index, self._node.config.message_bytes_max)
+        self._send_append(peer, progress, Index(progress.next_index - 1), entries)
+        progress.sent_entries(entries[-1].index)
+
+    def _send_heartbeat(self, peer: NodeId, progress: Progress) -> None:
+        if progress.next_index < self._log.first_index:
+            self._needs_snapshot(peer, progress)
+        at_start = progress.state is ProgressState.SNAPSHOT  # where every log agrees
+        prev_index = Index(0) if at_start else Index(progress.next_index - 1)
+        self._send_append(peer, progress, prev_index, ())
+
+    def _send_append(
+        self, peer: NodeId, progress: Progress, prev_index: Index, entries: tuple[Entry, ...]
+    ) -> None:
+        now_us, commit_index = self._clock.now_us, self._log.commit_index
+        round_ = self.lease.draw(peer, now_us)
+        prev_term = self._log.term(prev_index) if prev_index else Term(0)
+        append = AppendEntries(self._node.term, prev_index, prev_term, entries, commit_index, round_)
+        self._node.messages.append((peer, append))
+        progress.sent_at_us = now_us
+        progress.told_commit = commit_index
+        progress.heartbeat_due = False
+
+    def _needs_snapshot(self, peer: NodeId, progress: Progress) -> None:
+        if progress.state is ProgressState.SNAPSHOT:
+            return
+        progress.become_snapshot()
+        self._events.warning("peer_needs_snapshot", peer=peer, first_index=self._log.first_index)
+
+    # ── possible successors ─────────────────────────────────────────────────────────────────────────────────
+
+    def answers(self, peer: NodeId) -> bool:
+        """It has, within a promise. What the log's borrower heard during a rest bears the tick before that
+        rest, so the time of the round counts as well."""
+        progress, clock = self.progress.get(peer), self._clock
+        if progress is None:
+            return False
+        is_recent = self.lease.last_answer(peer)[1] + clock.promise_us >= clock.now_us
+        return is_recent or progress.heard_ticked_us + clock.promise_us >= clock.ticked_before_us
+
+    def has_caught_up(self, peer: NodeId) -> bool:
+        """It answers, and all that it lacks is on its way to it (4.2.1)."""
+        return self.replicates(peer) and self.answers(peer)
+
+    def replicates(self, peer: NodeId) -> bool:
+        """All that it lacks is on its way to it."""
+        progress = self.progress.get(peer)
+        return (
+            progress is not None
+            and progress.state is ProgressState.REPLICATE
+            and progress.next_index == self._log.last_index + 1
+        )
+
+    def successors(self) -> list[NodeId]:
+        """See `RaftNode.successors`."""
+        live = [
+            peer
+            for peer, progress in self.progress.items()
+            if peer in self._node.membership.voters
+            and self.answers(peer)
+            and progress.state is not ProgressState.SNAPSHOT  # it could not take over in time
+        ]
+        return sorted(live, key=lambda peer: -self.progress[peer].match_index)
+
+    def hand_over(self, to: NodeId | None, avoid: Collection[NodeId]) -> NodeId:
+        """See `RaftNode.transfer`."""
+        if self.transfer is not None:
+            raise ValueError(f"{self._node.node_id} is already handing over to {self.transfer.to}")
+        target = self._transfer_target(to, avoid)
+        self.transfer = _Transfer(target, self._clock.ticked_us + self._clock.patience_us)
+        self._events.info("transfer_started", term=self._node.term, to=target)
+        self._maybe_send_timeout_now(target)
+        return target
+
+    def _transfer_target(self, to: NodeId | None, avoid: Collection[NodeId]) -> NodeId:
+        """ValueError if there is none."""
+        live = self.successors()
+        if to is None:
+            if not live:
+                raise ValueError("no other voter answers")
+            return next((peer for peer in live if peer not in avoid), live[0])
+        if to == self._node.node_id:
+            raise ValueError(f"{to} is the leader already")
+        if to not in self._node.membership.voters:
+            raise ValueError(f"{to} is not a voter of this shard")
+        if to not in live:
+            raise ValueError(f"{to} does not answer")
+        return to
+
+    def _maybe_send_timeout_now(self, peer: NodeId) -> None:
+        """Once the target has everything, tell it to campaign."""
+        transfer = self.transfer
+        if transfer is None or peer != transfer.to or transfer.timeout_now_sent:
+            return
+        if self.progress[peer].match_index == self._log.last_index:
+            transfer.timeout_now_sent = True
+            self.lease.void = True  # before the message leaves, and for the rest of this term
+            if self.progress[peer].told_commit < self._log.commit_index:
+                self._send_heartbeat(peer, self.progress[peer])  # then it can begin to serve at once
+            self._node.messages.append((peer, TimeoutNow(self._node.term)))

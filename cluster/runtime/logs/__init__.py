@@ -1,0 +1,1 @@
+"""A node's event, audit and engine logs: writing, rotating and reading them."""

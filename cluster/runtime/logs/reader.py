@@ -1,0 +1,110 @@
+"""What a node's logs have gained, as lines of JSON: for `azimuth logs` over a whole cluster.
+
+| log | what | where it is |
+|---|---|---|
+| `engine` | what Valkey says | its `engine.log` |
+| `slow` | commands that took the engine long | in the engine's memory: the last `slowlog-max-len` |
+| `audit` | administrative acts, and refused logins | `audit.jsonl`, `refused.jsonl` |
+
+Each line has `log`, `timestamp`, `node`, `shard` and `az`. The reader keeps the position, and the node
+nothing. Of a slow command its name is told and not its arguments: keys and values stay in the cluster,
+wherever its logs go.
+"""
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Final
+
+from azimuth.cluster.az.topology import NodeSpec
+from azimuth.cluster.front.session.slow_log import SlowClients, is_from_check
+from azimuth.cluster.runtime.logs.events import AUDIT_NAME, REFUSED_NAME
+from azimuth.cluster.runtime.logs.rotating_file import read_after
+
+FILES: Final = {"engine": ("engine/engine.log",), "audit": (AUDIT_NAME, REFUSED_NAME)}
+_LEVELS: Final = {".": "debug", "-": "verbose", "*": "notice", "#": "warning"}
+_ROLES: Final = {"M": "primary", "S": "replica", "C": "child"}
+_ENGINE_LINE: Final = re.compile(r"(\d+):([A-Z]) (\d\d \w{3} \d{4} [\d:]{8}\.\d{3}) ([.*#-]) (.*)")
+
+Labels = Mapping[str, str]
+
+
+def labels_of(node: NodeSpec) -> Labels:
+    return {"node": node.id, "shard": node.shard, "az": node.az}
+
+
+def read_files(directory: Path, log: str, after: str, labels: Labels) -> tuple[bytes, str]:
+    """Lines behind a position, and the next one. Works whether the node runs or not. ValueError if `after`
+    is no position; OSError."""
+    names = FILES[log]
+    positions, found = [], b""
+    for name, position in zip(names, after.split(" ") if after else [""] * len(names), strict=True):
+        data, position = read_after(directory / name, position)
+        positions.append(position)
+        found += data
+    if log == "engine":
+        found = _joined({"log": log, **labels, **line} for line in engine_lines(found))
+    return found, " ".join(positions)
+
+
+def engine_lines(data: bytes) -> Iterator[dict[str, object]]:
+    """As it writes them, in the machine's own time. What has no head, as the report of a crash, has the time
+    of the line before."""
+    head: dict[str, object] = {"timestamp": _text_of(datetime.now(UTC))}
+    for text in data.decode(errors="replace").split("\n"):
+        if (match := _ENGINE_LINE.fullmatch(text)) is not None:
+            pid, role, at, level, message = match.groups()
+            when = datetime.strptime(at, "%d %b %Y %H:%M:%S.%f").astimezone(UTC)
+            head = {
+                "timestamp": _text_of(when),
+                "level": _LEVELS[level],
+                "role": _ROLES.get(role, role),
+                "pid": int(pid),
+            }
+            yield {**head, "message": message}
+        elif text.strip():
+            yield {**head, "message": text}
+
+
+def slow_lines(
+    entries: Iterable[list[Any]], clients: SlowClients, pid: int, after: str, labels: Labels
+) -> tuple[bytes, str]:
+    """`entries`: of SLOWLOG GET, the newest first. They are numbered for each life of the engine."""
+    known_pid, _, last = after.partition(":")
+    newest = int(last) if known_pid == str(pid) else -1
+    lines = []
+    for entry in sorted(entries):
+        number, at, took_us, args = entry[:4]
+        if number > newest and not is_from_check(entry):
+            newest = number
+            address, name = clients.client_of(args)
+            line = {
+                "log": "slow",
+                **labels,
+                "timestamp": _text_of(datetime.fromtimestamp(at, UTC)),
+                "id": number,
+                "duration_us": took_us,
+                "command": _shown(args),
+                "client_address": address.decode(errors="replace"),
+                "client_name": name.decode(errors="replace"),
+            }
+            lines.append(line)
+    return _joined(lines), f"{pid}:{newest}"
+
+
+def _shown(args: list[bytes]) -> str:
+    more = len(args) - 1
+    if args[1:] and (hidden := re.fullmatch(rb"\.\.\. \((\d+) more arguments\)", args[-1])):
+        more += int(hidden[1]) - 1
+    command = args[0].decode(errors="replace")
+    return f"{command} ... ({more} more arguments)" if more else command
+
+
+def _text_of(when: datetime) -> str:
+    return when.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def _joined(lines: Iterable[Mapping[str, object]]) -> bytes:
+    return "".join(json.dumps(line) + "\n" for line in lines).encode()

@@ -1,0 +1,113 @@
+"""Computes the automatic `maxmemory` of a node from the memory that its engines may really use.
+
+The nodes of the cluster that share a host or a cgroup share its memory. Each needs room for its own process,
+for its engine, and for a second copy of the data while it makes a snapshot. Other programs, other clusters,
+and nodes that are listed under another host name are not known here.
+"""
+
+import asyncio
+import ipaddress
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from azimuth.cluster.az.topology import NodeSpec, Topology
+from azimuth.cluster.node.shard_memory import ShardMemory
+from azimuth.cluster.runtime.memory.limits import MemoryPool, memory_pools
+from azimuth.cluster.types import NodeId
+
+MB: Final = 1 << 20
+HOST_FRACTION: Final = 0.9  # the rest is for the operating system
+NODE_PROCESS_BYTES: Final = 256 * MB  # reserved for each node's own process, up to half of the pool
+DATA_FRACTION: Final = 2 / 3  # of an engine's memory; the rest is for the allocator's overhead and buffers
+COMMAND_BYTES: Final = 96 * MB  # room for the largest value, which one command can create, and for buffers
+CEILING_FRACTION: Final = 0.9  # a replica may need a little more than its primary for the same command
+MAXMEMORY_BYTES_MIN: Final = 16 * MB  # the replication backlog alone counts with 10 MB
+REFRESH_S: Final = 5.0
+
+
+class MemoryBudget(NamedTuple):
+    """The memory that a node's engine may use."""
+
+    maxmemory: int  # from here on, writes are refused or keys evicted
+    ceiling: int  # the most that one engine can allocate while the shard's other engines here do the same
+    limited_by: str  # where `maxmemory` comes from, for the log
+
+
+def memory_budget(
+    node: NodeSpec, nodes: Iterable[NodeSpec], pools: Iterable[MemoryPool], rlimit_room: int | None
+) -> MemoryBudget:
+    """Returns the budget under the tightest limit. `nodes` are all nodes of the cluster, and `rlimit_room`
+    is how much an empty engine may allocate under its rlimits."""
+    on_host = [node, *(other for other in nodes if other.id != node.id and _same_host(node, other))]
+    budgets = [_pool_budget(node, on_host, pool) for pool in pools]
+    if rlimit_room is not None:
+        data = max(min(rlimit_room * DATA_FRACTION, rlimit_room - COMMAND_BYTES), rlimit_room / 3)
+        budgets.append(MemoryBudget(int(data), int(rlimit_room * CEILING_FRACTION), "rlimit"))
+    tightest = min(budgets)
+    maxmemory = max(tightest.maxmemory // MB * MB, MAXMEMORY_BYTES_MIN)
+    return MemoryBudget(maxmemory, min(budget.ceiling for budget in budgets), tightest.limited_by)
+
+
+def _pool_budget(node: NodeSpec, on_host: list[NodeSpec], pool: MemoryPool) -> MemoryBudget:
+    # A cgroup that is named after the node, as its systemd unit is, holds no other node.
+    sharing = [node] if node.id in pool.cgroup else on_host
+    total = pool.total_bytes * (1 if pool.cgroup else HOST_FRACTION)
+    for_engines = max(total - NODE_PROCESS_BYTES * len(sharing), total / 2)
+    copies = sum(1 if other.journal_only else 2 for other in sharing)
+    engines_of_shard = sum(other.shard == node.shard and not other.journal_only for other in sharing)
+    return MemoryBudget(
+        int(for_engines / copies * DATA_FRACTION),
+        int(for_engines / max(1, engines_of_shard) * CEILING_FRACTION),
+        pool.name,
+    )
+
+
+def _same_host(one: NodeSpec, other: NodeSpec) -> bool:
+    return one.host == other.host or (_is_loopback(one.host) and _is_loopback(other.host))
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+class NodeMemory:
+    """The current memory budget of one node. It follows changes of the limits and of the topology."""
+
+    def __init__(self, node: NodeSpec, topology: Callable[[], Topology]) -> None:
+        self._node = node
+        self._topology = topology
+        self._shard = ShardMemory()
+        self._rlimit_room: int | None = None
+        self.problem = ""  # for `azimuth status`, while the primary refuses writes
+        self._refresh()
+
+    def start(self, shard: ShardMemory, loop: asyncio.AbstractEventLoop) -> None:
+        """Exchanges the budget with the other members through `shard`, and refreshes it from now on."""
+        self._shard = shard
+        shard.own_bytes = self._own.maxmemory
+
+        def refresh() -> None:
+            self._refresh()
+            loop.call_later(REFRESH_S, refresh)
+
+        loop.call_later(REFRESH_S, refresh)
+
+    def set_rlimit_room(self, size: int | None) -> None:
+        """Records how much a newly started engine may allocate. A wrapper script may have set its rlimits."""
+        self._rlimit_room = size
+        self._refresh()
+
+    def _refresh(self) -> None:
+        self._own = memory_budget(self._node, self._topology().nodes, memory_pools(), self._rlimit_room)
+        self._shard.report(self._own.maxmemory)
+
+    def budget(self) -> MemoryBudget:
+        """Returns this node's budget, with the `maxmemory` of the shard's smallest member."""
+        members: list[NodeId] = [node.id for node in self._topology().nodes if node.shard == self._node.shard]
+        smallest = self._shard.smallest_reported(members)
+        if smallest is None or smallest[0] >= self._own.maxmemory:
+            return self._own
+        return self._own._replace(maxmemory=smallest[0], limited_by=f"member {smallest[1]}")

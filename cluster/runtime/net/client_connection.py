@@ -1,0 +1,102 @@
+"""A client on asyncio, where there is no data thread."""
+
+import asyncio
+from typing import cast
+
+from azimuth.cluster.errors import (
+    ReplyError,
+)
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.unread_replies import SendProgress
+from azimuth.cluster.node.clients.manager import Clients
+from azimuth.cluster.runtime.net.listener import cork
+
+WRITE_HIGH_WATER = 1 << 20
+
+
+class ClientConnection(asyncio.Protocol):
+    """A client's TCP connection: the session's Transport."""
+
+    def __init__(self, clients: Clients) -> None:
+        self._clients = clients
+        self._transport: asyncio.Transport | None = None
+        self._session: Session | None = None
+        self._reading = True
+        self._choked = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
+        transport.set_write_buffer_limits(high=WRITE_HIGH_WATER)
+        peer = transport.get_extra_info("peername") or ("", 0)
+        try:
+            self._session = self._clients.open_session(self, f"{peer[0]}:{peer[1]}")
+        except ReplyError as error:
+            transport.write(error.resp())
+            transport.close()
+            return
+        self._session.cork = self._cork
+        self._session.send_progress = self._send_progress
+        self.write = transport.write  # type: ignore[method-assign]  # the hot path: one call less per reply
+
+    def _cork(self, corked: bool) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            cork(self._transport.get_extra_info("socket").fileno(), corked)
+
+    def _send_progress(self) -> SendProgress:
+        assert self._transport is not None and self._session is not None
+        unsent = self._transport.get_write_buffer_size()
+        return SendProgress(self._session.bytes_out - unsent, unsent)
+
+    def data_received(self, data: bytes) -> None:
+        if self._session is not None:
+            self._session.receive(data)
+
+    def write(self, data: bytes) -> None:
+        """Replaced by the transport's own method in connection_made."""
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._session is not None:
+            self._clients.close_session(self._session)
+
+    def eof_received(self) -> bool:
+        """TLS knows no half-closed connections."""
+        encrypted = self._transport is None or self._transport.get_extra_info("ssl_object") is not None
+        return self._session is not None and not encrypted and self._session.end_of_input()
+
+    def close(self) -> None:
+        if self._transport is not None:
+            self._transport.close()
+
+    def abort(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+    def pause_reading(self) -> None:
+        self._reading = False
+        self._apply_reading()
+
+    def resume_reading(self) -> None:
+        self._reading = True
+        self._apply_reading()
+
+    def pause_writing(self) -> None:
+        """The client doesn't take its replies: take no more commands from it until it does."""
+        self._choke(True)
+
+    def resume_writing(self) -> None:
+        self._choke(False)
+
+    def _choke(self, choked: bool) -> None:
+        self._choked = choked
+        self._apply_reading()
+        if self._session is not None:
+            self._session.choke(choked)
+
+    def _apply_reading(self) -> None:
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            return
+        if self._reading and not self._choked:
+            transport.resume_reading()
+        else:
+            transport.pause_reading()

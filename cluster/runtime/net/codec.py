@@ -1,0 +1,432 @@
+"""Our dataclasses to protobuf and back: the one place where both are known.
+
+Decoding trusts no peer. Whatever bytes a peer sends, the answer is a message that keeps what
+`raft/messages.py` promises, or `ProtocolError` with one line; never another exception. Checked here, so
+that the core may assert it: known kinds and bodies, indexes and terms in range, entries that follow
+`prev_index` without a gap and whose terms neither fall nor exceed the message's, names of sane length.
+
+Messages are encoded one by one when they are sent, and a frame is those bytes put behind each other:
+protobuf's encoding of a repeated field is exactly that, and a queue then knows how many bytes it holds.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.front.protocol.command_table import CHANGING
+from azimuth.cluster.raft.membership import decode_membership
+from azimuth.cluster.raft.messages import (
+    AppendEntries,
+    AppendResponse,
+    BootstrapPhase,
+    Entry,
+    EntryKind,
+    Recall,
+    RecallAnswer,
+    RequestVote,
+    TimeoutNow,
+    VoteResponse,
+)
+from azimuth.cluster.runtime.net import slots_codec
+from azimuth.cluster.runtime.pb import raft_pb2 as pb
+from azimuth.cluster.shard.acl import decode as decode_access
+from azimuth.cluster.shard.messages import PeerMessage, SnapshotChunk, SnapshotFetch, SnapshotOffer
+from azimuth.cluster.shard.migration.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotNews
+from azimuth.cluster.shard.routing.gossip import (
+    AccessRecord,
+    FunctionsChange,
+    FunctionsChanged,
+    FunctionsReply,
+    FunctionsRequest,
+    Gossip,
+    MembersRecord,
+    Publication,
+    Said,
+)
+from azimuth.cluster.shard.routing.members import decode_nodes
+from azimuth.cluster.types import Index, NodeId, ShardId, Term
+
+PROTOCOL_VERSION = 1
+NUMBER_MAX = 1 << 62  # terms, indexes, offsets: never reached, and sums stay in 63 bits
+NAME_BYTES_MAX = 255
+GOSSIP_MAX = 16384  # a shard owns at least one slot
+
+_KINDS = dict(enumerate(EntryKind))
+assert all(number == kind for number, kind in _KINDS.items())
+_PHASES = {phase.value: phase for phase in BootstrapPhase}
+_LARGE_BYTES = 1 << 20
+# By their names in `pb.Message`: messages whose fields are the same here and in protobuf.
+_FLAT: dict[str, type[PeerMessage]] = {
+    "request_vote": RequestVote,
+    "vote_response": VoteResponse,
+    "timeout_now": TimeoutNow,
+    "recall": Recall,
+    "snapshot_offer": SnapshotOffer,
+    "snapshot_fetch": SnapshotFetch,
+    "publication": Publication,
+    "functions_request": FunctionsRequest,
+    "functions_reply": FunctionsReply,
+    "functions_change": FunctionsChange,
+    "functions_changed": FunctionsChanged,
+    "access_record": AccessRecord,
+    "members_record": MembersRecord,
+}
+_BODY_OF = {kind: body for body, kind in _FLAT.items()}
+
+
+class ProtocolError(AzimuthError):
+    """A peer sent what no correct peer of this version sends."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hello:
+    """First frame in each direction."""
+
+    protocol_version: int
+    cluster_id: str
+    from_node: NodeId
+    to_node: NodeId
+    session: int
+
+
+@dataclass(frozen=True, slots=True)
+class Frame:
+    """`sequence` counts the frames of one direction of one session, from 0 = the hello."""
+
+    hello: Hello | None
+    session: int
+    sequence: int
+    messages: list[PeerMessage]
+
+
+def encode_message(message: PeerMessage) -> bytes:
+    """One message as protobuf `Message`. AssertionError for numbers that protobuf cannot hold: our bug."""
+    out = pb.Message()
+    match message:
+        case AppendEntries():
+            out.append_entries.SetInParent()
+            body = out.append_entries
+            body.term = message.term
+            body.prev_index = message.prev_index
+            body.prev_term = message.prev_term
+            body.commit_index = message.commit_index
+            body.round = message.round
+            add = body.entries.add
+            for entry in message.entries:
+                add(index=entry.index, term=entry.term, kind=entry.kind, payload=entry.payload)
+        case AppendResponse():
+            out.append_response.SetInParent()
+            response = out.append_response
+            response.term = message.term
+            response.success = message.success
+            response.match_index = message.match_index
+            response.match_term = message.match_term
+            response.round = message.round
+            response.hint_index = message.hint_index
+            response.hint_term = message.hint_term
+        case RecallAnswer():
+            out.recall_answer.CopyFrom(
+                pb.RecallAnswer(
+                    term=message.term,
+                    life=message.life,
+                    leads=message.leads_to is not None,
+                    last_index=message.leads_to or 0,
+                    recovering=message.recovering,
+                    voters=sorted(message.voters),
+                    outgoing=sorted(message.outgoing),
+                    since=message.since,
+                    decided=message.decided,
+                    phase=message.phase,
+                    seeded=message.seeded,
+                )
+            )
+        case SnapshotChunk():
+            out.snapshot_chunk.CopyFrom(
+                pb.SnapshotChunk(
+                    index=message.index,
+                    sha256=message.sha256,
+                    position=message.position,
+                    data=message.data,
+                    crc32c=message.crc,
+                )
+            )
+        case Gossip():
+            out.gossip.CopyFrom(
+                pb.Gossip(
+                    leaderships=[
+                        pb.Leadership(shard=shard, term=term, leader=leader)
+                        for shard, term, leader in message.leaderships
+                    ],
+                    access_version=message.access_version,
+                    members=[
+                        pb.MembersVersion(shard=shard, version=version) for shard, version in message.members
+                    ],
+                    slots_digest=message.slots_digest,
+                    loading=message.loading,
+                    silent=message.silent,
+                    grace_us=message.grace_us,
+                    scripts=message.scripts,
+                    parameters=[
+                        pb.Said(name=name, version=version, is_over=is_over, value=value)
+                        for name, version, is_over, value in message.parameters
+                    ],
+                )
+            )
+        case MoveRequest() | MoveAnswer() | MoveQuestion() | SlotNews():
+            slots_codec.encode(message, out)
+        case _:
+            name = _BODY_OF[type(message)]
+            values: Any = {key: getattr(message, key) for key in _field_names(getattr(out, name))}
+            out = pb.Message(**{name: values})
+    return out.SerializeToString()
+
+
+def message_pieces(message: PeerMessage) -> list[bytes]:
+    """What `encode_message` says, in pieces. A large entry, which travels alone, is not copied: protobuf
+    would do that three times for each peer."""
+    if not isinstance(message, AppendEntries) or len(message.entries) != 1:
+        return [encode_message(message)]
+    (entry,) = message.entries
+    if len(entry.payload) <= _LARGE_BYTES:
+        return [encode_message(message)]
+    head = pb.Entry(index=entry.index, term=entry.term, kind=entry.kind)
+    pieces = [head.SerializeToString(), *_field(pb.Entry.PAYLOAD_FIELD_NUMBER, [entry.payload])]
+    rest = pb.Message.FromString(encode_message(message._replace(entries=()))).append_entries
+    pieces = [rest.SerializeToString(), *_field(pb.AppendEntries.ENTRIES_FIELD_NUMBER, pieces)]
+    return _field(pb.Message.APPEND_ENTRIES_FIELD_NUMBER, pieces)
+
+
+def frame_pieces(session: int, sequence: int, messages: Iterable[Sequence[bytes]]) -> list[bytes]:
+    """A frame of messages that `message_pieces` made."""
+    pieces = [pb.Frame(session=session, sequence=sequence).SerializeToString()]
+    for message in messages:
+        pieces += _field(pb.Frame.MESSAGES_FIELD_NUMBER, message)
+    return pieces
+
+
+def encode_frame(session: int, sequence: int, messages: Sequence[bytes]) -> bytes:
+    """A frame of messages that `encode_message` made."""
+    return b"".join(frame_pieces(session, sequence, ([message] for message in messages)))
+
+
+def _field(number: int, pieces: Sequence[bytes]) -> list[bytes]:
+    """One of bytes, or with a message in it."""
+    return [_varint(number << 3 | 2), _varint(sum(map(len, pieces))), *pieces]
+
+
+def encode_hello(hello: Hello) -> bytes:
+    return pb.Frame(session=hello.session, hello=pb.Hello(**asdict(hello))).SerializeToString()
+
+
+def decode_frame(data: bytes) -> Frame:
+    """Raises ProtocolError."""
+    try:
+        frame = pb.Frame.FromString(data)
+    except DecodeError:
+        raise ProtocolError("not a frame") from None
+    hello = None
+    if frame.HasField("hello"):
+        hello = _hello(frame.hello)
+    return Frame(hello, frame.session, frame.sequence, [_message(message) for message in frame.messages])
+
+
+def decode_message(data: bytes) -> PeerMessage:
+    """Raises ProtocolError."""
+    try:
+        return _message(pb.Message.FromString(data))
+    except DecodeError:
+        raise ProtocolError("not a message") from None
+
+
+def _message(message: pb.Message) -> PeerMessage:
+    match message.WhichOneof("body"):
+        case "append_entries":
+            return _append_entries(message.append_entries)
+        case "append_response":
+            return _append_response(message.append_response)
+        case "recall_answer":
+            answer = message.recall_answer
+            leads_to = _index(answer.last_index) if answer.leads else None
+            return RecallAnswer(
+                _term(answer.term),
+                _number(answer.life, "life"),
+                leads_to,
+                answer.recovering,
+                frozenset(NodeId(_name(node, "node")) for node in answer.voters),
+                frozenset(NodeId(_name(node, "node")) for node in answer.outgoing),
+                _index(answer.since),
+                answer.decided,
+                _PHASES.get(answer.phase, BootstrapPhase.NONE),
+                answer.seeded,
+            )
+        case "snapshot_chunk":
+            chunk = message.snapshot_chunk
+            position = _number(chunk.position, "position")
+            return SnapshotChunk(_index(chunk.index), chunk.sha256, position, chunk.data, chunk.crc32c)
+        case "gossip":
+            return _gossip(message.gossip)
+        case "access_record":
+            return _access_record(message.access_record.data)
+        case "members_record":
+            return _members_record(message.members_record)
+        case "move_request" | "move_answer" | "move_question" | "slot_news":
+            try:
+                return slots_codec.decode(message)
+            except ValueError as error:
+                raise ProtocolError(str(error)) from None
+        case str(name) if name in _FLAT:
+            body = getattr(message, name)
+            return _FLAT[name](**{key: _checked(key, getattr(body, key)) for key in _field_names(body)})
+        case _:  # nothing set, or a body that a newer version has
+            raise ProtocolError("a message without a known body")
+
+
+def _field_names(body: Any) -> list[str]:
+    return list(body.DESCRIPTOR.fields_by_name)
+
+
+def _checked(name: str, value: Any) -> Any:
+    """A field of a flat message."""
+    if name == "words":
+        return _functions_command(value)
+    return _number(value, name) if isinstance(value, int) else value
+
+
+def _append_entries(body: pb.AppendEntries) -> AppendEntries:
+    message_term = _term(body.term)
+    prev_index = _index(body.prev_index)
+    prev_term = _term(body.prev_term)
+    following, term = prev_index + 1, int(prev_term)
+    entries: list[Entry] = []
+    for entry in body.entries:
+        kind = _KINDS.get(entry.kind)
+        if kind is None:
+            raise ProtocolError(f"entry kind {entry.kind} is unknown")
+        if entry.index != following:
+            raise ProtocolError(f"entry {entry.index} stands where {following} belongs")
+        if not term <= entry.term <= message_term:
+            raise ProtocolError(
+                f"entry {entry.index} has term {entry.term}, outside {term} to {message_term}"
+            )
+        if kind is EntryKind.MEMBERSHIP:
+            try:
+                decode_nodes(decode_membership(entry.payload).details)
+            except ValueError as error:
+                raise ProtocolError(f"entry {entry.index} is {error}") from None
+        following, term = following + 1, entry.term
+        entries.append(Entry(Index(entry.index), Term(term), kind, entry.payload))
+    return AppendEntries(
+        message_term,
+        prev_index,
+        prev_term,
+        tuple(entries),
+        _index(body.commit_index),
+        _number(body.round, "round"),
+    )
+
+
+def _append_response(body: pb.AppendResponse) -> AppendResponse:
+    return AppendResponse(
+        _term(body.term),
+        body.success,
+        _index(body.match_index),
+        _term(body.match_term),
+        _number(body.round, "round"),
+        _index(body.hint_index),
+        _term(body.hint_term),
+    )
+
+
+def _gossip(body: pb.Gossip) -> Gossip:
+    if len(body.leaderships) > GOSSIP_MAX:
+        raise ProtocolError(f"gossip of {len(body.leaderships)} shards")
+    return Gossip(
+        tuple(
+            (ShardId(_name(one.shard, "shard")), _term(one.term), NodeId(_name(one.leader, "leader")))
+            for one in body.leaderships
+        ),
+        _number(body.access_version, "access_version"),
+        _number(body.slots_digest, "slots_digest"),
+        tuple((ShardId(_name(one.shard, "shard")), _number(one.version, "version")) for one in body.members),
+        body.loading,
+        tuple(NodeId(_name(node, "node")) for node in body.silent[:GOSSIP_MAX]),
+        tuple(
+            Said(_name(one.name, "parameter"), _number(one.version, "version"), one.is_over, one.value)
+            for one in body.parameters[:GOSSIP_MAX]
+        ),
+        _number(body.grace_us, "grace_us"),
+        body.scripts,
+    )
+
+
+def _functions_command(words: Iterable[bytes]) -> tuple[bytes, ...]:
+    """An engine executes it with every right, so it must be one of these."""
+    command = tuple(words)
+    if len(command) < 2 or b"|".join(command[:2]).decode("ascii", "replace").lower() not in CHANGING:
+        raise ProtocolError("a command that does not change functions")
+    return command
+
+
+def _access_record(data: bytes) -> AccessRecord:
+    try:
+        decode_access(data)
+    except ValueError as error:
+        raise ProtocolError(str(error)) from None
+    return AccessRecord(data)
+
+
+def _members_record(body: pb.MembersRecord) -> MembersRecord:
+    try:
+        decode_nodes(body.data)
+    except ValueError as error:
+        raise ProtocolError(str(error)) from None
+    return MembersRecord(ShardId(_name(body.shard, "shard")), _number(body.version, "version"), body.data)
+
+
+def _hello(hello: pb.Hello) -> Hello:
+    return Hello(
+        hello.protocol_version,
+        _name(hello.cluster_id, "cluster"),
+        NodeId(_name(hello.from_node, "node")),
+        NodeId(_name(hello.to_node, "node")),
+        hello.session,
+    )
+
+
+def _number(value: int, what: str) -> int:
+    if value > NUMBER_MAX:
+        raise ProtocolError(f"{what} {value} is out of range")
+    return value
+
+
+def _term(value: int) -> Term:
+    if value > NUMBER_MAX:
+        raise ProtocolError(f"term {value} is out of range")
+    return Term(value)
+
+
+def _index(value: int) -> Index:
+    if value > NUMBER_MAX:
+        raise ProtocolError(f"index {value} is out of range")
+    return Index(value)
+
+
+def _name(value: str, what: str) -> str:
+    """Names end up in logs and file names of reports: short, and nothing that breaks a line."""
+    if not value or len(value) > NAME_BYTES_MAX or not value.isprintable():
+        raise ProtocolError(f"a {what} name of {len(value)} characters, or with unprintable ones")
+    return value
+
+
+def _varint(value: int) -> bytes:
+    if value < 0x80:
+        return bytes((value,))
+    out = bytearray()
+    while value >= 0x80:
+        out.append(value & 0x7F | 0x80)
+        value >>= 7
+    out.append(value)
+    return bytes(out)

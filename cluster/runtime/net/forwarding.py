@@ -1,0 +1,55 @@
+"""Connections to the client ports of other nodes: a plain cluster passes its clients' commands on."""
+
+import asyncio
+from collections.abc import Callable, Collection
+
+from azimuth.cluster.az.topology import NodeSpec, Topology
+from azimuth.cluster.engine.protocol import Lane
+from azimuth.cluster.runtime.security.tls import Identity, Reloaded, identity
+from azimuth.cluster.runtime.valkey.connections import LaneLink
+from azimuth.cluster.types import Log, NodeId
+
+
+class FrontLinks:
+    def __init__(
+        self,
+        topology: Callable[[], Topology],
+        own: Identity | None,
+        loop: asyncio.AbstractEventLoop,
+        log: Log,
+    ) -> None:
+        """Raises ConfigError."""
+        self._topology = topology
+        self._loop = loop
+        self._context = None if own is None else Reloaded(own, own.peer_caller, log)
+        self._links: dict[NodeId, dict[LaneLink, None]] = {}
+        self._blocked: Collection[NodeId] = ()
+        self._dials: set[asyncio.Task[None]] = set()
+
+    def connect(self, to: NodeId, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
+        link = LaneLink(on_data, on_closed, self._links.setdefault(to, {}))
+        node = self._topology().find(to)
+        if node is None or to in self._blocked:
+            self._loop.call_soon(link.end)
+        else:
+            dial = self._loop.create_task(self._dial(link, node))
+            self._dials.add(dial)
+            dial.add_done_callback(self._dials.discard)
+        return link
+
+    async def _dial(self, link: LaneLink, node: NodeSpec) -> None:
+        context = None if self._context is None else self._context()
+        name = None if context is None else identity(self._topology().cluster_id, node.id)
+        try:
+            await self._loop.create_connection(
+                lambda: link, node.host, node.port, ssl=context, server_hostname=name
+            )
+        except OSError:  # also of TLS
+            link.end()
+
+    def block(self, nodes: Collection[NodeId]) -> None:
+        """Fault injection: no connection to these."""
+        self._blocked = nodes
+        for node in nodes:
+            for link in list(self._links.get(node, ())):
+                link.end()

@@ -1,0 +1,194 @@
+"""Where connections come in: clients, and other nodes. They count from their first packet on.
+
+An asyncio server does not report a connection before its TLS handshake is over. A client that opened some
+thousand and said nothing would take all descriptors, and a node whose log finds none for its next file ends.
+"""
+
+import asyncio
+import errno
+import os
+import socket
+import ssl
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.security.tls_layer import Tls, TlsLayer
+from azimuth.cluster.types import Log
+
+BACKLOG = 1024
+TLS_HANDSHAKE_S = 10.0
+LAST_HANDSHAKES_S = 1.0
+# As Valkey's tcp-keepalive of 300: silent for so long, then asked three times.
+KEEPALIVE = {"TCP_KEEPIDLE": 300, "TCP_KEEPINTVL": 100, "TCP_KEEPCNT": 3}
+NO_DESCRIPTOR_PAUSE_S = 0.1
+ACCEPTED_A_ROUND = 16  # of the event loop: a burst of clients must not keep heartbeats waiting
+
+
+def prepare(connection: socket.socket) -> None:
+    """Replies leave at once, and a client whose host is gone is noticed. OSError if it has gone again."""
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in KEEPALIVE.items():
+        if hasattr(socket, name):  # macOS has another one, Windows none
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def cork(descriptor: int, corked: bool) -> None:
+    """What is written to a corked connection leaves when it is closed, or after 200 ms. Only Linux can."""
+    if hasattr(socket, "TCP_CORK"):
+        with suppress(OSError), socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as connection:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, corked)
+
+
+class Door:
+    """Accepts on `listening` until it is closed."""
+
+    def __init__(
+        self,
+        listening: socket.socket,
+        make_protocol: Callable[[], asyncio.Protocol],
+        crowded: Callable[[str, int, int], str],
+        context: Callable[[], ssl.SSLContext] | None,
+        log: Log,
+        adopt: Callable[[socket.socket, str, Tls | None], None] | None = None,
+        admits: Callable[[str], bool] = lambda host: True,
+    ) -> None:
+        """`crowded(host, arriving, arriving_from_there)`: why one more may not come in from that host while
+        so many others are still shaking hands. Without TLS there is no handshake, and the session itself says
+        why.
+        `context`: what it says is used for the next connection.
+        `adopt(connection, address, tls)` takes a client in place of asyncio.
+        `admits(host)`: may clients connect from there? Else not a byte is read."""
+        listening.setblocking(False)
+        self._listening = listening
+        self._make_protocol = make_protocol
+        self._crowded = crowded
+        self._context = context
+        self._adopt = adopt
+        self._admits = admits
+        self._log = log
+        self._arriving: Counter[str] = Counter()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._loop = asyncio.get_running_loop()
+        self._watch()
+
+    def close(self) -> None:
+        """Stops accepting. Open connections stay. Idempotent."""
+        self._unwatch()
+        self._listening.close()
+        for task in self._tasks:
+            task.cancel()
+
+    async def close_gently(self) -> None:
+        """Clients that the kernel has let in come in first: they may have sent a command, and would be in
+        doubt if their connections were reset."""
+        self._unwatch()
+        waiting = self._accepted(BACKLOG)
+        self._listening.close()
+        for connection, address in waiting:
+            self._take(connection, *address[:2])
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=LAST_HANDSHAKES_S)
+        self.close()
+
+    def _watch(self) -> None:
+        if self._listening.fileno() >= 0:
+            self._loop.add_reader(self._listening.fileno(), self._on_readable)
+
+    def _unwatch(self) -> None:
+        if self._listening.fileno() >= 0:
+            self._loop.remove_reader(self._listening.fileno())
+
+    def _on_readable(self) -> None:
+        for connection, address in self._accepted(ACCEPTED_A_ROUND):
+            self._take(connection, *address[:2])
+
+    def _accepted(self, most: int) -> list[tuple[socket.socket, Any]]:
+        accepted = []
+        for _ in range(most):
+            try:
+                accepted.append(self._listening.accept())
+            except OSError as error:  # none waits, the client has left, or there is no descriptor
+                if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
+                    self._log.warning("client_not_accepted", error=error.strerror)
+                    self._unwatch()
+                    self._loop.call_later(NO_DESCRIPTOR_PAUSE_S, self._watch)
+                break
+        return accepted
+
+    def _take(self, connection: socket.socket, host: str, port: int) -> None:
+        if not self._admits(host) or (
+            self._context and self._crowded(host, self._arriving.total(), self._arriving.get(host, 0))
+        ):
+            connection.close()
+            return
+        try:
+            connection.setblocking(False)
+            prepare(connection)
+        except OSError:  # it has gone again
+            connection.close()
+            return
+        if self._adopt is not None and self._context is None:
+            self._adopt(connection, f"{host}:{port}", None)
+            return
+        self._arriving[host] += 1
+        task = self._loop.create_task(self._let_in(connection, host, port))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _let_in(self, connection: socket.socket, host: str, port: int) -> None:
+        tls = None
+        make = self._make_protocol
+        try:
+            if self._context is not None:
+                tls = Tls(self._context())
+                async with asyncio.timeout(TLS_HANDSHAKE_S):
+                    await tls.shake_hands(connection)
+                if not self._admits(host):  # the rules have changed meanwhile
+                    connection.close()
+                    return
+                make = partial(_behind, tls, self._make_protocol)
+            if self._adopt is not None:
+                self._adopt(connection, f"{host}:{port}", tls)
+                return
+            await asyncio.get_running_loop().connect_accepted_socket(make, connection)
+        except (OSError, asyncio.CancelledError):  # also of TLS: no client of ours
+            with suppress(OSError):
+                connection.close()
+        finally:
+            self._arriving[host] -= 1
+            if not self._arriving[host]:
+                del self._arriving[host]
+
+
+def _behind(tls: Tls, make_protocol: Callable[[], asyncio.Protocol]) -> asyncio.Protocol:
+    return TlsLayer(tls, make_protocol())
+
+
+def bind(host: str, port: int) -> socket.socket:
+    """A bound socket. It does not listen yet. Raises ConfigError."""
+    try:
+        family, kind, protocol, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        bound = socket.socket(family, kind, protocol)
+    except OSError as error:
+        raise ConfigError(f"cannot listen on {host}:{port}: {error.strerror}") from None
+    try:
+        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        bound.bind(address)
+    except OSError as error:
+        bound.close()
+        raise ConfigError(f"cannot listen on {host}:{port}: {error.strerror}") from None
+    return bound
+
+
+def listen(bound: socket.socket) -> None:
+    """Raises ConfigError: another process bound the same address at the same time, and listened first."""
+    try:
+        bound.listen(BACKLOG)
+    except OSError as error:
+        host, port = bound.getsockname()[:2]
+        raise ConfigError(f"cannot listen on {host}:{port}: {os.strerror(error.errno or 0)}") from None

@@ -1,0 +1,195 @@
+"""Clients' sockets in the data thread of cluster/native, which never holds the interpreter's lock.
+
+The thread answers plain commands by itself. A client that says anything else is lent: its session gets the
+bytes, its replies go out through the thread, and when nothing is left under way the thread has it again.
+Where it cannot be (no epoll, or TLS of an OpenSSL that the core does not find) sockets are asyncio's
+(client_connection.py), and sessions pass plain commands to the core (`Express`).
+"""
+
+import asyncio
+import socket
+from collections.abc import Callable
+from functools import partial
+
+from azimuth.cluster.engine.protocol import Engine
+from azimuth.cluster.errors import ReplyError
+from azimuth.cluster.front.engine.native_path import Express, ExpressHost, ThreadCore, lost_replies
+from azimuth.cluster.front.session.host import Transport
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.unread_replies import SendProgress
+from azimuth.cluster.runtime.net.listener import cork
+from azimuth.cluster.runtime.security.tls_layer import Tls
+
+
+class ThreadExpress(Express):
+    """`connect` gives a new connection to the engine; OSError if there is none now."""
+
+    has_thread = True
+    core: ThreadCore
+
+    def __init__(
+        self,
+        core: ThreadCore,
+        host: ExpressHost,
+        connect: Callable[[], socket.socket],
+        loop: asyncio.AbstractEventLoop,
+    ) -> None:
+        """OSError if the thread cannot be started."""
+        super().__init__(core, host)
+        self._connect_engine = connect
+        self._clients: dict[int, ThreadClient] = {}
+        self.on_woken: Callable[[], None] = lambda: None
+        self.expect: Callable[[int], None] = lambda size: None  # as in node/grace.py
+        loop.add_reader(core.start(), self._turn)
+
+    def _connect(self, engine: Engine) -> bool:
+        try:
+            self.core.serve(self._connect_engine().detach())
+        except OSError:  # it is about to be declared dead
+            return False
+        return True
+
+    def _say(self) -> None:
+        """The thread does."""
+
+    def _session_of(self, client: int) -> object:
+        return self._clients[client].session if client in self._clients else None
+
+    def _disconnect(self, client: int) -> None:
+        if client in self._clients:
+            self._clients[client].close()
+
+    def _pass_bytes(self) -> None:
+        news = self.core.take_news()  # first: what happens from now on wakes us again
+        self.expect(self.core.held_bytes())
+        self.on_woken()
+        for number, unread, choked, ended, lost in news:
+            client = self._clients.get(number)
+            if client is not None:  # an earlier one may have ended it
+                client.on_news(unread, choked=choked, ended=ended, lost=lost)
+        self.core.end_news()
+
+    def adopt(
+        self,
+        connection: socket.socket,
+        open_session: Callable[[Transport], Session],
+        close_session: Callable[[Session], None],
+        tls: Tls | None = None,
+    ) -> None:
+        """A client has come. `tls`: hands are shaken."""
+        try:
+            first = b"" if tls is None else tls.decrypt(b"")
+            if first is None:
+                raise ConnectionResetError("it has closed again")
+            number = self.core.adopt(connection.fileno(), None if tls is None else tls.for_core)
+        except (OSError, MemoryError):  # it has gone again, or there is no room
+            connection.close()
+            return
+        descriptor = connection.detach()
+        client = self._clients[number] = ThreadClient(self, number, close_session)
+        client.begin(open_session, first, descriptor)
+
+    def forget(self, number: int) -> None:
+        del self._clients[number]
+        self.core.close(number)
+
+
+class ThreadClient:
+    """A client's connection, as its session sees it: a `Transport`."""
+
+    def __init__(self, express: ThreadExpress, number: int, close_session: Callable[[Session], None]) -> None:
+        self._express = express
+        self._core = express.core
+        self._number = number
+        self._close_session = close_session
+        self.session: Session | None = None
+        self._is_lent = False  # since before the bytes that come now
+        self._choked = False
+        self._reads = True
+        self._waits = False  # the thread, for our word whether to read on
+        self._gone = False
+
+    def begin(self, open_session: Callable[[Transport], Session], first: bytes, descriptor: int) -> None:
+        """`first`: bytes that have come already. The core closes `descriptor` only after the session."""
+        try:
+            self.session = open_session(self)
+            self.session.express_id = self._number
+            self.session.cork = partial(cork, descriptor)
+            self.session.send_progress = lambda: SendProgress(*self._core.send_progress(self._number))
+        except ReplyError as error:
+            self.write(error.resp())
+            self.close()
+        self._waits = True
+        if first and self.session is not None:
+            self._is_lent = True
+            self.session.receive(first)
+        self._go_on()
+
+    def on_news(self, unread: bytes | None, *, choked: bool, ended: bool, lost: bool) -> None:
+        session = self.session
+        if lost or session is None:
+            self._gone = self._gone or lost
+            if lost:
+                if session is not None:
+                    self._close_session(session)
+                self._express.forget(self._number)
+            return
+        if choked != self._choked:
+            self._choked = choked
+            session.choke(choked)
+        session.check_unread()
+        if unread is None:
+            return
+        if self._is_lent and not ended and self._may_go_back(session):
+            self._give_back(session, unread)
+            return
+        self._is_lent = self._waits = True
+        if unread:
+            session.receive(unread)
+        if not ended:
+            self._go_on()
+        elif not session.end_of_input():
+            self.close()
+
+    def _may_go_back(self, session: Session) -> bool:
+        return self._express.serves and session.is_plain
+
+    def _give_back(self, session: Session, unread: bytes) -> None:
+        session.introduce(self._express)
+        self._is_lent = self._waits = False
+        self._core.receive(self._number, unread)
+
+    def _go_on(self) -> None:
+        """The thread may read more for us, or for itself."""
+        if not self._waits or not self._reads or self._gone or self.session is None:
+            return
+        if self._may_go_back(self.session):
+            self._give_back(self.session, b"")
+        else:
+            self._waits = False
+            self._core.read_on(self._number, self.session.may_block)
+
+    # -- Transport ---------------------------------------------------------------------------------------
+
+    def write(self, data: bytes) -> None:
+        if not self._gone:
+            self._core.write(self._number, data)
+
+    def close(self) -> None:
+        self._finish(at_once=False)
+
+    def abort(self) -> None:
+        self._finish(at_once=True)
+
+    def _finish(self, *, at_once: bool) -> None:
+        if not self._gone:
+            self._waits = False
+            self._core.lose_client(self._number, *lost_replies())  # it may wait for a reply
+            self._core.finish(self._number, at_once)
+
+    def pause_reading(self) -> None:
+        self._reads = False
+
+    def resume_reading(self) -> None:
+        self._reads = True
+        self._go_on()

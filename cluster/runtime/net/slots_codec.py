@@ -1,0 +1,114 @@
+"""The messages of slots on their way to protobuf and back; part of codec.py, which knows all the others.
+
+Decoding trusts no peer: ValueError with one line for whatever no correct peer of this version sends.
+"""
+
+from typing import Final, assert_never
+
+from azimuth.cluster.runtime.pb import raft_pb2 as pb
+from azimuth.cluster.shard.migration.messages import (
+    Item,
+    MoveAnswer,
+    MoveGiven,
+    MoveOffer,
+    MoveOver,
+    MovePiece,
+    MoveQuestion,
+    MoveRequest,
+    SlotMessage,
+    SlotNews,
+)
+from azimuth.cluster.shard.routing.slot_ownership import MoveId, decode_ownership
+from azimuth.cluster.shard.routing.slots import ranges_of
+from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot, Term
+
+NUMBER_MAX: Final = 1 << 62
+TEXT_MAX: Final = 500
+
+
+def encode(message: SlotMessage, out: pb.Message) -> None:
+    match message:
+        case MoveRequest():
+            out.move_request.CopyFrom(_request(message))
+        case MoveAnswer(move, number, error):
+            out.move_answer.CopyFrom(pb.MoveAnswer(move=_move(move), number=number, error=error[:TEXT_MAX]))
+        case MoveQuestion(move):
+            out.move_question.CopyFrom(pb.MoveQuestion(move=_move(move)))
+        case SlotNews(ownership):
+            out.slot_news.CopyFrom(pb.SlotNews(ownership=ownership))
+        case _:
+            assert_never(message)
+
+
+def _move(move: MoveId) -> pb.MoveId:
+    return pb.MoveId(source=move.source, term=move.term, number=move.number)
+
+
+def _request(request: MoveRequest) -> pb.MoveRequest:
+    out = pb.MoveRequest(move=_move(request.move), number=request.number)
+    match request.body:
+        case MoveOffer(slots):
+            spans = [pb.SlotSpan(first=first, last=last) for first, last in ranges_of(slots)]
+            out.offer.CopyFrom(pb.MoveOffer(slots=spans))
+        case MovePiece(items):
+            packed = [pb.MoveItem(key=key, expires_ms=expires, value=value) for key, expires, value in items]
+            out.piece.CopyFrom(pb.MovePiece(items=packed))
+        case MoveGiven(ownership):
+            out.given = ownership
+        case MoveOver(ownership):
+            out.over = ownership
+        case _:
+            assert_never(request.body)
+    return out
+
+
+def decode(message: pb.Message) -> SlotMessage:
+    """One that has such a body. ValueError."""
+    match message.WhichOneof("body"):
+        case "move_request":
+            request = message.move_request
+            return MoveRequest(_move_id(request.move), _number(request.number), _body(request))
+        case "move_answer":
+            answer = message.move_answer
+            return MoveAnswer(_move_id(answer.move), _number(answer.number), answer.error[:TEXT_MAX])
+        case "move_question":
+            return MoveQuestion(_move_id(message.move_question.move))
+        case _:
+            return SlotNews(_ownership(message.slot_news.ownership))
+
+
+def _body(request: pb.MoveRequest) -> MoveOffer | MovePiece | MoveGiven | MoveOver:
+    match request.WhichOneof("body"):
+        case "offer":
+            slots: set[Slot] = set()
+            for span in request.offer.slots:
+                if not span.first <= span.last < SLOT_COUNT:
+                    raise ValueError(f"slots {span.first}-{span.last} are no range of slots")
+                slots.update(Slot(slot) for slot in range(span.first, span.last + 1))
+            return MoveOffer(frozenset(slots))
+        case "piece":
+            items = request.piece.items
+            return MovePiece(tuple(Item(one.key, _number(one.expires_ms), one.value) for one in items))
+        case "given":
+            return MoveGiven(_ownership(request.given))
+        case "over":
+            return MoveOver(_ownership(request.over))
+        case _:
+            raise ValueError("a request about slots without a known body")
+
+
+def _ownership(data: bytes) -> bytes:
+    decode_ownership(data)
+    return data
+
+
+def _move_id(move: pb.MoveId) -> MoveId:
+    if not move.source.isprintable() or not 0 < len(move.source) < 256:
+        raise ValueError("a move from a shard without a sound name")
+    return MoveId(ShardId(move.source), Term(_number(move.term)), _number(move.number))
+
+
+def _number(value: int) -> int:
+    if value > NUMBER_MAX:
+        raise ValueError(f"the number {value} is out of range")
+    return value

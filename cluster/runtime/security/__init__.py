@@ -1,0 +1,1 @@
+"""TLS, IAM tokens, encryption keys and the network allowlist."""

@@ -1,0 +1,309 @@
+"""A key provider keeps the master key, which never lies beside the data that it protects.
+
+    file:PATH          a file of ours, 0600. The last key in it wraps; older ones still open what they wrapped
+    kms:KEY            AWS KMS, or what speaks like it: boto3 finds region, endpoint and credentials
+    command:PROGRAM …  is given `wrap` or `unwrap` as last word, and one line; answers with one line
+
+A provider wraps keys of 32 bytes; what is wrapped is a text, and begins with the provider's kind. A provider
+is asked when a node starts, when keys are rotated, and now and then whether it is still there. The rest of
+the time it is not needed.
+"""
+
+import base64
+import binascii
+import fcntl
+import hashlib
+import os
+import secrets
+import shlex
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
+
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.system.directory import expanded, make_directories, save_atomically
+from azimuth.cluster.wal.encryption import KEY_BYTES
+
+KINDS: Final = ("file", "kms", "command")
+COMMAND_S: Final = 30.0
+CONNECT_S: Final = 5
+_KMS_CONTEXT: Final = {"application": "azimuth"}
+_HEAD: Final = """\
+# Master keys of an Azimuth cluster. Without this file its data cannot be read: keep a copy elsewhere.
+# The last key is in use. Older ones open older snapshots.
+"""
+
+
+class KeyUnavailable(ConfigError):
+    """A provider does not give the key. One line, with the reason."""
+
+
+class KeyProvider(Protocol):
+    def wrap(self, key: bytes) -> str:
+        """Raises KeyUnavailable."""
+        ...
+
+    def unwrap(self, wrapped: str) -> bytes:
+        """Raises KeyUnavailable."""
+        ...
+
+    def renew(self) -> None:
+        """From now on another master key wraps, if that is ours to say. Raises KeyUnavailable."""
+        ...
+
+    def current_master_key(self) -> str:
+        """Return the name of the master key that `wrap` uses now, or "" if the provider has no names.
+        Raises KeyUnavailable."""
+        ...
+
+    def master_key_of(self, wrapped: str) -> str:
+        """Return the name of the master key that `unwrap` needs for `wrapped`, or "" likewise.
+        Raises KeyUnavailable."""
+        ...
+
+
+def checked_provider(text: str) -> str:
+    """ConfigError unless it names a provider."""
+    kind, colon, rest = text.partition(":")
+    if kind not in KINDS or not colon or not rest.strip():
+        raise ConfigError(f"{text!r} is not a key provider: it must be file:PATH, kms:KEY or command:PROGRAM")
+    if kind == "command":
+        try:
+            shlex.split(rest)
+        except ValueError as error:
+            raise ConfigError(f"{text!r} is not a key provider: {str(error).lower()}") from None
+    return text
+
+
+def provider_of(text: str) -> KeyProvider:
+    kind, _, rest = checked_provider(text).partition(":")
+    match kind:
+        case "file":
+            return FileProvider(Path(expanded(rest)))
+        case "kms":
+            return KmsProvider(rest)
+        case _:
+            return CommandProvider(shlex.split(rest))
+
+
+def wrap_verified(provider: str, key: bytes) -> str:
+    """Wrap a key, and check that the provider can unwrap it again. Raises KeyUnavailable."""
+    wrapped = provider_of(provider).wrap(key)
+    if provider_of(provider).unwrap(wrapped) != key:
+        raise KeyUnavailable(f"{provider}: does not give back the key that it wrapped")
+    return wrapped
+
+
+def why_outdated(provider: str, wrapped: str) -> str:
+    """Return a message if `wrapped` needs another master key than the provider's current one, else "".
+
+    That `unwrap` succeeds does not show this: a KMS opens what any of its keys has wrapped, an alias may have
+    been moved, and a key file keeps older keys. Raises KeyUnavailable."""
+    found = provider_of(provider)
+    needed = found.master_key_of(wrapped)
+    return "" if needed == found.current_master_key() else f"still needs the older master key {needed}"
+
+
+def default_path(cluster_id: str) -> Path:
+    """Of a new cluster's key file: outside every data directory."""
+    home = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
+    return Path(expanded(home)).absolute() / "azimuth" / f"{cluster_id}.keys"
+
+
+def _unlabelled(kind: str, wrapped: str) -> str:
+    wrapped_by, _, rest = wrapped.partition(":")
+    if wrapped_by != kind:
+        raise KeyUnavailable(f"the key was wrapped by a provider of kind {wrapped_by!r}, not by {kind!r}")
+    return rest
+
+
+def _decoded(text: str, what: str) -> bytes:
+    try:
+        return base64.b64decode(text, validate=True)
+    except (binascii.Error, ValueError):
+        raise KeyUnavailable(f"{what} is not base64") from None
+
+
+def _checked_key(key: bytes, source: str) -> bytes:
+    if len(key) != KEY_BYTES:
+        raise KeyUnavailable(f"{source} gave a key of {len(key)} bytes instead of {KEY_BYTES}")
+    return key
+
+
+class FileProvider:
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def exists(self) -> bool:
+        return self._path.exists()
+
+    def create(self) -> None:
+        """A new file with one key, unless another process has just made it: an overwritten key is lost.
+        Raises KeyUnavailable."""
+        with self._alone():
+            if not self.exists():
+                self._save([secrets.token_bytes(KEY_BYTES)])
+
+    def wrap(self, key: bytes) -> str:
+        master = self._load()[-1]
+        return f"file:{_name_of(master)}:{base64.b64encode(aes_key_wrap(master, key)).decode()}"
+
+    def unwrap(self, wrapped: str) -> bytes:
+        name, _, text = _unlabelled("file", wrapped).partition(":")
+        master = next((each for each in self._load() if _name_of(each) == name), None)
+        if master is None:
+            raise KeyUnavailable(
+                f"key file {self._path}: has no key {name}, with which the data are encrypted"
+            )
+        try:
+            return aes_key_unwrap(master, _decoded(text, "the wrapped key"))
+        except (InvalidUnwrap, ValueError):
+            raise KeyUnavailable(f"key file {self._path}: key {name} does not open the data's key") from None
+
+    def renew(self) -> None:
+        with self._alone():
+            self._save([*self._load(), secrets.token_bytes(KEY_BYTES)])
+
+    def current_master_key(self) -> str:
+        return _name_of(self._load()[-1])
+
+    def master_key_of(self, wrapped: str) -> str:
+        return _unlabelled("file", wrapped).partition(":")[0]
+
+    @contextmanager
+    def _alone(self) -> Iterator[None]:
+        """No other process changes files of this directory meanwhile, which is made if need be."""
+        directory = self._path.parent
+        try:
+            make_directories(directory)
+            descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        except OSError as error:
+            raise self._unwritable(error) from None
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(descriptor)
+
+    def _unwritable(self, error: OSError) -> KeyUnavailable:
+        reason = (error.strerror or type(error).__name__).lower()
+        return KeyUnavailable(f"key file {self._path}: cannot be written: {reason}")
+
+    def _load(self) -> Sequence[bytes]:
+        """The newest last; one at least."""
+        try:
+            lines = self._path.read_text(encoding="utf-8-sig").splitlines()
+        except OSError as error:
+            reason = (error.strerror or type(error).__name__).lower()
+            raise KeyUnavailable(f"key file {self._path}: {reason}") from None
+        except UnicodeDecodeError:
+            raise KeyUnavailable(f"key file {self._path}: not a file of keys") from None
+        source = f"key file {self._path}"
+        texts = [line.strip() for line in lines if line.strip() and not line.lstrip().startswith("#")]
+        if not texts:
+            raise KeyUnavailable(f"{source}: has no key")
+        return [_checked_key(_decoded(text, f"{source}: a line"), source) for text in texts]
+
+    def _save(self, keys: Sequence[bytes]) -> None:
+        text = _HEAD + "".join(base64.b64encode(key).decode() + "\n" for key in keys)
+        try:
+            save_atomically(self._path, text.encode())
+        except OSError as error:
+            raise self._unwritable(error) from None
+
+
+def _name_of(master: bytes) -> str:
+    return hashlib.sha256(master).hexdigest()[:8]
+
+
+class KmsProvider:
+    def __init__(self, key_id: str) -> None:
+        self._key_id = key_id
+
+    def wrap(self, key: bytes) -> str:
+        answer = self._ask("encrypt", KeyId=self._key_id, Plaintext=key, EncryptionContext=_KMS_CONTEXT)
+        return f"kms:{base64.b64encode(answer['CiphertextBlob']).decode()}"
+
+    def unwrap(self, wrapped: str) -> bytes:
+        return _checked_key(self._decrypt(wrapped)["Plaintext"], f"KMS key {self._key_id}")
+
+    def current_master_key(self) -> str:
+        """Return the ARN. Encrypt reports it, so the permission for DescribeKey is not needed."""
+        probe = bytes(KEY_BYTES)
+        answer = self._ask("encrypt", KeyId=self._key_id, Plaintext=probe, EncryptionContext=_KMS_CONTEXT)
+        return str(answer["KeyId"])
+
+    def master_key_of(self, wrapped: str) -> str:
+        return str(self._decrypt(wrapped)["KeyId"])
+
+    def _decrypt(self, wrapped: str) -> Any:
+        """Call Decrypt without a KeyId, so that data still open after an alias was moved to another key."""
+        blob = _decoded(_unlabelled("kms", wrapped), "the wrapped key")
+        return self._ask("decrypt", CiphertextBlob=blob, EncryptionContext=_KMS_CONTEXT)
+
+    def renew(self) -> None:
+        """KMS has its own rotation: what is wrapped anew gets the newest."""
+
+    def _ask(self, action: str, **words: Any) -> Any:
+        try:
+            import boto3
+            import botocore.config
+            import botocore.exceptions
+        except ImportError:
+            raise KeyUnavailable(
+                f"KMS key {self._key_id}: needs boto3; pip install 'azimuth-db[s3]'"
+            ) from None
+        patience = botocore.config.Config(
+            connect_timeout=CONNECT_S, read_timeout=CONNECT_S, retries={"total_max_attempts": 2}
+        )
+        parts = self._key_id.split(":")  # an ARN says the region
+        region = parts[3] if parts[0] == "arn" and len(parts) > 3 else None
+        try:
+            client = boto3.client("kms", region_name=region, config=patience)
+            return getattr(client, action)(**words)
+        except (botocore.exceptions.BotoCoreError, botocore.exceptions.ClientError, ValueError) as error:
+            raise KeyUnavailable(f"KMS key {self._key_id}: {' '.join(str(error).split())}") from None
+
+
+class CommandProvider:
+    def __init__(self, argv: Sequence[str]) -> None:
+        self._argv = list(argv)
+
+    def wrap(self, key: bytes) -> str:
+        return f"command:{self._run('wrap', base64.b64encode(key).decode())}"
+
+    def unwrap(self, wrapped: str) -> bytes:
+        source = f"key command {self._argv[0]}"
+        answer = self._run("unwrap", _unlabelled("command", wrapped))
+        return _checked_key(_decoded(answer, f"{source}: its answer"), source)
+
+    def renew(self) -> None:
+        """The command knows which key is in use."""
+
+    def current_master_key(self) -> str:
+        return ""
+
+    def master_key_of(self, wrapped: str) -> str:
+        return ""
+
+    def _run(self, action: str, line: str) -> str:
+        source = f"key command {self._argv[0]}"
+        try:
+            done = subprocess.run(
+                [*self._argv, action], input=line + "\n", capture_output=True, text=True, timeout=COMMAND_S
+            )
+        except OSError as error:
+            raise KeyUnavailable(f"{source}: {(error.strerror or type(error).__name__).lower()}") from None
+        except subprocess.TimeoutExpired:
+            raise KeyUnavailable(f"{source}: no answer to {action} within {COMMAND_S:g} s") from None
+        except UnicodeDecodeError:
+            raise KeyUnavailable(f"{source}: its answer to {action} is not text") from None
+        answer = done.stdout.strip()
+        if done.returncode or not answer or "\n" in answer:
+            said = " ".join(done.stderr.split()[-30:]) or f"exit code {done.returncode}, and no single line"
+            raise KeyUnavailable(f"{source}: {action} failed: {said}")
+        return answer

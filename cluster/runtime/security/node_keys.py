@@ -1,0 +1,152 @@
+"""The key of a node's files. It lies in the data directory, wrapped by the cluster's key provider.
+
+    DATA/keys.json      the key of all keys in the heads of this node's files (cluster/wal/encryption.py)
+
+So a master key is changed by writing this small file anew, whatever the size of the data, and a running node
+needs no provider. Without the file, or without the master key, a node does not start: nothing is ever taken
+for an empty disk. Only an operator can say that a key is gone for good.
+"""
+
+import asyncio
+import json
+import os
+import secrets
+from pathlib import Path
+from typing import Final
+
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.security.master_keys import (
+    KeyUnavailable,
+    provider_of,
+    why_outdated,
+    wrap_verified,
+)
+from azimuth.cluster.runtime.system.directory import save_atomically
+from azimuth.cluster.types import Log
+from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
+
+NAME: Final = "keys.json"
+FORMAT_VERSION: Final = 1
+LOOK_S: Final = 60.0
+
+
+class NodeKeys:
+    def __init__(self, data: Path, key: bytes, wrapped: str, provider: str, opened_by: str = "") -> None:
+        """`opened_by`: the provider that has unwrapped the key, if that is not the one that wrapped it."""
+        self.files = FileKeys(key, os.urandom)
+        self.provider = provider  # that wrapped it
+        self.lost = ""  # why it does not give the key back, as of the last look
+        self._data = data
+        self._key = key
+        self._wrapped = wrapped
+        self._opened_by = opened_by or provider
+
+    def wrap(self, provider: str) -> None:
+        """By the master key that this provider uses now. Blocking. Raises ConfigError, OSError."""
+        wrapped = wrap_verified(provider, self._key)
+        _save(self._data, wrapped, provider)
+        self._wrapped, self.provider, self._opened_by = wrapped, provider, provider
+
+    def rewrap(self, provider: str) -> str:
+        """The same on a running node: why it is as it was, or ""."""
+        try:
+            self.wrap(provider)
+        except (ConfigError, OSError) as error:
+            return str(error)
+        return ""
+
+    async def watch(self, log: Log, every_s: float = LOOK_S) -> None:
+        """Until it is cancelled: say when the provider is lost, and when it is back. The node goes on."""
+        while True:
+            await asyncio.sleep(every_s)
+            before, self.lost = self.lost, await asyncio.to_thread(self._why_locked)
+            if self.lost and not before:
+                log.error("key_provider_lost", reason=self.lost)
+            elif before and not self.lost:
+                log.info("key_provider_back", provider=self.provider)
+
+    def trouble(self) -> str:
+        """Return why the node could not start again with only the current master key, or "". Blocking."""
+        try:
+            return self._why_locked() or why_outdated(self._opened_by, self._wrapped)
+        except KeyUnavailable as error:
+            return str(error)
+
+    def master_key(self) -> str:
+        """Return the name of the master key that the node needs, or "" if it is not known. Blocking."""
+        try:
+            return provider_of(self._opened_by).master_key_of(self._wrapped)
+        except KeyUnavailable:
+            return ""
+
+    def _why_locked(self) -> str:
+        """Return why the node could not start again now, or "". Blocking."""
+        try:
+            same = provider_of(self._opened_by).unwrap(self._wrapped) == self._key
+        except KeyUnavailable as error:
+            return str(error)
+        return "" if same else f"{self._opened_by}: gives another key than before"
+
+
+def read_wrapped(data: Path) -> tuple[str, str] | None:
+    """Return the wrapped key in a node's directory and the provider that wrapped it, or None if there is no
+    such file. Raises ConfigError, OSError."""
+    path = data / NAME
+    try:
+        record = json.loads(path.read_bytes())
+        version, wrapped, wrapped_by = record["format"], str(record["key"]), str(record["provider"])
+    except FileNotFoundError:
+        return None
+    except (ValueError, KeyError, TypeError):
+        raise ConfigError(f"{path} is damaged, and holds the key of the data beside it: restore it") from None
+    if version != FORMAT_VERSION:
+        raise ConfigError(f"{path} has format {version!r}; this version reads {FORMAT_VERSION}")
+    return wrapped, wrapped_by
+
+
+def open_keys(data: Path, provider: str, *, needed: bool) -> NodeKeys | None:
+    """`provider` as in cluster.toml, "": the data are not encrypted. `needed`: there are encrypted data, so
+    they have a key. Raises ConfigError, OSError."""
+    found = read_wrapped(data)
+    if found is None:
+        if needed:
+            raise ConfigError(
+                f"{data / NAME} is missing, and the data beside it are encrypted with the key in it: "
+                "put it back"
+            )
+        return _make(data, provider) if provider else None
+    if not provider:
+        raise ConfigError(f"{data}: is encrypted, and cluster.toml names no key provider ([encryption] key)")
+    wrapped, wrapped_by = found
+    # The key is not wrapped again here: this host's cluster.toml may be older than the last rotation.
+    key, opened_by = _unwrapped(wrapped, provider, wrapped_by)
+    return NodeKeys(data, key, wrapped, wrapped_by, opened_by)
+
+
+def _unwrapped(wrapped: str, provider: str, wrapped_by: str) -> tuple[bytes, str]:
+    """Return the key and the provider that opened it: the cluster's, or else the one that wrapped it, because
+    a rotation may have been interrupted."""
+    try:
+        return provider_of(provider).unwrap(wrapped), provider
+    except KeyUnavailable:
+        if wrapped_by == provider:
+            raise
+        try:
+            return provider_of(wrapped_by).unwrap(wrapped), wrapped_by
+        except ConfigError:
+            pass
+        raise
+
+
+def _make(data: Path, provider: str) -> NodeKeys:
+    key = secrets.token_bytes(KEY_BYTES)
+    keys = NodeKeys(data, key, "", provider)
+    keys.wrap(provider)
+    return keys
+
+
+def _save(data: Path, wrapped: str, provider: str) -> None:
+    for stale in data.glob(f".{NAME}.*.new"):  # left by a crash; an older master key could open it
+        stale.unlink()
+    record = {"format": FORMAT_VERSION, "provider": provider, "key": wrapped}
+    save_atomically(data / NAME, json.dumps(record, indent=1).encode())

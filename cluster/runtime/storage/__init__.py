@@ -1,0 +1,1 @@
+"""A node's data directory: the thread that writes the log, and the snapshot files."""

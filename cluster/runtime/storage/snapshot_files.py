@@ -1,0 +1,75 @@
+"""Work on the snapshot directory, in one thread of its own, in the order in which it was asked for."""
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.runtime.system.directory import RealDirectory
+from azimuth.cluster.wal.encrypted_files import SealedDirectory
+from azimuth.cluster.wal.encryption import FileKeys
+from azimuth.cluster.wal.format import Directory
+
+CLOSE_TIMEOUT_S = 10.0  # checking a large file takes its time, and the result is no longer needed
+_T = TypeVar("_T")
+_Work = tuple[Callable[[Directory], Any], Callable[[Any], None]]
+
+
+class SnapshotWorker:
+    """`SnapshotFiles` on a real directory, which it lets go at the end. Results come back wherever
+    `call_soon_threadsafe` takes them, which must be the loop's thread. Any other error than those that the
+    protocol names is a bug and is raised there. `keys`: the files are encrypted."""
+
+    def __init__(
+        self, directory: RealDirectory, call_soon_threadsafe: Callable[..., object], keys: FileKeys | None
+    ) -> None:
+        self._directory = directory
+        self._seen: Directory = directory if keys is None else SealedDirectory(directory, keys)
+        self._call_soon = call_soon_threadsafe
+        self._queue: SimpleQueue[_Work | None] = SimpleQueue()
+        self._closed = False
+        self._thread = threading.Thread(target=self._run, name="snapshots", daemon=True)
+        self._thread.start()
+
+    def run(self, work: Callable[[Directory], _T], on_done: Callable[[_T | Exception], None]) -> None:
+        if not self._closed:
+            self._queue.put((work, on_done))
+
+    def close(self) -> None:
+        """What is being done is finished, what waits is not begun, and no callback runs. Idempotent."""
+        if not self._closed:
+            self._closed = True
+            self._queue.put(None)
+            self._thread.join(CLOSE_TIMEOUT_S)
+
+    def _run(self) -> None:
+        try:
+            while (item := self._queue.get()) is not None and not self._closed:
+                self._do(*item)
+        finally:
+            self._directory.close()
+
+    def _do(self, work: Callable[[Directory], Any], on_done: Callable[[Any], None]) -> None:
+        result: Any
+        try:
+            result = work(self._seen)
+        except (OSError, SnapshotInvalid) as error:
+            result = error
+        except BaseException as error:
+            self._tell(_raise, error)
+            return
+        self._tell(on_done, result)
+
+    def _tell(self, on_done: Callable[[Any], None], result: Any) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            self._call_soon(self._deliver, on_done, result)
+
+    def _deliver(self, on_done: Callable[[Any], None], result: Any) -> None:
+        if not self._closed:
+            on_done(result)
+
+
+def _raise(error: BaseException) -> None:
+    raise error

@@ -1,0 +1,169 @@
+"""What a node's snapshots need of the process around it, and what its operator may ask of them."""
+
+import asyncio
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from azimuth.cluster.engine.protocol import EngineEvents
+from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.node import Node
+from azimuth.cluster.raft.storage import SnapshotMark
+from azimuth.cluster.runtime.storage.data_directory import SNAPSHOT_ENGINE_NAME, SNAPSHOTS_NAME
+from azimuth.cluster.runtime.storage.snapshot_files import SnapshotWorker
+from azimuth.cluster.runtime.storage.wal_thread import Wal
+from azimuth.cluster.runtime.system.markers import RECOVERING_NAME, unmark
+from azimuth.cluster.runtime.system.process_setup import JsonLog
+from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
+from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
+from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
+from azimuth.cluster.types import Index
+from azimuth.cluster.wal.encryption import FileKeys
+
+ENGINE_NICE = 10  # a tenth of what a serving engine gets where they compete
+ENGINE_CLIENTS = 64
+ENGINE_BACKLOG = "1mb"  # it has no replicas
+PROGRESS_S = 0.1
+
+
+class ProcessSnapshots:
+    """The node's `SnapshotShell`."""
+
+    def __init__(
+        self,
+        *,
+        data: Path,
+        files: SnapshotWorker,
+        wal: Wal,
+        keys: FileKeys | None,
+        binary: Path,
+        replication_id: str,
+        recovering: bool,
+        log: JsonLog,
+        loop: asyncio.AbstractEventLoop,
+    ) -> None:
+        self.files = files
+        self.engine: ValkeyEngine | None = None  # the one that makes a snapshot
+        self._data = data
+        self._wal = wal
+        self._keys = keys
+        self._binary = binary
+        self._replication_id = replication_id
+        self._recovering = recovering
+        self._log = log
+        self._loop = loop
+        self._node: Node | None = None
+        self._snapshots: ShardSnapshots | None = None  # the node's, to notice that it has begun anew
+        self._made_before = self._failed_before = 0  # by what was before the node last began anew
+        self._asked: set[asyncio.Future[Snapshot]] = set()  # requests that wait for a snapshot
+
+    def follow(self, node: Node) -> None:
+        """It has been made."""
+        self._node, self._snapshots = node, node.snapshots
+
+    # -- SnapshotShell ---------------------------------------------------------------------------------
+
+    def wall_ms(self) -> int:
+        return time.time_ns() // 1_000_000
+
+    def free_bytes(self) -> int:
+        disk = os.statvfs(self._data)
+        return disk.f_bavail * disk.f_frsize
+
+    def make_snapshot_engine(self, events: EngineEvents) -> ValkeyEngine:
+        self.engine = ValkeyEngine(
+            binary=self._binary,
+            directory=self._data / SNAPSHOT_ENGINE_NAME,
+            replication_id=self._replication_id,
+            events=events,
+            log=self._log.bind(engine="snapshot"),
+            loop=self._loop,
+            maxclients=ENGINE_CLIENTS,
+            backlog=ENGINE_BACKLOG,
+            snapshot_directory=self._data / SNAPSHOTS_NAME,
+            nice=ENGINE_NICE,
+            keys=self._keys,
+        )
+        return self.engine
+
+    def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
+        self._wal.mark_snapshot(mark, on_durable)
+
+    def compact(self, up_to: Index) -> None:
+        self._wal.compact(up_to)
+
+    def on_snapshot_installed(self) -> None:
+        """Fails the requests that still wait for an earlier snapshot."""
+        if self._node is None:
+            return
+        if self._snapshots is not None:
+            self._made_before += self._snapshots.made
+            self._failed_before += self._snapshots.failures
+        self._snapshots = self._node.snapshots
+        for asked in list(self._asked):
+            if not asked.done():
+                asked.set_exception(SnapshotInvalid("the node has just begun anew from another snapshot"))
+
+    def on_remembers(self) -> None:
+        unmark(self._data, RECOVERING_NAME)
+        self._recovering = False
+        self._log.info("recovered")
+
+    # -- for the operator ------------------------------------------------------------------------------
+
+    async def take(self, progress: Callable[[str, int, int], None]) -> tuple[Snapshot, Path]:
+        """One that covers everything committed now, and its data file; both stay until `release`. `progress`:
+        what is being done, bytes done and in all. Raises SnapshotInvalid, in one line."""
+        snapshots = self._present()
+        asked: asyncio.Future[Snapshot] = self._loop.create_future()
+        self._asked.add(asked)
+
+        def on_done(snapshot: Snapshot | None, reason: str) -> None:
+            if asked.done():
+                if snapshot is not None:
+                    snapshots.release(snapshot)  # it is not awaited any more
+            elif snapshot is None:
+                asked.set_exception(SnapshotInvalid(reason))
+            else:
+                asked.set_result(snapshot)
+
+        try:
+            snapshots.take(on_done)
+            while not asked.done():
+                if snapshots.job is not None:
+                    progress(snapshots.job.phase.value, snapshots.job.done_bytes, snapshots.job.total_bytes)
+                await asyncio.wait([asked], timeout=PROGRESS_S)
+        except BaseException:
+            if not asked.cancel() and asked.exception() is None:
+                snapshots.release(asked.result())
+            raise
+        finally:
+            self._asked.discard(asked)
+        snapshot = asked.result()
+        self._log.info("snapshot_taken", index=snapshot.index)
+        return snapshot, self._data / SNAPSHOTS_NAME / (snapshot.name + DATA_SUFFIX)
+
+    def release(self, snapshot: Snapshot) -> None:
+        """It may go when its time has come."""
+        self._present().release(snapshot)
+
+    def _present(self) -> ShardSnapshots:
+        assert self._node is not None and self._node.snapshots is not None, "no node that keeps snapshots"
+        return self._node.snapshots
+
+    def counters(self) -> dict[str, int]:
+        snapshots = self._present()
+        newest, receiver = snapshots.newest, snapshots.receiver
+        return {
+            "snapshots_made": self._made_before + snapshots.made,
+            "snapshots_failed": self._failed_before + snapshots.failures,
+            "snapshot_index": 0 if newest is None else newest.index,
+            "snapshot_offset": 0 if newest is None else newest.offset,
+            "snapshot_bytes": 0 if newest is None else newest.size,
+            "log_bytes": self._wal.bytes_on_disk,
+            "installing_bytes": receiver.position,
+            "installing_total": 0 if receiver.snapshot is None else receiver.snapshot.size,
+            "load_bytes_max": snapshots.load_bytes_max,
+            "recovering": int(self._recovering),
+        }

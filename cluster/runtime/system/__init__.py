@@ -1,0 +1,1 @@
+"""Operating system services: process limits, directories and marker files."""

@@ -1,0 +1,48 @@
+"""Small files that record a fact about a node or a shard.
+
+Those in a node's data directory are explained in runtime/storage/data_directory.py. Shared markers are in
+`markers/` beside cluster.toml, and are named `CLUSTER_ID.SUBJECT.KIND`:
+
+    SHARD.formed       the shard has had a leader (runtime/storage/shard_history.py)
+    SHARD.founders     what `azimuth status` has seen of the shard (cluster/control/local/bootstrap.py)
+    NODE.supervised    a supervisor runs the node (cluster/control/local/cluster_directory.py)
+"""
+
+import os
+from pathlib import Path
+from urllib.parse import quote
+
+from azimuth.cluster.runtime.system.directory import make_directories, sync_directory
+
+NEW_NAME, RECOVERING_NAME = "new", "recovering"
+MARKERS_NAME = "markers"
+FORMED, FOUNDERS, SUPERVISED = "formed", "founders", "supervised"
+
+
+def is_marked(data: Path, name: str) -> bool:
+    return (data / name).exists()
+
+
+def mark(data: Path, name: str) -> None:
+    """Create the marker durably."""
+    os.close(os.open(data / name, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600))
+    sync_directory(data)
+
+
+def unmark(data: Path, name: str) -> None:
+    """Remove the marker durably, if it exists."""
+    if is_marked(data, name):
+        os.unlink(data / name)
+        sync_directory(data)
+
+
+def shared_marker(config_directory: Path, cluster_id: str, subject: str, kind: str) -> Path:
+    """Return the path of a marker beside cluster.toml. `subject` is the id of a shard or a node."""
+    return config_directory / MARKERS_NAME / quote(f"{cluster_id}.{subject}.{kind}", safe="")
+
+
+def mark_shared(path: Path) -> None:
+    """Create a shared marker durably, unless it exists. Raises OSError."""
+    if not path.exists():
+        make_directories(path.parent)
+        mark(path.parent, path.name)

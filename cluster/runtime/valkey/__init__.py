@@ -1,0 +1,1 @@
+"""Runs an unmodified Valkey or Redis process as a node's engine."""

@@ -1,0 +1,760 @@
+"""One start of an engine, until its end: the connections that a node keeps with it, and what is said on them.
+
+    admin   unix socket, ours to it   orders (REPLICAOF, ROLE, INFO, DEBUG DIGEST), and the ping
+    feed    TCP loopback, it to us    we play its primary: committed effects go in
+    tap     unix socket, ours to it   we play its replica: effects come out, as they enter the log
+    lane    unix socket, ours to it   client traffic, as many as wanted
+
+Every connection, timer and callback belongs to a life, and a life that is over says nothing more: events of a
+killed engine cannot surface. The rules are those of engine.py; the process itself is in process.py.
+
+The file is long because an answer on one connection may cross with any event on another: a developer who
+changes one of them has to see them all.
+"""
+
+import asyncio
+import re
+import secrets
+import socket
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from enum import Enum
+from pathlib import Path
+from typing import Any
+
+import hiredis
+
+from azimuth.cluster.engine.protocol import EngineEvents, Lane
+from azimuth.cluster.errors import EngineError
+from azimuth.cluster.front.protocol.lua import PLACE_SETTING
+from azimuth.cluster.runtime.memory.engine import EngineMemory
+from azimuth.cluster.runtime.valkey import rdb_version
+from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, command_line, parse_info, version_in_info
+from azimuth.cluster.runtime.valkey.connections import Admin, Feed, LaneLink, Tap
+from azimuth.cluster.runtime.valkey.negative_zero import normalize_as_on_load
+from azimuth.cluster.runtime.valkey.parameters import AUTO, PARAMETERS
+from azimuth.cluster.runtime.valkey.process import DUMP_NAME, EngineProcess
+from azimuth.cluster.runtime.valkey.rdb_transfer import receive_dump, send_snapshot, take_dump
+from azimuth.cluster.runtime.valkey.state import EngineState
+from azimuth.cluster.types import Offset
+
+STANDING_RETRY_S = 0.002
+LOADS_MAX = 3  # that an engine breaks off before its snapshot is not to its taste
+PRESSURE_CHECK_S = 0.1  # an engine that loads a snapshot grows by some 10 MB in this time
+EXIT_GRACE_S = 1.0  # how long a lost admin connection may wait for the exit code that explains it
+
+
+class State(Enum):
+    BOOTING = "booting"
+    REPLICA = "replica"
+    PROMOTING = "promoting"
+    PRIMARY = "primary"
+    DETACHED = "detached"  # a primary that no client writes to, and that deletes nothing by itself
+    OVER = "over"
+
+
+class Life:
+    """From one start of the process to its end."""
+
+    def __init__(self, engine: EngineState, on_over: Callable[["Life", str], None]) -> None:
+        self._on_over = on_over
+        self.engine = engine
+        self.loop = engine.loop
+        self.log = engine.log
+        self.secret = secrets.token_hex(32).encode()
+        self.state = State.BOOTING
+        self.process = EngineProcess(engine.directory, self.loop)
+        self._own_id: str | None = None  # the replication id the engine gave itself when last promoted
+        self._answer_pending = False  # our last word on the feed is not known to be taken
+        self._loading: str | None = None  # the snapshot last answered with, until it is known to be loaded
+        self._loads_failed = 0  # in a row
+        self._long_orders = 0  # that are not answered yet and may take long
+        self._worked_s = 0.0  # since its last answer
+        self._used_s = 0.0  # processor time it had used when last looked at
+        self._version = ""
+        self._stream_database = 0  # of a detached engine: where the stream stood that it was fed
+        self._offset_awaited = False
+        self._promotions = 0  # tells a promotion's late answers from a newer one's
+        self._admin: Admin | None = None
+        self._memory: EngineMemory | None = None
+        self._feed_server: asyncio.Server | None = None
+        self._feed_port = 0
+        self._feed_conns: set[Feed] = set()  # closed all alike, so their order does not matter
+        self._feed: Feed | None = None
+        self._tap: Tap | None = None
+        self._tap_resuming = False
+        self._lanes: dict[LaneLink, None] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._silent_ticks = 0
+        self._answered_before = 0
+        self._busy_ticks = 0
+
+    @property
+    def events(self) -> EngineEvents:
+        return self.engine.events
+
+    # -- boot
+
+    def start(self) -> None:
+        self._spawn_task(self._boot())
+
+    async def _boot(self) -> None:
+        try:
+            async with asyncio.timeout(self.engine.boot_timeout_s):
+                self.process.prepare()
+                await self._listen()
+                self._spawn()
+                await self._connect_admin()
+                await self._introduce()
+        except TimeoutError:
+            self.doom(f"did not answer within {self.engine.boot_timeout_s:g} s of its start")
+        except (OSError, EngineError) as error:
+            self.doom(str(error))
+
+    async def _listen(self) -> None:
+        self._feed_server = await self.loop.create_server(self._accept_feed, "127.0.0.1", 0)
+        self._feed_port = self._feed_server.sockets[0].getsockname()[1]
+
+    def _accept_feed(self) -> Feed:
+        feed = Feed(self)
+        self._feed_conns.add(feed)
+        return feed
+
+    def _spawn(self) -> None:
+        engine = self.engine
+        argv = command_line(
+            engine.binary,
+            engine.directory,
+            self.process.socket,
+            engine.maxclients,
+            engine.backlog,
+            compares_snapshots=engine.crc32c_of is None,
+        )
+        self.process.start(argv, engine.guard, engine.nice, self._on_exit)
+
+    async def _connect_admin(self) -> None:
+        """The socket appears some 10 ms after the start."""
+        admin = Admin(self._on_admin_lost)
+        while True:
+            try:
+                await self.loop.create_unix_connection(lambda: admin, str(self.process.socket))
+                break
+            except (FileNotFoundError, ConnectionRefusedError):
+                await asyncio.sleep(0.004)
+        self._admin = admin
+
+    async def _introduce(self) -> None:
+        """Check the engine's version, give it the feed's secret, report, and point it at the feed."""
+        info = parse_info(await self._ask("INFO", "server"))
+        version = version_in_info(info)
+        command_table = await self._ask("COMMAND")
+        await self._ask("CONFIG", "SET", "masterauth", self.secret)
+        self._version = version.split()[-1]
+        try:  # Valkey 8.1 and later only
+            # By way of a file, Valkey 9.1 notices the end of the transfer up to 1 s late, in its cron.
+            await self._ask("CONFIG", "SET", "repl-diskless-load", "flush-before-load")
+        except EngineError:
+            if self.engine.keys is not None:
+                await self._ask("CONFIG", "SET", "repl-diskless-load", "swapdb")
+        with suppress(EngineError):  # Redis lacks it
+            await self._ask("CONFIG", "SET", PLACE_SETTING, self.engine.place)
+        for name in self.engine.parameters:
+            value = self._setting(name)  # it may have changed while the others were told
+            try:
+                await self._ask("CONFIG", "SET", name, value)
+            except EngineError as error:  # an older engine need not have all of them
+                if value != PARAMETERS[name].default:
+                    self.log.warning("parameter_refused", name=name, reason=str(error))
+        if self.state is not State.BOOTING:
+            return
+        if self.engine.guard == "pipe":
+            self.process.pid = int(info["process_id"])
+        self._manage_memory()
+        self.engine.run_id = info["run_id"]
+        self.log.info("engine_booted", version=version, pid=self.process.pid)
+        self.state = State.REPLICA
+        self.engine.trouble, self.engine.deaths_in_a_row = "", 0
+        self._later(self.engine.ping_interval_s, self._tick)
+        self.events.on_booted(version, command_table)
+        if self.state is State.REPLICA:
+            self._order("REPLICAOF", "127.0.0.1", self._feed_port)
+
+    # -- memory
+
+    def _manage_memory(self) -> None:
+        """Applies the node's memory budget. An engine with a low priority is watched instead."""
+        engine, pid = self.engine, self.process.pid
+        assert self._admin is not None and pid is not None
+        if engine.memory is not None:
+            self._memory = EngineMemory(
+                engine.memory, pid, lambda name: engine.parameters[name], self._call_unchecked, self.log
+            )
+            self._memory.update()
+        if engine.nice:
+            self._later(PRESSURE_CHECK_S, self._end_under_pressure)
+
+    def _end_under_pressure(self) -> None:
+        """Ends this engine before the kernel has to choose a process, or to kill a whole container."""
+        if shortage := self.process.memory_pressure():
+            self.doom(shortage)
+        else:
+            self._later(PRESSURE_CHECK_S, self._end_under_pressure)
+
+    # -- the admin connection
+
+    def _ask(self, *words: bytes | str | int) -> Awaitable[object]:
+        """A future of the reply; EngineError if it is an error. Only while booting, whose time limit guards
+        it."""
+        assert self._admin is not None
+        future: asyncio.Future[object] = self.loop.create_future()
+
+        def on_reply(reply: object) -> None:
+            if future.done():
+                return
+            if isinstance(reply, hiredis.ReplyError):
+                future.set_exception(EngineError(f"the engine refused {words[0]!s}: {reply}"))
+            else:
+                future.set_result(reply)
+
+        self._admin.call(on_reply, *words)
+        return future
+
+    def tell_setting(self, name: str) -> None:
+        """It has changed. An engine that is not connected yet will hear of all of them."""
+
+        def on_reply(reply: object) -> None:
+            if isinstance(reply, hiredis.ReplyError) and says_busy(reply):
+                self._later(self.engine.ping_interval_s, lambda: self.tell_setting(name))
+
+        if name == "maxmemory" and self._memory is not None:
+            self._memory.update()
+        else:
+            self._call_unchecked(on_reply, "CONFIG", "SET", name, self._setting(name))
+
+    def _setting(self, name: str) -> str:
+        """Returns a setting's value for CONFIG SET. `EngineMemory` sends the real value of "auto"."""
+        value = self.engine.place if name == PLACE_SETTING else self.engine.parameters[name]
+        return "0" if (name, value) == ("maxmemory", AUTO) else value
+
+    def _call_unchecked(self, on_reply: Callable[[object], None], /, *words: bytes | str | int) -> None:
+        """Sends a command, if the engine is connected. `on_reply` also gets error replies."""
+        if self.state is not State.OVER and self._admin is not None:
+            self._admin.call(on_reply, *words)
+
+    def _order(self, *words: bytes | str | int) -> None:
+        """An order that cannot be refused by a sound engine."""
+        self._call(lambda reply: None, *words)
+
+    def _call(self, on_reply: Callable[[object], None], *words: bytes | str | int) -> None:
+        """`on_reply` is not called once this life is over; an error reply ends the life."""
+
+        def checked(reply: object) -> None:
+            if self.state is State.OVER:
+                return
+            if isinstance(reply, hiredis.ReplyError) and not (words[0] == "ROLE" and says_busy(reply)):
+                self.doom(f"refused {words[0]!s}: {reply}")
+            else:
+                on_reply(reply)
+
+        if self._admin is not None:
+            self._admin.call(checked, *words)
+
+    def _tick(self) -> None:
+        """Every ping interval. Counted in ticks and not in seconds, so that a node that was stopped itself
+        for a while does not blame its engine."""
+        self._later(self.engine.ping_interval_s, self._tick)
+        if self._tap is not None:
+            self._tap.acknowledge()
+        self.process.rotate_log()
+        self.process.sample_oom_kills()
+        assert self._admin is not None
+        if self._admin.answered == self._answered_before:
+            self._silent_ticks = 0 if self._has_excuse() else self._silent_ticks + 1
+            if self._silent_ticks * self.engine.ping_interval_s >= self.engine.hung_after_s:
+                self.doom(f"hung: no answer for {self.engine.hung_after_s:g} s")
+            return
+        self._silent_ticks = 0
+        self._worked_s = 0.0
+        self._answered_before = self._admin.answered
+        self._admin.call(self._on_pong, "PING")
+        if self._memory is not None:
+            self._memory.update()
+            self._memory.check_full()
+
+    def _on_pong(self, reply: object) -> None:
+        """-LOADING and -BUSY are answers too. But a script that has written cannot be killed, and might never
+        end."""
+        self.engine.busy_reply = b"-%s\r\n" % str(reply).encode() if says_busy(reply) else b""
+        self._busy_ticks = self._busy_ticks + 1 if self.engine.busy_reply else 0
+        if self._busy_ticks * self.engine.ping_interval_s >= self.engine.busy_timeout_s:
+            self.doom(f"a script has kept the engine busy for {self.engine.busy_timeout_s:g} s")
+
+    def _has_excuse(self) -> bool:
+        """It says nothing because it waits for us, or because it works on what we asked: a digest, a dump and
+        a load take as long as the data set is large. It works as long as it uses the processor.
+
+        A long command gets as much time as a script. For an engine that is fed that is processor time: it may
+        have a low priority, and a new one would have to apply the same."""
+        if self._feed is not None and self._feed.starves:
+            return True
+        before, self._used_s = self._used_s, self.process.used_s()
+        if self._long_orders or self._loading is not None:
+            return self._used_s != before
+        interval_s = self.engine.ping_interval_s
+        self._worked_s += interval_s if self._feed is None else min(self._used_s - before, interval_s)
+        return self._used_s != before and self._worked_s < self.engine.busy_timeout_s
+
+    def _on_admin_lost(self) -> None:
+        if self.state is not State.OVER:
+            self._doom_later("closed the admin connection")
+
+    def _doom_later(self, reason: str) -> None:
+        """Mostly the process has just ended: let its exit code tell, but not for long."""
+        self._later(EXIT_GRACE_S, lambda: self.doom(reason))
+
+    # -- replica: the feed
+
+    def on_psync(self, feed: Feed, replication_id: bytes, position: bytes) -> None:
+        """Behind a PING, so that the answer to a promotion just before, which names the engine's own id, is
+        read first."""
+        if self.state is not State.REPLICA:
+            feed.close()
+            return
+        if self._feed is not None:
+            self._feed.close()
+        self._feed = feed
+        named = replication_id.decode(errors="replace")
+
+        def decide(reply: object) -> None:
+            if self._feed is not feed or self.state is not State.REPLICA:
+                return
+            if named in (self.engine.replication_id, self._own_id) and position.isdigit():
+                feed.offered = Offset(int(position) - 1)
+                self._loading, self._loads_failed = None, 0
+            elif self._loading is not None and self._on_load_broken_off():
+                return
+            feed.reported = True
+            self.log.info("feed_requested", offset=feed.offered)
+            self.events.on_feed_requested(feed.offered)
+
+        self._call(decide, "PING")
+
+    def on_feed_drained(self, feed: Feed) -> None:
+        if self._feed is feed and self.state is State.REPLICA:
+            self.events.on_feed_drained()
+
+    def on_feed_lost(self, feed: Feed) -> None:
+        self._feed_conns.discard(feed)
+        if self._feed is not feed:
+            return
+        self._feed = None
+        if self.state is State.PROMOTING:
+            self.doom("lost its feed while it was being promoted")
+        elif feed.reported and self.state is State.REPLICA:
+            self.log.info("feed_lost")
+            self.events.on_feed_lost()
+
+    def feed_full(self, offset: Offset, snapshot: Path | None) -> None:
+        # What it holds under that id is to be thrown away. That stands even if the connection that asked is
+        # gone: the next one must not be fed on from there.
+        self._own_id = None
+        if self._feed is None or not self._feed.reported:
+            return
+        self._answer_pending = self._feed.answered = True
+        head = f"+FULLRESYNC {self.engine.replication_id} {offset}\r\n".encode()
+        if snapshot is None:
+            self._feed.write(head + b"$%d\r\n" % len(EMPTY_RDB) + EMPTY_RDB)
+        else:
+            self._loading = snapshot.name
+            self._feed.hold()
+            self._spawn_task(self._send_snapshot(self._feed, head, snapshot))
+
+    async def _send_snapshot(self, feed: Feed, head: bytes, snapshot: Path) -> None:
+        crc32c_of = self.engine.crc32c_of
+        try:
+            crc32c = None if crc32c_of is None else crc32c_of(snapshot.name)
+            if await send_snapshot(feed, head, snapshot, crc32c, self.engine.keys):
+                self.log.info("snapshot_sent", name=snapshot.name)
+        except (OSError, EngineError) as error:
+            self.doom(f"snapshot {snapshot.name}: {error}")
+
+    def _on_load_broken_off(self) -> bool:
+        """It asks for everything although it was given a snapshot. A connection may break; if it always does,
+        the engine does not want the snapshot. True if that is the end."""
+        self._loads_failed += 1
+        name, self._loading = self._loading, None
+        if self._loads_failed < LOADS_MAX:
+            return False
+        why = self.process.load_trouble()
+        self.doom(f"does not load snapshot {name}" + (why and f"; it said: {why}"))
+        return True
+
+    def _on_taken(self) -> None:
+        """It holds what it was last given."""
+        self._answer_pending = False
+        self._loading, self._loads_failed = None, 0
+
+    def feed_continue(self, offset: Offset) -> None:
+        if self._feed is None or not self._feed.reported:
+            return
+        if self._feed.offered != offset:
+            # The answer to an older request that crossed with a newer one: the engine will ask again.
+            self.log.warning("feed_answer_stale", offered=self._feed.offered, offset=offset)
+            self._feed.close()
+            return
+        self._answer_pending = self._feed.answered = True
+        self._feed.write(f"+CONTINUE {self.engine.replication_id}\r\n".encode())
+
+    def feed(self, data: bytes) -> None:
+        # Bytes for a connection before this one must not come in front of the answer on this one.
+        if self._feed is not None and self._feed.answered:
+            self._feed.write(data)
+
+    def feed_full_up(self) -> bool:
+        return self._feed is not None and self._feed.full_up
+
+    def ask_offset(self) -> None:
+        """While the engine does not stand in the stream, all askers wait for one answer."""
+        if not self._offset_awaited:
+            self._offset_awaited = True
+            self._when_standing(self._report_offset)
+
+    def _report_offset(self, offset: Offset) -> None:
+        self._offset_awaited = False
+        self.events.on_offset(offset)
+
+    def _when_standing(self, act: Callable[[Offset], None]) -> None:
+        """Ask ROLE until the engine stands in the stream: as primary, or as replica that took our answer."""
+
+        def on_role(role: object) -> None:
+            offset = self._standing(role)
+            if offset is None:
+                self._later(STANDING_RETRY_S, lambda: self._when_standing(act))
+            else:
+                self._on_taken()
+                act(offset)
+
+        self._call(on_role, "ROLE")
+
+    def _standing(self, role: object) -> Offset | None:
+        """The offset in a ROLE reply; None from an engine that is loading, not connected, not yet ours, or
+        that a script keeps busy."""
+        match role:
+            case [b"master", int(offset), *_] if self.state in (State.PRIMARY, State.DETACHED):
+                return Offset(offset)
+            case [b"slave", _, _, b"connected", int(offset)]:
+                return Offset(offset)
+            case _:
+                return None
+
+    # -- primary: the tap
+
+    def promote(self) -> None:
+        """Not before the engine has taken what the node last said on the feed; mostly that is known."""
+        if self.state is State.OVER:
+            return  # on_died is on its way
+        assert self.state is State.REPLICA, f"promote in state {self.state.value}"
+        self.state = State.PROMOTING
+        self._promotions += 1
+        promotion = self._promotions
+        if self._answer_pending:
+            self._when_standing(lambda offset: self._promote(promotion))
+        else:
+            self._promote(promotion)
+
+    def _promote(self, promotion: int) -> None:
+        if self.state is not State.PROMOTING or promotion != self._promotions:
+            return
+        old_feeds, self._feed = list(self._feed_conns), None  # the engine closes them; not a loss
+        if self._memory is not None:
+            self._memory.before_promotion()
+        self._order("REPLICAOF", "NO", "ONE")
+
+        def on_info(reply: object) -> None:
+            for feed in old_feeds:
+                feed.close()
+            self._on_promotion(promotion, parse_info(reply))
+
+        self._call(on_info, "INFO", "replication")
+
+    def _on_promotion(self, promotion: int, info: dict[str, str]) -> None:
+        """`second_repl_offset` is one past the last byte under the feed's id: where the tap begins, to the
+        byte."""
+        before, self._own_id = self._own_id, info["master_replid"]
+        if self.state is not State.PROMOTING or promotion != self._promotions:
+            return
+        lineage = info["master_replid2"]  # its own earlier id if it was not fed since its last promotion
+        if lineage not in (self.engine.replication_id, before):
+            self.doom("promoted before it was fed")
+            return
+        self._open_tap(Tap(self, lineage, Offset(int(info["second_repl_offset"]) - 1)))
+
+    def _open_tap(self, tap: Tap) -> None:
+        self._tap = tap
+        self._dial(tap, lambda: self._doom_later("does not accept the tap"))
+
+    def on_tap_open(self, tap: Tap) -> None:
+        if self._tap is not tap:
+            return
+        if self._tap_resuming:
+            self._tap_resuming = False
+            self.log.warning("tap_resumed", offset=tap.offset)
+            return
+        self.log.info("engine_promoted", offset=tap.offset)
+        self.state = State.PRIMARY
+        self.events.on_promoted(tap.offset)
+
+    def on_tap_lost(self, tap: Tap) -> None:
+        """Resume from where we stand under the engine's own id; the backlog holds what we missed, or it is
+        refused."""
+        if self._tap is not tap or self.state is State.OVER:
+            return
+        if not tap.open or self._own_id is None:
+            self._give_up_tap(tap, "broke while opening")
+            return
+        self.log.warning("tap_broken", offset=tap.offset)
+        self._tap_resuming = True
+        self._open_tap(Tap(self, self._own_id, tap.offset))
+
+    def on_tap_refused(self, tap: Tap, answer: bytes) -> None:
+        if self._tap is tap:
+            self._give_up_tap(tap, f"refused with {answer!r}")
+
+    def _give_up_tap(self, tap: Tap, why: str) -> None:
+        tap.close()
+        self._tap = None
+        if not self._tap_resuming:
+            self.doom(f"tap {why}")
+            return
+        self._tap_resuming = False
+        self.log.error("tap_lost", why=why, offset=tap.offset)
+        self.events.on_tap_lost()
+
+    def demote(self) -> None:
+        if self.state is State.OVER:
+            return  # on_died is on its way
+        assert self.state in (State.PROMOTING, State.PRIMARY), f"demote in state {self.state.value}"
+        self.state = State.REPLICA
+        tap, self._tap, self._tap_resuming = self._tap, None, False
+        if tap is not None:
+            tap.close()
+        for lane in list(self._lanes):
+            self.loop.call_soon(lane.end)
+        if self._memory is not None:
+            self._memory.before_demotion()
+        self._order("REPLICAOF", "127.0.0.1", self._feed_port)
+
+    # -- lanes, digest
+
+    def open_lane(self, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
+        lane = LaneLink(on_data, on_closed, self._lanes)
+        self._dial(lane, lane.end)
+        return lane
+
+    @property
+    def tap(self) -> Tap | None:
+        return self._tap
+
+    def connect(self) -> socket.socket:
+        connection = socket.socket(socket.AF_UNIX)
+        try:
+            connection.setblocking(False)  # there is room in its backlog, or it is no engine to talk to
+            connection.connect(str(self.process.socket))
+        except OSError:
+            connection.close()
+            raise
+        return connection
+
+    def ask_info(self, on_info: Callable[[bytes], None]) -> None:
+        """All that INFO tells; nothing while a script keeps the engine busy."""
+        if self._admin is not None:
+            self._admin.call(lambda reply: on_info(reply if isinstance(reply, bytes) else b""), "INFO", "all")
+
+    def ask_slow_log(self, on_entries: Callable[[list[Any]], None]) -> None:
+        """All that it keeps; nothing while a script keeps it busy."""
+        if self._admin is not None:
+            self._admin.call(
+                lambda reply: on_entries(reply if isinstance(reply, list) else []), "SLOWLOG", "GET", -1
+            )
+
+    def ask_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
+        """Asks for DEBUG DIGEST between two ROLEs, and retries until both report the same offset. It is no
+        transaction, because Redis refuses every command after MULTI while its memory is full."""
+
+        def on_replies(replies: list[object]) -> None:
+            self._long_orders -= 1
+            before, digest, after = replies
+            offset = self._standing(after)
+            if not isinstance(digest, bytes) and not says_busy(digest):
+                self.doom(f"answered DEBUG DIGEST with {digest!r}")
+            elif not isinstance(digest, bytes) or offset is None or offset != self._standing(before):
+                self._later(STANDING_RETRY_S, lambda: self.ask_digest(on_digest))
+            else:
+                on_digest(offset, digest.decode())
+
+        if self._admin is not None:
+            self._long_orders += 1
+            self._admin.pipeline(on_replies, ("ROLE",), ("DEBUG", "DIGEST"), ("ROLE",))
+
+    def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
+        """A replica's digest leaves out hash fields from the moment they expire, so that it changes while
+        nothing is written. In Valkey's import mode nothing expires, and the client that imports is shown
+        everything. Engines without that mode have no such fields, or count them always.
+
+        Scores of -0 that a load would turn into 0 are changed first (negative_zero.py)."""
+
+        def on_mode(reply: object) -> None:
+            if self.state is State.REPLICA and not isinstance(reply, hiredis.ReplyError):
+                self._detach()
+            self._order("CONFIG", "SET", "replica-read-only", "no")  # for engines without import mode
+            self._order(*normalize_as_on_load())
+            self.ask_digest(on_digest)
+
+        def ask_mode(offset: Offset) -> None:
+            if self._admin is not None:
+                self._admin.call(on_mode, "CONFIG", "SET", "import-mode", "yes")
+
+        self._when_standing(ask_mode)
+
+    def _detach(self) -> None:
+        """Only in import mode."""
+
+        def on_primaries(reply: object) -> None:
+            found = re.search(rb" db=(\d+) ", reply) if isinstance(reply, bytes) else None
+            if found is None:
+                self.doom(f"answered CLIENT LIST with {reply!r}")
+            else:
+                self._stream_database = int(found[1])
+
+        self._call(on_primaries, "CLIENT", "LIST", "TYPE", "master")
+        self.state = State.DETACHED
+        self._feed = None  # the engine closes it; not a loss
+        self._order("REPLICAOF", "NO", "ONE")
+        self._order("CLIENT", "IMPORT-SOURCE", "ON")
+
+    # -- snapshots
+
+    def dump(self, snapshot: Path, on_dumped: Callable[[str], None]) -> None:
+        """SAVE and not BGSAVE: no client waits for this engine, and a fork would double its memory. Unless
+        the file is to be encrypted."""
+        keys, needs_new_version = self.engine.keys, True
+
+        def on_keyspace(reply: object) -> None:
+            nonlocal needs_new_version
+            needs_new_version = not isinstance(reply, bytes) or rdb_version.needs_new_version(reply)
+
+        def on_ready(reply: object) -> None:
+            self._long_orders -= 1
+            if self.state is State.OVER:
+                return
+            if keys is None and isinstance(reply, hiredis.ReplyError):
+                said = self.process.last_words()
+                on_dumped(f"snapshot {snapshot.name}: SAVE was refused: {reply}; the engine said: {said}")
+            else:
+                self._spawn_task(self._take_dump(snapshot, needs_new_version, on_dumped))
+
+        def save(offset: Offset) -> None:
+            if self._admin is not None:
+                self._long_orders += 1
+                if self.state is State.DETACHED:
+                    self._say_stream_database()
+                self._admin.call(on_keyspace, "INFO", "keyspace")
+                self._admin.call(on_ready, "SAVE" if keys is None else "PING")
+
+        self._when_standing(save)
+
+    def _say_stream_database(self) -> None:
+        """An RDB tells the engine that loads it in which database the stream is. A replica writes down
+        where its primary was, a primary where its own stream is: a message in that database brings it there.
+        """
+        self._order("SELECT", self._stream_database)
+        self._order("PUBLISH", "", "")
+        self._order("SELECT", 0)
+
+    async def _take_dump(
+        self, snapshot: Path, needs_new_version: bool, on_dumped: Callable[[str], None]
+    ) -> None:
+        trouble, keys = "", self.engine.keys
+        try:
+            if keys is None:
+                dump = self.engine.directory / DUMP_NAME
+                await self.loop.run_in_executor(None, take_dump, dump, snapshot, needs_new_version)
+            else:
+                version = self._version if needs_new_version else ""
+                await self.loop.run_in_executor(
+                    None, receive_dump, self.process.socket, version, snapshot, keys
+                )
+        except (OSError, EngineError) as error:
+            trouble = f"snapshot {snapshot.name}: {error}"
+        self.log.info("snapshot_dumped", name=snapshot.name, trouble=trouble)
+        on_dumped(trouble)
+
+    # -- the end
+
+    def _on_exit(self, how: str) -> None:
+        """The process is gone, expected or not."""
+        if self._loading is not None and self.state is not State.OVER:
+            why = self.process.load_trouble()
+            how = f"while loading snapshot {self._loading}: {how}" + (why and f" ({why})")
+        self.doom(how)
+
+    def doom(self, reason: str) -> None:
+        """End this life and report it."""
+        if self.state is State.OVER:
+            return
+        if failure := self.process.memory_failure():
+            reason = (
+                failure if self._loading is None else f"{failure} (while loading snapshot {self._loading})"
+            )
+        self.end()
+        self.log.error("engine_died", reason=reason)
+        self.loop.call_soon(self._on_over, self, reason)
+
+    def end(self) -> None:
+        """End this life, silently. Idempotent."""
+        if self.state is State.OVER:
+            return
+        self.state = State.OVER
+        self.process.end()
+        for lane in list(self._lanes):
+            lane.close()
+        for connection in (self._admin, self._tap, *self._feed_conns):
+            if connection is not None:
+                connection.close()
+        self._admin = self._tap = self._feed = None
+        if self._feed_server is not None:
+            self._feed_server.close()
+        for task in self._tasks:
+            task.cancel()
+
+    # -- small tools
+
+    def _dial(self, protocol: asyncio.Protocol, on_failed: Callable[[], None]) -> None:
+        async def dial() -> None:
+            try:
+                await self.loop.create_unix_connection(lambda: protocol, str(self.process.socket))
+            except OSError as error:
+                if self.state is not State.OVER:
+                    self.log.warning("engine_connect_failed", error=str(error))
+                    on_failed()
+
+        self._spawn_task(dial())
+
+    def _spawn_task(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self.loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.doom(f"driver error: {error!r}")
+
+    def _later(self, seconds: float, act: Callable[[], None]) -> None:
+        """Unless this life is over by then."""
+        self.loop.call_later(seconds, lambda: None if self.state is State.OVER else act())
+
+
+def says_busy(reply: object) -> bool:
+    """A script keeps it busy, which is no fault of the engine's."""
+    return isinstance(reply, hiredis.ReplyError) and str(reply).startswith("BUSY ")

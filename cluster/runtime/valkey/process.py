@@ -1,0 +1,201 @@
+"""One process of an engine, as the operating system sees it: its directory, its socket, its log, its end.
+
+`guard.py` starts it so that it dies with ours. It must be started in the process's main thread: on Linux the
+engine is killed when the *thread* that started it ends.
+"""
+
+import asyncio
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import IO
+
+from azimuth.cluster.runtime.logs.rotating_file import old_of
+from azimuth.cluster.runtime.memory.limits import (
+    exhausted_pool,
+    memory_pools,
+    oom_kills,
+    prefer_for_oom_kill,
+    process_memory,
+)
+from azimuth.cluster.runtime.system.socket_directory import make_socket_directory, remove_socket_directory
+from azimuth.cluster.runtime.valkey.binary import (
+    ENGINE_ENVIRONMENT,
+    SOCKET_PATH_BYTES_MAX,
+    be_nice,
+    describe_exit,
+    failed_allocation,
+    guarded,
+    last_words,
+    load_trouble,
+    used_s,
+)
+
+SOCKET_NAME = "engine.sock"
+LOG_NAME = "engine.log"
+LOG_BYTES_MAX = 4 * 1024 * 1024
+DUMP_NAME = "dump.rdb"
+OUT_OF_MEMORY = "ran out of memory"  # the first words of the reason for every such death
+OOM_SAMPLES = 10  # a large process needs seconds to end after the kernel has counted its kill
+_STALE_FILES = (SOCKET_NAME, DUMP_NAME, "temp-*.rdb")  # an engine loads a dump.rdb that it finds
+
+
+class EngineProcess:
+    def __init__(self, directory: Path, loop: asyncio.AbstractEventLoop) -> None:
+        self.directory = directory
+        self.socket = directory / SOCKET_NAME
+        self.pid: int | None = None
+        self.ended = loop.create_future()  # done once the process is gone and reaped
+        self._loop = loop
+        self._popen: subprocess.Popen[bytes] | None = None
+        self._log = directory / LOG_NAME
+        self._log_begin = 0  # bytes in the log before this process's
+        self._oom_kills: deque[int] = deque(maxlen=OOM_SAMPLES)  # recent values of the kernel's counter
+
+    def prepare(self) -> None:
+        """The directory, as a new process needs it. OSError if that cannot be."""
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.directory.chmod(0o700)
+        for pattern in _STALE_FILES:
+            for stale in self.directory.glob(pattern):
+                stale.unlink()
+        remove_socket_directory(self.directory)  # a SIGKILLed node has left it
+        if len(os.fsencode(self.socket)) > SOCKET_PATH_BYTES_MAX:
+            self.socket = make_socket_directory(self.directory) / SOCKET_NAME
+
+    def start(self, argv: Sequence[str], guard: str, nice: int, on_exit: Callable[[str], None]) -> None:
+        """Start the guard, which becomes (or watches) the engine. Takes about 1 ms of the loop. `on_exit` is
+        told how it ended. A process with `nice` is also the first to be killed when memory runs out."""
+        self.sample_oom_kills()
+        with open_engine_log(self._log) as output:
+            self._log_begin = output.tell()
+            self._popen = subprocess.Popen(
+                guarded(argv, guard),
+                stdin=subprocess.PIPE if guard == "pipe" else subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                close_fds=True,
+                env={**ENGINE_ENVIRONMENT, **os.environ},
+                umask=0o077,  # its snapshots are for us alone
+                start_new_session=nice > 0,  # see `be_nice`
+            )
+        self.pid = self._popen.pid
+        if nice:
+            be_nice(self.pid, nice)
+            prefer_for_oom_kill(self.pid)
+        _watch_exit(self._loop, self._popen, lambda: self._on_exit(on_exit))
+
+    def _on_exit(self, on_exit: Callable[[str], None]) -> None:
+        assert self._popen is not None
+        code = self._popen.wait()
+        if not self.ended.done():
+            self.ended.set_result(None)
+        # What it was writing may have taken the last free space; and it may take long to remove.
+        unfinished = self.directory / f"temp-{self._popen.pid}.rdb"
+        with contextlib.suppress(RuntimeError):  # the loop is being closed: the next boot removes it
+            self._loop.run_in_executor(None, _remove, unfinished)
+        on_exit(describe_exit(code, self._log))
+
+    def end(self) -> None:
+        """SIGKILL; `ended` follows."""
+        if self._popen is None:
+            self.ended.set_result(None)
+        elif self._popen.stdin is not None:
+            self._popen.stdin.close()  # the guard kills the engine and then ends
+        else:
+            self._popen.kill()
+        if self.socket.parent != self.directory:
+            remove_socket_directory(self.directory)
+
+    def used_s(self) -> float:
+        """Processor time, so far."""
+        return used_s(self.pid)
+
+    def last_words(self) -> str:
+        return last_words(self._log)
+
+    def load_trouble(self) -> str:
+        """What it last had against an RDB; "" if nothing."""
+        return load_trouble(self._log, self._log_begin)
+
+    def sample_oom_kills(self) -> None:
+        """Records the kernel's count of OOM kills. Called periodically, so that old kills are not blamed."""
+        self._oom_kills.append(oom_kills())
+
+    def memory_failure(self) -> str:
+        """Describes how the process ran out of memory, or returns "" if it did not. Call it before `end`."""
+        if self._popen is None:
+            return ""
+        if (size := failed_allocation(self._log, self._log_begin)) is not None:
+            return f"{OUT_OF_MEMORY}: it could not allocate {size} bytes"
+        if self._popen.poll() == -signal.SIGKILL and oom_kills() > self._oom_kills[0]:
+            return f"{OUT_OF_MEMORY}: the kernel's OOM killer ended it"
+        return ""
+
+    def memory_pressure(self) -> str:
+        """Describes a shortage of memory that ending this process would relieve, or returns ""."""
+        resident = 0 if self.pid is None else process_memory(self.pid).resident_bytes
+        pool = exhausted_pool(memory_pools(), resident)
+        if pool is None:
+            return ""
+        left = pool.available_bytes >> 20
+        return f"{OUT_OF_MEMORY}: it held {resident >> 20} MB, and {pool.name} had only {left} MB left"
+
+    def rotate_log(self) -> None:
+        with contextlib.suppress(OSError):
+            if _rotate_log(self._log):
+                self._log_begin = 0
+
+
+def _watch_exit(
+    loop: asyncio.AbstractEventLoop, process: "subprocess.Popen[bytes]", on_exit: Callable[[], None]
+) -> None:
+    """Call `on_exit` from the loop once the process can be reaped: by pidfd, or by a thread where there is
+    none."""
+    try:
+        descriptor = os.pidfd_open(process.pid)
+    except (AttributeError, OSError):  # not Linux; or a kernel or sandbox without it
+        threading.Thread(target=_wait_exit, args=(loop, process, on_exit), daemon=True).start()
+        return
+
+    def on_readable() -> None:
+        loop.remove_reader(descriptor)
+        os.close(descriptor)
+        on_exit()
+
+    loop.add_reader(descriptor, on_readable)
+
+
+def _wait_exit(
+    loop: asyncio.AbstractEventLoop, process: "subprocess.Popen[bytes]", on_exit: Callable[[], None]
+) -> None:
+    process.wait()
+    with contextlib.suppress(RuntimeError):  # the loop is closed: no callback can run
+        loop.call_soon_threadsafe(on_exit)
+
+
+def _remove(path: Path) -> None:
+    with contextlib.suppress(OSError):
+        path.unlink()
+
+
+def open_engine_log(path: Path) -> IO[bytes]:
+    """The engine's standard output. One older file is kept."""
+    _rotate_log(path)
+    flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC
+    return os.fdopen(os.open(path, flags, 0o600), "ab")
+
+
+def _rotate_log(path: Path) -> bool:
+    """Of an engine that may be writing: it goes on at the beginning of the file."""
+    if not path.exists() or path.stat().st_size <= LOG_BYTES_MAX:
+        return False
+    shutil.copyfile(path, old_of(path))
+    os.truncate(path, 0)
+    return True

@@ -1,0 +1,413 @@
+"""The process behind the console's proof panel: `python -m azimuth.cluster.service.console.proof_worker`.
+
+It writes to a cluster through a stock client all the time, and reads everything back. The kinds of writes are
+those of the demo (cluster/live/clients/demo_worker.py), and so is the judge
+(cluster/live/clients/demo_check.py): an acknowledged write that is not there counts as lost, an effect that
+is there twice as applied twice.
+
+The job is a line of JSON on its standard input, as in live/clients/demo_worker.py; a later line replaces it,
+when shards have come or slots have moved. It works until the input closes, and then removes its keys. Twice a
+second, but not more often than it writes, it prints a line with what `Tally.report` returns.
+
+Each shard has two threads. One writes, in rounds with keys of their own. The other reads each
+round back when it is over, judges it, and removes its keys; it waits for a shard that does not serve, while
+the writer goes on trying. A write in doubt may take effect late, so the keys of such a round are removed once
+more, later.
+"""
+
+import contextlib
+import json
+import queue
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+from azimuth.cluster.live.clients.demo_check import Kind, Op, Outcome, Verdict, check
+from azimuth.cluster.live.clients.demo_worker import ShardWriter
+from azimuth.cluster.live.clients.oplog import now_us
+from azimuth.cluster.live.clients.redis_py import connect
+from azimuth.cluster.live.demo import READ_BATCH, read_batch
+from azimuth.cluster.live.harness.result import percentile
+
+REPORT_S: Final = 0.5
+ROUND_PAUSES: Final = 120  # how long a round is
+ROUND_MAX_S: Final = 300.0
+CLIENT_TIMEOUT_S: Final = 1.0
+FAILED_PAUSE_S: Final = 0.01
+LONG_S: Final = 5.0  # without an acknowledged write; from then on it is tried less often
+LONG_PAUSE_S: Final = 0.2
+GAP_MS_LEAST: Final = 100  # shorter ones are the machine's,
+GAP_FACTOR: Final = 6  # and so are, on a slow one, those that are not much longer than usual
+USUAL_OF: Final = 200  # writes
+AGAIN_S: Final = 20.0  # after which no write in doubt is on its way any more
+FAREWELL_S: Final = 5.0
+CLIENT_ERRORS: Final = (redis.RedisError, redis.exceptions.RedisClusterException, OSError)
+
+
+@dataclass(slots=True)
+class Gap:
+    """A time in which a shard acknowledged nothing."""
+
+    shard: str
+    ms: int
+    ended_at: float  # seconds since 1970
+
+
+@dataclass
+class Tally:
+    """What has been written and found, of all shards. For several threads."""
+
+    acked: int = 0
+    in_doubt: int = 0
+    refused: int = 0
+    checked: int = 0  # acknowledged writes that were looked for
+    lost: int = 0
+    duplicated: int = 0
+    ghosts: int = 0
+    findings: list[str] = field(default_factory=list)
+    trouble: str = ""  # why no client can write at all
+    last_gap: Gap | None = None
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    _acked_at_us: dict[str, int] = field(default_factory=dict)
+    _usual_us: deque[int] = field(default_factory=lambda: deque(maxlen=USUAL_OF))
+    _longest_us: dict[str, int] = field(default_factory=dict)  # since the last report
+    _times_us: list[int] = field(default_factory=list)  # likewise
+
+    def add(self, shard: str, op: Op, start_us: int, end_us: int) -> None:
+        with self.lock:
+            if op.read:
+                return
+            if op.outcome is not Outcome.OK:
+                self.in_doubt += op.outcome is Outcome.IN_DOUBT
+                self.refused += op.outcome is Outcome.REFUSED
+                return
+            self.acked += 1
+            self.trouble = ""
+            self._times_us.append(end_us - start_us)
+            gap_us = end_us - self._acked_at_us.get(shard, end_us)
+            self._acked_at_us[shard] = end_us
+            self._longest_us[shard] = max(gap_us, self._longest_us.get(shard, 0))
+            if gap_us >= self._least_us():
+                self._note_gap(Gap(shard, gap_us // 1000, time.time()))
+            self._usual_us.append(gap_us)
+
+    def expect(self, shard: str, at_us: int) -> None:
+        """Its next write is not due before: a long pause of ours is no gap."""
+        with self.lock:
+            self._acked_at_us[shard] = at_us
+
+    def _least_us(self) -> int:
+        """From which length on a gap is one."""
+        usual = sorted(self._usual_us)[len(self._usual_us) // 2] if self._usual_us else 0
+        return max(GAP_MS_LEAST * 1000, GAP_FACTOR * usual)
+
+    def _note_gap(self, gap: Gap) -> None:
+        """Shards that lose their primary together have one gap: the longest."""
+        last = self.last_gap
+        if last is None or gap.ms >= last.ms or gap.ended_at - gap.ms / 1000 > last.ended_at:
+            self.last_gap = gap
+
+    def judge(self, verdict: Verdict) -> None:
+        with self.lock:
+            self.checked += verdict.acked
+            self.lost += verdict.lost
+            self.duplicated += verdict.duplicated
+            self.ghosts += verdict.ghosts
+            self.findings = [*self.findings, *verdict.findings][:20]
+
+    def report(self, shards: Sequence[str]) -> dict[str, Any]:
+        """`gaps_ms`: by shard the longest time without an acknowledged write that ended since the last
+        report, or still goes on."""
+        with self.lock:
+            now = now_us()
+            times = sorted(self._times_us)
+            gaps = {
+                shard: max(now - self._acked_at_us[shard], self._longest_us.get(shard, 0)) // 1000
+                for shard in shards
+                if shard in self._acked_at_us
+            }
+            self._times_us, self._longest_us = [], {}
+            last = self.last_gap
+            return {
+                "acked": self.acked,
+                "in_doubt": self.in_doubt,
+                "refused": self.refused,
+                "checked": self.checked,
+                "lost": self.lost,
+                "duplicated": self.duplicated,
+                "ghosts": self.ghosts,
+                "findings": self.findings,
+                "trouble": self.trouble,
+                "last_gap": last and {"shard": last.shard, "ms": last.ms, "ended_at": last.ended_at},
+                "gaps_ms": gaps,
+                "gap_ms_least": self._least_us() // 1000,
+                "latency_ms": [
+                    None if (it := percentile(times, each)) is None else it / 1000 for each in (50, 95, 99)
+                ],
+            }
+
+
+class Round:
+    """Some seconds of writes to one shard, with keys that no other writer has."""
+
+    def __init__(self, job: dict[str, Any], shard: str, number: int, tally: Tally) -> None:
+        self.ops: list[Op] = []
+        self._tally = tally
+        own = {**job, "run": f"{job['run']}-{shard}-{number}"}
+        self.writer = ShardWriter(own, shard, self, threading.Event())
+
+    def record(self, shard: str, op: Op, start_us: int, end_us: int) -> None:
+        self.ops.append(op)
+        self._tally.add(shard, op, start_us, end_us)
+
+    @property
+    def places(self) -> list[tuple[Kind, str]]:
+        return sorted({(op.kind, op.key) for op in self.ops})
+
+    @property
+    def has_doubts(self) -> bool:
+        return any(op.outcome is Outcome.IN_DOUBT for op in self.ops)
+
+
+class Client:
+    """A stock client that connects when it is needed. Each thread has one."""
+
+    def __init__(self, job: dict[str, Any]) -> None:
+        self.job = job
+        self._client: Any = None
+        self._turn = 0
+
+    def use(self, job: dict[str, Any]) -> None:
+        """Another login needs another connection."""
+        if job["options"] != self.job["options"]:
+            self.close()
+        self.job = job
+
+    def get(self) -> Any:
+        """Raises one of CLIENT_ERRORS."""
+        if self._client is None:
+            addresses = [(str(host), int(port)) for host, port in self.job["addresses"]]
+            options = self.job["options"]
+            if self.job["plain"]:
+                self._client = connect_plain(addresses[self._turn % len(addresses)], options)
+            else:
+                self._client = connect(addresses, CLIENT_TIMEOUT_S, **options)
+        return self._client
+
+    def failed(self) -> None:
+        """A cluster's client finds its way by itself. A plain one knows one address only."""
+        if self.job["plain"]:
+            self._turn += 1
+            self.close()
+
+    def close(self) -> None:
+        client, self._client = self._client, None
+        if client is not None:
+            with contextlib.suppress(*CLIENT_ERRORS):
+                client.close()
+
+
+def connect_plain(address: tuple[str, int], options: dict[str, Any]) -> Any:
+    """To one node of a cluster that looks like one Redis. It sends nothing twice by itself either."""
+    make: Any = redis.Redis
+    client = make(
+        host=address[0],
+        port=address[1],
+        decode_responses=True,
+        retry=Retry(NoBackoff(), 0),
+        socket_timeout=CLIENT_TIMEOUT_S,
+        socket_connect_timeout=CLIENT_TIMEOUT_S,
+        **options,
+    )
+    client.ping()  # it would connect with the first command, and we would not hear why it can't
+    return client
+
+
+class ShardProof:
+    """Both threads of a shard."""
+
+    def __init__(self, job: dict[str, Any], shard: str, tally: Tally) -> None:
+        self.job = job  # replaced when another comes; the next round has it
+        self._shard = shard
+        self._tally = tally
+        self._stop = threading.Event()
+        self._news = threading.Event()
+        self._give_up = threading.Event()
+        self._rounds: queue.SimpleQueue[Round | None] = queue.SimpleQueue()
+        self._threads = [
+            threading.Thread(target=run, name=f"{name} {shard}", daemon=True)
+            for name, run in (("write", self._write), ("check", self._check))
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def use(self, job: dict[str, Any]) -> None:
+        if job != self.job:
+            self.job = job
+            self._news.set()
+
+    def stop(self) -> None:
+        self._stop.set()
+        self._news.set()
+
+    def join(self, until: float) -> None:
+        for thread in self._threads:
+            thread.join(max(0.0, until - time.monotonic()))
+        self._give_up.set()
+
+    def _write(self) -> None:
+        client, number = Client(self.job), 0
+        acked_at = time.monotonic()
+        while not self._stop.is_set():
+            number += 1
+            this = Round(self.job, self._shard, number, self._tally)
+            client.use(self.job)
+            begun, turn = time.monotonic(), 0
+            while time.monotonic() - begun < self._round_s() and not self._stop.is_set():
+                good = self._step(client, this, turn)
+                turn += 1
+                if good:
+                    self._pause()
+                    acked_at = time.monotonic()
+                elif time.monotonic() - acked_at > LONG_S:
+                    client.close()  # to hear why: it may have to log in by now
+                    self._stop.wait(LONG_PAUSE_S)
+                else:
+                    self._stop.wait(FAILED_PAUSE_S)
+            if this.ops:
+                self._rounds.put(this)
+        self._rounds.put(None)
+        client.close()
+
+    def _round_s(self) -> float:
+        return min(ROUND_MAX_S, ROUND_PAUSES * float(self.job["pause_ms"]) / 1000)
+
+    def _pause(self) -> None:
+        pause_ms = self.job["pause_ms"]
+        if pause_ms < GAP_MS_LEAST:
+            self._stop.wait(pause_ms / 1000)
+            return
+        self._tally.expect(self._shard, now_us() + 1000 * pause_ms)
+        self._news.wait(pause_ms / 1000)
+        self._news.clear()
+        self._tally.expect(self._shard, now_us())
+
+    def _step(self, client: Client, this: Round, turn: int) -> bool:
+        try:
+            connected = client.get()
+        except CLIENT_ERRORS as error:  # connecting is no operation
+            self._tally.trouble = trouble_of(error)
+            return False
+        good = this.writer.step(connected, turn)
+        if not good:
+            client.failed()
+        return good
+
+    def _check(self) -> None:
+        client = Client(self.job)
+        late: list[tuple[float, Round]] = []
+        while (this := self._rounds.get()) is not None:
+            found = self._read(client, this)
+            if found is None:
+                break
+            self._tally.judge(check(this.ops, found))
+            remove(client, this)
+            if this.has_doubts:
+                late.append((time.monotonic() + AGAIN_S, this))
+            while late and late[0][0] < time.monotonic():
+                remove(client, late.pop(0)[1])
+        for _, each in late:
+            remove(client, each)
+        client.close()
+
+    def _read(self, client: Client, this: Round) -> dict[tuple[Kind, str], Any] | None:
+        """Everything of a round. Tried until it works; None if there is no time for that."""
+        todo = this.places
+        found: dict[tuple[Kind, str], Any] = {}
+        while len(found) < len(todo):
+            client.use(self.job)  # the user may have said how to log in
+            try:
+                found.update(read_batch(client.get(), todo[len(found) : len(found) + READ_BATCH]))
+            except CLIENT_ERRORS:
+                client.failed()
+                client.close()
+                if self._give_up.wait(0.1):
+                    return None
+        return found
+
+
+def remove(client: Client, this: Round) -> None:
+    """What cannot be removed now stays: a few keys that say whose they are."""
+    try:
+        with client.get().pipeline() as pipe:
+            for _, key in this.places:
+                pipe.unlink(key)
+            pipe.execute()
+    except CLIENT_ERRORS:
+        client.close()
+
+
+def trouble_of(error: Exception) -> str:
+    """Why the client cannot connect, in one line. What a node said is the cause, not what became of it."""
+    cause: BaseException = error
+    while isinstance(cause.__cause__ or cause.__context__, CLIENT_ERRORS):
+        cause = cause.__cause__ or cause.__context__ or cause
+    return " ".join(str(cause).split())[:200]
+
+
+def listen() -> "queue.SimpleQueue[str]":
+    """The lines of the standard input as they come, and at last an empty one."""
+    lines: queue.SimpleQueue[str] = queue.SimpleQueue()
+
+    def read() -> None:
+        for line in sys.stdin:
+            lines.put(line)
+        lines.put("")
+
+    threading.Thread(target=read, name="listen", daemon=True).start()
+    return lines
+
+
+def work(lines: "queue.SimpleQueue[str]") -> None:
+    job = json.loads(lines.get() or "null")
+    if job is None:
+        return
+    tally = Tally()
+    proofs: dict[str, ShardProof] = {}
+    try:
+        while True:
+            for shard in sorted(job["shards"]):
+                if shard in proofs:
+                    proofs[shard].use(job)
+                else:
+                    proofs[shard] = ShardProof(job, shard, tally)
+            for shard in sorted(set(proofs) - set(job["shards"])):
+                proofs.pop(shard).stop()
+            print(json.dumps(tally.report(sorted(proofs))), flush=True)
+            with contextlib.suppress(queue.Empty):
+                line = lines.get(timeout=max(REPORT_S, job["pause_ms"] / 1000))
+                if not line:
+                    break
+                job = json.loads(line)
+    finally:
+        until = time.monotonic() + FAREWELL_S
+        for proof in proofs.values():
+            proof.stop()
+        for proof in proofs.values():
+            proof.join(until)
+        print(json.dumps(tally.report(sorted(proofs))), flush=True)
+
+
+if __name__ == "__main__":
+    try:
+        work(listen())
+    except (KeyboardInterrupt, BrokenPipeError):
+        sys.exit(130)

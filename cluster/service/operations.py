@@ -1,0 +1,303 @@
+"""What can be done to a cluster in the background: functions of cluster/control/ under a name.
+
+Rule: each can be done again after the service has died in the middle, and then finishes what was begun.
+"""
+
+import shutil
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import Any, Final, NamedTuple
+
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import UpOptions, down, up
+from azimuth.cluster.control.operations.drain import drain, undrain
+from azimuth.cluster.control.operations.failover import fail_over
+from azimuth.cluster.control.operations.move_slots import move_slots, plan_rebalance, read_owners
+from azimuth.cluster.control.operations.replicas import change_replicas
+from azimuth.cluster.control.operations.shards import add_shard, is_half_added, remove_shard
+from azimuth.cluster.control.operations.upgrade import upgrade
+from azimuth.cluster.control.snapshots.catalog import SnapshotSet, copy_set, delete_set, list_sets, load_set
+from azimuth.cluster.control.snapshots.create import create_set
+from azimuth.cluster.control.snapshots.locations import open_repository
+from azimuth.cluster.control.snapshots.restore.run import restore_set
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.service.access import apply_acl
+from azimuth.cluster.service.registry import Registry
+from azimuth.cluster.types import ShardId, Slot
+
+HOLD_MS: Final = 500  # as `azimuth slots rebalance`
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    """What a function here is given."""
+
+    registry: Registry
+    target: str  # a cluster's name; of work on snapshots alone, SNAPSHOTS
+    arguments: Mapping[str, Any]
+    say: Callable[[str], None]
+    begun_ms: int = 0  # wall clock, when it was asked for
+
+    def launcher(self) -> Launcher:
+        return self.registry.cluster(self.target).launcher()
+
+    def report(self, what: str, done: int, total: int) -> None:
+        self.say(f"{what}: {done:,} of {total:,}" if total else what)
+
+
+class Work(NamedTuple):
+    title: str  # in events
+    do: Callable[[Task], None]
+    status: str = "updating"  # of the cluster meanwhile
+
+
+SNAPSHOTS: Final = "/snapshots"  # no cluster has such a name
+
+
+# -- from the first day to the last ------------------------------------------------------------------------
+
+
+def options_of(told: Mapping[str, Any]) -> UpOptions:
+    """Out of JSON, which has no tuples."""
+    fields: dict[str, Any] = {
+        key: tuple(value) if isinstance(value, list) else value for key, value in told.items()
+    }
+    return UpOptions(**fields)
+
+
+def create(task: Task) -> None:
+    """`options` as of `azimuth up`; `snapshot` to begin with; `acl`, `parameters`, `days`: as below."""
+    launcher, registry = task.launcher(), task.registry
+    options = options_of(task.arguments["options"])
+    if launcher.exists() and launcher.half_restored:  # we were killed meanwhile
+        down(launcher, wipe=True)
+    if launcher.exists():
+        up(launcher, options, task.say)
+    else:
+        registry.prepare(launcher.directory, tls=bool(options.tls))
+        store, snapshot = open_repository(str(registry.snapshots)), task.arguments.get("snapshot")
+        if snapshot:
+            options = like_snapshot(options, load_set(store, snapshot))
+        options = replace(options, port=options.port or registry.free_port(options))
+        if snapshot:
+            restore_set(store, snapshot, launcher, options, task.report)
+        else:
+            up(launcher, options, task.say)
+    if task.arguments.get("days"):
+        set_retention(task)
+    if task.arguments.get("parameters"):
+        set_parameters(task)
+    if task.arguments.get("acl"):
+        set_access(task)
+
+
+def like_snapshot(options: UpOptions, snapshot: SnapshotSet) -> UpOptions:
+    """What was not said is as it was. So what was encrypted stays so."""
+    encrypt = options.encrypt or (snapshot.key.provider if snapshot.key else None)
+    return replace(options, shards=options.shards or len(snapshot.pieces), encrypt=encrypt)
+
+
+def start(task: Task) -> None:
+    launcher = task.launcher()
+    up(launcher, UpOptions(), task.say)
+    acl = task.registry.cluster(task.target).record.details.get("ACLName")
+    if acl:  # users may have changed meanwhile
+        apply_acl(task.registry, launcher, acl, ())
+
+
+def stop(task: Task) -> None:
+    down(task.launcher())
+
+
+def delete(task: Task) -> None:
+    """`snapshot`: the name of a last one, without which nothing is deleted."""
+    cluster = task.registry.cluster(task.target)
+    launcher = cluster.launcher()
+    if launcher.exists():
+        if task.arguments.get("snapshot"):
+            make_snapshot(task)
+        cluster_id = launcher.topology.cluster_id
+        down(launcher, wipe=True)
+        delete_daily_snapshots(task.registry, cluster_id)
+    if task.registry.is_ours(cluster.directory):
+        shutil.rmtree(cluster.directory, ignore_errors=True)
+    task.registry.forget(cluster)
+
+
+def delete_daily_snapshots(registry: Registry, cluster_id: str) -> None:
+    """They go with their cluster, as at MemoryDB; those that a user made stay."""
+    store = open_repository(str(registry.snapshots))
+    if registry.snapshots.is_dir():
+        for each in list_sets(store).sets:
+            if each.automatic and each.cluster_id == cluster_id:
+                delete_set(store, each.name)
+
+
+# -- shards, slots, replicas -------------------------------------------------------------------------------
+
+
+def failover(task: Task) -> None:
+    """`shard`, and `to` if a certain node is wanted."""
+    launcher = task.launcher()
+    with launcher.admin() as admin:
+        fail_over(launcher, admin, task.arguments["shard"], task.say, task.arguments.get("to"))
+
+
+def shards(task: Task) -> None:
+    """Until there are `count`, all with equally many slots."""
+    launcher, count = task.launcher(), task.arguments["count"]
+    while len(launcher.topology.shards) < count or is_half_added(launcher):
+        add_shard(launcher, task.say)
+    spare = [shard.id for shard in launcher.topology.shards[count:]]
+    rebalance(launcher, spare, task)
+    for shard in reversed(spare):
+        remove_shard(launcher, shard, task.say)
+
+
+def rebalance(launcher: Launcher, without: list[ShardId], task: Task) -> None:
+    with launcher.admin() as admin:
+        planned = plan_rebalance(read_owners(launcher, admin), without)
+        total, before = sum(each.count for each in planned), 0
+        for each in planned:
+            wanted = [Slot(slot) for first, last in each.slots for slot in range(first, last + 1)]
+
+            def report(done: int, _: int, before: int = before) -> None:
+                task.report("moving slots", before + done, total)
+
+            move_slots(launcher, admin, wanted, each.to, HOLD_MS, report)
+            before += each.count
+
+
+def balance(task: Task) -> None:
+    """`without`: shards that are to have no slots."""
+    rebalance(task.launcher(), [ShardId(shard) for shard in task.arguments.get("without", ())], task)
+
+
+def move(task: Task) -> None:
+    """Slots from `first` to `last`, to the shard `to`."""
+    launcher = task.launcher()
+    wanted = [Slot(slot) for slot in range(task.arguments["first"], task.arguments["last"] + 1)]
+    with launcher.admin() as admin:
+        move_slots(
+            launcher,
+            admin,
+            wanted,
+            ShardId(task.arguments["to"]),
+            HOLD_MS,
+            lambda done, total: task.report("moving slots", done, total),
+        )
+
+
+def replicas(task: Task) -> None:
+    """Until each shard (or only `shard`) has `count`."""
+    launcher, count = task.launcher(), task.arguments["count"]
+    only = task.arguments.get("shard")
+    for shard in [only] if only else [shard.id for shard in launcher.topology.shards]:
+        while (has := replica_count(launcher, shard)) != count:
+            change_replicas(launcher, shard, 1 if has < count else -1, None, task.say)
+
+
+def replica_count(launcher: Launcher, shard_id: str) -> int:
+    shard = next((shard for shard in launcher.topology.shards if shard.id == shard_id), None)
+    if shard is None:
+        raise ConfigError(f"there is no shard {shard_id!r}")
+    return sum(not (node.journal_only or node.joining) for node in shard.nodes) - 1
+
+
+# -- zones and versions ------------------------------------------------------------------------------------
+
+
+def upgrade_all(task: Task) -> None:
+    upgrade(task.launcher(), None, task.say, all_nodes=False)
+
+
+def drain_zone(task: Task) -> None:
+    drain(task.launcher(), task.arguments["az"], task.say)
+
+
+def undrain_zone(task: Task) -> None:
+    undrain(task.launcher(), task.arguments["az"], task.say)
+
+
+# -- settings ----------------------------------------------------------------------------------------------
+
+
+def set_parameters(task: Task) -> None:
+    """`parameters`: all that differ from their defaults. The nodes take them over within some seconds."""
+    launcher = task.launcher()
+    with launcher.locked(task.say):
+        launcher.change(replace(launcher.config, engine_parameters=dict(task.arguments["parameters"])))
+
+
+def set_access(task: Task) -> None:
+    """`acl`: a list that the service knows; `gone`: deleted users."""
+    apply_acl(task.registry, task.launcher(), task.arguments["acl"], task.arguments.get("gone", ()))
+
+
+def set_retention(task: Task) -> None:
+    """`days` that daily snapshots are kept, made from `daily_at` on."""
+    launcher, told = task.launcher(), task.arguments
+    with launcher.locked(task.say):
+        settings = replace(
+            launcher.config.snapshots,
+            retention_days=told["days"],
+            daily_at=told["daily_at"],
+            store=str(task.registry.snapshots),
+        )
+        launcher.change(replace(launcher.config, snapshots=settings))
+
+
+# -- snapshots ---------------------------------------------------------------------------------------------
+
+
+def make_snapshot(task: Task) -> None:
+    """Under the name `snapshot`; `encryption`: with another key than the cluster's."""
+    launcher, name = task.launcher(), task.arguments["snapshot"]
+    store = open_repository(str(task.registry.snapshots))
+    made = next((each for each in list_sets(store).sets if each.name == name), None)
+    ours = made is not None and made.cluster_id == launcher.topology.cluster_id
+    if made is not None and ours and made.created_ms >= task.begun_ms:
+        return  # we were killed before it was written down
+    with launcher.admin() as admin:
+        encryption = task.arguments.get("encryption") or ""
+        create_set(store, name, launcher, admin, task.report, datetime.now(UTC), encryption)
+
+
+def copy_snapshot(task: Task) -> None:
+    """`source` as `snapshot`, in the same place or in the store `to`; `encryption`: with a key of its own."""
+    store = open_repository(str(task.registry.snapshots))
+    target = open_repository(task.arguments["to"]) if task.arguments.get("to") else store
+    source = load_set(store, task.arguments["source"])
+    wanted = task.arguments["snapshot"], source.cluster_id, source.created_ms
+    if any((each.name, each.cluster_id, each.created_ms) == wanted for each in list_sets(target).sets):
+        return  # we were killed before it was written down
+    copy_set(
+        store,
+        task.arguments["source"],
+        target,
+        task.arguments["snapshot"],
+        task.report,
+        encryption=task.arguments.get("encryption") or "",
+    )
+
+
+WORK: Final[dict[str, Work]] = {
+    "create": Work("Cluster creation", create, "creating"),
+    "delete": Work("Cluster deletion", delete, "deleting"),
+    "start": Work("Start", start),
+    "stop": Work("Stop", stop),
+    "failover": Work("Failover", failover),
+    "shards": Work("Change of shards", shards),
+    "replicas": Work("Change of replicas", replicas),
+    "balance": Work("Rebalancing of slots", balance),
+    "move": Work("Move of slots", move),
+    "upgrade": Work("Upgrade", upgrade_all),
+    "drain": Work("Draining of a zone", drain_zone),
+    "undrain": Work("Return of a zone", undrain_zone),
+    "parameters": Work("Change of parameters", set_parameters),
+    "access": Work("Change of users", set_access),
+    "retention": Work("Change of snapshot retention", set_retention),
+    "snapshot": Work("Snapshot", make_snapshot, "snapshotting"),
+    "copy": Work("Copy of a snapshot", copy_snapshot),
+}

@@ -1,0 +1,267 @@
+"""Access control: users, the lists (ACLs) that admit them, and how such a record changes. Pure.
+
+There is one record for the whole cluster. It is an entry of kind CONTROL in every shard's log, so it is as
+durable as data, and every node of a shard has it. Rules:
+
+1. A record has a version. The highest one wins, wherever it is met: in the log, in a snapshot, in gossip. So
+   an old entry that is read again changes nothing, and a snapshot may hold a newer record than its index.
+2. Versions are given by the leader of the first shard alone; the others take over what it has decided.
+3. No client is asked for a name until there is a user. From then on the unnamed `default` user of Redis is
+   off, unless a user is given that name, or `open-access` is put in force. When the last user goes, so does
+   what was put in force: the next first user closes the cluster again.
+4. A password is kept as its SHA-256, as Valkey keeps it. The command that makes a user hashes it: in clear it
+   never leaves the command line.
+
+The words are MemoryDB's: a user has an access string in Redis' ACL syntax, an ACL is a list of users, and one
+ACL is in force.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+import msgpack
+
+from azimuth.cluster.errors import ConfigError
+
+FORMAT_VERSION: Final = 1
+OPEN_ACCESS: Final = "open-access"  # requires no login
+ALL_USERS: Final = "all-users"  # admits every user
+USERS_MAX, PASSWORDS_MAX, ACCESS_CHARS_MAX, RECORD_BYTES_MAX = 1_000, 2, 4_096, 512 << 10
+# In place of a password's hash: this user has tokens (runtime/security/iam.py). No password has that hash, so
+# a node of an older version just refuses the user.
+BY_TOKEN: Final = b"iam".hex().ljust(64, "0")
+_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,39}")
+_HASH: Final = re.compile(r"[0-9a-f]{64}")
+# What an access string may not say, since it is said elsewhere: a user's credentials and existence.
+_NOT_ACCESS: Final = re.compile(
+    r"[<>#!].*|nopass|resetpass|reset|on|off|sanitize-payload|skip-sanitize-payload"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class User:
+    name: str
+    access: str  # "~app:* +@read", without passwords; "off ~app:* +@read": may not log in
+    passwords: tuple[str, ...] = ()  # SHA-256 in hex; none: any password is right
+
+    @property
+    def by_token(self) -> bool:
+        return self.passwords == (BY_TOKEN,)
+
+    @property
+    def is_on(self) -> bool:
+        return self.access.partition(" ")[0] != "off"
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """The record. Users and ACLs by name."""
+
+    version: int = 0
+    users: Mapping[str, User] = field(default_factory=dict)
+    acls: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    in_force: str = ""  # an ACL; "": rule 3
+
+    @property
+    def is_open(self) -> bool:
+        return self.in_force == OPEN_ACCESS or (not self.in_force and not self.users)
+
+    def admitted(self) -> dict[str, User]:
+        """The users that may log in, sorted by name; no client needs to if `is_open`."""
+        return {name: user for name, user in self.listed().items() if user.is_on}
+
+    def listed(self) -> dict[str, User]:
+        """Also disabled users."""
+        if self.is_open:
+            return {}
+        names = self.users if self.in_force in ("", ALL_USERS) else self.acls[self.in_force]
+        return {name: self.users[name] for name in sorted(names)}
+
+    def encode(self) -> bytes:
+        users = [[user.name, user.access, list(user.passwords)] for _, user in sorted(self.users.items())]
+        acls = [[name, list(members)] for name, members in sorted(self.acls.items())]
+        packed: bytes = msgpack.packb([FORMAT_VERSION, self.version, users, acls, self.in_force])
+        return packed
+
+
+def decode(data: bytes) -> Access:
+    """ValueError if it is no record of this version. The sender is not trusted: names, rules and hashes are
+    as we make them."""
+    try:
+        version, number, users, acls, in_force = msgpack.unpackb(data)
+        if version != FORMAT_VERSION:
+            raise ValueError(f"format {version}, and this version reads {FORMAT_VERSION}")
+        access = Access(
+            version=int(number),
+            users={
+                name: User(_checked_name(name, "user"), checked_access(rules), _checked_passwords(passwords))
+                for name, rules, passwords in users
+            },
+            acls={_checked_name(name, "ACL"): tuple(members) for name, members in acls},
+            in_force=str(in_force),
+        )
+        if any(name not in access.users for members in access.acls.values() for name in members):
+            raise ValueError("an ACL names an unknown user")
+        access.admitted()
+    except (ValueError, TypeError, KeyError, AttributeError, ConfigError, msgpack.UnpackException) as error:
+        raise ValueError(f"not a record of users: {error}") from None
+    return access
+
+
+# -- changes: each gives the next record, or raises ConfigError with one line --------------------------------
+
+
+def change(access: Access, action: str, fields: Mapping[str, Any]) -> Access:
+    """`action` is "user create" and the like, `fields` its arguments as the command line gives them. The same
+    again is no error, and no new version."""
+    try:
+        changed = _ACTIONS[action](access, **fields)
+    except (KeyError, TypeError):
+        raise ConfigError(f"{action!r} is nothing that can be changed") from None
+    if changed == access:
+        return access
+    if not changed.is_open and not changed.admitted():
+        raise ConfigError("then no user could log in: enable another user first")
+    changed = replace(changed, version=access.version + 1)
+    if len(changed.encode()) > RECORD_BYTES_MAX:
+        raise ConfigError(f"users and ACLs take more than {RECORD_BYTES_MAX >> 10} kB together")
+    return changed
+
+
+def checked_access(text: str) -> str:
+    """An access string with one blank between rules. ConfigError. Whether the engine knows the rules is for
+    the engine to say. It may begin with `on` or `off`, as MemoryDB's do."""
+    rules = text.split()
+    state = rules.pop(0).lower() if rules and rules[0].lower() in ("on", "off") else "on"
+    if len(text) > ACCESS_CHARS_MAX or not text.isprintable():
+        raise ConfigError(f"access string: at most {ACCESS_CHARS_MAX} printable characters")
+    for rule in rules:
+        if _NOT_ACCESS.fullmatch(rule.lower()):
+            shown = rule if rule.isalpha() else rule[0] + "…"  # it may be a password
+            raise ConfigError(
+                f"access string: {shown!r} is not allowed there; passwords have options of their own"
+            )
+    return " ".join(rules if state == "on" else ["off", *rules])
+
+
+def _checked_name(name: str, what: str) -> str:
+    if not _NAME.fullmatch(name) or name in (OPEN_ACCESS, ALL_USERS):
+        raise ConfigError(
+            f"{what} {name[:60]!r}: must begin with a letter; letters, digits and . _ -, at most 40"
+        )
+    return name
+
+
+def _checked_passwords(passwords: Iterable[str]) -> tuple[str, ...]:
+    hashes = tuple(passwords)
+    if len(hashes) > PASSWORDS_MAX or not all(_HASH.fullmatch(one) for one in hashes):
+        raise ConfigError(f"a user has at most {PASSWORDS_MAX} passwords, each given as its SHA-256")
+    return hashes
+
+
+def _create_user(access: Access, name: str, rules: str, passwords: list[str]) -> Access:
+    user = User(_checked_name(name, "user"), checked_access(rules), _checked_passwords(passwords))
+    known = access.users.get(name)
+    if known is not None and known != user:
+        raise ConfigError(
+            f"there is a user {name} already, with other rights or passwords; see `user update`"
+        )
+    if len(access.users) >= USERS_MAX and known is None:
+        raise ConfigError(f"there are {USERS_MAX} users, which is the most there can be")
+    return replace(access, users={**access.users, name: user})
+
+
+def _update_user(
+    access: Access, name: str, rules: str | None = None, passwords: list[str] | None = None
+) -> Access:
+    user = _known_user(access, name)
+    if rules is not None:
+        user = replace(user, access=checked_access(rules))
+    if passwords is not None:
+        user = replace(user, passwords=_checked_passwords(passwords))
+    return replace(access, users={**access.users, name: user})
+
+
+def _delete_user(access: Access, name: str) -> Access:
+    """The ACLs lose the user, too. The last admitted user stays: without users every client could connect,
+    and with an empty ACL in force none could."""
+    _known_user(access, name)
+    users = {other: user for other, user in access.users.items() if other != name}
+    left = replace(
+        access,
+        users=users,
+        acls={acl: tuple(one for one in members if one != name) for acl, members in access.acls.items()},
+        in_force=access.in_force if users else "",  # rule 3
+    )
+    if access.admitted() and not left.admitted():
+        raise ConfigError(
+            f"{name} is the last user who can log in: apply another ACL first ({OPEN_ACCESS} lets all in)"
+        )
+    return left
+
+
+def _known_user(access: Access, name: str) -> User:
+    if name not in access.users:
+        raise ConfigError(f"there is no user {name[:60]}")
+    return access.users[name]
+
+
+def _refuse_built_in(name: str) -> None:
+    if name in (OPEN_ACCESS, ALL_USERS):
+        raise ConfigError(f"the ACL {name} is built in: it can be applied, not changed")
+
+
+def _create_acl(access: Access, name: str, users: list[str]) -> Access:
+    _refuse_built_in(name)
+    members = _members(access, users)
+    if access.acls.get(_checked_name(name, "ACL"), members) != members:
+        raise ConfigError(f"there is an ACL {name} already, with other users; see `acl update`")
+    return replace(access, acls={**access.acls, name: members})
+
+
+def _update_acl(access: Access, name: str, users: list[str]) -> Access:
+    _refuse_built_in(name)
+    members = _members(access, users)
+    if name not in access.acls:
+        raise ConfigError(f"there is no ACL {name[:60]}")
+    return replace(access, acls={**access.acls, name: members})
+
+
+def _members(access: Access, users: list[str]) -> tuple[str, ...]:
+    if not users:
+        raise ConfigError("an ACL needs at least one user")
+    for name in users:
+        _known_user(access, name)
+    return tuple(sorted(set(users)))
+
+
+def _delete_acl(access: Access, name: str) -> Access:
+    _refuse_built_in(name)
+    if name not in access.acls:
+        raise ConfigError(f"there is no ACL {name[:60]}")
+    if name == access.in_force:
+        raise ConfigError(f"{name} is in force; apply another one first")
+    return replace(access, acls={other: users for other, users in access.acls.items() if other != name})
+
+
+def _apply_acl(access: Access, name: str) -> Access:
+    if name not in (OPEN_ACCESS, ALL_USERS) and name not in access.acls:
+        known = ", ".join([OPEN_ACCESS, ALL_USERS, *sorted(access.acls)])
+        raise ConfigError(f"there is no ACL {name[:60]}; there are {known}")
+    applied = replace(access, in_force=name)
+    if not applied.is_open and not applied.admitted():
+        raise ConfigError(f"{name} has no users, so no user could log in")
+    return applied
+
+
+_ACTIONS: Final[dict[str, Callable[..., Access]]] = {
+    "user create": _create_user,
+    "user update": _update_user,
+    "user delete": _delete_user,
+    "acl create": _create_acl,
+    "acl update": _update_acl,
+    "acl delete": _delete_acl,
+    "acl apply": _apply_acl,
+}

@@ -1,0 +1,1 @@
+"""Moves slots from one shard to another while clients work."""

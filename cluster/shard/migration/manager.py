@@ -1,0 +1,292 @@
+"""Slots move between shards: what one node of a shard knows, holds back and does about it.
+
+The protocol is in source.py (the source) and target.py (the target), the record that a shard's log
+keeps in shard/routing/slot_ownership.py and context.py. This module drives both sides, and owns:
+
+* **what is held back** (`held`): slots that are being copied away; and slots that are ours, as others have
+  told us, while our own log does not say so, or our engine has not yet applied all that it says;
+* **the news**: every node learns the owners of slots, at once from the primary that commits it, later by
+  gossip;
+* **the leftovers**: keys of slots that are not the shard's, after a move from it or one to it that was given
+  up. Its primary finds and deletes them, through its engine and so on all replicas.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from azimuth.cluster.shard.migration.context import SlotLedger, SlotsHost
+from azimuth.cluster.shard.migration.messages import (
+    MoveAnswer,
+    MoveOver,
+    MoveQuestion,
+    MoveRequest,
+    SlotMessage,
+    SlotNews,
+)
+from azimuth.cluster.shard.migration.source import SCAN_KEYS, Export, parsed
+from azimuth.cluster.shard.migration.target import Import
+from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.shard.routing.slot_ownership import (
+    MoveId,
+    Ownership,
+    Since,
+    decode_ownership,
+    decode_record,
+)
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Slot
+
+SLOTS_MAX: Final = 1_024  # of one move: the names of their keys are kept in memory
+HOLD_US: Final = 500_000
+HOLD_US_MAX: Final = 60_000_000
+
+
+class SlotMoves(SlotLedger):
+    def __init__(self, host: SlotsHost, shard_map: ShardMap, own: ShardId, log: Log) -> None:
+        super().__init__(host, shard_map, own)
+        self.export: Export | None = None
+        self.last: Export | None = None  # the last move from here that has ended
+        self.held: frozenset[Slot] = frozenset()
+        self._log = log
+        self._number = host.now_us()  # of the last move: another in each life of the node
+        self._behind: tuple[frozenset[Slot], Offset | None] | None = (
+            None  # new ones, when our engine is there
+        )
+        self._sweeping: object = None
+        self.incoming = Import(self, self.learn_news)
+
+    # -- the record ------------------------------------------------------------------------------------
+
+    def learn(self, data: bytes) -> None:
+        """A committed entry, or what a manifest holds. ValueError, which ends the node, if a newer version
+        wrote it."""
+        record = decode_record(data)
+        if record.version <= self.record.version:
+            return
+        news = record.ownership.news(self.record.ownership)
+        self.record = record
+        self.shard_map.learn_slots(record.ownership)
+        new = frozenset(slot for change in news if change.since.shard == self.own for slot in change.slots)
+        given = frozenset(
+            slot
+            for change in news
+            if change.since.shard != self.own
+            for slot in change.slots
+            if self._owned(slot, change.before)
+        )
+        if new:
+            self._behind = new | (self._behind[0] if self._behind else frozenset()), None
+        self._log.debug(
+            "slots_changed", version=record.version, moved=len(record.ownership.runs),
+            incoming=record.incoming is not None, leftovers=len(record.leftovers),
+        )  # fmt: skip
+        self.update_held()
+        if given:
+            self.host.on_slots_given(given)
+
+    def _owned(self, slot: Slot, since: Since | None) -> bool:
+        """Was it ours then?"""
+        owner = self.shard_map.topology.shard_of_slot(slot).id if since is None else since.shard
+        return owner == self.own
+
+    def on_committed(self, *, leads: bool) -> None:
+        """After `learn`, when the rest of what was committed with it has been seen to."""
+        if self._behind is not None:
+            self._catch_up()
+        if leads:
+            self.host.broadcast(SlotNews(self.shard_map.ownership.encode()))
+            if self.export is not None:
+                self.export.on_record()
+            self.incoming.on_record()
+
+    # -- slot owners -- ---------------------------------------------------------------------------------
+
+    def learn_news(self, ownership: Ownership) -> None:
+        """From any peer: committed facts."""
+        if self.shard_map.learn_slots(ownership):
+            held = self.held
+            self.update_held()
+            if self.held is held:
+                self.host.on_route_changed()
+        self._claim()
+
+    def _claim(self) -> None:
+        """Rule 3 of target.py."""
+        if self.unclaimed and not self.incoming.executing:
+            self.change(ownership=self.record.ownership.merged(self.shard_map.ownership))
+
+    def update_held(self) -> None:
+        news = self.shard_map.ownership.news(self.record.ownership)
+        ours = (change for change in news if change.since.shard == self.own)
+        self.unclaimed = frozenset(slot for change in ours for slot in change.slots)
+        # Ours only because no peer has told us yet whose they are.
+        held = self.unclaimed | {
+            slot for slot in self.host.orphans if self.shard_map.ownership.since(slot) is None
+        }
+        if self.export is not None:
+            held |= self.export.step
+        if self._behind is not None:
+            held |= self._behind[0]
+        if held != self.held:
+            self.held = held
+            self.host.on_route_changed()
+
+    @property
+    def holds_whole(self) -> bool:
+        """Commands wait that may change any key."""
+        return (self.export is not None and bool(self.export.step)) or self.incoming.holds_whole
+
+    @property
+    def shard_numbers_named(self) -> int:
+        """The highest, be it of a shard that is gone. Our log may name it long after others know better."""
+        runs = (*self.record.ownership.runs, *self.shard_map.ownership.runs)
+        return max((int(run.since.shard) for run in runs), default=0)
+
+    @property
+    def busy(self) -> bool:
+        """Something is not yet as it will be."""
+        record = self.record
+        return bool(self.export or record.incoming or record.leftovers or self.held)
+
+    def _catch_up(self) -> None:
+        """A replica shows a slot only when its engine has all of it."""
+        assert self._behind is not None
+        slots, offset = self._behind
+        committed, applied = self.host.offsets()
+        self._behind = slots, committed if offset is None else offset
+        if applied >= (committed if offset is None else offset):
+            self._behind = None
+            self.update_held()
+
+    # -- moves -----------------------------------------------------------------------------------------
+
+    def start(self, slots: Iterable[Slot], to: ShardId, hold_us: int = HOLD_US) -> Export:
+        """Give these slots to another shard. ValueError says why not."""
+        wanted = frozenset(slots)
+        term = self.host.served_term()
+        if term is None:
+            raise ValueError("this node is not the shard's primary, or is handing over")
+        if self.export is not None:
+            raise ValueError(f"a move of slots to shard {self.export.to} is under way")
+        if not wanted or len(wanted) > SLOTS_MAX:
+            raise ValueError(f"one move takes 1 to {SLOTS_MAX} slots, not {len(wanted)}")
+        if to not in (shard.id for shard in self.shard_map.topology.shards):
+            raise ValueError(
+                f"shard {to} is not known here: was `azimuth shard add` or `remove` interrupted?"
+            )
+        if to == self.own:
+            raise ValueError(f"shard {to} owns them already")
+        foreign = [slot for slot in sorted(wanted) if self.shard_map.owner(slot) != self.own]
+        if foreign or self.unclaimed & wanted:
+            raise ValueError(f"shard {self.own} does not own slot {foreign[0] if foreign else min(wanted)}")
+        self._number += 1
+        move = MoveId(self.own, term, self._number)
+        self.export = Export(self, move, wanted, to, hold_us, self.update_held, self._on_export_over)
+        self._log.info("move_started", slots=len(wanted), to=to)
+        return self.export
+
+    def _on_export_over(self, export: Export) -> None:
+        self.export = None
+        self.last = export
+        self._log.info("move_over", to=export.to, left=len(export.left), trouble=export.trouble)
+        self.update_held()
+
+    def forget(self, *, is_primary: bool) -> None:
+        """Our engine's connections are gone, or it serves no client any more. Only of a decision that may
+        still be committed its own primary waits for the end."""
+        self._sweeping = None
+        self.incoming.forget()
+        if self.export is not None and (self.export.can_stop or not is_primary):
+            self.export.stop("the primary has lost its role, or its engine")
+
+    def on_own_effects(self, payload: bytes) -> None:
+        if self.export is not None:
+            self.export.on_effects(payload)
+
+    # -- messages and time -----------------------------------------------------------------------------
+
+    def on_message(self, sender: NodeId, message: SlotMessage) -> None:
+        match message:
+            case MoveRequest():
+                self.incoming.on_request(sender, message)
+            case MoveAnswer():
+                if self.export is not None:
+                    self.export.on_answer(message)
+            case MoveQuestion():
+                self._on_question(sender, message.move)
+            case SlotNews():
+                theirs = decode_ownership(message.ownership)
+                self.learn_news(theirs)
+                if theirs.digest != self.shard_map.ownership.digest:
+                    self.host.send_slots(sender, SlotNews(self.shard_map.ownership.encode()))
+
+    def on_gossip(self, sender: NodeId, digest: int) -> None:
+        if digest != self.shard_map.ownership.digest:
+            self.host.send_slots(sender, SlotNews(self.shard_map.ownership.encode()))
+
+    def _on_question(self, sender: NodeId, move: MoveId) -> None:
+        """Rule 4 of target.py."""
+        term = self.host.served_term()
+        if term is None or term < move.term or (self.export is not None and self.export.move == move):
+            return
+        over = MoveOver(self.shard_map.ownership.encode())
+        self.host.send_slots(sender, MoveRequest(move, 0, over))
+
+    def on_tick(self) -> None:
+        if self._behind is not None:
+            self._catch_up()
+        term = self.host.served_term()
+        if self.export is not None:
+            if term != self.export.move.term and self.export.can_stop:
+                self.export.stop("the primary is handing over")
+            else:
+                self.export.on_tick()
+        if term is None:
+            return
+        self._claim()
+        self.incoming.on_tick()
+        if self.record.leftovers and self._sweeping is None and self.export is None:
+            self._sweep(self.record.leftovers)
+
+    # -- leftovers -------------------------------------------------------------------------------------
+
+    def _sweep(self, slots: frozenset[Slot]) -> None:
+        """No command for these slots gets to the engine, so what is found now is all there is."""
+        sweep = self._sweeping = object()
+
+        def scan(cursor: bytes) -> None:
+            self.host.execute((b"SCAN", cursor, b"COUNT", b"%d" % SCAN_KEYS), on_scanned)
+
+        def on_scanned(reply: bytes) -> None:
+            if self._sweeping is not sweep:
+                return
+            if reply[:1] == b"-":
+                self._sweeping = None  # a script keeps the engine busy: the next tick begins again
+                return
+            cursor, keys = parsed(reply)
+            found = [key for key in keys if key_slot(key) in slots]
+            if found:
+                self.host.execute((b"UNLINK", *found), lambda reply: on_deleted(reply, cursor))
+            else:
+                go_on(cursor)
+
+        def on_deleted(reply: bytes, cursor: bytes) -> None:
+            if reply[:1] != b"-":
+                go_on(cursor)
+            elif self._sweeping is sweep:
+                self._sweeping = None  # as above: they are still there
+
+        def go_on(cursor: bytes) -> None:
+            if self._sweeping is not sweep:
+                return
+            if self.host.served_term() is None:
+                self._sweeping = None  # a planned failover waits until nothing is on its way to the engine
+            elif cursor != b"0":
+                scan(cursor)
+            elif self.change(leftovers=self.record.leftovers - slots):
+                self._log.info("leftovers_deleted", slots=len(slots))
+                self._sweeping = None
+            else:
+                self._sweeping = None
+
+        scan(b"0")

@@ -1,0 +1,366 @@
+"""The source of a move: gives slots to another shard, some at a time, each time as a whole.
+
+    OFFER ─> FIND ─> HOLD ─> COPY ─> DECIDE ─> TELL ─> END ─> over
+       │      │   ^   │       │                 │  ^
+       │      │   └───┼───────┼─────────────────┘  │
+       └──────┴───────┴───────┴── gives up ────────┘
+
+1. The target agrees to take the slots (OFFER). The keys are found while all of them are served (FIND): SCAN
+   names those that were there, the effect stream those that came since. Where an effect does not tell its
+   keys (a newer engine's command), SCAN is asked again before the copy.
+2. Then, for a few slots at a time: new commands for them wait (HOLD) until the engine has executed, and the
+   log has committed, all that came before. So what is copied is all there is, and no client can change it.
+3. Each piece is committed in the target before the next one leaves (COPY).
+4. One record in the source's own log gives the slots away (DECIDE). That is the only decision: before it,
+   giving up is always safe; once it is proposed, neither shard may give up any more, for it may be committed.
+5. A waiting client is sent to the target when that has committed the record, too (TELL); if that takes long,
+   at once.
+6. A move is a thing of one primary in one term. If it loses its role the move is over, and the target asks
+   the next one what has become of it.
+
+A step holds as many slots as have `STEP_KEYS` keys together, one at least. If it cannot be copied within
+`hold_us` the move is given up, and the source serves on. Left out: copying a slot while it is served, and
+then only what has changed. Its clients would wait for less time where it is very large.
+"""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from enum import Enum
+from typing import Final
+
+import hiredis
+
+from azimuth.cluster.shard.migration.context import Settling, SlotLedger
+from azimuth.cluster.shard.migration.messages import (
+    Item,
+    MoveAnswer,
+    MoveGiven,
+    MoveOffer,
+    MoveOver,
+    MovePiece,
+    MoveRequest,
+)
+from azimuth.cluster.shard.routing.slot_ownership import MoveId
+from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
+from azimuth.cluster.shard.stream import HEADER_BYTES
+from azimuth.cluster.types import ShardId, Slot
+
+AGAIN_US: Final = 100_000  # to say a request again
+OFFER_US: Final = 60_000_000  # the target may have to clean up first
+TELL_US: Final = 300_000  # for which clients wait for the target
+END_US: Final = 5_000_000
+STEP_KEYS: Final = 500
+SCAN_KEYS: Final = 1_000
+BATCH_KEYS: Final = 50
+PIECE_BYTES: Final = 1 << 20
+VALUE_BYTES_MAX: Final = 64 << 20  # what one entry of the target's log may hold, with some room
+DELETING: Final = frozenset({b"DEL", b"UNLINK", b"HDEL"})  # also by expiry, which happens on both sides
+_FEED_BYTES: Final = 16 << 10  # hiredis moves what is left of its buffer again and again
+
+
+class Phase(Enum):
+    OFFER = "offer"
+    FIND = "find"
+    HOLD = "hold"
+    COPY = "copy"
+    DECIDE = "decide"
+    TELL = "tell"
+    END = "end"
+    OVER = "over"
+
+
+TRANSITIONS: dict[Phase, frozenset[Phase]] = {
+    Phase.OFFER: frozenset({Phase.FIND, Phase.END, Phase.OVER}),
+    Phase.FIND: frozenset({Phase.HOLD, Phase.END, Phase.OVER}),
+    Phase.HOLD: frozenset({Phase.COPY, Phase.END, Phase.OVER}),
+    Phase.COPY: frozenset({Phase.DECIDE, Phase.END, Phase.OVER}),
+    Phase.DECIDE: frozenset({Phase.TELL, Phase.END, Phase.OVER}),
+    Phase.TELL: frozenset({Phase.HOLD, Phase.END, Phase.OVER}),
+    Phase.END: frozenset({Phase.OVER}),
+    Phase.OVER: frozenset(),
+}
+
+
+class Export:
+    def __init__(
+        self,
+        ledger: SlotLedger,
+        move: MoveId,
+        slots: frozenset[Slot],
+        to: ShardId,
+        hold_us: int,
+        on_step_changed: Callable[[], None],
+        on_over: Callable[["Export"], None],
+    ) -> None:
+        self.move = move
+        self.to = to
+        self.slots = slots
+        self.left = set(slots)  # not given away yet
+        self.phase = Phase.OFFER
+        self.trouble = ""  # why it ended before all was given
+        self.gave_up = False  # and not because we lost our role
+        self.step: frozenset[Slot] = frozenset()  # what is held back
+        self._ledger = ledger
+        self._host = ledger.host
+        self._on_step_changed, self._on_over = on_step_changed, on_over
+        self._hold_us = hold_us
+        self._keys: dict[Slot, dict[bytes, None]] = {}
+        self._missed = False  # an effect did not say which keys it changes
+        self._to_copy: deque[bytes] = deque()
+        self._pieces: deque[tuple[Item, ...]] = deque()
+        self._settling: Settling | None = None
+        self._proposed = False
+        self._number = 0
+        self._request: MoveRequest | None = None  # not answered yet
+        self._on_answer: Callable[[], None] = lambda: None
+        self._again_us = 0
+        self._until_us = self._host.now_us() + OFFER_US
+        self._ask(MoveOffer(slots), self._find)
+
+    @property
+    def can_stop(self) -> bool:
+        """No decision of it may still be committed."""
+        return not self._proposed
+
+    def _enter(self, phase: Phase) -> None:
+        assert phase in TRANSITIONS[self.phase], f"{self.phase} → {phase}"
+        self.phase = phase
+
+    # -- requests --------------------------------------------------------------------------------------
+
+    def _ask(self, body: MoveOffer | MovePiece | MoveGiven | MoveOver, on_answer: Callable[[], None]) -> None:
+        self._number += 1
+        self._request = MoveRequest(self.move, self._number, body)
+        self._on_answer = on_answer
+        self._say()
+
+    def _say(self) -> None:
+        self._again_us = self._host.now_us() + AGAIN_US
+        primary = self._host.primary_of(self.to)
+        if primary is not None and self._request is not None:
+            self._host.send_slots(primary, self._request)
+
+    def on_answer(self, answer: MoveAnswer) -> None:
+        if self._request is None or (answer.move, answer.number) != (self.move, self._number):
+            return
+        self._request = None
+        if answer.error and self.phase in (Phase.OFFER, Phase.COPY):
+            self.give_up(f"shard {self.to}: {answer.error}")
+        else:
+            self._on_answer()
+
+    def on_tick(self) -> None:
+        now_us = self._host.now_us()
+        if self._request is not None and now_us >= self._again_us:
+            self._say()
+        match self.phase:
+            case Phase.OFFER if now_us > self._until_us:
+                self.give_up(f"shard {self.to} did not take them in time")
+            case Phase.HOLD | Phase.COPY if now_us > self._until_us:
+                keys = sum(len(self._keys.get(slot, ())) for slot in self.step)
+                slots = " ".join(map(str, ranges_of(self.step)))
+                self.give_up(
+                    f"slot {slots} ({keys} key{'' if keys == 1 else 's'}) was not copied within "
+                    f"{self._hold_us // 1000} ms, for which its clients waited"
+                )
+            case Phase.HOLD if self._settling is not None:
+                self._settling.look()
+            case Phase.DECIDE if now_us > self._until_us and self.can_stop:
+                self.give_up("the primary is handing over")
+            case Phase.DECIDE:
+                self._decide()
+            case Phase.TELL if now_us > self._until_us:
+                self._release()
+            case Phase.END if now_us > self._until_us:
+                self.stop("")
+            case _:
+                pass
+
+    def give_up(self, why: str) -> None:
+        """Before the decision: the source serves on."""
+        assert self.can_stop
+        self.trouble, self.gave_up = why, True
+        self._release()
+        self._end()
+
+    def stop(self, why: str) -> None:
+        """At once, without a word to the target."""
+        self.trouble = self.trouble or why
+        self._request = None
+        self._proposed = False
+        self._enter(Phase.OVER)
+        self._release()
+        self._on_over(self)
+
+    def _end(self) -> None:
+        self._enter(Phase.END)
+        self._until_us = self._host.now_us() + END_US
+        self._ask(MoveOver(self._ledger.shard_map.ownership.encode()), lambda: self.stop(""))
+
+    # -- which keys there are --------------------------------------------------------------------------
+
+    def _find(self) -> None:
+        self._enter(Phase.FIND)
+        self._scan(b"0")
+
+    def _scan(self, cursor: bytes) -> None:
+        words = (b"SCAN", cursor, b"COUNT", b"%d" % SCAN_KEYS)
+        self._host.execute(words, self._on_scanned)
+
+    def _on_scanned(self, reply: bytes) -> None:
+        if self.phase not in (Phase.FIND, Phase.COPY):
+            return
+        if reply[:1] == b"-":
+            self.give_up(f"the engine says {_text(reply)}")
+            return
+        cursor, keys = parsed(reply)
+        self._note(keys)
+        if cursor != b"0":
+            self._scan(cursor)
+        elif self.phase is Phase.FIND:
+            self._next_step()
+        else:
+            self._copy_step()
+
+    def _note(self, keys: Sequence[bytes]) -> None:
+        for key in keys:
+            slot = key_slot(key)
+            if slot in self.left:
+                self._keys.setdefault(slot, {})[key] = None
+
+    def on_effects(self, payload: bytes) -> None:
+        """An EFFECTS entry of ours is committed."""
+        if self.phase is Phase.OFFER:
+            return
+        effects, reader = payload[HEADER_BYTES:], hiredis.Reader()
+        for begin in range(0, len(effects), _FEED_BYTES):
+            reader.feed(effects[begin : begin + _FEED_BYTES])
+            while (effect := reader.gets()) is not False:
+                keys = self._host.keys_of(effect)
+                self._missed = self._missed or keys is None
+                self._note(keys or ())
+                if self.phase in (Phase.COPY, Phase.DECIDE) and self.can_stop:
+                    self._mind(effect[0].upper(), keys or ())
+
+    def _mind(self, command: bytes, keys: Sequence[bytes]) -> None:
+        """Clients' commands for these slots wait. A script can write what it does not name."""
+        if command not in DELETING and any(key_slot(key) in self.step for key in keys):
+            self.give_up("a script has written a key of these slots that it did not name")
+
+    # -- a step ----------------------------------------------------------------------------------------
+
+    def _next_step(self) -> None:
+        if not self.left:
+            self._end()
+            return
+        chosen: set[Slot] = set()
+        keys = 0
+        for slot in sorted(self.left):
+            keys += len(self._keys.get(slot, ()))
+            if chosen and keys > STEP_KEYS:
+                break
+            chosen.add(slot)
+        self._enter(Phase.HOLD)
+        step = self.step = frozenset(chosen)
+        self._until_us = self._host.now_us() + self._hold_us
+        self._on_step_changed()
+        self._settling = self._host.settle(step, lambda settled: self._on_settled(step, settled))
+
+    def _on_settled(self, step: frozenset[Slot], settled: bool) -> None:
+        if self.phase is not Phase.HOLD or self.step is not step:
+            return
+        if not settled:
+            self.give_up("the engine is busy with a script")
+            return
+        self._enter(Phase.COPY)
+        if self._missed:  # nothing of these slots changes now, so this finds all
+            self._missed = False
+            self._scan(b"0")
+        else:
+            self._copy_step()
+
+    def _copy_step(self) -> None:
+        self._to_copy = deque(key for slot in sorted(self.step) for key in self._keys.get(slot, ()))
+        self._copy()
+
+    def _copy(self) -> None:
+        if self._pieces:
+            self._ask(MovePiece(self._pieces.popleft()), self._copy)
+        elif self._to_copy:
+            keys = [self._to_copy.popleft() for _ in range(min(BATCH_KEYS, len(self._to_copy)))]
+            replies: list[bytes] = []
+
+            def on_reply(reply: bytes) -> None:
+                replies.append(reply)
+                if len(replies) == 2 * len(keys) and self.phase is Phase.COPY:
+                    self._on_dumped(keys, replies)
+
+            for key in keys:
+                self._host.execute((b"DUMP", key), on_reply)
+                self._host.execute((b"PEXPIRETIME", key), on_reply)
+        else:
+            self._enter(Phase.DECIDE)
+            self._decide()
+
+    def _on_dumped(self, keys: Sequence[bytes], replies: Sequence[bytes]) -> None:
+        piece: list[Item] = []
+        size = 0
+        for key, dumped, expires in zip(keys, replies[::2], replies[1::2], strict=True):
+            if dumped[:1] != b"$" or expires[:1] != b":":
+                self.give_up(f"the engine says {_text(dumped)}")
+                return
+            if dumped[:2] == b"$-" or expires == b":-2\r\n":
+                continue  # it has expired, or was deleted before
+            value = dumped[dumped.index(b"\r\n") + 2 : -2]
+            if len(value) > VALUE_BYTES_MAX:
+                self.give_up(f"the key {key[:60]!r} is too large to be moved: {len(value) >> 20} MB")
+                return
+            if piece and size + len(value) > PIECE_BYTES:
+                self._pieces.append(tuple(piece))
+                piece, size = [], 0
+            piece.append(Item(key, max(0, int(expires[1:-2])), value))
+            size += len(value)
+        if piece:
+            self._pieces.append(tuple(piece))
+        self._copy()
+
+    def _decide(self) -> None:
+        """Everything of the step is committed in the target."""
+        if not self._proposed:
+            self._proposed = self._ledger.give(self.step, self.to)
+
+    def on_record(self) -> None:
+        """Our log says something new about slots."""
+        ownership = self._ledger.record.ownership
+        owners = {None if (since := ownership.since(slot)) is None else since.shard for slot in self.step}
+        if self.phase is not Phase.DECIDE or owners != {self.to}:
+            return
+        self._proposed = False
+        self.left -= self.step
+        for slot in self.step:
+            self._keys.pop(slot, None)
+        self._enter(Phase.TELL)
+        self._until_us = self._host.now_us() + TELL_US
+        self._ask(MoveGiven(ownership.encode()), self._on_told)
+
+    def _on_told(self) -> None:
+        self._release()
+        self._next_step()
+
+    def _release(self) -> None:
+        """Releases the clients that wait for these slots."""
+        if self.step:
+            self.step = frozenset()
+            self._on_step_changed()
+
+
+def parsed(reply: bytes) -> tuple[bytes, list[bytes]]:
+    """Of SCAN: cursor and keys."""
+    reader = hiredis.Reader()
+    reader.feed(reply)
+    cursor, keys = reader.gets()
+    return cursor, keys
+
+
+def _text(reply: bytes) -> str:
+    return reply[1:200].decode("utf-8", "replace").strip()

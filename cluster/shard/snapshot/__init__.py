@@ -1,0 +1,1 @@
+"""A node's own snapshots: taking, storing, sending and loading them."""

@@ -1,0 +1,146 @@
+"""A snapshot of one shard: what its manifest says, and which one a node may start from.
+
+A snapshot is two files: `NAME.rdb`, the data set as any Valkey loads it, and `NAME.json`, the manifest. It
+counts once the manifest has its name; the data file is on the disk before that. The manifest ties the data to
+the log three times over: by position (`index`, `term`, `offset`), by `stream_crc32c`, the running checksum of
+the shard's whole effect stream up to `offset`, which proves that the snapshot equals that prefix of the log,
+and by `digest`, which an engine that was fed that prefix gave, and one that loaded the file gave again. The
+manifest carries a checksum of its own: a node that believed a flipped digit would take its log for another's.
+
+Source: MemoryDB paper (SIGMOD 2024) 4.2, off-box snapshots and their verification; Raft thesis 5.
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.types import Index, Offset, Term
+
+FORMAT_VERSION = 1
+MANIFEST_BYTES_MAX = 1 << 20
+CHECKSUM = "manifest_sha256"
+NO_DIGEST = "f" * 40  # of a file that a restore has put together; such a snapshot stays within its shard
+DATA_SUFFIX, MANIFEST_SUFFIX = ".rdb", ".json"
+_HEX40, _HEX64 = re.compile(r"[0-9a-f]{40}"), re.compile(r"[0-9a-f]{64}")
+_HEX = re.compile(r"([0-9a-f]{2})*")
+
+
+@dataclass(frozen=True, slots=True)
+class StreamPoint:
+    """A place in a shard's log and in its effect stream: everything up to it, and nothing behind it."""
+
+    index: Index
+    term: Term
+    offset: Offset
+    crc: int
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """A manifest. Sizes in bytes; digests in lower-case hex."""
+
+    cluster_id: str
+    shard: str
+    slots: tuple[str, ...]  # "0-8191", "9000"
+    index: int  # of the last log entry it covers
+    term: int  # of that entry
+    offset: int  # of the effect stream
+    stream_crc32c: int  # of the effect stream up to `offset`
+    digest: str  # DEBUG DIGEST of the data set
+    engine_version: str
+    size: int  # of the data file
+    sha256: str  # of the data file: a receiver checks it
+    crc32c: int  # of the same: what its own node checks when it starts, in a quarter of the time
+    created_ms: int = 0  # wall clock, since 1970; for people
+    access: str = ""  # the cluster's record of users (shard/acl.py) in hex; it may be newer than `index`
+    members: str = ""  # the membership at `index` (raft/membership.py) in hex; "": it had never changed
+    members_index: int = 0  # of the log entry that says so
+    moves: str = ""  # the shard's record of moved slots (shard/routing/slot_ownership.py) in hex
+
+    @property
+    def name(self) -> str:
+        """Without a suffix; sorts by index."""
+        return snapshot_name(self.index)
+
+    @property
+    def point(self) -> StreamPoint:
+        return StreamPoint(Index(self.index), Term(self.term), Offset(self.offset), self.stream_crc32c)
+
+    def encode(self) -> bytes:
+        record = {"format": FORMAT_VERSION, **asdict(self), "slots": list(self.slots)}
+        record[CHECKSUM] = checksum(record, CHECKSUM)
+        return json.dumps(record, indent=1, sort_keys=True).encode() + b"\n"
+
+
+def checksum(record: dict[str, Any], but: str) -> str:
+    """SHA-256 of a JSON object without the key that holds it, in one canonical form, so that it survives
+    being printed anew."""
+    plain = {name: value for name, value in record.items() if name != but}
+    return hashlib.sha256(json.dumps(plain, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
+
+
+def snapshot_name(index: int) -> str:
+    return f"snapshot-{index:012d}"
+
+
+def decode(data: bytes) -> Snapshot:
+    """Raises SnapshotInvalid with one line that says what is wrong."""
+    try:
+        record = json.loads(data)
+    except (ValueError, RecursionError):
+        raise SnapshotInvalid("the manifest is not JSON") from None
+    if not isinstance(record, dict):
+        raise SnapshotInvalid("the manifest is not a JSON object")
+    if record.get("format") != FORMAT_VERSION:
+        version = record.get("format")
+        raise SnapshotInvalid(f"the manifest has format {version!r}; this version reads {FORMAT_VERSION}")
+    if record.get(CHECKSUM) != checksum(record, CHECKSUM):
+        raise SnapshotInvalid("the manifest was altered: its checksum is not that of its text")
+    del record["format"], record[CHECKSUM]
+    for name, empty in (("members", ""), ("members_index", 0), ("moves", "")):  # not in older ones
+        record.setdefault(name, empty)
+    for name, kind in _KINDS.items():
+        if type(record.get(name)) is not kind:
+            raise SnapshotInvalid(f"the manifest's {name!r} is missing or no {kind.__name__}")
+    unknown = sorted(set(record) - set(_KINDS))
+    if unknown:
+        raise SnapshotInvalid(f"the manifest has the unknown key {unknown[0]!r}")
+    if any(record[name] < 0 for name, kind in _KINDS.items() if kind is int):
+        raise SnapshotInvalid("the manifest holds a negative number")
+    if not all(isinstance(slot, str) for slot in record["slots"]):
+        raise SnapshotInvalid("the manifest's 'slots' are no strings")
+    if not _HEX40.fullmatch(record["digest"]) or not _HEX64.fullmatch(record["sha256"]):
+        raise SnapshotInvalid("the manifest's digests are no hex numbers of the right length")
+    for name in ("access", "members", "moves"):
+        if not _HEX.fullmatch(record[name]):
+            raise SnapshotInvalid(f"the manifest's {name!r} is no hex number")
+    return Snapshot(**{**record, "slots": tuple(record["slots"])})
+
+
+_KINDS: dict[str, type[Any]] = {
+    "cluster_id": str,
+    "shard": str,
+    "slots": list,
+    "index": int,
+    "term": int,
+    "offset": int,
+    "stream_crc32c": int,
+    "digest": str,
+    "engine_version": str,
+    "size": int,
+    "sha256": str,
+    "crc32c": int,
+    "created_ms": int,
+    "access": str,
+    "members": str,
+    "members_index": int,
+    "moves": str,
+}
+
+
+def newest(snapshots: Iterable[Snapshot]) -> Snapshot | None:
+    return max(snapshots, key=lambda snapshot: (snapshot.index, snapshot.term), default=None)

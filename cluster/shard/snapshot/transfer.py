@@ -1,0 +1,373 @@
+"""A snapshot's way from a leader to a follower that the log cannot serve any more. Pure; both ends.
+
+    follower   IDLE ──offer──> OPENING ──> FETCHING ──all here──> CHECKING ──> installed
+                ^                 └───────────┴── gone, damaged, disk full ──────┘
+                └────────────────────────────────────┘
+
+1. **Pulled.** The follower asks for piece after piece, `WINDOW` at a time, and asks again when nothing comes:
+   less and less often, and more patiently if a piece then came twice, so that a slow link is not filled with
+   what came already. The leader keeps no state, so nothing on its side grows or must be cleaned up.
+2. **Never half-applied.** Pieces go to a file beside everything else. Only when all of it is there, with the
+   manifest's SHA-256, does it become a snapshot of this node; and only then does the node begin anew from it.
+3. **Resumed.** How much is on the disk is noted now and then: after a lost link, another leader with the same
+   snapshot, or a restart of the process it goes on from there.
+4. **Bounded.** A window of pieces in memory, and no more than `rate_bytes_s` from the wire.
+5. **No loop.** A follower that cannot write waits before it begins again, and a file that was not what its
+   manifest says is not fetched from the same leader again for a while.
+6. A newer offer does not interrupt a transfer from the same leader, or on a slow link none would ever end.
+   When the leader has the old one no longer, it says so.
+
+Source: Raft thesis 5.2, with the direction of asking turned round.
+"""
+
+from collections.abc import Callable
+from typing import Protocol
+
+import google_crc32c
+
+from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.shard.messages import SnapshotChunk, SnapshotFetch, SnapshotMessage, SnapshotOffer
+from azimuth.cluster.shard.snapshot import store
+from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode
+from azimuth.cluster.shard.snapshot.store import SnapshotFiles
+from azimuth.cluster.types import Index, Log, NodeId
+from azimuth.cluster.wal.format import Directory
+
+CHUNK_BYTES = 256 << 10
+WINDOW = 4
+NOTE_BYTES = 16 << 20  # so much may have to be fetched again after a restart
+RETRY_US = 500_000
+PACE_US = 1_000  # no timer is finer than that
+MAKE_UP_US = 100_000  # of late timers and of waits for the disk: else a transfer gets half of its rate
+RETRY_US_MAX = 4_000_000
+GIVE_UP_US = 10_000_000  # without a piece from the sender
+PAUSE_US = 1_000_000  # after trouble with the own disk
+REFUSE_MAX_US = 30_000_000  # what was not what it should be, for as long as it took to get it
+RATE_BYTES_S = 200 << 20
+ANSWER_BYTES_MAX = 4 * CHUNK_BYTES
+
+
+class InstallHost(Protocol):
+    def now_us(self) -> int: ...
+    def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
+    def send(self, to: NodeId, message: SnapshotMessage) -> None: ...
+    def has_room(self, size: int = 0) -> bool:
+        """Is enough of the disk free for the log, and so many bytes more?"""
+        ...
+
+    def on_received(self, snapshot: Snapshot) -> None:
+        """It is on the disk, checked and published."""
+        ...
+
+
+class SnapshotReceiver:
+    """The follower's side: one transfer at a time."""
+
+    def __init__(
+        self,
+        host: InstallHost,
+        files: SnapshotFiles,
+        log: Log,
+        *,
+        chunk_bytes: int = CHUNK_BYTES,
+        note_bytes: int = NOTE_BYTES,
+        rate_bytes_s: int = RATE_BYTES_S,
+    ) -> None:
+        self._host = host
+        self._files = files
+        self._log = log
+        self._chunk_bytes = min(chunk_bytes, ANSWER_BYTES_MAX)
+        self._note_bytes = note_bytes
+        self._rate = rate_bytes_s
+        self._transfer = 0  # tells a callback of an earlier one
+        self._source: NodeId | None = None
+        self._heard_us = 0
+        self._opened = False  # it is known where to begin
+        self._begun_at = 0  # pieces begin at multiples of `chunk_bytes` behind it
+        self._asked = 0  # position behind what was asked for
+        self._asked_us = 0  # when that was
+        self._noted = 0  # position up to which all is on the disk
+        self._writing = False
+        self._checking = False
+        self._retry_us = RETRY_US  # asked again after that much silence
+        self._retries = 0  # since something came
+        self._paced_us = 0  # when the next piece may be asked for
+        self._pacing = False  # a timer waits for it
+        self._pause_until_us = 0
+        self._refused: tuple[NodeId, int, str] | None = None  # leader, index and hash
+        self._refused_until_us = 0
+        self._began_us = 0
+        self._waiting: dict[int, bytes] = {}  # pieces that came and are not written yet, by position
+        self.snapshot: Snapshot | None = None  # under way
+        self.position = 0  # everything before it has come and is written
+
+    @property
+    def busy(self) -> bool:
+        return self.snapshot is not None
+
+    def on_offer(self, leader: NodeId, snapshot: Snapshot) -> None:
+        """The leader of our term says what it has, because we need it."""
+        now_us = self._host.now_us()
+        current = self.snapshot
+        if current is not None:
+            same = (current.index, current.sha256) == (snapshot.index, snapshot.sha256)
+            if same and self._source != leader:
+                self._source = leader  # another leader with the same file: go on with it
+                self._heard_us = now_us
+                self._ask_again()
+            silent = now_us - self._heard_us > GIVE_UP_US
+            if same or self._checking or (self._source == leader and not silent):
+                return
+            self._log.info("snapshot_transfer_replaced", index=current.index, by=snapshot.index)
+        elif now_us < self._pause_until_us:
+            return
+        if self._refused == (leader, snapshot.index, snapshot.sha256) and now_us < self._refused_until_us:
+            return
+        self._begin(leader, snapshot)
+
+    def abort(self) -> None:
+        """Leave what has come where it is, for the next life."""
+        self.snapshot = None
+        self._transfer += 1
+        self._waiting.clear()
+
+    def drop(self) -> None:
+        """It is not needed any more. Not while it is checked: then it is nearly there."""
+        snapshot = self.snapshot
+        if snapshot is not None and not self._checking:
+            self._log.info("snapshot_transfer_dropped", index=snapshot.index)
+            self._drop_part()
+            self.abort()
+
+    def _drop_part(self) -> None:
+        snapshot = self.snapshot
+        assert snapshot is not None
+        self._files.run(lambda directory: store.drop_part(directory, snapshot), lambda result: None)
+
+    def _begin(self, leader: NodeId, snapshot: Snapshot) -> None:
+        self._transfer += 1
+        self._source, self.snapshot = leader, snapshot
+        self._began_us = self._heard_us = self._host.now_us()
+        self.position = self._asked = self._noted = self._begun_at = 0
+        self._opened = self._checking = self._writing = False
+        self._retry_us, self._retries = RETRY_US, 0
+        self._waiting.clear()
+        self._log.info("snapshot_transfer_began", leader=leader, index=snapshot.index, bytes=snapshot.size)
+        # Asked first: other nodes may live on this disk, and a log that finds it full ends its node.
+        has_room = self._host.has_room(snapshot.size)
+        self._run(lambda directory: store.begin_part(directory, snapshot, has_room=has_room), self._on_opened)
+
+    def _run(self, work: Callable[[Directory], object], on_done: Callable[[object], None]) -> None:
+        """Work on the disk for this transfer; if another has begun meanwhile, no callback runs."""
+        transfer = self._transfer
+
+        def done(result: object) -> None:
+            if transfer == self._transfer:
+                on_done(result)
+
+        self._files.run(work, done)
+
+    def _on_opened(self, result: object) -> None:
+        if not isinstance(result, int):
+            self._give_up(f"no room for it: {result}", pause_us=PAUSE_US)
+            return
+        if not self._host.has_room():  # all of it is reserved by now
+            self._drop_part()
+            self._give_up("no room for it beside the log", pause_us=PAUSE_US)
+            return
+        self._opened = True
+        self.position = self._asked = self._noted = self._begun_at = result
+        self._heard_us = self._paced_us = self._host.now_us()
+        if result:
+            self._log.info("snapshot_transfer_resumed", position=result)
+        self._after_write()
+        self._host.call_later(RETRY_US, self._watch(self._transfer))
+
+    def _watch(self, transfer: int) -> Callable[[], None]:
+        """Ask again for what did not come; give up on a source that is silent."""
+
+        def look() -> None:
+            if transfer != self._transfer or self.snapshot is None or self._checking:
+                return
+            now_us = self._host.now_us()
+            if now_us - self._heard_us > GIVE_UP_US:
+                self._give_up("the leader does not answer")
+                return
+            silence_us = now_us - max(self._heard_us, self._asked_us)
+            if silence_us >= self._retry_us << self._retries and not self._writing:
+                self._retries += 1
+                self._ask_again()
+            self._host.call_later(RETRY_US, look)
+
+        return look
+
+    def _ask_again(self) -> None:
+        """For everything from here on that has not come."""
+        self._asked = self.position
+        self._ask()
+
+    def _ask(self) -> None:
+        snapshot, source = self.snapshot, self._source
+        if snapshot is None or source is None or self._checking or not self._opened:
+            return
+        now_us = self._host.now_us()
+        self._asked = max(self._asked, self.position)
+        while self._asked < min(snapshot.size, self._window_end):
+            size = self._piece_size(snapshot, self._asked)
+            if self._asked not in self._waiting:
+                if self._paced_us > now_us:
+                    self._ask_later(self._paced_us - now_us)
+                    return
+                fetch = SnapshotFetch(Index(snapshot.index), snapshot.sha256, self._asked, size)
+                self._host.send(source, fetch)
+                self._asked_us = now_us
+                self._paced_us = max(now_us - MAKE_UP_US, self._paced_us) + size * 1_000_000 // self._rate
+            self._asked += size
+
+    def _ask_later(self, delay_us: int) -> None:
+        """One timer at most, or each piece would leave one behind."""
+
+        def ask() -> None:
+            self._pacing = False
+            self._ask()
+
+        if not self._pacing:
+            self._pacing = True
+            self._host.call_later(max(delay_us, PACE_US), ask)
+
+    @property
+    def _window_end(self) -> int:
+        return self.position + WINDOW * self._chunk_bytes
+
+    def _piece_size(self, snapshot: Snapshot, position: int) -> int:
+        return min(self._chunk_bytes, snapshot.size - position)
+
+    def on_chunk(self, from_node: NodeId, chunk: SnapshotChunk) -> None:
+        snapshot = self.snapshot
+        if snapshot is None or from_node != self._source or self._checking or not self._opened:
+            return
+        if (chunk.index, chunk.sha256) != (snapshot.index, snapshot.sha256):
+            return
+        if google_crc32c.value(chunk.data) != chunk.crc:
+            self._log.warning("snapshot_chunk_damaged", position=chunk.position)
+            return  # as if it were lost
+        if not chunk.data:
+            self._give_up("the leader has it no longer")
+            return
+        self._heard_us = self._host.now_us()
+        self._retries = 0
+        position = chunk.position
+        written = position < self.position or (position == self.position and self._writing)
+        if written or position in self._waiting:
+            self._retry_us = min(self._retry_us * 2, RETRY_US_MAX)  # we were asking too soon
+        elif position < self._window_end and self._fits(snapshot, chunk):
+            self._waiting[position] = chunk.data
+            self._write()
+
+    def _fits(self, snapshot: Snapshot, chunk: SnapshotChunk) -> bool:
+        """Is it a piece as we ask for them? One of an earlier life may not be."""
+        if chunk.position >= snapshot.size or (chunk.position - self._begun_at) % self._chunk_bytes:
+            return False
+        return len(chunk.data) == self._piece_size(snapshot, chunk.position)
+
+    def _write(self) -> None:
+        snapshot = self.snapshot
+        if self._writing or snapshot is None or self.position not in self._waiting:
+            return
+        position = self.position
+        data = self._waiting.pop(position)
+        end = position + len(data)
+        note = end - self._noted >= self._note_bytes
+        self._writing = True
+
+        def written(result: object) -> None:
+            self._writing = False
+            if isinstance(result, Exception):
+                self._give_up(f"it cannot be written: {result}", pause_us=PAUSE_US)
+                return
+            self.position = end
+            if note:
+                self._noted = end
+            self._after_write()
+
+        self._run(lambda directory: store.write_part(directory, snapshot, position, data, note=note), written)
+
+    def _after_write(self) -> None:
+        snapshot = self.snapshot
+        assert snapshot is not None
+        if self.position >= snapshot.size:
+            self._checking = True
+            self._run(lambda directory: store.finish_part(directory, snapshot), self._on_checked)
+            return
+        self._write()
+        self._ask()
+
+    def _on_checked(self, result: object) -> None:
+        snapshot, source = self.snapshot, self._source
+        assert snapshot is not None and source is not None
+        if isinstance(result, SnapshotInvalid):
+            self._refused = (source, snapshot.index, snapshot.sha256)
+            now_us = self._host.now_us()
+            took_us = now_us - self._began_us
+            self._refused_until_us = now_us + min(max(took_us, PAUSE_US), REFUSE_MAX_US)
+            self._give_up(str(result))
+            return
+        if isinstance(result, Exception):
+            self._give_up(f"it cannot be published: {result}", pause_us=PAUSE_US)
+            return
+        self._log.info("snapshot_received", index=snapshot.index, bytes=snapshot.size)
+        self.abort()  # over
+        self._host.on_received(snapshot)
+
+    def _give_up(self, reason: str, *, pause_us: int = 0) -> None:
+        """Until the next offer."""
+        assert self.snapshot is not None
+        self._log.warning("snapshot_transfer_ended", index=self.snapshot.index, reason=reason)
+        self._pause_until_us = self._host.now_us() + pause_us
+        self.abort()
+
+
+class SnapshotSender:
+    """The leader's side: it offers what it has, and answers for it. Keeps nothing."""
+
+    def __init__(self, host: InstallHost, files: SnapshotFiles) -> None:
+        self._host = host
+        self._files = files
+
+    def answer(
+        self, to: NodeId, fetch: SnapshotFetch, snapshot: Snapshot | None, on_trouble: Callable[[], None]
+    ) -> None:
+        """`snapshot`: the one asked for, if this node has it. `on_trouble`: its file is not what it should
+        be."""
+
+        def reply(data: bytes) -> None:
+            crc = int(google_crc32c.value(data))
+            self._host.send(to, SnapshotChunk(fetch.index, fetch.sha256, fetch.position, data, crc))
+
+        if snapshot is None or fetch.sha256 != snapshot.sha256:
+            reply(b"")
+            return
+        size = min(fetch.size, ANSWER_BYTES_MAX, snapshot.size - fetch.position)
+        if size <= 0:
+            return  # nothing that we could have been asked for
+
+        def done(result: object) -> None:
+            if isinstance(result, bytes) and len(result) == size:
+                reply(result)
+            else:
+                reply(b"")
+                on_trouble()
+
+        self._files.run(lambda directory: store.read_chunk(directory, snapshot, fetch.position, size), done)
+
+
+def decoded_offer(offer: SnapshotOffer, cluster_id: str, shard: str, log: Log) -> Snapshot | None:
+    """The manifest in it, if it is one and of this shard."""
+    try:
+        snapshot = decode(offer.manifest)
+        if (snapshot.cluster_id, snapshot.shard) != (cluster_id, shard):
+            raise SnapshotInvalid(f"a snapshot of {snapshot.cluster_id}/{snapshot.shard}")
+    except SnapshotInvalid as error:
+        log.warning("snapshot_offer_refused", reason=str(error))
+        return None
+    return snapshot

@@ -1,0 +1,1 @@
+"""Algorithms and result types that several checkers share."""

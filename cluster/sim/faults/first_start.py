@@ -1,0 +1,60 @@
+"""A first start as real nodes make it: every disk is empty, and the voters form their shard by asking.
+
+In other runs the simulator forms the shards itself, by starting their nodes as voters. Here nodes start late,
+crash, and lose their disks while the shard forms, and new members join without a log. Only the nodes of the
+victim zone lose disks, so every shard must still form without help.
+"""
+
+import random
+from dataclasses import replace
+from functools import partial
+
+from azimuth.cluster.raft.bootstrap import ShardHistory
+from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.kernel.config import SimConfig
+from azimuth.cluster.sim.machine.process import Machine
+
+SHARE = 0.15  # of the runs that keep snapshots
+LATE_US_MAX = 300_000
+FAULTS_MAX = 8
+DOWN_US_MAX = 300_000
+
+
+class NoHistoryFiles:
+    """A `HistoryStore` that keeps nothing, like a node whose cluster.toml is on a read-only volume."""
+
+    @property
+    def history(self) -> ShardHistory:
+        return ShardHistory()
+
+    def record_formed(self, *, as_founder: bool) -> None: ...
+
+
+def draw_first_start(config: SimConfig) -> SimConfig:
+    """Return the run, in some cases with a first start. Only nodes that keep snapshots can recover."""
+    is_drawn = random.Random(f"first start {config.seed}").random() < SHARE
+    return replace(config, first_start=True) if is_drawn and config.snapshot_bytes else config
+
+
+def schedule_first_start(sim: SimCluster) -> int:
+    """Schedule the start of every node, and faults in between. Returns the time until the last fault ends."""
+    rng = random.Random(f"first start faults {sim.config.seed}")
+    for machine in sim.machines.values():
+        if machine.keeps_snapshots:
+            machine.recovering, machine.history_store = True, NoHistoryFiles()
+    for machine in sim.machines_in_order:
+        sim.world.after(rng.randrange(LATE_US_MAX), partial(sim.faults.start, [machine]))
+    forming_us = LATE_US_MAX + 8_000 * sim.config.raft.heartbeat_ms
+    victim_az = sim.config.azs[sim.config.victim % len(sim.config.azs)]
+    for _ in range(rng.randint(0, FAULTS_MAX)):
+        machine = rng.choice(sim.machines_in_order)
+        loses_disk = machine.az == victim_az and rng.random() < 0.7
+        fault = partial(_crash, sim, machine, rng.randrange(DOWN_US_MAX), loses_disk=loses_disk)
+        sim.world.after(rng.randrange(forming_us), fault)
+    return forming_us + DOWN_US_MAX
+
+
+def _crash(sim: SimCluster, machine: Machine, down_us: int, *, loses_disk: bool) -> None:
+    sim.trace.fault(f"{'wipe' if loses_disk else 'power'} {machine.id} at the first start")
+    restart = sim.faults.wipe(machine) if loses_disk else sim.faults.kill([machine], lose_unsynced=True)
+    sim.world.after(down_us, restart)

@@ -1,0 +1,319 @@
+"""Plots: themes that steer some random runs towards rare combinations of faults.
+
+A conjunction of three rare things does not happen by chance within a few hundred runs: three leaders in a row
+that are cut off in time, or a disk that rots while its engine dies. So in every other run one of `PLOTS`
+bends what was drawn towards such a conjunction. It changes limits and adds faults; targets, times and all the
+rest stay as random as before. Mutants of the product that no plain run finds turn red by these
+(`tests/sim/mutants.py`).
+"""
+
+import random
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
+from azimuth.cluster.types import Az
+
+SHARE = 0.5
+LOADING_SHARE = 0.06  # of all runs; drawn apart, so that no seed of another plot changes
+PIPELINES_SHARE = 0.16  # likewise
+BOTH_WAYS, DEAF = 0.5, 0.500001  # amounts of an `isolate` that leaves clients alone
+Plot = Callable[[random.Random, SimConfig], SimConfig]
+
+
+def thicken(config: SimConfig) -> SimConfig:
+    """The run with its plot, if its seed has one."""
+    rng = random.Random(f"plot {config.seed}")
+    chance = rng.random()
+    if chance >= 1 - LOADING_SHARE:
+        return replace(_load_files(rng, config), plot="loaded files")
+    if chance >= 1 - LOADING_SHARE - PIPELINES_SHARE:
+        return replace(add_pipelines(rng, config), plot="pipelines")
+    if chance >= SHARE:
+        return config
+    name = rng.choice(sorted(PLOTS))
+    return replace(PLOTS[name](rng, config), plot=name)
+
+
+def _with(config: SimConfig, faults: Sequence[PlannedFault]) -> SimConfig:
+    """These as well, if they begin while clients work."""
+    both = (*config.faults, *(fault for fault in faults if fault.at_us < config.duration_us))
+    return replace(config, faults=tuple(sorted(both, key=lambda fault: fault.at_us)))
+
+
+def _leaders_in_a_row(rng: random.Random, config: SimConfig) -> SimConfig:
+    """A network that takes one leader after another from its followers, while clients still reach it. Each
+    leaves entries behind that no other member has."""
+    faults = [
+        PlannedFault(at_us, "topple", rng.random(), rng.randint(600_000, 1_200_000), rng.random())
+        for at_us in range(200_000, config.duration_us, 1_500_000)
+    ]
+    raft = replace(config.raft, message_bytes_max=1)  # an entry is a message
+    return replace(_with(config, faults), raft=raft)
+
+
+def _late_acks(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Five zones, two of which lose the others, and a queue between those two that is emptied much later."""
+    faults = [
+        PlannedFault(at_us, "delay_acks", rng.random(), 1_500_000)
+        for at_us in range(200_000, config.duration_us, 2_000_000)
+    ]
+    azs = tuple(Az(f"az-{letter}") for letter in "abcde")
+    return replace(_with(config, faults), shards=1, azs=azs, replicas=4)
+
+
+def _frozen_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Virtual machines that are moved: each stands still until others have elected, and is back for its
+    clients before it is for its peers. These are few and patient, so what it finds waiting may be a read
+    alone, for which it needs only its lease."""
+    faults = []
+    for at_us in range(200_000, config.duration_us, 1_800_000):
+        leader = rng.uniform(0.5, 0.75)
+        faults.append(PlannedFault(at_us, "pause", leader, rng.randint(300_000, 600_000)))
+        faults.append(PlannedFault(at_us, "isolate", leader, rng.randint(600_000, 1_200_000), BOTH_WAYS))
+    clients = WorkloadConfig("register", rng.choice((1, 1, 2)), 50.0, keys=2)
+    return replace(_with(config, faults), workloads=(clients,), op_timeout_us=1_500_000)
+
+
+def _deaf_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
+    """A quiet run. At its end leaders can send but not receive, some of them permanently."""
+    begins = sorted(rng.randrange(config.duration_us - 200_000, config.duration_us) for _ in range(9))
+    faults = tuple(
+        PlannedFault(at_us, "isolate", rng.uniform(0.5, 0.75), 1_000_000, DEAF) for at_us in begins
+    )
+    return replace(config, shards=3, faults=faults)
+
+
+def _maintenance(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Nothing fails; primaries are moved again and again, under load."""
+    moves = tuple(
+        PlannedFault(at_us, "transfer", rng.random(), 0)
+        for at_us in range(200_000, config.duration_us, rng.choice((150_000, 500_000)))
+    )
+    return replace(
+        config,
+        faults=moves,
+        leaves_no_doubt=True,
+        drop_percent=0.0,
+        drift_percent=0.0,
+        sync_max_us=min(config.sync_max_us, 2_000),
+        delay_max_us=min(config.delay_max_us, 4_000),
+        op_timeout_us=10_000_000,
+        workloads=tuple(replace(work, depth=8) for work in config.workloads),
+    )
+
+
+def _dying_engines(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Engines run out of memory one after the other and have to be filled again, while clients read from
+    replicas."""
+    deaths = [
+        PlannedFault(at_us, "engine_kill", rng.uniform(0.3, 1.0), 0)
+        for at_us in range(400_000, config.duration_us, 300_000)
+    ]
+    return replace(_with(config, deaths), replica_readers=4, engine_lag_us=50_000)
+
+
+def _slow_disks(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Volumes whose credit is used up: a sync takes up to half a second, longer than an election waits."""
+    return replace(config, sync_max_us=rng.choice((100_000, 300_000, 500_000)))
+
+
+def _tear_batches(rng: random.Random, config: SimConfig) -> SimConfig:
+    """The power of one zone flickers while its disks write: batches tear, often the first of a segment."""
+    return _flicker(rng, replace(config, snapshot_bytes=1_500, segment_bytes=6 << 10), least=0.3)
+
+
+def _lose_names(rng: random.Random, config: SimConfig) -> SimConfig:
+    """It flickers while files come and go: each snapshot lets several segments of the log go at once."""
+    return _flicker(rng, replace(config, snapshot_bytes=4_000, segment_bytes=4 << 10), most=0.3)
+
+
+def _flicker(rng: random.Random, config: SimConfig, *, least: float = 0.0, most: float = 1.0) -> SimConfig:
+    """`least`, `most`: of a `tear`'s amount, which says at what moment the power fails."""
+    flickers = []
+    at_us, zone = 200_000, rng.random()
+    while at_us < 6_000_000:
+        flickers.append(PlannedFault(at_us, "tear", zone, 400_000, rng.uniform(least, most)))
+        at_us += rng.randrange(50_000, 300_000)
+    return replace(
+        config,
+        shards=1,
+        workloads=tuple(
+            replace(work, clients=3, depth=8, ops_per_second=300 / len(config.workloads))
+            for work in config.workloads
+        ),
+        duration_us=6_000_000,
+        faults=tuple(flickers),
+        delay_max_us=1_000,
+        drop_percent=0.0,
+        sync_min_us=2_000,
+        sync_max_us=5_000,
+        engine_boot_us=1_000,
+        restart_us=20_000,
+        sector_bytes=64,
+        names_in_any_order=True,
+    )
+
+
+def _rot_disks(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Whatever else happens, in one zone logs rot, and then all the snapshots of a node whose engine dies."""
+    config = replace(config, snapshot_bytes=400, segment_bytes=16 << 10, duration_us=4_000_000)
+    return _add(rng, _add(rng, config, "rot_log", 2), "lose_snapshots", 2)
+
+
+def _crowd_disks(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Disks that are nearly full, again and again."""
+    return _add(rng, replace(config, snapshot_bytes=400), "crowd", 6)
+
+
+def _forget(rng: random.Random, config: SimConfig) -> SimConfig:
+    """In a shard of three one disk is lost, and of the two others one does not have everything."""
+    config = replace(
+        config,
+        shards=1,
+        replicas=2,
+        azs=config.azs[:3],
+        victim=rng.choice((1, 2)),  # the first leader is in the first zone
+        duration_us=8_000_000,
+        faults=(),
+        raft=replace(config.raft, inflight_messages_max=1, message_bytes_max=500),
+        snapshot_bytes=4_000,
+        chunk_bytes=50,
+        sync_max_us=400,
+    )
+    return _add(rng, config, "forget", 4)
+
+
+def _add(rng: random.Random, config: SimConfig, kind: str, count: int) -> SimConfig:
+    """So many faults of that kind, spread over the run."""
+    part_us = config.duration_us // count
+    added = [
+        PlannedFault(
+            place * part_us + rng.randrange(part_us // 3), kind, rng.random(), part_us // 2, rng.random()
+        )
+        for place in range(count)
+    ]
+    return _with(config, added)
+
+
+def _broken_feeds(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Engines lose their feed again and again, also in the middle of an entry; commits are slow, so that
+    entries have many commands. And one node is told of effects that do not fit."""
+    faults = [PlannedFault(rng.randrange(config.duration_us // 2), "flip", rng.random(), 0)]
+    for at_us in range(0, config.duration_us, 50_000):
+        kind = rng.choice(("break_feed", "break_feed", "break_feed", "engine_kill"))
+        faults.append(PlannedFault(at_us + rng.randrange(50_000), kind, rng.uniform(0.5, 1), 0))
+    config = replace(config, engine_read_us=20_000, engine_boot_us=1_000, sync_max_us=20_000)
+    return _with(config, faults)
+
+
+def _left_behind(rng: random.Random, config: SimConfig) -> SimConfig:
+    """A node is away until the log has gone on without it; when it is back it needs a snapshot, and its links
+    are slow, and damage some of it."""
+    faults = []
+    at_us = rng.randrange(300_000)
+    while at_us < config.duration_us:
+        victim, away_us = rng.uniform(0.75, 1), rng.randint(500_000, 1_200_000)
+        slow_us = rng.randint(500_000, 2_000_000)
+        faults.append(PlannedFault(at_us, "kill", victim, away_us))
+        if rng.random() < 0.5:
+            faults.append(PlannedFault(at_us, "misread", 0, away_us + slow_us))
+        faults.append(PlannedFault(at_us + away_us, "slow", victim, slow_us, rng.uniform(0.02, 0.15)))
+        at_us += away_us + slow_us + rng.randrange(300_000)
+    config = replace(
+        config, shards=1, replicas=max(config.replicas, 2), duration_us=max(config.duration_us, 4_000_000),
+        snapshot_bytes=400, chunk_bytes=50, engine_boot_us=1_000, damage_percent=10.0,
+    )  # fmt: skip
+    return _with(config, faults)
+
+
+def _overtaken(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Snapshots that come when the log has been faster: disks take their time to check them."""
+    config = replace(
+        config, shards=1, replicas=2, azs=config.azs[:3], duration_us=6_000_000, faults=(),
+        snapshot_bytes=400, segment_bytes=64 << 10, engine_boot_us=1_000,
+        sync_min_us=5_000, sync_max_us=10_000, delay_max_us=1_000,
+    )  # fmt: skip
+    return _add(rng, config, "overtake", 4)
+
+
+def _deposed(rng: random.Random, config: SimConfig) -> SimConfig:
+    """A leader that is cut off goes on taking writes. Its successor takes no more than that, but makes
+    snapshots of them: so one ends where the old leader has other entries."""
+    faults = []
+    for began_us in range(rng.randrange(300_000), config.duration_us, 2_000_000):
+        burst_us, pause_us = began_us + 1_000_000, rng.randint(20_000, 150_000)
+        faults += [
+            PlannedFault(began_us, "isolate", rng.uniform(0.5, 0.75), 1_400_000, 0.5),
+            PlannedFault(began_us + 100_000, "lull", 0, 900_000),
+            PlannedFault(burst_us + pause_us, "lull", 0, 800_000),
+        ]
+    work = WorkloadConfig("register", clients=3, ops_per_second=300, keys=1, depth=8)
+    config = replace(
+        config, shards=1, replicas=max(config.replicas, 2), duration_us=max(config.duration_us, 4_000_000),
+        workloads=(work,), restless=0.5, sync_max_us=200, engine_boot_us=1_000, snapshot_bytes=1,
+        gather_bytes=1,
+    )  # fmt: skip
+    return _with(config, faults)
+
+
+def _load_files(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Whatever else happens, an operator gives shards a data file again and again. Clients pause for some of
+    that, and snapshots are made and lost meanwhile."""
+    faults = []
+    for at_us in range(rng.randrange(300_000), config.duration_us, 700_000):
+        faults.append(PlannedFault(at_us, "lull", 0, rng.choice((21_000, 41_000, 200_000))))
+        faults += [PlannedFault(at_us + 20_000 * n, "load", rng.random(), 0, rng.random()) for n in (1, 2, 4)]
+    config = replace(config, snapshot_bytes=rng.choice((1, 400, 4_000)), chunk_bytes=rng.choice((50, 500)))
+    config = replace(config, sync_max_us=rng.choice((400, 20_000)))
+    return _add(rng, _with(config, faults), "lose_snapshots", 2)
+
+
+def add_pipelines(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Adds pipelines, users and a small limit for commands, and makes engines slow and restart often.
+
+    Commands then time out one by one while they wait for an engine, so a node recovers in the middle of a
+    pipeline. Some of these runs have a plain cluster, whose clients also connect to followers."""
+    faults = [
+        PlannedFault(
+            at_us + rng.randrange(200_000),
+            rng.choice(("engine_kill", "engine_kill", "engine_slow", "engine_hang", "kill", "transfer")),
+            rng.random(),
+            rng.randint(50_000, 600_000),
+            rng.uniform(0.1, 1.0),
+        )
+        for at_us in range(0, config.duration_us, rng.choice((300_000, 700_000)))
+    ]
+    config = replace(
+        config,
+        workloads=(*config.workloads, WorkloadConfig("pipeline", clients=6, ops_per_second=90.0, keys=2)),
+        users=rng.random() < 0.75,
+        command_bytes_max=rng.choice((0, 400, 1_000, 64 << 10)),
+        split_percent=rng.choice((0.0, 30.0, 90.0)),
+        unavailable_wait_us=rng.choice((20_000, 100_000)),
+        op_timeout_us=max(config.op_timeout_us, 1_500_000),
+    )
+    if rng.random() < 0.4:
+        kept = tuple(fault for fault in config.faults if fault.kind not in ("move_slots", "empty_shard"))
+        config = replace(config, plain=True, shards=1, faults=kept)
+    return _with(config, faults)
+
+
+PLOTS: dict[str, Plot] = {
+    "broken feeds": _broken_feeds,
+    "crowded disks": _crowd_disks,
+    "deaf leaders": _deaf_leaders,
+    "deposed leaders": _deposed,
+    "dying engines": _dying_engines,
+    "forgetting": _forget,
+    "frozen leaders": _frozen_leaders,
+    "late acks": _late_acks,
+    "leaders in a row": _leaders_in_a_row,
+    "left behind": _left_behind,
+    "lost names": _lose_names,
+    "maintenance": _maintenance,
+    "overtaken": _overtaken,
+    "rotten disks": _rot_disks,
+    "slow disks": _slow_disks,
+    "torn batches": _tear_batches,
+}

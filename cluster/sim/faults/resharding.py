@@ -1,0 +1,88 @@
+"""A simulated operator that moves slots while clients work, and retries until the move is done.
+
+Each workload's keys of a shard are in one slot, that of its tag. Those slots are what matters; the others
+hold nothing, and go with them where a whole shard is emptied.
+"""
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from functools import partial
+from itertools import islice
+
+from azimuth.cluster.shard.migration.manager import SLOTS_MAX
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.faults.basic import Undo, nothing
+from azimuth.cluster.sim.kernel.config import PlannedFault
+from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
+
+POLL_US = 20_000
+
+
+def move_some(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+    """The slot of a tag, and a few beside it, are to be this leader's shard's, wherever they are."""
+    if len(sim.shards) == 1 or not sim.is_azimuth:
+        return nothing
+    first = tag_slot(sim, sim.shards[int(fault.amount * len(sim.shards))])
+    slots = [Slot(slot) for slot in range(first, min(first + 3, SLOT_COUNT))]
+    return Resharding(sim, slots, machines[0].shard).stop
+
+
+def empty_shard(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+    return empty(sim, machines[0].shard, first=int(fault.amount * len(sim.shards)))
+
+
+def empty(sim: SimCluster, shard: ShardId, first: int = 0) -> Undo:
+    """Scaled in: all slots of the shard go to the others, beginning with one of them. Undone: they come
+    back."""
+    if len(sim.shards) == 1 or not sim.is_azimuth:
+        return nothing
+    others = [other for other in sim.shards if other != shard]
+    slots = [Slot(slot) for slot in range(SLOT_COUNT) if sim.owner(Slot(slot)) == shard]
+    share = -(-len(slots) // len(others))
+    away = [
+        Resharding(sim, slots[place * share : (place + 1) * share], others[(first + place) % len(others)])
+        for place in range(len(others))
+    ]
+
+    def come_back() -> None:
+        for each in away:
+            each.stop()
+        Resharding(sim, slots, shard)
+
+    return come_back
+
+
+class Resharding:
+    """`slots` are to be `to`'s. It goes on until they are, or `stop`."""
+
+    def __init__(self, sim: SimCluster, slots: Iterable[Slot], to: ShardId) -> None:
+        self._sim = sim
+        self._left = deque(sorted(slots))
+        self._to = to
+        self._over = False
+        self._work()
+
+    def stop(self) -> None:
+        self._over = True
+
+    def _work(self) -> None:
+        sim, left = self._sim, self._left
+        if self._over or sim.hostile_for_good:
+            return
+        while left and sim.owner(left[0]) == self._to:
+            left.popleft()
+        if not left:
+            return
+        source = sim.owner(left[0])
+        machine = sim.primary_of(source)
+        process = None if machine is None else machine.process
+        if process is not None and process.node is not None and not process.paused:
+            mine = [slot for slot in islice(left, SLOTS_MAX) if sim.owner(slot) == source]
+            process.guarded(partial(process.node.move_slots, mine, self._to))  # type: ignore[attr-defined]
+        sim.world.after(POLL_US, self._work)
+
+
+def tag_slot(sim: SimCluster, shard: ShardId) -> Slot:
+    return key_slot(sim.tags[shard].encode())

@@ -1,0 +1,1 @@
+"""Safety and liveness conditions that are checked while a simulation runs."""

@@ -1,0 +1,57 @@
+"""When each shard of a simulated cluster was served, and when its clients waited."""
+
+from collections.abc import Callable
+
+from azimuth.cluster.sim.kernel.environment import Environment
+from azimuth.cluster.sim.workloads.history import Op, Result
+from azimuth.cluster.sim.workloads.kinds import LISTEN
+from azimuth.cluster.types import ShardId
+
+BUCKET_US = 100_000
+OUTAGE_POLL_US = 20_000
+PATIENT = (LISTEN, "TAKE")  # they wait for what another client does
+
+
+class Availability:
+    def __init__(self, sim: Environment, has_primary: Callable[[ShardId], bool]) -> None:
+        self._has_primary = has_primary
+        self._sim = sim
+        self._served: dict[ShardId, set[int]] = {shard.id: set() for shard in sim.topology.shards}
+        self._waited: dict[ShardId, set[int]] = {shard.id: set() for shard in sim.topology.shards}
+        self._outage_began: dict[ShardId, int] = {}
+        self._outages: dict[tuple[ShardId, int], int] = {}  # shard and when it began -> how long
+
+    def on_acknowledged(self, shard: ShardId) -> None:
+        self._served[shard].add(self._sim.world.now // BUCKET_US)
+
+    def on_finished(self, op: Op, shard: ShardId) -> None:
+        """Notes when its client waited for the shard, unless it was served at once or waited for others."""
+        now = self._sim.world.now
+        served = op.result is Result.OK and (now - op.began_us < BUCKET_US or op.command in PATIENT)
+        if not served and op.workload != "broadcast":
+            self._waited[shard].update(range(op.began_us // BUCKET_US, now // BUCKET_US + 1))
+
+    def watch(self) -> None:
+        """Note again and again how long each shard is without a node that may serve it."""
+        sim = self._sim
+        now = sim.world.now
+        for shard in sim.topology.shards:
+            if self._has_primary(shard.id):
+                began = self._outage_began.pop(shard.id, now)
+            else:
+                began = self._outage_began.setdefault(shard.id, now)
+            if now > began:
+                self._outages[shard.id, began] = now - began
+        if sim.accepting:
+            sim.world.after(OUTAGE_POLL_US, self.watch)
+
+    def outages_ms(self) -> list[int]:
+        return [length // 1000 for length in self._outages.values()]
+
+    def unavailable_ms(self, began_us: int, ended_us: int) -> int:
+        """Tenths of a second in which a shard was asked and acknowledged nothing."""
+        first, last = began_us // BUCKET_US + 1, ended_us // BUCKET_US
+        total = 0
+        for shard in sorted(self._served):
+            total += sum(first <= bucket < last for bucket in self._waited[shard] - self._served[shard])
+        return total * BUCKET_US // 1000

@@ -1,0 +1,36 @@
+"""Deadlines for the recovery of a healed cluster, computed from the run's sync, link and event loop
+delays."""
+
+import math
+
+from azimuth.cluster.shard.snapshot.transfer import REFUSE_MAX_US, RETRY_US
+from azimuth.cluster.sim.kernel.config import SimConfig
+
+SERVE_TIMEOUTS = 3
+SLOW_SYNC_US = 50_000
+SNAPSHOT_BYTES_MAX = 4_000  # of the few keys that the workloads have
+PROBE_TIMEOUT_US = 5_000_000
+
+
+def serve_deadline_us(config: SimConfig) -> int:
+    """Three election timeouts, and a dozen syncs and round trips, more where a disk is as slow as an
+    election."""
+    syncs = 30 if config.sync_max_us > SLOW_SYNC_US else 12
+    slow_us = syncs * (config.sync_max_us + 2 * config.delay_max_us + 2 * config.turn_us)
+    return SERVE_TIMEOUTS * config.raft.election_timeout_max_ms * 1000 + slow_us
+
+
+def install_deadline_us(config: SimConfig) -> int:
+    """A leader needs a follower's acknowledgement, and that one needs a snapshot first: some kB in small
+    pieces, each of which is written, and asked for again after a while if it was lost."""
+    pieces = SNAPSHOT_BYTES_MAX // config.chunk_bytes + 10
+    piece_us = config.sync_max_us + 2 * config.delay_max_us + 2 * config.turn_us
+    lost = math.ceil(pieces * 2 * (config.drop_percent + config.damage_percent) / 100)
+    refused_us = REFUSE_MAX_US if any(fault.kind == "misread" for fault in config.faults) else 0
+    return pieces * piece_us + lost * 2 * RETRY_US + refused_us + serve_deadline_us(config)
+
+
+def find_deadline_us(config: SimConfig) -> int:
+    """The client's extra time after that: it drops an old connection, and finds the primary."""
+    patience_us = max(config.op_timeout_us, PROBE_TIMEOUT_US)
+    return patience_us + config.unavailable_wait_us + serve_deadline_us(config)

@@ -1,0 +1,71 @@
+"""Tracks the true owner of each slot, and checks that nodes respect it. Part of `Safety`, for Azimuth only.
+
+15. **One owner per slot**: only a slot's owner gives it away, and an epoch names one shard. A shard that
+    answers a command owned its slot at some moment between the command's arrival and the reply.
+16. **Nothing is left behind**: in the end an engine holds keys of its own shard's slots only, and every node
+    knows the owner of every slot.
+17. **No keys come to a slot that is being emptied**: they would be deleted with its leftovers.
+"""
+
+from azimuth.cluster.shard.routing.slot_ownership import Change, MoveId, Ownership, decode_record
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.sim.kernel.environment import Environment
+from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.types import ShardId, Slot
+
+
+class SlotOwners:
+    def __init__(self, sim: Environment) -> None:
+        self._sim = sim
+        self._truth = Ownership()
+        self._moves: set[MoveId] = set()
+        self._changes: list[tuple[int, Change]] = []  # and when, ascending
+
+    def owner(self, slot: Slot) -> ShardId:
+        since = self._truth.since(slot)
+        return self._sim.topology.shard_of_slot(slot).id if since is None else since.shard
+
+    def on_committed(self, shard: ShardId, payload: bytes) -> None:
+        """This shard's log has a new record of slots."""
+        record = decode_record(payload)
+        # While a move lasts, slots that it has brought may be given away again.
+        if record.incoming is not None and record.incoming.move not in self._moves:
+            self._moves.add(record.incoming.move)
+            both = record.incoming.slots & record.leftovers
+            assert not both, f"{shard} takes slot {min(both)}, whose leftovers are still to be deleted (17)"
+        ownership = record.ownership
+        for change in ownership.news(self._truth):
+            owner, epoch = self.owner(change.first), 0 if change.before is None else change.before.epoch
+            assert change.since.epoch == epoch + 1 and owner == shard, (
+                f"{shard} gives away slot {change.first}, which is {owner}'s (15)"
+            )
+            self._changes.append((self._sim.world.now, change))
+        self._truth = self._truth.merged(ownership)
+
+    def may_answer(self, shard: ShardId, key: str, came_us: int) -> bool:
+        """What came then, and is answered now."""
+        slot = key_slot(key.encode())
+        owner = self._sim.topology.shard_of_slot(slot).id
+        later = []
+        for when, change in self._changes:
+            if change.first <= slot <= change.last and when <= came_us:
+                owner = change.since.shard
+            elif change.first <= slot <= change.last:
+                later.append(change.since.shard)
+        return shard == owner or shard in later
+
+    def left_behind(self, members: list[Machine]) -> list[str]:
+        """What is not as it should be when everything has come to rest (16)."""
+        found = []
+        for machine in members:
+            if machine.node is None:
+                continue
+            known = machine.node.inner.shard_map  # type: ignore[attr-defined]  # Azimuth's
+            if known.ownership != self._truth:
+                found.append(f"{machine.id} has a wrong map of slot owners")
+            engine = machine.node.engine
+            keys = [] if engine is None else sorted(engine.keys())
+            foreign = [key for key in keys if self.owner(key_slot(key)) != machine.shard]
+            if foreign:
+                found.append(f"{machine.id} holds {foreign[0].decode()}, which belongs to another shard")
+        return found

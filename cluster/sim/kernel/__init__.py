@@ -1,0 +1,1 @@
+"""The simulated world: scheduler, clocks, network, disks and the trace."""

@@ -1,0 +1,112 @@
+"""What all parts of one simulated run share: settings, time, network, trace, and the violations found.
+
+It knows no machine. `SimCluster` (sim/cluster.py) adds those.
+"""
+
+import random
+import traceback
+from collections.abc import Callable
+from dataclasses import replace
+
+from azimuth.cluster.az.topology import NodeSpec, Topology, plan_topology
+from azimuth.cluster.raft import RaftConfig
+from azimuth.cluster.shard.routing.members import members_of, newcomer_like
+from azimuth.cluster.sim.kernel.config import SimConfig
+from azimuth.cluster.sim.kernel.network import LinkFaults, Network
+from azimuth.cluster.sim.kernel.scheduler import World
+from azimuth.cluster.sim.kernel.trace import Sink, Trace
+from azimuth.cluster.sim.model.engine import MODEL_VERSION
+from azimuth.cluster.sim.workloads.history import Violation
+from azimuth.cluster.types import Az, NodeId, ShardId
+
+BUG = "bug"
+INVARIANT = "invariant"
+
+
+class Environment:
+    def __init__(
+        self,
+        config: SimConfig,
+        deliver: Callable[[NodeId, NodeId, object], None],
+        *,
+        is_azimuth: bool,
+        sink: Sink | None,
+    ) -> None:
+        self.config = config
+        # Of Azimuth a violation is a bug and ends the run. Of other subjects it is the result: it is counted.
+        self.is_azimuth = is_azimuth
+        self.world: World = World(f"world {config.seed}")
+        self.trace: Trace = Trace(self.world, sink)
+        self.topology: Topology = plan_topology(
+            name="sim", cluster_id="sim", shards=config.shards, replicas=config.replicas, azs=config.azs,
+            host="sim", base_port=7001,
+        )  # fmt: skip
+        self.spare_specs = plan_spares(self.topology, config.spare_azs)
+        all_nodes = self.all_specs = (*self.topology.nodes, *self.spare_specs)
+        self.fault_rng: random.Random = random.Random(f"faults {config.seed}")
+        self.lives_rng: random.Random = random.Random(f"lives {config.seed}")
+        self.split_rng = random.Random(f"splits {config.seed}")
+        self.network = Network(
+            self.world,
+            random.Random(f"network {config.seed}"),
+            tuple(node.id for node in all_nodes),
+            LinkFaults(
+                config.delay_min_us, max(config.delay_max_us, config.delay_min_us), config.drop_percent,
+                config.duplicate_percent, config.reorder_percent, config.damage_percent,
+            ),
+            deliver,
+        )  # fmt: skip
+        self.serving_nodes: dict[ShardId, list[NodeId]] = {
+            shard.id: [node.id for node in shard.nodes if not node.journal_only]
+            for shard in self.topology.shards
+        }
+        self._raft_configs = {node.id: self._make_raft_config(node) for node in all_nodes}
+        self.client_cut: set[NodeId] = set()
+        self.newest_engine = MODEL_VERSION  # that any machine ever had
+        self.violations: list[Violation] = []
+        self.accepting = False
+        self.lulls = 0  # reasons for which clients begin nothing now
+        # From the liveness phase on no fault ends by itself: the healed part was healed, the rest stays.
+        self.hostile_for_good = False
+
+    def _make_raft_config(self, spec: NodeSpec) -> RaftConfig:
+        preferred = spec.id == self.topology.shard(spec.shard).nodes[0].id
+        return replace(
+            self.config.raft,
+            preferred=preferred,
+            yield_ms=0 if preferred else 300,
+            reluctant=spec.journal_only,
+        )
+
+    def raft_config(self, spec: NodeSpec) -> RaftConfig:
+        return self._raft_configs[spec.id]
+
+    def on_bug(self, node: NodeId, error: Exception) -> None:
+        where = traceback.extract_tb(error.__traceback__)[-1]
+        kind = INVARIANT if where.filename.endswith(("safety.py", "slot_owners.py", "invariants.py")) else BUG
+        text = f"{node}: {type(error).__name__}: {error} ({where.name}, line {where.lineno})"
+        if self.trace.sink is not None:
+            self.trace.sink(self.world.now, node, "".join(traceback.format_exception(error)))
+        self.violate(Violation(kind, node, text))
+
+    def violate(self, violation: Violation) -> None:
+        """Something is wrong; if it is fatal the run ends at the next event."""
+        self.violations.append(violation)
+        self.world.broken = self.world.broken or self.is_azimuth
+        self.trace.event("checker", violation.kind, {"text": violation.text})
+
+
+def plan_spares(topology: Topology, azs: tuple[Az, ...]) -> list[NodeSpec]:
+    """One for each shard and each of these AZs, where it has a node."""
+    port = max(node.port for node in topology.nodes)
+    spares: list[NodeSpec] = []
+    for shard in topology.shards:
+        used = members_of(shard.nodes).numbers_used
+        for az in azs:
+            gone = next((node for node in shard.nodes if node.az == az), None)
+            if gone is not None:
+                port, used = port + 1, used + 1
+                spares.append(
+                    newcomer_like(gone, used - 1, host=gone.host, port=port, peer_port=port + 10_000)
+                )
+    return spares

@@ -1,0 +1,228 @@
+"""The durable log of a simulated node: the real journal on the simulated disk, written in groups as the
+runtime's thread does.
+
+While one group is under way what is appended gathers for the next. A disk that refuses is final: nothing is
+called any more, and the process ends (`on_failed`), as in production.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from azimuth.cluster.errors import WalFailed
+from azimuth.cluster.raft.messages import Entry, HardState
+from azimuth.cluster.raft.storage import SnapshotMark
+from azimuth.cluster.sim.kernel.disk import SimDisk
+from azimuth.cluster.types import Index
+from azimuth.cluster.wal.encryption import FileKeys
+from azimuth.cluster.wal.storage import DurableLog
+from azimuth.cluster.wal.writer import Place, Written
+
+Append = tuple[HardState | None, Sequence[Entry], Callable[[], None]]
+
+
+@dataclass(slots=True)
+class _Mark:
+    mark: SnapshotMark
+    on_durable: Callable[[], None]
+
+
+@dataclass(slots=True)
+class _Compact:
+    up_to: Index
+
+
+class SimWal(DurableLog):
+    """A `LogStorage` and what the runtime's `Wal` is: `append`, then `on_durable`, in order."""
+
+    def __init__(
+        self,
+        disk: SimDisk,
+        identity: str,
+        *,
+        segment_bytes: int,
+        cache_bytes: int,
+        at: Callable[[int, Callable[[], None]], None],
+        on_failed: Callable[[BaseException], None],
+        on_written: Callable[[Written], None],
+        on_opened: Callable[[], None],
+        keys: FileKeys | None = None,
+    ) -> None:
+        """`at` runs a callback of this process at a true time. Recovers: WalCorrupt, WalFailed."""
+        self._disk = disk
+        self._at = at
+        self._on_failed = on_failed
+        self._observe = on_written
+        self._queue: list[Append | _Mark | _Compact | partial[None]] = []
+        self._busy = True
+        self._failed = False
+        self.recall: Callable[[], None] | None = None  # while the borrower writes
+        disk.begin()
+        try:
+            super().__init__(disk, identity, segment_bytes, cache_bytes, keys)
+        except OSError as error:
+            raise WalFailed(f"the log cannot be opened: {error}") from error
+        self._waits_for: Callable[[], None] | None = None  # what follows the disk work under way
+        self._turn = 0
+        self._on_opened = on_opened
+        self._when_done(self._opened)
+
+    def _opened(self) -> None:
+        self._next()
+        self._on_opened()
+
+    def append(
+        self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]
+    ) -> None:
+        self._put((hard_state, entries, on_durable))
+
+    def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
+        """As `Wal.mark_snapshot`."""
+        self._put(_Mark(mark, on_durable))
+
+    def compact(self, up_to: Index) -> None:
+        """As `Wal.compact`: from now on nothing up to `up_to` is read; the files go in the disk's time."""
+        if not self._failed:
+            super().compact(up_to)
+            self._put(_Compact(up_to))
+
+    def _put(self, item: Append | _Mark | _Compact) -> None:
+        if self.recall is not None:
+            self.recall()
+        if not self._failed:
+            self._queue.append(item)
+            if not self._busy:
+                self._next()
+
+    def idle_work(self) -> None:
+        """What the runtime's thread does when nothing waits: a seal, zeroing ahead, the next segment."""
+        if not self._busy and not self._failed and self.recall is None:
+            self._use_disk(self._idle_step, self._next)
+
+    def _idle_step(self) -> None:
+        if not self.journal.idle():
+            self.journal.seal()
+
+    # -- as `LentLog` of cluster/node/native_handoff.py
+    # ---------------------------------------------------------
+
+    def lend(self, recall: Callable[[], None]) -> Place | None:
+        place = None if self._busy or self._failed or self.recall is not None else self.journal.lend()
+        self.recall = None if place is None else recall
+        return place
+
+    def adopt(self, records: bytes, batches: int, write_us: int) -> Sequence[Entry]:
+        written = self.journal.adopt(records)
+        self.on_written(written)
+        return written.entries
+
+    def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
+        self.recall = None
+        self._queue.insert(0, partial(self.journal.resume, let_go(), unfinished))
+        if not self._busy:
+            self._next()
+
+    def write_lent(self, position: int, records: bytes, on_durable: Callable[[], None]) -> None:
+        """Write for the borrower of the log. The write finishes even if the log is returned first."""
+
+        def done() -> None:
+            self._busy = False
+            on_durable()
+            if self.recall is None and not self._busy:
+                self._next()
+
+        batch = self.journal.sealed_batch(position, records)
+        self._use_disk(partial(self.journal.file.write_durable, position, batch), done)
+
+    def _use_disk(self, work: Callable[[], None], then: Callable[[], None]) -> None:
+        """`then` follows when the disk has done it, and never if the disk refuses."""
+        self._busy = True
+        self._disk.begin()
+        try:
+            work()
+        except OSError as error:
+            self._fail(error)
+            return
+        self._when_done(then)
+
+    def _when_done(self, callback: Callable[[], None]) -> None:
+        """When the disk has done what it was told so far."""
+        self._turn += 1
+        turn = self._turn
+        self._waits_for = callback
+
+        def done() -> None:
+            if turn == self._turn:
+                self._waits_for = None
+                callback()
+
+        self._at(self._disk.cursor, done)
+
+    def on_disk_freed(self) -> None:
+        """The disk was stalled and is not any more: what is under way ends now."""
+        if self._waits_for is not None:
+            self._when_done(self._waits_for)
+
+    def pending_from(self) -> int | None:
+        """The lowest index in what is queued or being written; None if nothing is."""
+        appends = [item for item in self._queue if isinstance(item, tuple)]
+        return min((append[1][0].index for append in appends if append[1]), default=None)
+
+    def _write_group(self) -> None:
+        """What is appended before a mark or a compaction is one group."""
+        group: list[Append] = []
+        for item in self._queue:
+            if not isinstance(item, tuple):
+                break
+            group.append(item)
+        del self._queue[: len(group)]
+        self._work(
+            lambda: self.journal.write([(hard_state, entries) for hard_state, entries, _ in group]),
+            [on_durable for _, _, on_durable in group],
+        )
+
+    def _work(self, write: Callable[[], Written], callbacks: Sequence[Callable[[], None]]) -> None:
+        self._busy = True
+        self._disk.begin()
+        try:
+            written = write()
+        except OSError as error:
+            self._fail(error)
+            return
+
+        def done() -> None:
+            self.on_written(written)
+            self._observe(written)
+            for on_durable in callbacks:
+                on_durable()
+            self._next()
+
+        self._when_done(done)
+
+    def _compact_step(self, item: _Compact) -> None:
+        if self.journal.compact_step(item.up_to):
+            self._queue.append(item)  # what waits comes first
+
+    def _next(self) -> None:
+        self._busy = False
+        if not self._queue:
+            return
+        item = self._queue[0]
+        if isinstance(item, tuple):
+            self._write_group()
+            return
+        del self._queue[0]
+        if isinstance(item, partial):
+            self._use_disk(item, self._next)
+        elif isinstance(item, _Mark):
+            mark = item.mark
+            self._work(lambda: self.journal.mark_snapshot(mark.index, mark.term), [item.on_durable])
+        else:
+            self._use_disk(partial(self._compact_step, item), self._next)
+
+    def _fail(self, error: OSError) -> None:
+        self._failed = True
+        failure = WalFailed(f"writing the log failed: {error}")
+        failure.__cause__ = error
+        # When the call would have returned, as in production: until then the node does not know.
+        self._when_done(lambda: self._on_failed(failure))

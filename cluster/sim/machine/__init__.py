@@ -1,0 +1,1 @@
+"""A simulated node process with its engine and files."""

@@ -1,0 +1,135 @@
+"""Connections from a follower of a plain cluster to the leader's client port.
+
+They behave like TCP: bytes arrive in order and may be split, and a broken link delays them until it is
+repaired. The runtime's counterpart is cluster/runtime/net/forwarding.py.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+from azimuth.cluster.sim.faults.splitting import split_at_random
+from azimuth.cluster.sim.machine.process import SimProcess
+from azimuth.cluster.sim.subjects import ClientSession
+from azimuth.cluster.types import NodeId
+
+RETRANSMIT_US = 20_000
+
+
+class _Direction:
+    """One direction of a connection: a queue of deliveries that run in order."""
+
+    def __init__(self, process: SimProcess, sender: NodeId, receiver: NodeId) -> None:
+        self._sim, self._rng = process.sim, process.rng
+        self._link = process.sim.network.links[sender, receiver]
+        self._queue: deque[tuple[int, Callable[[], None]]] = deque()
+
+    def send(self, deliver: Callable[[], None]) -> None:
+        faults = self._sim.network.faults
+        delay_us = self._rng.randint(faults.delay_min_us, faults.delay_max_us) + self._link.slow_us
+        self._queue.append((self._sim.world.now + delay_us, deliver))
+        if len(self._queue) == 1:
+            self._sim.world.after(delay_us, self._deliver_first)
+
+    def _deliver_first(self) -> None:
+        if self._link.cuts or self._link.clogs:
+            self._sim.world.after(RETRANSMIT_US, self._deliver_first)
+            return
+        _, deliver = self._queue.popleft()
+        if self._queue:
+            self._sim.world.at(self._queue[0][0], self._deliver_first)
+        deliver()
+
+
+class FrontLink:
+    """The follower's end of a connection: a `Lane`."""
+
+    def __init__(
+        self, process: SimProcess, to: NodeId, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
+    ) -> None:
+        self._process = process
+        self._on_data, self._on_closed = on_data, on_closed
+        self._is_open = True
+        self._outgoing = _Direction(process, process.id, to)
+        self._far_end = _LeaderEnd(self, process, to)
+        self._outgoing.send(self._far_end.accept)
+
+    def write(self, data: bytes) -> None:
+        if self._is_open:
+            for piece in split_at_random(data, self._process.sim.config.split_percent, self._process.rng):
+                self._outgoing.send(partial(self._far_end.receive, piece))
+
+    def close(self) -> None:
+        if self._is_open:
+            self._is_open = False
+            self._outgoing.send(self._far_end.disconnect)
+
+    def receive(self, data: bytes) -> None:
+        if not self._process.alive:
+            self.close()  # the kernel answers with a reset
+        self._process.guarded(lambda: self._on_data(data) if self._is_open else None)
+
+    def disconnect(self) -> None:
+        self._process.guarded(self._report_closed)
+
+    def _report_closed(self) -> None:
+        if self._is_open:
+            self._is_open = False
+            self._on_closed()
+
+
+class _LeaderEnd:
+    """The leader's end of a connection: the `ClientTransport` of a session."""
+
+    def __init__(self, link: FrontLink, follower: SimProcess, leader: NodeId) -> None:
+        self._link = link
+        self._address = f"{follower.id}:1"
+        self._machine = follower.machine.peers[leader]
+        self._outgoing = _Direction(follower, leader, follower.id)
+        self._process: SimProcess | None = None
+        self._session: ClientSession | None = None
+
+    def accept(self) -> None:
+        self._process = self._machine.process
+        self._run(self._open_session)
+
+    def receive(self, data: bytes) -> None:
+        self._run(lambda process: None if self._session is None else self._session.receive(data))
+
+    def disconnect(self) -> None:
+        self._run(self._close_session)
+
+    def _run(self, action: Callable[[SimProcess], object]) -> None:
+        """Runs an action in the leader's process, or resets the connection if that process has ended."""
+        if self._process is not None and self._process.alive:
+            self._process.guarded(partial(action, self._process))
+        else:
+            self._outgoing.send(self._link.disconnect)
+
+    def _open_session(self, process: SimProcess) -> None:
+        self._session = process.connect(self, self._address)
+        if self._session is None:
+            self._outgoing.send(self._link.disconnect)
+
+    def _close_session(self, process: SimProcess) -> None:
+        session, self._session = self._session, None
+        if session is not None:
+            process.disconnect(session)
+
+    def write(self, data: bytes) -> None:
+        self._outgoing.send(partial(self._link.receive, data))
+
+    def close(self) -> None:
+        assert self._process is not None
+        self._outgoing.send(self._link.disconnect)
+        self._process.call_soon(partial(self._close_session, self._process))
+
+    def abort(self) -> None:
+        self.close()
+
+    def pause_reading(self) -> None: ...
+    def resume_reading(self) -> None: ...
+
+    def on_process_ended(self, *, reset: bool) -> None:
+        if reset:
+            self._outgoing.send(self._link.disconnect)

@@ -1,0 +1,545 @@
+"""A simulated machine, and the successive node processes on it.
+
+The **machine** keeps what survives a process: the disk and the clocks. A **process** is one life: it is the
+`Host` of one node (the shell that `cluster/runtime/node_process.py` is in production), holds the engine, and
+ends by SIGKILL, a power cut, or its own error. Whatever was asked for by an ended life never runs.
+
+A turn of a real event loop takes time and gathers what has arrived. So `call_soon` runs a little later, a
+time drawn anew each turn, and everything asked for meanwhile runs then, in order. The engine has its own
+turns: it is another process.
+"""
+
+import random
+from collections.abc import Callable, Sequence
+from enum import Enum
+from functools import partial
+from typing import Protocol
+
+from azimuth.cluster.az.topology import NodeSpec, Topology
+from azimuth.cluster.engine.protocol import EngineEvents
+from azimuth.cluster.errors import AzimuthError, WalCorrupt, WalFailed
+from azimuth.cluster.node import Keeping
+from azimuth.cluster.node.host import HistoryStore
+from azimuth.cluster.raft.messages import Entry, HardState, TimeoutNow, VoteResponse
+from azimuth.cluster.raft.recovery import VOTERS_MIN
+from azimuth.cluster.raft.storage import SnapshotMark
+from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
+from azimuth.cluster.shard.snapshot.store import open_store
+from azimuth.cluster.shard.stream import StreamDiverged
+from azimuth.cluster.sim.kernel.clock import NodeClock, WallClock
+from azimuth.cluster.sim.kernel.disk import SimDisk
+from azimuth.cluster.sim.kernel.environment import INVARIANT, Environment
+from azimuth.cluster.sim.kernel.wal import SimWal
+from azimuth.cluster.sim.machine.process_engine import SimEngine
+from azimuth.cluster.sim.machine.process_files import ProcessFiles
+from azimuth.cluster.sim.model.engine import MODEL_VERSION
+from azimuth.cluster.sim.subjects import ClientSession, ClientTransport, SubjectNode
+from azimuth.cluster.sim.workloads.history import Violation
+from azimuth.cluster.types import Index, NodeId, Offset, Term
+from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
+from azimuth.cluster.wal.writer import Written
+
+Callback = Callable[[], object]
+
+# Where a process can be made to die: each is a place between two promises.
+SNAPSHOT_POINTS = ("snapshot", "mark", "compact")  # reached only where snapshots are made
+KILL_POINTS = ("send", "persist", "durable", "reply", "promote", "demote", "feed", *SNAPSHOT_POINTS)
+SLOW_TIMER_US = 100_000
+ENGINE_HUNG_AFTER_US = 10_000_000  # as the runtime's `hung_after_s`
+
+
+class ProcessKilled(BaseException):
+    """SIGKILL in the middle of a turn. Not an Exception: nothing in a node may handle it."""
+
+
+class Ending(Enum):
+    STOPPED = "stopped"  # by SIGTERM
+    KILLED = "killed"
+    POWER = "power"
+    DISK = "disk"  # exit code 74
+    CORRUPT = "corrupt"  # exit code 65: it must not come back with this disk
+    BUG = "bug"  # exit code 70
+    MEMORY = "memory"  # the same, and no bug: a bit had flipped
+
+
+class Machine:
+    """A node's place: its disk, its clocks, and the process on it now, if any."""
+
+    def __init__(
+        self,
+        sim: Environment,
+        spec: NodeSpec,
+        clock: NodeClock,
+        disk: SimDisk,
+        subject: "Subject",
+        watcher: "Watcher",
+        peers: dict[NodeId, "Machine"],
+    ) -> None:
+        self.sim = sim
+        self.subject = subject
+        self.watcher = watcher
+        self.peers = peers
+        self.id = spec.id
+        self.spec = spec
+        self.az = spec.az
+        self.shard = spec.shard
+        self.clock = clock
+        self.disk = disk
+        self.keys: FileKeys | None = None
+        if sim.config.encrypted:
+            chance = random.Random(f"keys {sim.config.seed} {spec.id}").randbytes
+            self.keys = FileKeys(chance(KEY_BYTES), chance)
+        self.process: SimProcess | None = None
+        self.lives = 0
+        self.wanted = True  # a supervisor starts it again when it ends by itself
+        self.gone = False  # for good, disk and all
+        self.description: Topology | None = None  # what its processes start with, if not the present one
+        self.corrupt = False  # its disk is rotten, and it refuses to start: only where no snapshots are kept
+        self.new = True  # no log was ever opened here
+        self.recovering = False  # a durable mark: log and vote were lost, see cluster/raft/recovery.py
+        self.history_store: HistoryStore | None = None  # see sim/faults/first_start.py
+        voters = len(sim.topology.shard(spec.shard).nodes)
+        self.keeps_snapshots = bool(sim.config.snapshot_bytes) and sim.is_azimuth and voters >= VOTERS_MIN
+        self.kill_at: str | None = None  # a kill point at which its process will die
+        self.kill_loses = False
+        self.engine_version = MODEL_VERSION
+        self.engine_slow_us = 0  # each turn of its engines is delayed by up to so much
+
+    @property
+    def alive(self) -> bool:
+        return self.process is not None
+
+    @property
+    def node(self) -> SubjectNode | None:
+        return self.process.node if self.process is not None else None
+
+    def boot(self) -> None:
+        if self.process is None and not self.corrupt and not self.gone:
+            self.lives += 1
+            self.process = SimProcess(self)
+            self.process.boot()
+
+    def free_disk(self) -> None:
+        """Its disk works again."""
+        self.disk.full = False
+        self.disk.free()
+        if self.process is not None:
+            self.process.on_disk_freed()
+
+    def wipe(self) -> None:
+        """An empty disk in place of its own. It is off."""
+        assert self.process is None
+        self.recovering = True
+        self.disk.lose()
+        self._lost_log()
+
+    def _lost_log(self) -> None:
+        """What was damaged is gone, or can be told (a snapshot). What is damaged from now on counts."""
+        self.disk.damages = self.disk.flips = 0
+        self.watcher.on_lost(self.id)
+
+    def end(self, ending: Ending) -> None:
+        process, self.process = self.process, None
+        if process is None:
+            if ending is Ending.POWER:
+                self.disk.on_power_cut()
+            return
+        process.end()
+        if ending is Ending.POWER:
+            self.disk.on_power_cut()
+        else:
+            self.disk.on_kill()
+        if ending is Ending.CORRUPT and self.keeps_snapshots:
+            self.recovering = True
+            self.disk.lose(".wal")
+            self._lost_log()
+        else:
+            self.corrupt = self.corrupt or ending is Ending.CORRUPT
+        self.sim.trace.event(self.id, "process_ended", {"how": ending.value})
+        is_heard = ending is not Ending.POWER and process.rng.random() < 0.8
+        reset = is_heard or ending is Ending.STOPPED
+        for transport, _ in process.sessions:
+            transport.on_process_ended(reset=reset)  # type: ignore[attr-defined]  # all are client.Connection
+        if self.wanted and (ending is not Ending.BUG or not self.sim.is_azimuth):
+            self.sim.world.after(self.sim.config.restart_us, lambda: self.boot() if self.wanted else None)
+
+
+class SimProcess:
+    """One life of a node. The `Host` of `azimuth.cluster.node.Node`."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.machine = machine
+        self.sim = machine.sim
+        self.watcher = machine.watcher
+        self.id = machine.id
+        self.spec = machine.spec
+        self.world = self.sim.world
+        self.clock = machine.clock
+        self.wall = WallClock(machine.clock)
+        self.rng = random.Random(self.sim.lives_rng.getrandbits(64))
+        self.log = self.sim.trace.of(machine.id)
+        self.node: SubjectNode | None = None
+        self.wal: SimWal | None = None
+        self.alive = True
+        self.paused = False
+        self.flipped = (
+            False  # a bit in its memory: the node may find that it is given another stream, and stop
+        )
+        self.sessions: list[tuple[ClientTransport, ClientSession]] = []
+        self._held: list[Callback] = []
+        self._awaits_disk: dict[Callback, None] = {}
+        self._soon: list[Callback] = []
+        self._engine_queue: list[Callback] = []
+        self._engine_delay_us = 0
+        self._engine_hung_until = 0
+        self._tick_us = self.sim.raft_config(machine.spec).tick_ms * 1000
+        self.before_persist: Callback = lambda: None
+        self._ticks_left = 0
+        self.files = ProcessFiles(
+            machine.disk, machine.keys, self.sim.config.chunk_bytes, self.point, self.when_disk_done
+        )
+        self.keeping: Keeping | None = None
+        self._observe: Callback | None = None  # looks at the node after every event
+        # Asked for so often that they are made once.
+        self._next_tick = partial(self.guarded, self._tick)
+        self._next_engine_turn = partial(self.guarded, self._run_engine)
+        self.now_us = machine.clock.now_us
+        self._turn_us = self.sim.config.turn_us
+
+    # -- life ------------------------------------------------------------------------------------------
+
+    def boot(self) -> None:
+        """Open the log; when that is done, start the node."""
+        self.guarded(self._open_log)
+
+    def _open_log(self) -> None:
+        config = self.sim.config
+        self.wal = SimWal(
+            self.machine.disk,
+            f"{self.sim.topology.cluster_id}/{self.id}",
+            segment_bytes=config.segment_bytes,
+            cache_bytes=config.wal_cache_bytes,
+            at=self.at,
+            on_failed=self._on_disk_failed,
+            on_written=self._on_written,
+            on_opened=self._open_snapshots,
+            keys=self.machine.keys,
+        )
+        self.watcher.on_recovered(self)
+
+    def _open_snapshots(self) -> None:
+        self.watcher.on_opened(self)
+        self.machine.new = False
+        if not self.machine.keeps_snapshots:
+            self._start_node()
+            return
+        assert self.wal is not None
+        disk = self.machine.disk
+        disk.begin()
+        try:
+            cluster_id = self.sim.topology.cluster_id
+            found = open_store(self.files.directory, self.wal, cluster_id, self.spec.shard, self.log)
+        except OSError as error:
+            raise WalFailed(f"the snapshots cannot be opened: {error}") from error
+        config = self.sim.config
+        policy = SnapshotPolicy(
+            log_bytes=config.snapshot_bytes,
+            age_us=1_000_000,
+            retry_us=300_000,
+            chunk_bytes=config.chunk_bytes,
+            note_bytes=3 * config.chunk_bytes,
+            reserve_bytes=2 * config.segment_bytes,
+        )
+        self.keeping = Keeping(self, policy, found, self.machine.recovering, self.machine.history_store)
+        if found.install:
+            assert found.start is not None
+            mark = SnapshotMark(Index(found.start.index), Term(found.start.term))
+            self.when_disk_done(lambda: self.mark_snapshot(mark, self._start_node))
+        else:
+            self.when_disk_done(self._start_node)
+
+    def _start_node(self) -> None:
+        self.node = self.machine.subject.make_node(self)
+        self._observe = self.watcher.observer(self)
+        self.node.start()
+        self.after(self.rng.randrange(self._tick_us), self._tick)
+        self.sim.trace.event(self.id, "process_started", {"life": self.machine.lives})
+
+    def _tick(self) -> None:
+        node = self.node
+        assert node is not None
+        node.on_tick()
+        self._ticks_left -= 1
+        if self._ticks_left <= 0:
+            self._periodic_work(node)
+        self.world.after(self.clock.true_delay(self._tick_us), self._next_tick)
+
+    def _periodic_work(self, node: SubjectNode) -> None:
+        """Ten times a second: the engine's own timer (Valkey's `hz`), and sometimes the log's idle work."""
+        self._ticks_left = SLOW_TIMER_US // self._tick_us
+        engine = node.engine
+        if engine is not None:
+            engine.tick()
+        if self.rng.random() < 0.2 and self.wal is not None:
+            self.wal.idle_work()
+
+    def end(self) -> None:
+        self.alive = False
+        self._held.clear()
+
+    def pause(self) -> None:
+        self.paused = True
+
+    def resume(self) -> None:
+        """What waited runs now, in order: timers that are due and messages in the sockets."""
+        if self.paused:
+            self.paused = False
+            held, self._held = self._held, []
+            for callback in held:
+                self.world.after(0, partial(self.guarded, callback))
+
+    # -- running callbacks -----------------------------------------------------------------------------
+
+    def guarded(self, callback: Callback) -> None:
+        """Run something of this process, if it still lives and is not stopped; what it raises ends it."""
+        if not self.alive:
+            return
+        if self.paused:
+            self._held.append(callback)
+            return
+        try:
+            callback()
+            observe = self._observe
+            if observe is not None:
+                observe()
+        except ProcessKilled:
+            self.machine.end(Ending.POWER if self.machine.kill_loses else Ending.KILLED)
+        except WalCorrupt as error:
+            self.log.error("wal_corrupt", error=str(error))
+            if not self.machine.disk.damaged:
+                text = f"{self.id} discarded an intact log: {error}"
+                self.sim.violate(Violation(INVARIANT, self.id, text))
+            self.machine.end(Ending.CORRUPT)
+        except WalFailed as failure:
+            self._on_disk_failed(failure)
+        except Exception as bug:
+            if isinstance(bug, StreamDiverged) and self.flipped:
+                self.machine.end(Ending.MEMORY)
+                return
+            self.sim.on_bug(self.id, bug)
+            self.machine.end(Ending.BUG)
+
+    def at(self, when: int, callback: Callback) -> None:
+        """At a true time."""
+        self.world.at(when, partial(self.guarded, callback))
+
+    def when_disk_done(self, callback: Callback) -> None:
+        """When the disk has done what it was told so far; earlier if it stands and is freed."""
+        self._awaits_disk[callback] = None
+        self.at(self.machine.disk.cursor, partial(self._on_disk_done, callback))
+
+    def _on_disk_done(self, callback: Callback) -> None:
+        if callback in self._awaits_disk:
+            del self._awaits_disk[callback]
+            callback()
+
+    def on_disk_freed(self) -> None:
+        for callback in list(self._awaits_disk):
+            self.at(self.machine.disk.cursor, partial(self._on_disk_done, callback))
+        if self.wal is not None:
+            self.wal.on_disk_freed()
+
+    def after(self, delay_us: int, callback: Callback) -> None:
+        """After a delay on this machine's clock."""
+        self.world.after(self.clock.true_delay(delay_us), partial(self.guarded, callback))
+
+    def _on_disk_failed(self, error: BaseException) -> None:
+        self.log.error("disk_failed", error=str(error))
+        self.machine.end(Ending.DISK)
+
+    def _on_written(self, written: Written) -> None:
+        self.watcher.on_written(self, written)
+
+    def point(self, name: str) -> None:
+        """A kill point: if this is where the process is to die, it dies."""
+        if self.machine.kill_at == name:
+            self.machine.kill_at = None
+            self.sim.trace.fault(f"{self.id} killed at {name}")
+            raise ProcessKilled
+
+    # -- Host ------------------------------------------------------------------------------------------
+
+    def send(self, to: NodeId, message: object) -> None:
+        self.point("send")
+        if type(message) is VoteResponse:
+            self.watcher.on_vote_sent(self, to, message)
+        elif type(message) is TimeoutNow:
+            self.watcher.on_handed_over(self, message)
+        self.sim.network.send(self.id, to, message)
+
+    def on_topology(self, topology: Topology) -> None:
+        """All simulated nodes can already reach each other."""
+
+    def persist(self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callback) -> None:
+        self.before_persist()
+        self.point("persist")
+        self.watcher.on_persist(self, hard_state, entries)
+        assert self.wal is not None
+        self.wal.append(hard_state, entries, partial(self._durable, on_durable))
+
+    def on_lent_write(self, entries: Sequence[Entry]) -> None:
+        """They are written while the log is lent (sim/native/handoff.py) …"""
+        self.point("persist")
+        self.watcher.on_persist(self, None, entries)
+
+    def on_lent_written(self, written: Written) -> None:
+        """… and durable."""
+        self._on_written(written)
+        self.point("durable")
+
+    def _durable(self, on_durable: Callback) -> None:
+        self.point("durable")
+        on_durable()
+
+    def call_soon(self, callback: Callback) -> None:
+        if not self._soon:
+            self.world.after(int(self._turn_us * self.rng.random()), self._run_soon)
+        self._soon.append(callback)
+
+    def _run_soon(self) -> None:
+        callbacks, self._soon = self._soon, []
+        for callback in callbacks:
+            self.guarded(callback)
+
+    def call_later(self, delay_us: int, callback: Callback) -> None:
+        self.after(delay_us, callback)
+
+    # -- SnapshotShell ---------------------------------------------------------------------------------
+
+    def wall_ms(self) -> int:
+        return self.wall.now_us() // 1000
+
+    def free_bytes(self) -> int:
+        return self.machine.disk.free_bytes
+
+    def make_snapshot_engine(self, events: EngineEvents) -> SimEngine:
+        return self.make_engine(events)
+
+    def mark_snapshot(self, mark: SnapshotMark, on_durable: Callback) -> None:
+        self.point("mark")
+        assert self.wal is not None
+        self.watcher.on_mark(self, mark)
+        self.wal.mark_snapshot(mark, partial(self._durable, on_durable))
+
+    def compact(self, up_to: Index) -> None:
+        self.point("compact")
+        assert self.wal is not None
+        self.watcher.on_compact(self, up_to)
+        self.wal.compact(up_to)
+
+    def on_snapshot_installed(self) -> None:
+        assert self.node is not None
+        self.node.refresh()  # type: ignore[attr-defined]  # only nodes of Azimuth begin anew
+        self._observe = self.watcher.observer(self)
+
+    def on_remembers(self) -> None:
+        self.machine.recovering = False
+
+    # -- the engine ------------------------------------------------------------------------------------
+
+    def make_engine(self, events: EngineEvents) -> SimEngine:
+        return SimEngine(self, events, self.wall, self.files, self.machine.engine_version)
+
+    def on_applied(self, offset: Offset) -> None:
+        self.watcher.on_applied(self, offset)
+
+    def engine_defer(self, callback: Callback) -> None:
+        """The engine's turns: a process of its own, so it goes on while the node is stopped, but what it
+        tells the node waits in the node's sockets."""
+        if not self._engine_queue:
+            delay_us = self._engine_delay_us + int(self._turn_us * self.rng.random())
+            if self.machine.engine_slow_us:
+                delay_us += self.rng.randrange(self.machine.engine_slow_us)
+            self._engine_delay_us = 0
+            self.world.at(max(self.world.now + delay_us, self._engine_hung_until), self._next_engine_turn)
+        self._engine_queue.append(callback)
+
+    def _run_engine(self) -> None:
+        if self._engine_hung_until > self.world.now:
+            self.at(self._engine_hung_until, self._run_engine)
+            return
+        callbacks, self._engine_queue = self._engine_queue, []
+        for callback in callbacks:
+            if not self.alive:
+                return
+            callback()
+
+    def boot_engine(self, delay_us: int) -> None:
+        """A new engine process: its first turn comes that much later, and it does not hang."""
+        self.wake_engine()
+        self._engine_delay_us = delay_us
+
+    def hang_engine(self, duration_us: int) -> None:
+        """It answers nothing for so long; declared dead when that is too long."""
+        engine = self.node.engine if self.node is not None else None
+        if engine is None or not engine.is_running:
+            return
+        until = self.world.now + min(duration_us, ENGINE_HUNG_AFTER_US)
+        self._engine_hung_until = max(self._engine_hung_until, until)
+        if duration_us >= ENGINE_HUNG_AFTER_US:
+
+            def give_up() -> None:
+                if self._engine_hung_until == until and engine.is_running:
+                    engine.crash("hung")
+
+            self.at(until, give_up)
+
+    def wake_engine(self) -> None:
+        """It hangs no longer."""
+        if self._engine_hung_until > self.world.now:
+            self._engine_hung_until = 0
+            self.at(self.world.now, self._run_engine)
+
+    # -- clients ---------------------------------------------------------------------------------------
+
+    def connect(self, transport: ClientTransport, address: str) -> ClientSession | None:
+        """None: connection refused."""
+        if self.node is None or not self.alive:
+            return None
+        try:
+            session = self.node.open_session(transport, address)
+        except AzimuthError:
+            return None
+        self.sessions.append((transport, session))
+        return session
+
+    def disconnect(self, session: ClientSession) -> None:
+        """Tells the node that a client's connection has ended."""
+        assert self.node is not None
+        self.sessions = [pair for pair in self.sessions if pair[1] is not session]
+        self.node.close_session(session)
+
+
+class Subject(Protocol):
+    name: str
+
+    def make_node(self, process: SimProcess) -> SubjectNode: ...
+
+
+class Watcher:
+    """Is told what a process does. `Safety` checks it; this base serves subjects that promise nothing."""
+
+    def on_recovered(self, process: SimProcess) -> None: ...
+    def on_opened(self, process: SimProcess) -> None: ...
+    def on_mark(self, process: SimProcess, mark: SnapshotMark) -> None: ...
+    def on_vote_sent(self, process: SimProcess, to: NodeId, message: VoteResponse) -> None: ...
+    def on_handed_over(self, process: SimProcess, message: TimeoutNow) -> None: ...
+    def on_compact(self, process: SimProcess, up_to: Index) -> None: ...
+    def on_lost(self, node: NodeId) -> None: ...
+    def on_applied(self, process: SimProcess, offset: Offset) -> None: ...
+    def on_persist(
+        self, process: SimProcess, hard_state: HardState | None, entries: Sequence[Entry]
+    ) -> None: ...
+    def on_written(self, process: SimProcess, written: Written) -> None: ...
+    def observer(self, process: SimProcess) -> Callable[[], None] | None:
+        return None

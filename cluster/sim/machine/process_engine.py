@@ -1,0 +1,129 @@
+"""The model engine as a process of its own: bytes between it and its node come late and in pieces."""
+
+import random
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol
+
+from azimuth.cluster.engine.protocol import EngineEvents
+from azimuth.cluster.sim.kernel.clock import WallClock
+from azimuth.cluster.sim.kernel.environment import Environment
+from azimuth.cluster.sim.machine.process_files import ProcessFiles
+from azimuth.cluster.sim.model.engine import Feed, ModelEngine
+from azimuth.cluster.types import Offset
+
+
+class Parent(Protocol):
+    """The process that started an engine. It schedules the engine's turns."""
+
+    sim: Environment
+    rng: random.Random
+
+    def after(self, delay_us: int, callback: Callable[[], object]) -> None: ...
+    def engine_defer(self, callback: Callable[[], object]) -> None: ...
+    def boot_engine(self, delay_us: int) -> None: ...
+    def point(self, name: str) -> None: ...
+    def on_applied(self, offset: Offset) -> None: ...
+
+
+class Pipe:
+    """Bytes between a node and its engine. The reader takes as many as it happens to find, so they are cut
+    anywhere, and the last ones come a little later."""
+
+    def __init__(self, process: Parent, deliver: Callable[[bytes], None]) -> None:
+        self._process = process
+        self._read_us = process.sim.config.engine_read_us
+        self._deliver = deliver
+        self._unread = b""
+
+    def write(self, data: bytes) -> None:
+        if data and not self._unread:
+            self._read_later()
+        self._unread += data
+
+    def _read_later(self) -> None:
+        process = self._process
+        process.after(process.rng.randrange(self._read_us), partial(process.engine_defer, self._read))
+
+    def _read(self) -> None:
+        size = self._process.rng.randint(1, len(self._unread))
+        piece, self._unread = self._unread[:size], self._unread[size:]
+        if self._unread:
+            self._read_later()
+        self._deliver(piece)
+
+
+class SimEngine(ModelEngine):
+    """The model engine in its own simulated process, with kill points where the node orders it about."""
+
+    def __init__(
+        self, process: Parent, events: EngineEvents, clock: WallClock, files: ProcessFiles, version: str
+    ) -> None:
+        super().__init__(
+            events=events,
+            clock=clock,
+            defer=process.engine_defer,
+            rng=random.Random(process.rng.random()),
+            files=files,
+            version=version,
+        )
+        self._process = process
+        self._late: deque[tuple[object, bytes]] = deque()  # which feed, and what came on it
+        # The other subjects know of whole commands only.
+        self._in_pieces = process.sim.config.engine_read_us > 0 and process.sim.is_azimuth
+        self._feed_pipe: tuple[object, Pipe] | None = None  # of which connection
+        self._tap_pipe: tuple[int, Pipe] | None = None  # of which term of service
+
+    def boot(self) -> None:
+        self._process.boot_engine(self._process.sim.config.engine_boot_us)
+        super().boot()
+
+    def promote(self) -> None:
+        self._process.point("promote")
+        super().promote()
+
+    def demote(self) -> None:
+        self._process.point("demote")
+        super().demote()
+
+    def feed(self, data: bytes) -> None:
+        self._process.point("feed")
+        lag_us = self._process.sim.config.engine_lag_us
+        if lag_us:
+            self._late.append((self._feed, data))
+            self._process.after(lag_us, self._take_late)
+        else:
+            super().feed(data)
+
+    def _take_late(self) -> None:
+        feed, data = self._late.popleft()
+        if feed is self._feed:
+            super().feed(data)
+
+    def _apply(self, feed: Feed, data: bytes) -> None:
+        if not self._in_pieces:
+            self._apply_piece(self._life, feed, data)
+            return
+        if self._feed_pipe is None or self._feed_pipe[0] is not feed:
+            self._feed_pipe = feed, Pipe(self._process, partial(self._apply_piece, self._life, feed))
+        self._feed_pipe[1].write(data)
+
+    def _apply_piece(self, life: int, feed: Feed, piece: bytes) -> None:
+        if life == self._life:
+            super()._apply(feed, piece)
+            if self._feed is feed:
+                self._process.on_applied(self._offset)
+
+    def _write_tap(self, stream: bytes) -> None:
+        if not self._in_pieces:
+            super()._write_tap(stream)
+            return
+        service = self._role_changes
+        if self._tap_pipe is None or self._tap_pipe[0] != service:
+            self._tap_pipe = service, Pipe(self._process, partial(self._tell_effects, self._life, service))
+        self._tap_pipe[1].write(stream)
+
+    def _tell_effects(self, life: int, service: int, piece: bytes) -> None:
+        if (life, service) == (self._life, self._role_changes):
+            self.events.on_effects(piece)

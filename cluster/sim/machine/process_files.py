@@ -1,0 +1,85 @@
+"""Snapshot files on a simulated disk. They are stored beside the log, and their I/O takes time."""
+
+import errno
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.sim.kernel.disk import SimDisk, SimFile
+from azimuth.cluster.wal.encrypted_files import SealedDirectory
+from azimuth.cluster.wal.encryption import FileKeys
+from azimuth.cluster.wal.format import Directory
+
+BESIDE = "snapshots/"
+
+
+class Subdirectory:
+    """A `Directory` within another one: the snapshots, on the disk on which the log is."""
+
+    def __init__(self, disk: SimDisk) -> None:
+        self._disk = disk
+
+    def list(self) -> Sequence[str]:
+        size = len(BESIDE)
+        return [name[size:] for name in self._disk.list() if name.startswith(BESIDE)]
+
+    def create(self, name: str, size: int) -> SimFile:
+        return self._disk.create(BESIDE + name, size)
+
+    def open(self, name: str) -> SimFile:
+        try:
+            return self._disk.open(BESIDE + name)
+        except KeyError:
+            raise FileNotFoundError(errno.ENOENT, f"No such file: {name}") from None
+
+    def rename(self, old: str, new: str) -> None:
+        self._disk.rename(BESIDE + old, BESIDE + new)
+
+    def unlink(self, name: str) -> None:
+        self._disk.unlink(BESIDE + name)
+
+    def sync_dir(self) -> None:
+        self._disk.sync_dir()
+
+
+class ProcessFiles:
+    """`SnapshotFiles` of the node, and those of the model engine: the same files."""
+
+    def __init__(
+        self,
+        disk: SimDisk,
+        keys: FileKeys | None,
+        block_bytes: int,
+        kill_point: Callable[[str], None],
+        when_disk_done: Callable[[Callable[[], object]], None],
+    ) -> None:
+        self._disk = disk
+        self._kill_point = kill_point
+        self._when_disk_done = when_disk_done
+        self.directory: Directory = Subdirectory(disk)
+        if keys is not None:
+            # Pieces of a transfer are whole blocks, as in production.
+            self.directory = SealedDirectory(self.directory, keys, block_bytes)
+
+    def run(self, work: Callable[[Directory], Any], on_done: Callable[[Any], None]) -> None:
+        self._kill_point("snapshot")
+        self._disk.begin()
+        try:
+            result = work(self.directory)
+        except (OSError, SnapshotInvalid) as error:
+            result = error
+        if self._disk.misread_next and isinstance(result, bytes) and result:
+            self._disk.misread_next = False
+            result = bytes([result[0] ^ 1]) + result[1:]
+        self._when_disk_done(partial(on_done, result))
+
+    def read(self, name: str) -> bytes:
+        file = self.directory.open(name)
+        return file.read(0, file.size())
+
+    def write(self, name: str, data: bytes) -> None:
+        self._disk.begin()
+        if name in self.directory.list():
+            self.directory.unlink(name)
+        self.directory.create(name, len(data)).write(0, data)

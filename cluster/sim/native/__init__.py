@@ -1,0 +1,1 @@
+"""Drives the C core's log path inside a simulated node."""

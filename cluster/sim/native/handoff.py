@@ -1,0 +1,169 @@
+"""Connects the log's C path to a simulated node. It replaces the sockets and the disk thread of production.
+
+The core speaks gRPC's bytes. Here they are made of the messages that the network carries, and messages again
+of what it says; so all faults of the network meet it. It writes to the simulated disk, whose power can be cut
+in the middle, and the checkers see each batch when it is handed out and when it is durable.
+"""
+
+from collections.abc import Callable
+from functools import partial
+
+from azimuth.cluster.front.engine.native_path import Express
+from azimuth.cluster.node import Node
+from azimuth.cluster.node.native_handoff import Lending, LentLink
+from azimuth.cluster.raft.messages import AppendEntries, AppendResponse, Entry
+from azimuth.cluster.runtime.net.codec import decode_message
+from azimuth.cluster.shard.messages import PeerMessage
+from azimuth.cluster.sim.kernel.wal import SimWal
+from azimuth.cluster.sim.machine.process import SimProcess
+from azimuth.cluster.sim.native.frames import frame, messages
+from azimuth.cluster.types import Index, NodeId, Offset, Term
+from azimuth.cluster.wal.format import ENTRY_KINDS
+from azimuth.cluster.wal.writer import Place, Written
+
+WINDOW_BYTES = 1 << 40
+TURN_US = 500  # at least, from one turn to the next that comes by itself
+
+
+class SimLink:
+    """To a peer. There are no connections here: it lives as long as the peer's process."""
+
+    def __init__(self, process: SimProcess, peer: NodeId, life: int) -> None:
+        self._process = process
+        self.peer = peer
+        self.life = life
+        self.heard = 0  # frames, since it was lent
+
+    def lend(self, recall: Callable[[], None], say: Callable[[bytes], None]) -> LentLink | None:
+        self.heard = 0
+        return LentLink(0, None, 1, 0, 0, 0, WINDOW_BYTES, WINDOW_BYTES)
+
+    def resume(self, lent: LentLink, unread: bytes, unsent: bytes) -> None:
+        self.send(unsent)
+        for message in messages(unread):
+            self._process.call_soon(partial(self._deliver, message))
+
+    def _deliver(self, message: PeerMessage) -> None:
+        assert self._process.node is not None
+        self._process.node.on_message(self.peer, message)
+
+    def send(self, said: bytes) -> None:
+        for message in messages(said):
+            self._process.send(self.peer, message)
+
+
+class SimTap:
+    def __init__(self, offset_of: Callable[[], Offset]) -> None:
+        self._offset_of = offset_of
+
+    @property
+    def offset(self) -> Offset:
+        return self._offset_of()
+
+    def lend(self) -> int | None:
+        return 0
+
+    def resume(self, offset: Offset) -> None: ...
+
+
+class SimLending(Lending):
+    """`on_message` and `on_effects` have to be asked first: what they take is not the node's."""
+
+    def __init__(self, node: Node, process: SimProcess, express: Express) -> None:
+        assert process.wal is not None
+        self._process = process
+        self._express = express
+        self._on_peer_messages = node.on_peer_messages
+        self._wal: SimWal = process.wal
+        self._sim_links: dict[NodeId, SimLink] = {}
+        self._due_us = 0  # when the next turn comes by itself; 0: none does
+        self._tap = SimTap(lambda: Offset(0))
+        super().__init__(node, express.core, process.wal, self, lambda: self._tap)
+
+    # -- LinksOf ---------------------------------------------------------------------------------------
+
+    def link(self, peer: NodeId) -> SimLink | None:
+        """A new one for each life of the peer."""
+        machine = self._process.machine.peers[peer]
+        if machine.process is None or peer == self._process.id:
+            return None
+        link = self._sim_links.get(peer)
+        if link is None or link.life != machine.lives:
+            link = self._sim_links[peer] = SimLink(self._process, peer, machine.lives)
+        return link
+
+    def count(self, sent: int, received: int) -> None: ...
+
+    def deliver(self, peer: NodeId, message: bytes) -> None:
+        self._on_peer_messages(peer, [decode_message(message)])
+
+    # -- what comes ------------------------------------------------------------------------------------
+
+    def takes_message(self, sender: NodeId, message: object) -> bool:
+        lent = self._loan
+        if lent is None or lent.links.get(sender) is None:  # the node handles a peer that returns
+            return False
+        if not isinstance(message, (AppendEntries, AppendResponse)):
+            return False
+        link = self._sim_links[sender]
+        link.heard += 1
+        self._core.hear_for_log(list(lent.links).index(sender), frame(link.heard, message), self._now_us())
+        self._turn()
+        return True
+
+    def takes_effects(self, data: bytes) -> bool:
+        if not self.leads:
+            return False
+        self._core.hear_for_log(-1, data, self._now_us())
+        self._turn()
+        return True
+
+    def on_calm(self) -> bool:
+        began = super().on_calm()
+        if began:
+            self._process.call_soon(self._turn)
+        return began
+
+    def on_boundary(self, offset: Offset) -> None:
+        super().on_boundary(offset)
+        self._turn()
+
+    # -- what the thread does in production --------------------------------------------------------------
+
+    def _turn(self, *, written: bool = False) -> None:
+        lent = self._loan
+        if lent is None:
+            return
+        position, batch, said, due_us = self._core.turn_log(written, self._now_us())
+        for link, data in zip(lent.links.values(), said, strict=True):
+            if link is not None:
+                assert isinstance(link[0], SimLink)
+                link[0].send(data)
+        self._fetch(lent)  # the checkers have to know of a commit before a reply shows it
+        if self._loan is not lent:
+            return
+        if batch:
+            self._write(lent.place, position, batch)
+        if not self._due_us or due_us < self._due_us:
+            self._due_us = due_us
+            self._process.after(max(TURN_US, due_us - self._now_us()), partial(self._turn_again, due_us))
+        self._express.wake()
+
+    def _turn_again(self, due_us: int) -> None:
+        if due_us == self._due_us:
+            self._due_us = 0
+            self._turn()
+
+    def _write(self, place: Place, position: int, batch: bytes) -> None:
+        written = Written(0, None, [], [], len(batch))
+        for record in place.decode(batch, position):
+            index, kind = Index(record.entry_index), ENTRY_KINDS[record.kind]
+            written.entries.append(Entry(index, Term(record.term), kind, record.payload))
+            written.spans.append((record.position, record.end))
+        self._process.on_lent_write(written.entries)
+        self._wal.write_lent(position, batch, partial(self._on_written, self._loan, written))
+
+    def _on_written(self, lent: object, written: Written) -> None:
+        if lent is self._loan:  # else it is written again
+            self._process.on_lent_written(written)
+            self._turn(written=True)

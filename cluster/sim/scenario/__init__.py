@@ -1,0 +1,1 @@
+"""Scenario files: their schema, parser, steps and expectations."""

@@ -1,0 +1,1 @@
+"""The operations that simulated clients send, and the history that records them."""

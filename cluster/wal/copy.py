@@ -1,0 +1,23 @@
+"""A log written anew in another directory, entry by entry: so a plain one becomes an encrypted one."""
+
+from azimuth.cluster.types import Index
+from azimuth.cluster.wal.storage import DurableLog
+from azimuth.cluster.wal.writer import Journal
+
+SLICE_BYTES = 4 << 20
+
+
+def copy_log(source: DurableLog, target: Journal) -> None:
+    """Into an empty one. All that a node can have promised is in it when this returns, and durable."""
+    base = Index(source.first_index - 1)
+    target.write([(source.hard_state, [])])
+    if base:
+        target.mark_snapshot(base, source.term(base))
+    low = source.first_index
+    while low <= source.last_index:
+        entries = source.entries(low, source.last_index, SLICE_BYTES)
+        target.write([(None, entries)])
+        low = Index(entries[-1].index + 1)
+    if source.snapshot is not None:
+        target.mark_snapshot(source.snapshot.index, source.snapshot.term)
+    target.seal()

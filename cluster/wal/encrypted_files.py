@@ -1,0 +1,192 @@
+"""A directory whose files are encrypted. Callers read and write them as if they were not. Pure.
+
+    file = head 64 | sealed block | sealed block | …        the last one may be short
+
+The head is the file's mark, the format, the size of a block and the file's key, wrapped, with a checksum.
+Blocks are sealed for their number (encryption.py). What was reserved and never written reads as zeros, as in
+any file.
+
+Not for the log: to write a part of a block is to write all of it, so a power cut could take what was synced
+before. What is not as it was written is an error of the disk (EIO), as a bad sector is.
+"""
+
+import errno
+import struct
+from collections.abc import Sequence
+from typing import Final
+
+import google_crc32c
+
+from azimuth.cluster.wal.encryption import SEAL_BYTES, WRAPPED_BYTES, Altered, FileKeys, Sealer
+from azimuth.cluster.wal.format import Directory, File
+
+BLOCK_BYTES: Final = 64 << 10
+MARK: Final = b"AZSEALED"
+HEAD_BYTES: Final = 64
+_FORMAT: Final = 1
+_TEMPORARY: Final = ".sealing"
+_HEAD = struct.Struct(f"<8sII{WRAPPED_BYTES}sI4x")
+
+
+def sealed_size(size: int, block_bytes: int = BLOCK_BYTES) -> int:
+    """What a file of `size` bytes takes on the disk."""
+    return HEAD_BYTES + size + SEAL_BYTES * -(-size // block_bytes)
+
+
+def opened_size(size: int, block_bytes: int = BLOCK_BYTES) -> int:
+    """The opposite."""
+    size = max(0, size - HEAD_BYTES)
+    return max(0, size - SEAL_BYTES * -(-size // (block_bytes + SEAL_BYTES)))
+
+
+class SealedFile:
+    """A `File`. Not for several writers at once."""
+
+    def __init__(self, file: File, keys: FileKeys, block_bytes: int = BLOCK_BYTES) -> None:
+        self.file = file
+        self._keys = keys
+        self._block_bytes = block_bytes
+        self._known: Sealer | None = None
+
+    def begin(self) -> None:
+        """Of a new file: write its head."""
+        self._known, wrapped = self._keys.make()
+        head = _HEAD.pack(MARK, _FORMAT, self._block_bytes, wrapped, 0)[:-8]
+        self.file.write(0, head + google_crc32c.value(head).to_bytes(8, "little"))
+
+    @property
+    def _sealer(self) -> Sealer:
+        if self._known is None:
+            head = self.file.read(0, HEAD_BYTES)
+            if len(head) < HEAD_BYTES:
+                raise _unreadable("its head is missing")
+            mark, version, block_bytes, wrapped, crc = _HEAD.unpack(head)
+            if mark != MARK or google_crc32c.value(head[:-8]) != crc:
+                raise _unreadable("its head is damaged")
+            if (version, block_bytes) != (_FORMAT, self._block_bytes):
+                raise _unreadable(f"encrypted in format {version}/{block_bytes}, unknown to this version")
+            try:
+                self._known = self._keys.open(wrapped)
+            except Altered:
+                raise _unreadable("encrypted with another key") from None
+        return self._known
+
+    def size(self) -> int:
+        return opened_size(self.file.size(), self._block_bytes)
+
+    def data_end(self) -> int:
+        return self.size()
+
+    def read(self, position: int, size: int) -> bytes:
+        end = min(position + size, self.size())
+        if position >= end:
+            return b""
+        first, last = position // self._block_bytes, (end - 1) // self._block_bytes
+        whole = self._block_bytes + SEAL_BYTES
+        data = self.file.read(HEAD_BYTES + first * whole, (last + 1 - first) * whole)
+        blocks = [
+            self._opened(number, data[at : at + whole])
+            for number, at in enumerate(range(0, len(data), whole), start=first)
+        ]
+        skipped = position - first * self._block_bytes
+        return b"".join(blocks)[skipped : skipped + end - position]
+
+    def _opened(self, number: int, block: bytes) -> bytes:
+        try:
+            return self._sealer.open(number, block)
+        except Altered:
+            if block.count(0) == len(block):
+                return bytes(len(block) - SEAL_BYTES)
+            raise _unreadable(f"block {number} is not what was written") from None
+
+    def write(self, position: int, data: bytes) -> None:
+        if not data:
+            return
+        size, end = self.size(), position + len(data)
+        assert position <= size, "a gap in an encrypted file"
+        first, last = position // self._block_bytes, (end - 1) // self._block_bytes
+        begin, until = first * self._block_bytes, min((last + 1) * self._block_bytes, max(size, end))
+        # Of blocks that are written in part the rest stays.
+        data = self.read(begin, position - begin) + data + self.read(end, until - end)
+        blocks = [
+            self._sealer.seal(number, data[at : at + self._block_bytes])
+            for number, at in enumerate(range(0, len(data), self._block_bytes), start=first)
+        ]
+        self.file.write(HEAD_BYTES + first * (self._block_bytes + SEAL_BYTES), b"".join(blocks))
+
+    def write_durable(self, position: int, data: bytes) -> None:
+        self.write(position, data)
+        self.sync()
+
+    def sync(self) -> None:
+        self.file.sync()
+
+    def close(self) -> None:
+        self.file.close()
+
+
+def _unreadable(why: str) -> OSError:
+    return OSError(errno.EIO, why)
+
+
+class SealedDirectory:
+    """A `Directory`."""
+
+    def __init__(self, directory: Directory, keys: FileKeys, block_bytes: int = BLOCK_BYTES) -> None:
+        self.directory = directory
+        self._keys = keys
+        self._block_bytes = block_bytes
+
+    def list(self) -> Sequence[str]:
+        return self.directory.list()
+
+    def create(self, name: str, size: int) -> SealedFile:
+        file = self.directory.create(name, sealed_size(size, self._block_bytes))
+        sealed = SealedFile(file, self._keys, self._block_bytes)
+        sealed.begin()
+        return sealed
+
+    def open(self, name: str) -> SealedFile:
+        return SealedFile(self.directory.open(name), self._keys, self._block_bytes)
+
+    def rename(self, old: str, new: str) -> None:
+        self.directory.rename(old, new)
+
+    def unlink(self, name: str) -> None:
+        self.directory.unlink(name)
+
+    def sync_dir(self) -> None:
+        self.directory.sync_dir()
+
+
+def is_sealed(directory: Directory, name: str) -> bool:
+    file = directory.open(name)
+    try:
+        return file.read(0, len(MARK)) == MARK
+    finally:
+        file.close()
+
+
+def seal_files(directory: SealedDirectory) -> list[str]:
+    """Encrypt what is not yet, file by file, each in its place. Returns their names."""
+    for name in directory.list():
+        if name.endswith(_TEMPORARY):  # of one that was interrupted
+            directory.unlink(name)
+    done = []
+    for name in directory.list():
+        if is_sealed(directory.directory, name):
+            continue
+        temporary = name + _TEMPORARY
+        source = directory.directory.open(name)
+        target = directory.create(temporary, size := source.size())
+        try:
+            for position in range(0, size, step := 16 * BLOCK_BYTES):
+                target.write(position, source.read(position, min(step, size - position)))
+            target.sync()
+        finally:
+            source.close()
+            target.close()
+        directory.rename(temporary, name)
+        directory.sync_dir()
+        done.append(name)
+    return done

@@ -1,0 +1,84 @@
+"""Reads entries back that are not in memory any more."""
+
+from collections.abc import Callable
+
+from azimuth.cluster.raft.messages import Entry
+from azimuth.cluster.types import Index, Term
+from azimuth.cluster.wal.encryption import FileKeys
+from azimuth.cluster.wal.format import (
+    ENTRY_KINDS,
+    Directory,
+    File,
+    RecordCodec,
+    corrupt,
+    decode_record,
+    open_segment,
+)
+from azimuth.cluster.wal.index import LogPositions
+
+
+class JournalReader:
+    """Reads durable entries back, each checked again. May live in another thread than the `Journal`."""
+
+    def __init__(
+        self, directory: Directory, identity: str, positions: LogPositions, keys: FileKeys | None = None
+    ) -> None:
+        self._directory = directory
+        self._identity = identity
+        self._positions = positions
+        self._keys = keys
+        self.before_read: Callable[[int], None] = lambda size: None
+        self._files: dict[int, tuple[File, RecordCodec]] = {}  # by segment; the oldest opened goes first
+
+    def entries(self, low: int, high: int, bytes_max: int) -> list[Entry]:
+        """As `LogStorage.entries`. Raises WalCorrupt if the disk no longer gives back what was written."""
+        found: list[Entry] = []
+        size = 0
+        index = low
+        high = min(high, self._positions.last_index)
+        while index <= high and (not found or size <= bytes_max):
+            segment, positions, end = self._positions.span(index, high, bytes_max - size)
+            file, codec = self._file(segment)
+            start = positions[0]
+            self.before_read(end - start)
+            try:
+                data = file.read(start, end - start)
+            except OSError as error:
+                # Also because uvloop keeps an OSError to itself that leaves `data_received`.
+                raise corrupt(segment, start, f"entry {index} cannot be read back: {error}") from error
+            for position in positions:
+                entry = self._entry(codec, data, position, position - start, index)
+                size += len(entry.payload)
+                if found and size > bytes_max:
+                    return found
+                found.append(entry)
+                index += 1
+        return found
+
+    def let_go(self) -> None:
+        """Close the files of segments that hold no entry any more: they may be removed."""
+        oldest = self._positions.first_segment_above(self._positions.first_index - 1)
+        for number in sorted(self._files):
+            if oldest is None or number < oldest:
+                self._files.pop(number)[0].close()
+
+    def close(self) -> None:
+        for number in sorted(self._files):
+            self._files[number][0].close()
+        self._files.clear()
+
+    def _entry(self, codec: RecordCodec, data: bytes, position: int, at: int, index: int) -> Entry:
+        record = decode_record(codec.seed, data, at, position)
+        kind = None if record is None else ENTRY_KINDS.get(record.kind)
+        if record is None or kind is None or record.entry_index != index:
+            raise corrupt(codec.number, position, f"entry {index} can no longer be read back")
+        return Entry(Index(index), Term(record.term), kind, codec.opened(record).payload)
+
+    def _file(self, segment: int) -> tuple[File, RecordCodec]:
+        found = self._files.get(segment)
+        if found is None:
+            if len(self._files) >= 8:
+                self._files.pop(next(iter(self._files)))[0].close()
+            found = open_segment(self._directory, self._identity, segment, self._keys)
+            self._files[segment] = found
+        return found
