@@ -29,7 +29,14 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # With the default threshold Python would search all modules and tests for cycles again and again.
 gc.set_threshold(50_000, 20, 50)
 
-LONG_FILES = {"test_package.py", "test_sim_cli.py", "test_valkey_snapshot.py", "test_create.py"}
+TESTS = Path(__file__).parent
+ENGINE_FOLDERS = {TESTS / "engine", TESTS / "runtime" / "valkey", TESTS / "sim" / "model"}
+LONG_FILES = {
+    TESTS / "test_package.py",
+    TESTS / "cli/sim/test_commands.py",
+    TESTS / "runtime/valkey/test_rdb_transfer.py",
+    TESTS / "control/snapshots/test_create.py",
+}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -73,10 +80,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.fixturenames.append("runner")
         if item.get_closest_marker("e2e") and not item.get_closest_marker("story"):
             item.add_marker("nightly")
+        params = item.callspec.params.values() if hasattr(item, "callspec") else ()
+        if item.path.parent in ENGINE_FOLDERS and any(value == "redis" for value in params):
+            item.add_marker("nightly")  # `make test` tries Valkey only
         if "standing_cluster" in getattr(item, "fixturenames", ()):
             item.add_marker(pytest.mark.xdist_group("standing cluster"))
         elif not item.get_closest_marker("apart"):
-            item.add_marker(pytest.mark.xdist_group(item.path.name))
+            item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
     items.sort(key=_place)
 
 
@@ -97,7 +107,7 @@ def pytest_collection_finish() -> None:
 
 def _place(item: pytest.Item) -> int:
     """What takes long comes first, and last what any worker can take: so all of them end at the same time."""
-    if item.get_closest_marker("e2e") or item.path.name in LONG_FILES:
+    if item.get_closest_marker("e2e") or item.path in LONG_FILES:
         return 0
     return 2 if item.get_closest_marker("apart") else 1
 
@@ -111,7 +121,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     the place to say it."""
     passed = [report.nodeid for report in terminalreporter.stats.get("passed", [])]
     if any(name.startswith("tests/engine/") for name in passed):
-        from tests.engine.driving import redis_binary
+        from tests.support.engine_driver import redis_binary
 
         if redis_binary() is None:
             terminalreporter.section("no redis-server 7.0 or newer on PATH: engines were only Valkey's")

@@ -23,7 +23,7 @@ from azimuth.cluster import errors
 from azimuth.cluster.errors import Outcome, ReplyError
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.config import Limits, SnapshotSettings, load
-from tests.live.playing import FakeNode, in_turn
+from tests.live.clients.faulty_node import FakeNode, in_turn
 
 ROOT = Path(__file__).resolve().parent.parent
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("scenarios/*.md")])

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.conftest import wait_until
-from tests.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S
 
 ENDLESS = """
 import os, subprocess, sys

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from azimuth.cluster.strict_toml import line_numbers
-from tests.sim.toml_documents import keys, values
+from tests.sim.scenario.toml_documents import keys, values
 
 
 def test_lines_survive_everything_that_toml_can_hide_a_key_behind() -> None:

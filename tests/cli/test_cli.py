@@ -20,9 +20,9 @@ from azimuth.cli.main import Ending, run_command
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import judge
 from azimuth.cluster.control.local.up import UpOptions, plan, up
-from tests.cli.conftest import FAKE_NODE, MakeLauncher
-from tests.programs import AZIMUTH
-from tests.waiting import DEADLINE_S
+from tests.support.launcher_fixtures import FAKE_NODE, MakeLauncher
+from tests.support.programs import AZIMUTH
+from tests.support.waiting import DEADLINE_S
 
 
 def azimuth(*arguments: str, cwd: Path | None = None) -> "subprocess.CompletedProcess[str]":

@@ -25,7 +25,7 @@ from rich.table import Table
 
 from azimuth.cluster.live.clients.redis_py import connect
 from azimuth.cluster.live.clients.stock_client import BareCluster
-from tests.e2e.running import Cluster
+from tests.support.running_cluster import Cluster
 
 HERE: Final = Path(__file__).resolve().parent
 Words = tuple[str, ...]

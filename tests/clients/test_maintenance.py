@@ -20,8 +20,8 @@ from azimuth.cluster.control.local.processes import kill_families
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from tests.clients.watching import Writer, check, ioredis_writer, key_in, python_writer, tell
 from tests.e2e.working import azimuth, said
-from tests.programs import AZIMUTH
-from tests.waiting import wait_until
+from tests.support.programs import AZIMUTH
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

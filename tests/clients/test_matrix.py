@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.clients.matrix import FAMILIES, ask_all
-from tests.e2e.running import Cluster
+from tests.support.running_cluster import Cluster
 
 pytestmark = pytest.mark.e2e
 

@@ -14,7 +14,7 @@ import pytest
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from tests.clients import matrix
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 200.0 * slowness()

@@ -24,10 +24,10 @@ from typing import Final
 
 from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
 from tests.e2e.raw import Connection as NodeConnection
-from tests.e2e.running import Cluster
-from tests.engine.test_differential import TEMPLATES, WORDS, without_times
-from tests.front.engine import StockEngine, stock_engine, valkey_binary
 from tests.front.fuzz import an_input
+from tests.sim.model.test_differential import TEMPLATES, WORDS, without_times
+from tests.support.running_cluster import Cluster
+from tests.support.stock_engine import StockEngine, stock_engine, valkey_binary
 
 TRIES: Final = 3
 TIMEOUT_S: Final = 10.0

@@ -19,9 +19,9 @@ from typing import Final
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
-from tests.e2e.running import RunningCluster
-from tests.front.engine import stock_engine, valkey_binary
-from tests.waiting import wait_until
+from tests.support.running_cluster import RunningCluster
+from tests.support.stock_engine import stock_engine, valkey_binary
+from tests.support.waiting import wait_until
 
 TAGS: Final = "-needs:debug -needs:repl -needs:save -needs:pfdebug -ipv6"  # what no managed service allows
 _VERDICT: Final = re.compile(r"^\[(ok|err|exception|TIMEOUT)\]: (.*)", re.M)

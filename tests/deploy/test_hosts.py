@@ -24,10 +24,10 @@ from azimuth.cluster.runtime.config import load
 from azimuth.cluster.types import Az
 from tests.deploy.remote import command_of_unit
 from tests.deploy.test_files import DEPLOY, TOOLS, check
-from tests.e2e.running import RunningCluster
 from tests.e2e.working import Worker
-from tests.live.test_netns import AZS, needs_root
-from tests.waiting import wait_until
+from tests.live.faults.test_netns import AZS, needs_root
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, needs_root]
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
-from tests.e2e.running import NO_RETRY, RunningCluster
-from tests.waiting import DEADLINE_S, wait_until
+from tests.support.running_cluster import NO_RETRY, RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 __all__ = ["DEADLINE_S", "NO_RETRY", "RunningCluster", "wait_until"]
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 import hiredis
 
 from azimuth.cluster.control.slowness import slowness
-from tests.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S
 
 SILENT_S = 5.0 * slowness()  # after which a writer takes its command for lost
 DEFINITE = ("MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "CROSSSLOT")

@@ -7,7 +7,7 @@ import redis
 
 from azimuth.cluster.runtime.system.socket_directory import LINK
 from azimuth.cluster.runtime.valkey.process import SOCKET_NAME
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def write_on_replica_only(cluster, node, *command, database=0):

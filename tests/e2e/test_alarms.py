@@ -28,7 +28,7 @@ from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
 from tests.e2e.sabotage import crash_engine, write_on_replica_only
-from tests.programs import AZIMUTH, free_port, run_azimuth
+from tests.support.programs import AZIMUTH, free_port, run_azimuth
 
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 PROGRAMS = ("prometheus", "promtool", "prometheus-alertmanager")

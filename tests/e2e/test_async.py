@@ -24,7 +24,7 @@ from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.runtime.config import bus_port
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import RunningCluster, wait_until
-from tests.e2e.running import ANSWER_S
+from tests.support.running_cluster import ANSWER_S
 
 pytestmark = pytest.mark.e2e
 

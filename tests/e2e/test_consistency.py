@@ -11,7 +11,7 @@ import redis
 from azimuth.cluster.control.monitoring.events import read_history
 from tests.e2e.conftest import wait_until
 from tests.e2e.sabotage import write_on_replica_only
-from tests.programs import run_azimuth
+from tests.support.programs import run_azimuth
 
 pytestmark = pytest.mark.e2e
 

@@ -14,12 +14,12 @@ from rq import Queue, SimpleWorker
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.types import NodeId
+from tests.control.snapshots.test_round_trip import azimuth, port_of, refusal
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import Connection
 from tests.e2e.test_plain import plain_client
 from tests.e2e.test_snapshots import KIB, NODES, VALUE_BYTES, SmallLogs
-from tests.front.engine import stock_engine, valkey_binary
-from tests.snapshots.test_story import azimuth, port_of, refusal
+from tests.support.stock_engine import stock_engine, valkey_binary
 
 pytestmark = pytest.mark.e2e
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.e2e.raw import Connection
-from tests.programs import run_azimuth
+from tests.support.programs import run_azimuth
 
 pytestmark = pytest.mark.e2e
 

@@ -10,8 +10,8 @@ import pytest
 
 from azimuth.cluster.types import NodeId
 from tests.e2e.raw import DEFINITE, Client, Connection, InDoubtError, NotSentError, code
-from tests.e2e.running import RunningCluster
-from tests.waiting import DEADLINE_S, wait_until
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -96,7 +96,7 @@ def more_acked(started: list[Writer], by: int = 20) -> None:
 
 @pytest.mark.story
 def test_two_azs_killed_one_after_the_other_lose_nothing(cluster: RunningCluster) -> None:
-    """Of three shards: the demo (test_life.py)."""
+    """Of three shards: the demo (test_lifecycle.py)."""
     started = writers(cluster, 4)
     more_acked(started)
     for az in ("az-a", "az-b"):

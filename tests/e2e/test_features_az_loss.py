@@ -16,8 +16,8 @@ import redis
 
 from azimuth.cluster.live.clients.redis_py import connect as connect_to
 from tests.e2e.conftest import RunningCluster, wait_until
-from tests.programs import AZIMUTH
-from tests.waiting import DEADLINE_S
+from tests.support.programs import AZIMUTH
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.e2e
 

@@ -11,7 +11,7 @@ import pytest
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import Client, InDoubtError, code
-from tests.programs import run_azimuth
+from tests.support.programs import run_azimuth
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(sys.platform != "linux", reason="needs rlimits that work")]
 MakeCluster = Callable[..., RunningCluster]

@@ -7,7 +7,7 @@ import redis
 from redis.exceptions import ResponseError
 
 from tests.e2e.conftest import RunningCluster, wait_until
-from tests.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.e2e
 

@@ -12,7 +12,7 @@ from redis.exceptions import RedisClusterException
 
 from tests.e2e.conftest import RunningCluster
 from tests.e2e.test_users import azimuth, done
-from tests.runtime.test_iam import token
+from tests.runtime.security.test_iam import token
 
 pytestmark = pytest.mark.e2e
 

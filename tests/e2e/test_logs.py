@@ -17,7 +17,7 @@ import redis
 from azimuth.cluster.runtime.logs.rotating_file import old_of
 from azimuth.cluster.runtime.valkey.process import LOG_BYTES_MAX
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
-from tests.programs import AZIMUTH, run_azimuth
+from tests.support.programs import AZIMUTH, run_azimuth
 
 pytestmark = pytest.mark.e2e
 

@@ -15,7 +15,7 @@ from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from azimuth.cluster.runtime.config import load
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import wait_until
-from tests.programs import AZIMUTH
+from tests.support.programs import AZIMUTH
 
 pytestmark = pytest.mark.e2e
 

@@ -17,10 +17,10 @@ from azimuth.cluster.control.operations.upgrade import upgrade
 from azimuth.cluster.live.clients.raw_client import Connection
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from azimuth.cluster.types import NodeId
-from tests.e2e.running import RunningCluster
 from tests.e2e.working import Worker, azimuth, said
-from tests.programs import AZIMUTH
-from tests.waiting import DEADLINE_S, wait_until
+from tests.support.programs import AZIMUTH
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -9,7 +9,7 @@ import redis
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import RunningCluster, wait_until
-from tests.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.e2e
 

@@ -14,7 +14,7 @@ from azimuth.cluster.shard.routing.members import Members
 from azimuth.cluster.types import ShardId
 from tests.e2e.conftest import wait_until
 from tests.e2e.working import Worker, azimuth, said
-from tests.programs import AZIMUTH
+from tests.support.programs import AZIMUTH
 
 pytestmark = pytest.mark.e2e
 

@@ -7,9 +7,9 @@ from redis.exceptions import ResponseError
 
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import slot_of
-from tests.front.engine import stock_engine, valkey_binary
-from tests.front.test_scripts import LIBRARY as ASKS_INFO
-from tests.programs import run_azimuth
+from tests.front.commands.test_scripts import LIBRARY as ASKS_INFO
+from tests.support.programs import run_azimuth
+from tests.support.stock_engine import stock_engine, valkey_binary
 
 pytestmark = pytest.mark.e2e
 

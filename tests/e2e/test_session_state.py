@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import Connection, code
-from tests.programs import run_azimuth
+from tests.support.programs import run_azimuth
 
 pytestmark = pytest.mark.e2e
 

@@ -8,8 +8,8 @@ import hiredis
 import pytest
 
 from tests.e2e.raw import Connection, code, slot_of
-from tests.e2e.running import RunningCluster
-from tests.waiting import wait_until
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -27,9 +27,9 @@ from azimuth.cluster.runtime.config import SnapshotSettings
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.shard.snapshot.manifest import decode
 from azimuth.cluster.types import NodeId
-from tests.e2e.running import ANSWER_S, Cluster
 from tests.e2e.test_durability import Writer, more_acked
-from tests.waiting import DEADLINE_S, wait_until
+from tests.support.running_cluster import ANSWER_S, Cluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -18,8 +18,8 @@ from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.restore.run import import_file
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
-from tests.front.engine import stock_engine, valkey_binary
-from tests.waiting import DEADLINE_S
+from tests.support.stock_engine import stock_engine, valkey_binary
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.e2e
 

@@ -12,8 +12,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from tests.e2e.conftest import RunningCluster, wait_until
-from tests.programs import AZIMUTH
-from tests.waiting import DEADLINE_S
+from tests.support.programs import AZIMUTH
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.e2e
 

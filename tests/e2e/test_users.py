@@ -16,8 +16,8 @@ from redis.exceptions import AuthenticationError, NoPermissionError
 from azimuth.cluster.control.local.processes import is_alive
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
-from tests.programs import AZIMUTH
-from tests.waiting import DEADLINE_S
+from tests.support.programs import AZIMUTH
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.e2e
 

@@ -14,8 +14,8 @@ from azimuth.cluster.sim.checkers import check_history
 from azimuth.cluster.sim.workloads.history import LOST_WRITE, Op, Result
 from azimuth.cluster.sim.workloads.kinds import KINDS
 from tests.e2e.conftest import RunningCluster, wait_until
-from tests.live.playing import Worker, job, read_history
-from tests.waiting import DEADLINE_S
+from tests.live.clients.faulty_node import Worker, job, read_history
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.e2e
 

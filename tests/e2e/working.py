@@ -6,8 +6,8 @@ import threading
 from typing import Any
 
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
-from tests.programs import run_azimuth
-from tests.waiting import wait_until
+from tests.support.programs import run_azimuth
+from tests.support.waiting import wait_until
 
 
 def azimuth(cluster: AzimuthCluster, *words: str) -> "subprocess.CompletedProcess[str]":

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
-from tests.front.engine import Connection, stock_engine
-from tests.waiting import wait_until
+from tests.support.stock_engine import Connection, stock_engine
+from tests.support.waiting import wait_until
 
 COMPACT_LIMITS = [b"hash-max-listpack-entries", b"set-max-listpack-entries", b"zset-max-listpack-entries"]
 

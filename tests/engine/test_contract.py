@@ -8,7 +8,7 @@ from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.model.scripts import NUMBERED
 from azimuth.cluster.types import Offset
-from tests.engine.driving import (
+from tests.support.engine_driver import (
     Client,
     Maker,
     Recorder,

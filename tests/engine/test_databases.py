@@ -7,7 +7,9 @@ import pytest
 
 from azimuth.cluster.engine.protocol import DATABASES, Engine
 from azimuth.cluster.types import Offset
-from tests.engine.driving import (
+from tests.engine.test_contract import settled
+from tests.engine.test_feed import break_feed
+from tests.support.engine_driver import (
     Client,
     Maker,
     Recorder,
@@ -19,9 +21,7 @@ from tests.engine.driving import (
     promoted,
     until_offset,
 )
-from tests.engine.test_contract import settled
-from tests.engine.test_feed import break_feed
-from tests.keys import file_keys
+from tests.support.keys import file_keys
 
 IN_THREE = pack("SELECT", 0) + pack("SET", "k", "zero") + pack("SELECT", 3) + pack("SET", "k", "three")
 MORE = pack("APPEND", "k", "!")  # the same primary goes on, and need not select again

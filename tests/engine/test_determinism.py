@@ -15,9 +15,9 @@ from azimuth.cluster.front.protocol.command_table import CommandTable, Dispositi
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from tests.engine.random_writes import EXPIRE_FIELDS, GROUPS, KEYS, SETUP, expand
 from tests.engine.replica_pair import ReplicaPair, replica_pair, value_of
-from tests.front.engine import Connection, StockEngine, redis_binary, stock_engine, valkey_binary
-from tests.seeds import seeds
-from tests.waiting import wait_until
+from tests.support.seeds import seeds
+from tests.support.stock_engine import Connection, StockEngine, redis_binary, stock_engine, valkey_binary
+from tests.support.waiting import wait_until
 
 WAYS = ["direct", "script", "script in RESP3", "hidden call", "function"]
 LIBRARY = (

@@ -14,7 +14,7 @@ from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.runtime.valkey.instance import Life
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import Offset
-from tests.engine.driving import (
+from tests.support.engine_driver import (
     KINDS,
     Client,
     Maker,

@@ -10,7 +10,8 @@ from azimuth.cluster.errors import EngineError
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import Offset
-from tests.engine.driving import (
+from tests.engine.test_feed import break_feed
+from tests.support.engine_driver import (
     Client,
     Maker,
     Recorder,
@@ -23,7 +24,6 @@ from tests.engine.driving import (
     snapshots_beside,
     until_offset,
 )
-from tests.engine.test_feed import break_feed
 
 LATER_MS = 4102444800000
 STREAM = b"".join(

@@ -9,7 +9,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
-from tests.front.engine import StockEngine, stock_engine, valkey_binary
+from tests.support.stock_engine import StockEngine, stock_engine, valkey_binary
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "commands.md"
 HEAD = """# Redis commands

@@ -2,7 +2,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.front.engine import StockEngine, stock_engine, valkey_binary
+from tests.support.stock_engine import StockEngine, stock_engine, valkey_binary
 
 
 @pytest.fixture(scope="session")

@@ -15,8 +15,8 @@ import tempfile
 from pathlib import Path
 
 from azimuth.cluster.front.protocol.resp import encode_command
-from tests.front.streams import random_values
 from tests.fuzz import SPLIT_BYTES
+from tests.support.command_streams import random_values
 
 ROOT = Path(__file__).parents[2]
 NATIVE = ROOT / "cluster" / "native"

@@ -6,8 +6,8 @@ import sys
 import atheris
 
 from azimuth.cluster.front.protocol import resp
-from tests.front.streams import TINY, parse_reads
 from tests.fuzz import SPLIT_BYTES
+from tests.support.command_streams import TINY, parse_reads
 
 
 def split(stream: bytes, sizes: bytes) -> list[bytes]:

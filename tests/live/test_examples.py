@@ -17,8 +17,8 @@ from azimuth.cli.commands import cli
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.example import ADDRESS, ExampleResult, constants, names, opened, run_example
 from azimuth.cluster.runtime.valkey.binary import find_engine
-from tests.programs import AZIMUTH
-from tests.waiting import wait_until
+from tests.support.programs import AZIMUTH
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2] / "examples"
 # By whether the example needs a plain Redis.

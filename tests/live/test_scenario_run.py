@@ -20,7 +20,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults.netns import check_possible
 from azimuth.cluster.live.faults.netns import leftovers as namespaces
 from azimuth.cluster.live.faults.tmpfs import leftovers
-from tests.programs import AZIMUTH
+from tests.support.programs import AZIMUTH
 
 DEADLINE_S = 800.0  # below pytest's own limit, so that processes are ended
 

@@ -15,7 +15,7 @@ Each module of this folder holds the mutants of one area in a tuple `MUTANTS`, a
     )
 
 `python -m tests.mutants` runs them. tests/test_mutant_quotes.py checks quickly that the quotes are current.
-The mutants that the simulator must catch are in tests/sim/sabotages.py.
+The mutants that the simulator must catch are in tests/sim/mutant_table.py.
 """
 
 import importlib

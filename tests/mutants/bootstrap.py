@@ -46,6 +46,6 @@ MUTANTS = (
         file="cluster/control/local/launcher.py",
         old="self._refuse([node for node in missing if self.is_supervised(node)])",
         new="pass",
-        test="tests/cli/test_supervised_directory.py::test_no_command_starts_a_supervised_node_that_is_down",
+        test="tests/control/local/test_supervised_directory.py::test_no_command_starts_a_supervised_node_that_is_down",
     ),
 )

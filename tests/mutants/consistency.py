@@ -25,6 +25,6 @@ MUTANTS = (
         file="cluster/runtime/valkey/feed_pause.py",
         old="self._held[: self._limit - self._written]",
         new="self._held",
-        test="tests/runtime/test_feed_pause.py",
+        test="tests/runtime/valkey/test_feed_pause.py",
     ),
 )

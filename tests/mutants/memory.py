@@ -2,7 +2,7 @@
 
 from tests.mutants import Mutant
 
-_TESTS = "tests/engine/test_valkey_memory.py"
+_TESTS = "tests/runtime/valkey/test_memory.py"
 
 MUTANTS = (
     Mutant(

@@ -2,8 +2,8 @@
 
 from tests.mutants import Mutant
 
-UNDO = "tests/snapshots/test_import_undo.py::"
-ROTATION = "tests/snapshots/test_key_rotation.py::"
+UNDO = "tests/control/snapshots/restore/test_import_undo.py::"
+ROTATION = "tests/control/snapshots/test_key_rotation.py::"
 MUTANTS = (
     Mutant(
         why="the undo of an import removes keys although a client has written",

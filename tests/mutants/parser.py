@@ -9,7 +9,7 @@ MUTANTS = (
         old="            self._buffer += data\n\n    def next(",
         new="            self._state = self._state if self._buffer else _COMMAND\n"
         "            self._buffer += data\n\n    def next(",
-        test="tests/front/test_split_reads.py::test_every_split_gives_the_commands_that_were_sent",
+        test="tests/front/protocol/test_split_reads.py::test_every_split_gives_the_commands_that_were_sent",
     ),
     Mutant(
         why="the C parser takes a connection over in the middle of a discarded command",
@@ -44,6 +44,6 @@ MUTANTS = (
         file="cluster/front/engine/lane.py",
         old="self._gate is not None and begin >= offset",
         new="self._gate is not None",
-        test="tests/front/test_lane.py::test_a_lane_knows_the_offset_before_its_oldest_undelivered_reply",
+        test="tests/front/engine/test_lane.py::test_a_lane_knows_the_offset_before_its_oldest_undelivered_reply",
     ),
 )

@@ -4,7 +4,7 @@ doubled and late messages, elections, slow disks."""
 import pytest
 
 from azimuth.cluster import native
-from tests.native.building import json_of
+from tests.native.rebuild import json_of
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 

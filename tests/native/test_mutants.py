@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster import native
-from tests.native.building import run_built
+from tests.native.rebuild import run_built
 
 MUTANTS = {
     "a reply leaves before it is committed": (
@@ -83,7 +83,7 @@ def test_a_broken_rule_is_noticed(name: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", LOG_MUTANTS)
 def test_a_broken_rule_of_the_log_is_noticed(name: str, tmp_path: Path) -> None:
     done = run_built(
-        tmp_path, "tests/native/test_log_bytes.py", "tests/native/test_seal.py", changed=LOG_MUTANTS[name]
+        tmp_path, "tests/native/test_log_bytes.py", "tests/native/test_encrypt.py", changed=LOG_MUTANTS[name]
     )
     assert done.returncode == 1, f"no test noticed: {name}\n{done.stdout[-2_000:]}"
 
@@ -91,7 +91,9 @@ def test_a_broken_rule_of_the_log_is_noticed(name: str, tmp_path: Path) -> None:
 @pytest.mark.e2e
 @pytest.mark.skipif(native.core is None, reason="the native path is not built")
 def test_a_power_cut_notices_a_disk_thread_that_does_not_sync(tmp_path: Path) -> None:
-    test = "tests/live/test_shim.py::test_after_power_cuts_of_everything_each_acknowledged_write_is_there"
+    test = (
+        "tests/live/faults/test_shim.py::test_after_power_cuts_of_everything_each_acknowledged_write_is_there"
+    )
     changed = "disk.c", "disk->position, true)", "disk->position, false)"
     done = run_built(tmp_path, test, "-m", "e2e", changed=changed)
     assert done.returncode == 1 and "sectors lost" in done.stdout, done.stdout[-2_000:]

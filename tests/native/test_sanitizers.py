@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster import native
-from tests.native.building import COMPILER, run_built
+from tests.native.rebuild import COMPILER, run_built
 
 SANITIZE = (
     "-fsanitize=address,undefined",

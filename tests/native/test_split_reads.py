@@ -8,8 +8,8 @@ from azimuth.cluster import native
 from azimuth.cluster.front.engine.native_path import IS_COMMON, MAY_WRITE
 from azimuth.cluster.front.protocol.resp import encode_command
 from tests.front import fuzz
-from tests.front.streams import TINY, parse_reads, random_reads, random_values
-from tests.seeds import seeds
+from tests.support.command_streams import TINY, parse_reads, random_reads, random_values
+from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 ROLE = encode_command([b"ROLE"])

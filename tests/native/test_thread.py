@@ -23,8 +23,8 @@ from azimuth.cluster.front.engine.native_path import IS_COMMON, MAY_WRITE, READS
 from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.runtime.security.tls_layer import Tls
 from azimuth.cluster.types import SLOT_COUNT
-from tests.runtime.test_tls import planned
-from tests.waiting import DEADLINE_S, wait_until
+from tests.runtime.security.test_tls import planned
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [
     pytest.mark.skipif(native.core is None, reason="the native path is not built"),

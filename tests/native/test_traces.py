@@ -15,7 +15,7 @@ from azimuth.cluster.sim.machine.process import Ending
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.sim.workloads.kinds import KINDS
-from tests.native.building import json_of
+from tests.native.rebuild import json_of
 
 pytestmark = pytest.mark.skipif(core is None, reason="the native path is not built")
 

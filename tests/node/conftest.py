@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster import native
-from tests.node.world import World
+from tests.support.node_world import World
 
 PATHS = ["python"] if native.core is None else ["native", pytest.param("python", marks=pytest.mark.nightly)]
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.node.world import World
+from tests.support.node_world import World
 
 pytestmark = pytest.mark.nightly  # tests/az/test_balance.py has the rule itself
 

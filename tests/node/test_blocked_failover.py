@@ -6,7 +6,7 @@ import pytest
 
 from azimuth.cluster.front.engine.lane_queue import CONNECTING_MAX
 from azimuth.cluster.node.clients.unblock_queue import BATCH_CLIENTS_MAX
-from tests.node.world import Client, FrontLane, Member, World, text_code
+from tests.support.node_world import Client, FrontLane, Member, World, text_code
 
 SECOND = 1_000_000
 CLIENTS = 300

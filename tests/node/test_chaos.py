@@ -17,8 +17,8 @@ import pytest
 
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import NodeId
-from tests.node.world import Client, Member, World
-from tests.seeds import seeds
+from tests.support.node_world import Client, Member, World
+from tests.support.seeds import seeds
 
 DEFINITE = ("MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "EXECABORT")
 CLIENTS = 6

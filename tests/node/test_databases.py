@@ -4,7 +4,7 @@ import pytest
 
 from azimuth.cluster.engine.protocol import DATABASES
 from tests.node.test_plain import SECOND, PlainWorld
-from tests.node.world import Client, Member, World
+from tests.support.node_world import Client, Member, World
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from tests.node.world import Client, World, text, text_code
-from tests.seeds import seeds
+from tests.support.node_world import Client, World, text, text_code
+from tests.support.seeds import seeds
 
 ENTRY_BYTES_MAX = 1000
 

@@ -11,7 +11,7 @@ from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.model.replies import Refused
 from azimuth.cluster.types import NodeId
-from tests.node.world import Member, World, text_code
+from tests.support.node_world import Member, World, text_code
 
 
 def test_an_engine_that_dies_alone_is_rebuilt_and_never_answers_meanwhile() -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.raft.election_clock import GRACE_US_MAX
-from tests.node.world import Client, Member, World
+from tests.support.node_world import Client, Member, World
 
 SECOND = 1_000_000
 BUSY_US = 600_000  # two of the longest election timeouts

@@ -8,7 +8,7 @@ from azimuth.cluster.errors import Err
 from azimuth.cluster.front.engine.work_budget import COMMAND_WORK
 from azimuth.cluster.front.engine.work_budget import TURN_WORK as TURN_WORK_OF_ALL
 from azimuth.cluster.front.session.connection import TURN_WORK
-from tests.node.world import World, text, text_code
+from tests.support.node_world import World, text, text_code
 
 
 def test_no_more_sessions_than_allowed_and_closed_ones_are_forgotten() -> None:

@@ -15,8 +15,8 @@ from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.shard.routing.slot_ownership import Ownership, Run, Since
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import NodeId, ShardId
-from tests.node.world import Member, World, text, text_code
-from tests.seeds import seeds
+from tests.support.node_world import Member, World, text, text_code
+from tests.support.seeds import seeds
 
 
 def test_a_write_is_acknowledged_after_a_majority_holds_it() -> None:

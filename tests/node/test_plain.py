@@ -3,7 +3,7 @@
 import hiredis
 import pytest
 
-from tests.node.world import Client, Member, World, text_code
+from tests.support.node_world import Client, Member, World, text_code
 
 SECOND = 1_000_000
 

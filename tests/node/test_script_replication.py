@@ -7,7 +7,7 @@ import pytest
 
 from azimuth.cluster.front.commands.script_cache import ScriptCache
 from azimuth.cluster.node.script_replication import decode_update
-from tests.node.world import World
+from tests.support.node_world import World
 
 SECOND = 1_000_000
 

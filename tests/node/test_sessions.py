@@ -12,7 +12,7 @@ from azimuth.cluster.shard.acl import BY_TOKEN, Access, User
 from azimuth.cluster.sim.model import connection_commands
 from azimuth.cluster.sim.model.engine import ModelEngine, ModelLane, _State
 from azimuth.cluster.sim.model.replies import OK, Refused, Reply
-from tests.node.world import Client, Member, World, text_code
+from tests.support.node_world import Client, Member, World, text_code
 
 SECOND = 1_000_000
 Words = tuple[str | int, ...]

@@ -8,9 +8,9 @@ import pytest
 from azimuth.cluster import native
 from azimuth.cluster.front.engine.native_path import Express
 from azimuth.cluster.front.protocol.resp import encode_command
-from tests.front.streams import TINY, random_reads, random_values
-from tests.node.world import World, text
-from tests.seeds import seeds
+from tests.support.command_streams import TINY, random_reads, random_values
+from tests.support.node_world import World, text
+from tests.support.seeds import seeds
 
 BYTES_MAX = 2 * TINY.command_bytes_max  # the nodes of a plain cluster send each other longer commands
 

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from tests.node.world import Member, World
+from tests.support.node_world import Member, World
 
 
 def counting(world: World) -> Counter[str]:

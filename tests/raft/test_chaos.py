@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from tests.raft.chaos import Chaos, run_seed
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 STEPS = 1500
 PICK = st.integers(0, 63)

@@ -27,7 +27,7 @@ from azimuth.cluster.runtime.async_valkey import (
 from azimuth.cluster.runtime.config import ClusterConfig, bus_port, load, render, save, unsafe_placement
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import Az, NodeId, Offset, Term
-from tests.topologies import make_topology
+from tests.support.topologies import make_topology
 
 
 def planned(shards: int = 3, replicas: int = 2, azs: int = 3) -> Topology:

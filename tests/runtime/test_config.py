@@ -17,7 +17,7 @@ from azimuth.cluster.runtime.config import ClusterConfig, Limits, SnapshotSettin
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.types import SLOT_COUNT, Az, NodeId
-from tests.topologies import make_topology
+from tests.support.topologies import make_topology
 
 AZS = (Az("az-a"), Az("az-b"), Az("az-c"))
 

@@ -23,7 +23,7 @@ from azimuth.cluster.service.app import make_app
 from azimuth.cluster.service.guards import Entry
 from azimuth.cluster.service.jobs import Jobs
 from azimuth.cluster.service.service import Service
-from tests.topologies import make_topology
+from tests.support.topologies import make_topology
 
 CREDENTIALS = {"aws_access_key_id": "any", "aws_secret_access_key": "any", "region_name": "eu-west-1"}
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import redis
 
-from tests.waiting import DEADLINE_S, wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 
 OPEN = {"NodeType": "db.r7g.large", "ACLName": "open-access"}
 

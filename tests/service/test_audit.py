@@ -16,9 +16,9 @@ from azimuth.cluster.service.operations import WORK, Task, Work
 from azimuth.cluster.service.service import Service
 from tests.cli.test_cli import azimuth
 from tests.service.conftest import client_of, serving
-from tests.service.test_console_routes import ask
+from tests.service.console.test_routes import ask
 from tests.service.test_guards import ask as get
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 PASSWORD = "correct-horse-battery"
 

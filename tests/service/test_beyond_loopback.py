@@ -21,10 +21,10 @@ from azimuth.cluster.control.certificates import ensure_certificates
 from azimuth.cluster.control.operations.plan_hosts import plan_hosts
 from azimuth.cluster.live.faults.netns import NetnsNetwork
 from azimuth.cluster.types import Az
-from tests.live.test_netns import needs_root
-from tests.service.browser import chromium, in_browser
+from tests.live.faults.test_netns import needs_root
+from tests.service.console.browser import chromium, in_browser
 from tests.service.running import db_of, until_available, until_gone
-from tests.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S
 
 HOST = "127.0.0.2"
 PASSWORD = "let me in please"

@@ -20,7 +20,7 @@ from azimuth.cluster.service.operations import SNAPSHOTS, WORK, Task, Work
 from azimuth.cluster.service.records import ClusterRecord, Records
 from azimuth.cluster.service.registry import running_clusters
 from azimuth.cluster.service.service import NameTaken, Service
-from tests.waiting import DEADLINE_S, wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 
 
 def test_work_that_was_interrupted_goes_on(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

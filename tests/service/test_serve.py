@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from azimuth.cli.serve import host_of_clusters, serve
 from azimuth.cluster.errors import ConfigError
-from tests.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ from azimuth.cluster.shard.batcher import EffectCutter
 from azimuth.cluster.shard.effect_scanner import STEP_BYTES, EffectScanner
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.types import Offset
-from tests.front.streams import random_reads
-from tests.seeds import seeds
-from tests.shard.test_cutter import Proposals, T
+from tests.shard.test_batcher import Proposals, T
+from tests.support.command_streams import random_reads
+from tests.support.seeds import seeds
 
 MULTI, EXEC = encode_command([b"MULTI"]), encode_command([b"EXEC"])
 ENTRY_BYTES_MAX = 1000

@@ -30,7 +30,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.sim.sabotages import MUTANTS, Mutant, sabotage
+from tests.sim.mutant_table import MUTANTS, Mutant, sabotage
 
 ROOT = Path(__file__).resolve().parents[2]
 COPIED = ("cluster", "cli", "src", "tests", "scenarios", "pyproject.toml")

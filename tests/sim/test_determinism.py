@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from tests.programs import AZIMUTH
+from tests.support.programs import AZIMUTH
 
 
 @pytest.mark.parametrize(

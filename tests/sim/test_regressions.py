@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.sim.mutant_table import MUTANTS, Mutant, sabotage
 from tests.sim.regressions import REGRESSIONS
-from tests.sim.sabotages import MUTANTS, Mutant, sabotage
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -9,7 +9,7 @@ from azimuth.cli.testing.scenario import load
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.scenario_run import run_scenario
 from azimuth.cluster.sim.simulation import Simulation
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 SCENARIOS = sorted((ROOT / "scenarios").glob("*.toml"))

@@ -5,8 +5,8 @@
                              an interrupted command has to know when it is given again
     DIR/lock                 held (flock) by whichever command is changing something
     DIR/nodes/<id>/          the node's data, and node.log with its JSON lines
-    DIR/markers/             which shards have formed, and which nodes a supervisor runs (runtime/system/markers.py)
-    DIR/hosts/               what `azimuth node plan` has packed for each host (control/operations/plan_hosts.py)
+    DIR/markers/             which shards have formed, and which nodes a supervisor runs
+    DIR/hosts/               what `azimuth node plan` has packed for each host
     DIR/audit.jsonl          which commands have changed the cluster (control/audit.py)
     DIR/events.jsonl         what nodes had seen that were removed since (control/monitoring/events.py)
     DIR/logs-sent.json       how far which log has been sent where (cli/monitoring/logs.py)

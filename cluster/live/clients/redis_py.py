@@ -10,7 +10,7 @@ count. Read in redis-py 8.1 (and unchanged in this since 6): three places can re
 
 What stays is following MOVED and ASK and waiting on TRYAGAIN (up to 16 times, `RedisClusterRequestTTL`). Each
 of those is a node's word that it did *not* execute the command, so no command takes effect twice.
-tests/cli/test_demo_client.py counts what arrives at a server that drops every connection.
+tests/live/clients/test_redis_py.py counts what arrives at a server that drops every connection.
 
 After a lost connection the client has to ask for the current primaries. Since 8.2 it does so once a second at
 most, which makes a failover of a quarter of a second look four times as long; here it may ask as soon as it

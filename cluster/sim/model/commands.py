@@ -2,7 +2,7 @@
 
 One line a command: `name; arity; flags; first last step; ACL categories; tips; flags of its key spec`.
 Every command here has at most one key spec, and it can be told from first, last and step. `COMMAND_TABLE`
-is the long form, as hiredis parses the real reply (lists, bytes, ints); tests/engine/test_model.py
+is the long form, as hiredis parses the real reply (lists, bytes, ints); tests/sim/model/test_engine.py
 compares it with the real one, entry by entry. `req:` and `resp:` are short for `request_policy:` and
 `response_policy:`. Subcommands stand under their full name (`client|id`).
 """

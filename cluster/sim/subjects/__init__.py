@@ -7,7 +7,7 @@ clients, workloads, faults, checkers) is the same for all, so their rows in one 
 * **async**: a primary, asynchronous replicas, failover to the most advanced one, as in ElastiCache without
   durability. Loses acknowledged writes when a primary's AZ dies.
 * **pysyncobj**: the PyPI library on the simulated network, its journal and dump on the simulated disk. What
-  was found is in tests/sim/test_pysyncobj_findings.py.
+  was found is in tests/sim/subjects/test_syncobj_findings.py.
 """
 
 from typing import Protocol

@@ -8,7 +8,7 @@ import pytest
 from azimuth.cluster.runtime.consistency import compare
 from azimuth.cluster.runtime.consistency.compare import Comparison, Mismatch, Readings
 from azimuth.cluster.runtime.consistency.engine_reads import condensed, is_allowed
-from tests.front.engine import stock_engine, valkey_binary
+from tests.support.stock_engine import stock_engine, valkey_binary
 
 MANY = [f"element{number}" for number in range(300)]
 PAIRS = " ".join(f"{number} {name}" for number, name in enumerate(MANY))

@@ -15,7 +15,8 @@
 | loads | 42 | whole nodes |
 | pipelines | 43 | whole nodes |
 
-Each has at least one *mutant* in `tests/sim/sabotages.py`: a line of ours sabotaged, which must turn it red.
+Each has at least one *mutant* in `tests/sim/mutant_table.py`: a line of ours sabotaged, which must turn it
+red.
 """
 
 from tests.sim.regressions import (

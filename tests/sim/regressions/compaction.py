@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.wal.format import segment_name
 from azimuth.cluster.wal.recovery import Recovered
-from tests.runtime.memory_disk import MemoryDisk, PowerCut
 from tests.sim.regressions.journals import entry, open_journal, voted
+from tests.support.memory_disk import MemoryDisk, PowerCut
 
 VOTED = voted(5, "0001-003")
 LAST, COVERED = 30, 25  # entries, and those in a snapshot

@@ -11,11 +11,11 @@ from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.wal.format import segment_name
 from azimuth.cluster.wal.writer import Journal
-from tests.runtime.memory_disk import MemoryDisk, PowerCut
 from tests.sim.regressions import compaction, snapshots
 from tests.sim.regressions.journals import entry, open_journal, state_of, voted
 from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
 from tests.sim.regressions.table import Regression, attempt
+from tests.support.memory_disk import MemoryDisk, PowerCut
 
 # -- the journal alone -------------------------------------------------------------------------------------
 

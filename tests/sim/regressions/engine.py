@@ -420,14 +420,14 @@ REGRESSIONS = (
         "Digests of all replicas are equal at equal offset, and one that diverged halts.",
         scenario_28_engine_divergence,
         # Nothing is ever evicted: engines are told not to.
-        on_processes="tests/engine/test_valkey.py::test_what_a_script_drew_is_the_same_everywhere",
+        on_processes="tests/runtime/valkey/test_engine.py::test_what_a_script_drew_is_the_same_everywhere",
     ),
     Regression(
         29,
         "orphan-engine",
         "A node whose engine died, hangs or lags acknowledges nothing and shows nothing.",
         scenario_29_orphan_engine,
-        on_processes="tests/engine/test_valkey.py::test_an_engine_dies_with_its_killed_node",
+        on_processes="tests/runtime/valkey/test_engine.py::test_an_engine_dies_with_its_killed_node",
     ),
     Regression(
         30,

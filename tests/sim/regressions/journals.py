@@ -4,7 +4,7 @@ from azimuth.cluster.raft import Entry, EntryKind, HardState
 from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.reader import JournalReader
 from azimuth.cluster.wal.writer import Journal
-from tests.runtime.memory_disk import MemoryDisk
+from tests.support.memory_disk import MemoryDisk
 
 IDENTITY = "c/0001-001"
 SEGMENT_BYTES = 1024

@@ -7,10 +7,10 @@ from azimuth.cluster.wal.copy import copy_log
 from azimuth.cluster.wal.format import decode_record, encode_record, segment_name
 from azimuth.cluster.wal.storage import DurableLog
 from azimuth.cluster.wal.writer import Journal
-from tests.keys import file_keys
-from tests.runtime.memory_disk import MemoryDisk
 from tests.sim.regressions.journals import IDENTITY, SEGMENT_BYTES, entry, voted
 from tests.sim.regressions.table import Regression, attempt
+from tests.support.keys import file_keys
+from tests.support.memory_disk import MemoryDisk
 
 
 def open_sealed(disk: MemoryDisk) -> Journal:

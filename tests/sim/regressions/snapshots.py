@@ -9,7 +9,7 @@ from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
 from azimuth.cluster.sim.machine.process_files import BESIDE
-from tests.raft import test_recollection
+from tests.raft import test_recovery
 from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
 from tests.sim.regressions.table import Regression, attempt
 
@@ -116,7 +116,7 @@ def asked_too_early(stage: Stage) -> None:
 
 def replaced_leader() -> list[str]:
     """A leader that was replaced and does not know it finds no majority in a member that has forgotten."""
-    story = test_recollection.test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgotten
+    story = test_recovery.test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgotten
     return attempt(story)
 
 

@@ -1,0 +1,70 @@
+"""What `azimuth user` says of who can log in. The record is changed as a node does it, without one."""
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from azimuth.cli.commands import cli
+from azimuth.cli.security import users as command
+from azimuth.cluster.control.operations.users import Changed
+from azimuth.cluster.shard.acl import OPEN_ACCESS, Access, change
+from tests.support.stock_engine import stock_engine, valkey_binary
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+@pytest.fixture
+def record(monkeypatch: pytest.MonkeyPatch) -> list[Access]:
+    """Its last one is the cluster's."""
+    versions = [Access()]
+
+    def change_access(_: object, action: str, fields: dict[str, Any]) -> Changed:
+        versions.append(change(versions[-1], action, fields))
+        return Changed(versions[-1], ())
+
+    monkeypatch.setattr(command, "change_access", change_access)
+    monkeypatch.setattr(command, "read_access", lambda _: versions[-1])
+    return versions
+
+
+def said(*words: str) -> str:
+    ended = CliRunner().invoke(cli, words, catch_exceptions=False)
+    assert ended.exit_code == 0
+    return ended.stdout
+
+
+def created(name: str) -> str:
+    return said("user", "create", name, "--no-password")
+
+
+def test_a_new_user_is_said_to_come_in_only_if_that_is_so(record: list[Access]) -> None:
+    assert created("alice") == "user alice: can log in\n"
+    said("acl", "create", "team", "--users", "alice")
+    said("acl", "apply", "team")
+    assert "cannot log in: the ACL in force is team" in created("bob")
+    assert created("alice") == "user alice: can log in\n"
+    said("acl", "apply", OPEN_ACCESS)
+    assert "no login is required: `azimuth acl apply all-users` changes that" in created("carol")
+
+
+def test_a_default_user_without_a_password_admits_all(record: list[Access]) -> None:
+    assert "no login is required" in created("default")
+    assert "no login is required" in created("alice")
+    assert "no login is required" in said("user", "list")
+
+
+def test_rights_that_we_recommend_suit_cluster_clients_and_harm_no_others() -> None:
+    told = (ROOT / "docs" / "operations.md").read_text() + (ROOT / "cli" / "access.py").read_text()
+    examples = sorted(set(re.findall(r'--access "([^"]+)"', told)))
+    assert examples
+    allowed = ("GET app:1", "CLUSTER SLOTS", "COMMAND", "PING", "READONLY")
+    refused = ("GET other", "FLUSHALL", "FLUSHDB", "CLIENT PAUSE 1", "CLIENT KILL x", "CONFIG GET x")
+    with stock_engine(valkey_binary()) as engine, engine.connect() as connection:
+        for access in examples:
+            assert connection.call(b"ACL", b"SETUSER", b"app", b"reset", *access.encode().split()) == b"OK"
+            for words in (*allowed, *refused):
+                answer = connection.call(b"ACL", b"DRYRUN", b"app", *words.encode().split())
+                assert (answer == b"OK") == (words in allowed), f"{access}: {words}"

@@ -1,0 +1,81 @@
+"""One history out of what many nodes have seen: in order, whichever node is asked first, and nothing
+twice."""
+
+import json
+import random
+from pathlib import Path
+
+from azimuth.cluster.control.monitoring.events import parsed, tell
+from azimuth.cluster.runtime.logs import events
+from azimuth.cluster.runtime.logs.events import read_events
+from azimuth.cluster.runtime.logs.rotating_file import LineFile
+from azimuth.cluster.types import Az
+from tests.support.topologies import make_topology
+
+AZS = (Az("az-a"), Az("az-b"), Az("az-c"))
+TOPOLOGY = make_topology(azs=AZS, host="h", base_port=1000)
+A, B, C = (node.id for node in TOPOLOGY.nodes)
+
+
+def line(at: int, node: str, event: str, **more: object) -> dict[str, object]:
+    return {
+        "timestamp": f"2026-01-01T00:00:{at:02}Z", "node": node, "shard": "0001", "event": event, **more
+    }  # fmt: skip
+
+
+def serving(at: int, node: str, old: str, new: str, term: int) -> dict[str, object]:
+    return line(at, node, "serving_changed", old=old, new=new, term=term)
+
+
+def test_a_planned_failover_in_the_words_of_memorydb() -> None:
+    lines = [
+        serving(1, A, "promoting", "primary", 1),
+        line(5, A, "failover_started", to=B),
+        serving(6, A, "primary", "demoting", 2),
+        serving(7, A, "demoting", "rebuilding", 2),  # it hears of the new term before that serves
+        serving(7, A, "rebuilding", "replica", 2),
+        serving(8, B, "promoting", "primary", 2),
+    ]
+    expected = [
+        f"Node {A} is the primary of shard 0001",
+        "FailoverShard API called for shard 0001",
+        f"Failover from primary node {A} to replica node {B} completed",
+        f"Recovering nodes {A}",
+        f"Finished recovery for nodes {A}",
+    ]
+    for seed in range(10):
+        mine = [each for each in lines if each["node"] == A]
+        others = [each for each in lines if each["node"] == B]
+        order = random.Random(seed).sample([mine, others], 2)
+        assert [event.message for event in tell([*order[0], *order[1]], TOPOLOGY)] == expected
+
+
+def test_a_lost_zone_is_told_once_though_each_new_leader_says_it() -> None:
+    lines = [
+        line(1, B, "node_lost", peer=A),
+        line(3, C, "node_lost", peer=A),
+        line(5, C, "node_found", peer=A),
+    ]
+    assert [event.event for event in tell(lines, TOPOLOGY)] == [
+        "node_lost", "zone_lost", "node_found", "zone_found"
+    ]  # fmt: skip
+
+
+def test_what_is_written_is_read_after_a_torn_line(tmp_path: Path) -> None:
+    path = tmp_path / events.NAME
+    LineFile(path, 1000).add(json.dumps(line(1, A, "node_stopped", exit_code=0)))
+    with open(path, "ab") as file:
+        file.write(b'{"timestamp": "20')
+    later = LineFile(path, 1000)
+    later.add(json.dumps(line(2, A, "node_started")))
+    assert [event.event for event in tell(parsed(read_events(tmp_path)), TOPOLOGY)] == [
+        "node_stopped", "node_started"
+    ]  # fmt: skip
+    for _ in range(50):
+        later.add(json.dumps(line(3, A, "node_started")))
+    assert 500 < len(read_events(tmp_path)) < 2300, "it grows for ever, or forgets everything"
+    LineFile(tmp_path / "missing" / "file", 1000).add("{}")  # a node does not end for it
+
+
+def test_what_is_no_event_is_left_out() -> None:
+    assert list(parsed(b'[]\n{}\n"x"\n{"event": "node_started"}\n\xff\xfe\n\n')) == []

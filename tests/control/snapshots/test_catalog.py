@@ -1,0 +1,359 @@
+"""Snapshots in a store: what is not whole is never used, and what fails changes nothing."""
+
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.control.snapshots.catalog import (
+    Listing,
+    SnapshotSet,
+    check_digest,
+    copy_set,
+    delete_set,
+    export_set,
+    list_sets,
+    load_set,
+    no_report,
+    publish,
+    undone_on_error,
+)
+from azimuth.cluster.control.snapshots.data_files import DataFile
+from azimuth.cluster.control.snapshots.restore.run import restore_set
+from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.control.snapshots.store import DirectoryRepository, SnapshotRepository
+from azimuth.cluster.control.snapshots.verify import verify_set
+from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from tests.control.snapshots.conftest import CLUSTER_ID, LIBRARY, Valkey, make_set, rewritten, write_piece
+
+Files = dict[str, bytes]
+
+
+def contents(root: Path) -> Files:
+    return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()}
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A store that holds the snapshot `base` of two shards; only to be copied."""
+    root = tmp_path_factory.mktemp("original")
+    server = Valkey(root / "valkey")
+    try:
+        make_set(DirectoryRepository(root / "store"), "base", server, root)
+    finally:
+        server.close()
+    return root / "store"
+
+
+@pytest.fixture
+def store(original: Path, tmp_path: Path) -> DirectoryRepository:
+    shutil.copytree(original, tmp_path / "store")
+    return DirectoryRepository(tmp_path / "store")
+
+
+@pytest.fixture
+def base(store: DirectoryRepository) -> SnapshotSet:
+    return load_set(store, "base")
+
+
+def piece_path(store: DirectoryRepository, base: SnapshotSet, number: int) -> Path:
+    return Path(store.location) / "base" / base.pieces[number].file
+
+
+def test_a_manifest_whose_acknowledgement_was_lost_is_ours(
+    store: DirectoryRepository, base: SnapshotSet
+) -> None:
+    """A store's library asks again by itself, and hears that the object exists."""
+    publish(store, base)
+    with pytest.raises(ConfigError, match="another command"):
+        publish(store, replace(base, created_ms=base.created_ms + 1))
+
+
+def test_a_manifest_goes_with_the_data_it_names(store: DirectoryRepository, base: SnapshotSet) -> None:
+    attempt = base.pieces[0].file.split("/")[0]
+    with pytest.raises(KeyboardInterrupt), undone_on_error(store, "base", attempt):
+        raise KeyboardInterrupt  # just after it was published
+    assert list_sets(store) == Listing([], {}, [])
+
+
+# -- whole -------------------------------------------------------------------------------------------------
+
+
+def test_verify_loads_every_shard(store: DirectoryRepository, base: SnapshotSet) -> None:
+    steps: list[str] = []
+    checked = verify_set(store, "base", None, lambda what, done, total: steps.append(what))
+    assert [each.shard for each in checked] == ["0001", "0002"]
+    assert sum(each.keys for each in checked) == 2013
+    assert [each.digest for each in checked] == [piece.snapshot.digest for piece in base.pieces]
+    assert "reading shard 0002" in steps
+
+
+def test_a_snapshot_stays_good_when_hash_fields_in_it_expire(
+    tmp_path: Path, valkey: Callable[..., Valkey]
+) -> None:
+    server = valkey()
+    server.client.hset("hash", mapping={"stays": 1, "goes": 2})
+    server.client.execute_command("HEXPIRE", "hash", 1_000_000, "FIELDS", 1, "goes")
+    digest = server.client.execute_command("DEBUG", "DIGEST").decode()
+    server.client.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 0)
+    server.client.execute_command("HPEXPIRE", "hash", 1, "FIELDS", 1, "goes")
+    while server.client.hget("hash", "goes") is not None:
+        pass
+    snapshot = replace(write_piece(server, tmp_path / "data", "0001", ("0-16383",)), digest=digest)
+    with loaded(find_engine(None), DataFile(tmp_path / "data"), "it") as scratch:
+        for _ in range(2):
+            check_digest("it", snapshot, scratch.digest())
+            assert scratch.client.role()[0] == b"slave"  # so that nothing is dropped
+
+
+def test_a_stock_server_loads_what_is_exported(
+    store: DirectoryRepository, base: SnapshotSet, tmp_path: Path, valkey: Callable[..., Valkey]
+) -> None:
+    paths = export_set(store, "base", tmp_path / "rdb", no_report)
+    assert [path.name for path in paths] == ["base-0001.rdb", "base-0002.rdb"]
+    keys = 0
+    for number, path in enumerate(paths):
+        stock = tmp_path / f"stock-{number}"
+        stock.mkdir()
+        shutil.copy(path, stock / "dump.rdb")
+        server = valkey(stock.name)
+        assert (
+            server.client.execute_command("DEBUG", "DIGEST").decode() == base.pieces[number].snapshot.digest
+        )
+        assert server.client.function_list(withcode=True)[0][7] == LIBRARY.encode()
+        keys += server.client.dbsize()
+    assert keys == 2013
+    with pytest.raises(ConfigError, match=r"base-0001.rdb is there already"):
+        export_set(store, "base", tmp_path / "rdb", no_report)
+
+
+def test_a_copy_is_a_snapshot_like_another(
+    store: DirectoryRepository, base: SnapshotSet, place: SnapshotRepository
+) -> None:
+    copied = copy_set(store, "base", place, "copy", no_report)
+    assert load_set(place, "copy") == copied
+    assert [piece.snapshot for piece in copied.pieces] == [piece.snapshot for piece in base.pieces]
+    again = copy_set(place, "copy", place, "again", no_report)
+    assert [each.name for each in list_sets(place).sets] == ["again", "copy"]
+    assert verify_set(place, "again", None, no_report)
+    with pytest.raises(ConfigError, match="snapshot copy is there already"):
+        copy_set(store, "base", place, "copy", no_report)
+    assert delete_set(place, "copy")
+    assert load_set(place, "again") == again
+    with pytest.raises(ConfigError, match="no snapshot copy in"):
+        delete_set(place, "copy")
+    assert delete_set(place, "again")
+    assert place.list("") == []
+
+
+# -- damaged -----------------------------------------------------------------------------------------------
+
+
+def flip(path: Path) -> None:
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 0x10
+    path.write_bytes(data)
+
+
+def cut(path: Path) -> None:
+    os.truncate(path, path.stat().st_size - 1)
+
+
+Damage = Callable[[DirectoryRepository, SnapshotSet], None]
+
+
+def edited(change: Callable[[str], str]) -> Damage:
+    def damage(store: DirectoryRepository, base: SnapshotSet) -> None:
+        path = Path(store.location) / "base" / "manifest.json"
+        path.write_text(change(path.read_text()))
+
+    return damage
+
+
+def a_piece_twice(store: DirectoryRepository, base: SnapshotSet) -> None:
+    rewritten(store, base, pieces=(base.pieces[0], base.pieces[0]))
+
+
+def one_piece_only(store: DirectoryRepository, base: SnapshotSet) -> None:
+    rewritten(store, base, pieces=base.pieces[:1])
+
+
+def of_another_cluster(store: DirectoryRepository, base: SnapshotSet) -> None:
+    foreign = replace(base.pieces[1], snapshot=replace(base.pieces[1].snapshot, cluster_id="f" * 16))
+    rewritten(store, base, pieces=(base.pieces[0], foreign))
+
+
+def outside_the_store(store: DirectoryRepository, base: SnapshotSet) -> None:
+    rewritten(store, base, pieces=(replace(base.pieces[0], file="../../x.rdb"), base.pieces[1]))
+
+
+def under_another_name(store: DirectoryRepository, base: SnapshotSet) -> None:
+    path = Path(store.location) / "base" / "manifest.json"
+    path.write_bytes(replace(base, name="other").encode())
+
+
+DAMAGES: dict[str, tuple[Damage, str]] = {
+    "flipped bit": (
+        lambda store, base: flip(piece_path(store, base, 1)),
+        "the data of shard 0002 was altered",
+    ),
+    "truncated": (lambda store, base: cut(piece_path(store, base, 0)), "the data of shard 0001 has"),
+    "missing": (lambda store, base: piece_path(store, base, 1).unlink(), "the data of shard 0002 is missing"),
+    "manifest cut": (edited(lambda text: text[: len(text) // 2]), "the manifest is not JSON"),
+    "manifest altered": (edited(lambda text: text.replace("demo", "deno")), "the manifest was altered"),
+    "manifest empty": (edited(lambda text: ""), "the manifest is not JSON"),
+    "manifest no object": (edited(lambda text: "[1]"), "the manifest has format None"),
+    "later format": (edited(lambda text: text.replace('"format": 1', '"format": 3')), "reads up to 2"),
+    "shard twice": (a_piece_twice, "shards are not in order"),
+    "shard left out": (one_piece_only, "a shard is missing"),
+    "another cluster's": (of_another_cluster, f"is of cluster {'f' * 16}, not of {CLUSTER_ID}"),
+    "outside": (outside_the_store, "impossible file"),
+    "other name": (under_another_name, "is that of snapshot 'other'"),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_what_is_damaged_is_told_in_one_line_and_not_used(
+    store: DirectoryRepository, base: SnapshotSet, tmp_path: Path, damage: str
+) -> None:
+    break_it, words = DAMAGES[damage]
+    break_it(store, base)
+    before = contents(Path(store.location))
+    target = DirectoryRepository(tmp_path / "target")
+    calls: tuple[Callable[[], object], ...] = (
+        lambda: verify_set(store, "base", None, no_report),
+        lambda: export_set(store, "base", tmp_path / "rdb", no_report),
+        lambda: copy_set(store, "base", target, "copy", no_report),
+        lambda: restore_set(store, "base", Launcher(tmp_path / "new"), UpOptions(), no_report),
+    )
+    for call in calls:
+        with pytest.raises(SnapshotInvalid, match=r"^snapshot base: ") as caught:
+            call()
+        assert words in str(caught.value)
+        assert "\n" not in str(caught.value)
+    assert contents(Path(store.location)) == before
+    assert not (tmp_path / "rdb").exists() and not (tmp_path / "new").exists()
+    assert target.list("") == []
+
+
+def test_a_file_that_is_that_of_its_manifest_and_holds_other_data_is_found(
+    store: DirectoryRepository, base: SnapshotSet
+) -> None:
+    """SHA-256 says that the file is the one that was written; only the digest says that it was right."""
+    wrong = replace(base.pieces[0], snapshot=replace(base.pieces[0].snapshot, digest="0" * 40))
+    rewritten(store, base, pieces=(wrong, base.pieces[1]))
+    with pytest.raises(SnapshotInvalid, match="shard 0001 loads, but its digest is"):
+        verify_set(store, "base", None, no_report)
+
+
+def test_a_damaged_snapshot_is_listed_as_such_and_can_be_deleted(
+    store: DirectoryRepository, base: SnapshotSet
+) -> None:
+    copy_set(store, "base", store, "good", no_report)
+    DAMAGES["manifest altered"][0](store, base)
+    listing = list_sets(store)
+    assert [each.name for each in listing.sets] == ["good"]
+    assert list(listing.damaged) == ["base"]
+    assert "was altered" in listing.damaged["base"]
+    assert delete_set(store, "base")
+    assert list_sets(store).damaged == {}
+
+
+def test_a_snapshot_without_all_its_pieces_is_listed_as_damaged(
+    store: DirectoryRepository, base: SnapshotSet
+) -> None:
+    (Path(store.location) / "base" / base.pieces[1].file).unlink()
+    listing = list_sets(store)
+    assert (listing.sets, listing.unfinished) == ([], [])
+    assert listing.damaged == {"base": "snapshot base: the data of shard 0002 is missing"}
+
+
+def test_what_a_killed_command_left_is_shown_and_can_be_deleted(store: DirectoryRepository) -> None:
+    (Path(store.location) / "base" / "manifest.json").unlink()
+    assert list_sets(store).unfinished == ["base"]
+    with pytest.raises(ConfigError, match="no snapshot base"):
+        load_set(store, "base")
+    assert not delete_set(store, "base")
+    assert store.list("") == []
+
+
+@pytest.mark.parametrize("name", ["", "a/b", "..", "a_b", "x" * 256, "automatic.x", "ä"])
+def test_a_wrong_name_is_refused(store: DirectoryRepository, name: str) -> None:
+    with pytest.raises(ConfigError, match="must be letters, digits and '-'"):
+        copy_set(store, "base", store, name, no_report)
+
+
+# -- a full disk -------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path) -> Iterator[Path]:
+    """64 kB: room for one shard of `base`, not for both."""
+    path = tmp_path / "small"
+    path.mkdir()
+    mount = shutil.which("mount")
+    if os.geteuid() != 0 or mount is None:
+        pytest.skip("only root can mount a small disk")
+    made = subprocess.run([mount, "-t", "tmpfs", "-o", "size=64k", "tmpfs", str(path)], capture_output=True)
+    if made.returncode != 0:
+        pytest.skip(f"no tmpfs here: {made.stderr.decode().strip()}")
+    yield path
+    subprocess.run(["umount", str(path)], check=True)
+
+
+def test_a_disk_that_fills_up_is_one_line_and_leaves_nothing(
+    store: DirectoryRepository, small_disk: Path
+) -> None:
+    target = DirectoryRepository(small_disk)
+    calls: tuple[Callable[[], object], ...] = (
+        lambda: copy_set(store, "base", target, "copy", no_report),
+        lambda: export_set(store, "base", small_disk / "rdb", no_report),
+    )
+    for call in calls:
+        with pytest.raises(AzimuthError, match="no space left on device") as caught:
+            call()
+        assert "\n" not in str(caught.value)
+    assert list(small_disk.iterdir()) == []
+
+
+# -- interrupted -------------------------------------------------------------------------------------------
+
+
+def test_an_interrupted_copy_leaves_nothing(store: DirectoryRepository, place: SnapshotRepository) -> None:
+    def interrupt(what: str, done: int, total: int) -> None:
+        if what == "reading shard 0002":  # the first one is stored by then
+            raise KeyboardInterrupt
+
+    with contextlib.suppress(KeyboardInterrupt):
+        copy_set(store, "base", place, "copy", interrupt)
+        pytest.fail("it was not interrupted")
+    assert place.list("") == []
+
+
+def test_of_two_at_once_one_wins(store: DirectoryRepository, base: SnapshotSet) -> None:
+    def overtake(what: str, done: int, total: int) -> None:
+        if what == "storing shard 0001":
+            with contextlib.suppress(ConfigError):
+                copy_set(store, "base", store, "copy", no_report)
+
+    with pytest.raises(ConfigError, match="another command has just made snapshot copy"):
+        copy_set(store, "base", store, "copy", overtake)
+    assert len([each for each in store.list("copy/") if each.key.endswith(".rdb")]) == len(base.pieces)
+    assert verify_manifest(store, "copy")
+
+
+def verify_manifest(store: DirectoryRepository, name: str) -> bool:
+    files = {f"{name}/{piece.file}" for piece in load_set(store, name).pieces}
+    there = {each.key for each in store.list(f"{name}/")}
+    return there == files | {f"{name}/manifest.json"} and bool(
+        json.loads(store.read(f"{name}/manifest.json"))
+    )

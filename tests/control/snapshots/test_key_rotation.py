@@ -1,0 +1,214 @@
+"""A change of the master key is reported as complete only when the old key can be deleted.
+
+The KMS is a local stand-in. The nodes are their real key files behind a fake Admin service."""
+
+import json
+import sys
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from azimuth.cli.commands import cli
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.snapshots.catalog import export_set, no_report
+from azimuth.cluster.control.snapshots.create import create_set
+from azimuth.cluster.control.snapshots.locations import open_repository
+from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
+from azimuth.cluster.runtime.security.node_keys import open_keys
+from tests.control.snapshots.test_create import NOW, FakeNodes, make_launcher
+
+DOWN = "0001-003"
+
+
+class Cluster:
+    def __init__(self, directory, provider, monkeypatch):
+        self.directory = directory
+        launcher = make_launcher(directory, encryption=provider)
+        self.nodes = launcher.node_ids()[:3]
+        self.running = {}
+        self.configured = {}  # by node, where its host has another cluster.toml
+        monkeypatch.setattr(Launcher, "node_ids", lambda _: self.nodes)
+        monkeypatch.setattr(Launcher, "admin", lambda _: nullcontext(SimpleNamespace(keys=self.answer)))
+        for node in self.nodes:
+            launcher.node_directory(node).mkdir(parents=True)
+            self.start(node)
+
+    @property
+    def launcher(self):
+        return Launcher(self.directory)
+
+    def start(self, node):
+        provider = self.launcher.config.encryption
+        self.running[node] = open_keys(self.launcher.node_directory(node), provider, needed=False)
+
+    def answer(self, nodes, provider=""):
+        answers = {}
+        for node, keys in self.running.items():
+            trouble = keys.rewrap(provider) if provider else keys.trouble()
+            answers[node] = KeysReply(
+                provider=keys.provider,
+                trouble=trouble,
+                master_key=keys.master_key(),
+                configured=self.configured.get(node, self.launcher.config.encryption),
+            )
+        return answers
+
+    def keys(self, *words):
+        """Run `azimuth keys`, and return its troubles by node or snapshot."""
+        result = CliRunner().invoke(
+            cli, ["keys", *words, "--dir", str(self.directory), "--json"], catch_exceptions=False
+        )
+        printed = json.loads(result.stdout)
+        assert result.exit_code == (0 if printed["complete"] else 1)
+        found = [*printed["nodes"], *(each for each in printed["snapshots"] if not each["other_cluster"])]
+        troubles = {each.get("node", each.get("name")): each["trouble"] for each in found if each["trouble"]}
+        assert printed["complete"] == (not troubles)
+        return troubles
+
+    def store(self, place=None):
+        return open_repository(place or str(self.directory / "snapshots"))
+
+    def snapshot(self, name, place=None, report=no_report):
+        launcher = self.launcher
+        create_set(self.store(place), name, launcher, FakeNodes(launcher), report, NOW)
+
+    def read(self, name, place=None):
+        provider = self.launcher.config.encryption
+        return export_set(self.store(place), name, self.directory / name, no_report, provider)[0].read_bytes()
+
+
+@pytest.fixture
+def kms(amazon, monkeypatch):
+    import boto3
+
+    monkeypatch.setenv("AWS_ENDPOINT_URL", amazon)
+    return boto3.client("kms")
+
+
+@pytest.fixture(params=["KeyId", pytest.param("Arn", marks=pytest.mark.nightly), "moved alias", "file"])
+def change(request, kms, tmp_path):
+    """The old provider, the name of its key, and functions that begin the change and delete the old key."""
+    if request.param == "file":
+        path = tmp_path / "master.keys"
+        path.write_text("A" * 43 + "=\n")
+        return SimpleNamespace(
+            provider=f"file:{path}",
+            old_name="66687aad",
+            begin=tuple,
+            delete_old=lambda: path.write_text(path.read_text().splitlines()[-1]),
+        )
+    old, new = (kms.create_key()["KeyMetadata"] for _ in range(2))
+    alias = f"alias/{old['KeyId']}-alias"
+    kms.create_alias(AliasName=alias, TargetKeyId=old["KeyId"])
+
+    def begin():
+        if request.param != "moved alias":
+            return "--to", f"kms:{new[request.param]}"
+        kms.update_alias(AliasName=alias, TargetKeyId=new["KeyId"])
+        return ()
+
+    return SimpleNamespace(
+        provider=f"kms:{old.get(request.param, alias)}",
+        old_name=old["KeyId"],
+        begin=begin,
+        delete_old=lambda: kms.disable_key(KeyId=old["KeyId"]),
+    )
+
+
+@pytest.fixture
+def cluster(change, tmp_path, monkeypatch):
+    return Cluster(tmp_path / "cluster", change.provider, monkeypatch)
+
+
+@pytest.mark.parametrize("on_this_machine", [pytest.param(True, marks=pytest.mark.nightly), False])
+def test_node_that_was_down_is_reported_until_it_has_the_new_key(
+    on_this_machine, cluster, change, monkeypatch
+):
+    monkeypatch.setattr(Launcher, "is_supervised", lambda *_: not on_this_machine)
+    assert cluster.keys("status") == {}
+    del cluster.running[DOWN]
+    assert list(cluster.keys("rotate", *change.begin())) == [DOWN]
+    cluster.start(DOWN)
+    troubles = cluster.keys("status")
+    assert list(troubles) == [DOWN] and change.old_name in troubles[DOWN]
+    assert cluster.keys("rotate") == {}
+    change.delete_old()
+    for node in cluster.nodes:
+        cluster.start(node)
+    assert cluster.keys("status") == {}
+
+
+@pytest.mark.parametrize("change", ["KeyId"], indirect=True)
+def test_host_with_the_old_configuration_is_reported(cluster, change):
+    """Its daily snapshots would still use the old key."""
+    cluster.configured[DOWN] = change.provider
+    assert "cluster.toml on its host still names" in cluster.keys("rotate", *change.begin())[DOWN]
+
+
+@pytest.mark.parametrize("change", ["file"], indirect=True)
+def test_host_with_an_old_copy_of_the_key_file_is_reported(cluster, change, monkeypatch):
+    monkeypatch.setattr(Launcher, "is_supervised", lambda *_: True)
+    with monkeypatch.context() as patch:
+        keys = cluster.running[DOWN]
+        for method in ("rewrap", "trouble"):  # on its host the old key is still the newest
+            patch.setattr(keys, method, lambda *_: "")
+        assert change.old_name in cluster.keys("rotate")[DOWN]
+    others = cluster.running[cluster.nodes[0]].master_key()
+    assert cluster.keys("rotate", "--to", change.provider) == {}
+    assert keys.master_key() == others
+
+
+def test_snapshots_open_without_the_old_key_after_a_rotation(cluster, change, bucket):
+    elsewhere = f"s3://{bucket}/backups"
+    cluster.snapshot("here")
+    cluster.snapshot("there", elsewhere)
+    assert cluster.keys("rotate", *change.begin()) == {}
+    troubles = cluster.keys("status", "--store", elsewhere)
+    assert list(troubles) == ["there"] and change.old_name in troubles["there"]
+    assert cluster.keys("rotate", "--store", elsewhere) == {}
+    change.delete_old()
+    assert cluster.read("here") == cluster.read("there", elsewhere) == b"data of shard 0001"
+
+
+@pytest.mark.parametrize("change", ["KeyId", "file"], indirect=True)
+def test_snapshot_that_is_made_during_a_rotation_gets_the_new_key(cluster, change):
+    rotations = []
+
+    def rotate_once(*progress):
+        if not rotations:
+            rotations.append(cluster.keys("rotate", *change.begin()))
+
+    cluster.snapshot("during", report=rotate_once)
+    assert rotations == [{}]
+    change.delete_old()
+    assert cluster.read("during") == b"data of shard 0001"
+
+
+@pytest.mark.parametrize("change", ["KeyId"], indirect=True)
+def test_snapshot_of_an_earlier_cluster_is_reported_and_changed_only_on_request(cluster, change):
+    cluster.snapshot("earlier")
+    path = cluster.launcher.config_path
+    path.write_text(path.read_text().replace(cluster.launcher.topology.cluster_id, "f" * 16))
+    assert "--all-snapshots" in cluster.keys("rotate", *change.begin())["earlier"]
+    assert cluster.keys("rotate", "--all-snapshots") == {}
+    change.delete_old()
+    assert cluster.read("earlier") == b"data of shard 0001"
+
+
+@pytest.mark.parametrize("change", ["KeyId"], indirect=True)
+def test_rotation_is_incomplete_if_a_snapshot_or_store_cannot_be_read(cluster, change, tmp_path):
+    cluster.snapshot("locked")
+    change.delete_old()
+    troubles = cluster.keys("rotate", *change.begin(), "--store", str(tmp_path / "misspelled"))
+    assert troubles.keys() == {"locked", ""}
+    assert change.old_name in troubles["locked"] and "cannot be checked" in troubles[""]
+
+
+def test_snapshots_follow_a_change_from_one_key_command_to_another(tmp_path, monkeypatch):
+    old, new = (f"command:{sys.executable} -c 'print(input())' {name}" for name in ("old", "new"))
+    cluster = Cluster(tmp_path / "cluster", old, monkeypatch)
+    cluster.snapshot("it")
+    assert cluster.keys("rotate", "--to", new) == {}
+    assert cluster.read("it") == b"data of shard 0001"

@@ -1,0 +1,236 @@
+"""From a foreign file into a cluster, out of it as a snapshot, and into other clusters: all of it is real.
+
+Few and long, since a cluster takes seconds to start.
+"""
+
+import contextlib
+import json
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+from click.testing import CliRunner
+
+from azimuth.cli.commands import cli
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, down, free_base_port, up
+from azimuth.cluster.errors import AzimuthError
+from tests.control.snapshots.conftest import Valkey, fill_with_everything
+from tests.e2e.conftest import RunningCluster, make_cluster, wait_until
+
+__all__ = ["make_cluster"]
+pytestmark = pytest.mark.e2e
+KEYS = 2013  # of fill_with_everything
+
+
+def azimuth(*arguments: str | Path) -> Any:
+    """What a command prints with --json. Raises as it does."""
+    words = [str(word) for word in arguments]
+    result = CliRunner().invoke(cli, ["snapshot", *words, "--json"], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
+
+
+def refusal(*arguments: str | Path) -> str:
+    """The one line of a command that fails."""
+    with pytest.raises(AzimuthError) as caught:
+        azimuth(*arguments)
+    assert "\n" not in str(caught.value)
+    return str(caught.value)
+
+
+@pytest.fixture
+def foreign(tmp_path: Path, valkey: Callable[..., Valkey]) -> Valkey:
+    """A stock server that holds everything, and has saved it as `dump.rdb`."""
+    server = valkey("foreign")
+    fill_with_everything(server.client)
+    server.client.save()
+    return server
+
+
+def port_of(shards: int) -> str:
+    return str(free_base_port(shards, 0, DEFAULT_AZS))
+
+
+def cluster_client(launcher: Launcher) -> Any:
+    """A stock client, as soon as every shard has a primary that the node it asks has heard of."""
+    from redis.cluster import RedisCluster
+
+    port, made = min(node.port for node in launcher.topology.nodes), []
+
+    def connected() -> bool:
+        with contextlib.suppress(redis.exceptions.RedisError, redis.exceptions.RedisClusterException):
+            made.append(RedisCluster(host="127.0.0.1", port=port))
+        return bool(made)
+
+    wait_until(connected, "a client connects")
+    return made[0]
+
+
+def strings(client: Any) -> list[bytes]:
+    pipeline = client.pipeline(transaction=False) if isinstance(client, redis.Redis) else client.pipeline()
+    keys: list[bytes | str] = ["text", b"\xff\x00\r\n", "number", *(f"key:{n}" for n in range(2000))]
+    for key in keys:
+        pipeline.get(key)
+    found: list[bytes] = pipeline.execute()
+    assert None not in found
+    return found
+
+
+def check_holds(launcher: Launcher, source: Any) -> None:
+    """A cluster holds the keys of a stock server: types, times to live, groups, functions."""
+    client = cluster_client(launcher)
+    try:
+        ours, theirs = sorted(client.scan_iter(count=1000)), sorted(source.scan_iter(count=1000))
+        assert ours == theirs
+        assert len(ours) == KEYS
+        assert strings(client) == strings(source)
+        assert client.execute_command("PEXPIRETIME", "soon") == source.execute_command("PEXPIRETIME", "soon")
+        assert client.lrange("list", 0, -1) == source.lrange("list", 0, -1)
+        assert client.smembers("set") == source.smembers("set")
+        assert client.hgetall("hash") == source.hgetall("hash")
+        assert client.zrange("ranks", 0, -1, withscores=True) == source.zrange(
+            "ranks", 0, -1, withscores=True
+        )
+        assert client.xinfo_groups("stream") == source.xinfo_groups("stream")
+        assert client.xpending("stream", "group") == source.xpending("stream", "group")
+        assert client.pfcount("hll") == source.pfcount("hll")
+        for key in ("key:1", "key:2", "key:3"):  # most likely of different shards
+            assert client.fcall("one", 1, key) == 1
+    finally:
+        client.close()
+
+
+def check_filled_again(launcher: Launcher, foreign: Valkey, store: str, tmp_path: Path) -> None:
+    """A cluster that was there before, and is empty: damaged files change nothing, the snapshot goes in."""
+    client = cluster_client(launcher)
+    client.flushall()
+    client.function_flush()
+    whole = (foreign.directory / "dump.rdb").read_bytes()
+    for name, data in (
+        ("cut", whole[: len(whole) // 2]),
+        ("flipped", whole[:2000] + bytes([whole[2000] ^ 1]) + whole[2001:]),
+        ("no_rdb", b"not an RDB file\n"),
+    ):
+        (tmp_path / name).write_bytes(data)
+        refusal("import", tmp_path / name, "--dir", launcher.directory)
+        assert client.dbsize() == 0, name
+    client.close()
+    assert azimuth("restore", "story", "--store", store, "--dir", launcher.directory)["keys"] == KEYS
+    check_holds(launcher, foreign.client)
+
+
+def test_a_foreign_file_goes_in_and_comes_out_into_other_clusters(
+    tmp_path: Path, foreign: Valkey, bucket: str
+) -> None:
+    rdb, store = foreign.directory / "dump.rdb", f"s3://{bucket}/story"
+    launchers = [Launcher(tmp_path / name) for name in ("seeded", "same", "more")]
+    seeded, same, more = launchers
+    try:
+        done = azimuth("import", rdb, "--dir", seeded.directory, "--shards", "1", "--replicas", "0",
+                       "--port", port_of(1))  # fmt: skip
+        assert (done["keys"], done["functions"], done["expired"]) == (KEYS, 1, 0)
+        check_holds(seeded, foreign.client)
+        said = refusal("import", rdb, "--dir", seeded.directory)
+        assert said.startswith(
+            f"the cluster is not empty: shard 0001 holds {KEYS} keys and 1 function library"
+        )
+
+        made = azimuth("create", "story", "--dir", seeded.directory, "--store", store)
+        assert (made["shards"], made["made"]) == (1, True)
+        assert "snapshot story is there already" in refusal(
+            "create", "story", "--dir", seeded.directory, "--store", store
+        )
+        assert [each["name"] for each in azimuth("list", "--store", store)["snapshots"]] == ["story"]
+        checked = azimuth("verify", "story", "--store", store)
+        assert [shard["keys"] for shard in checked["shards"]] == [KEYS]
+        assert checked["shards"][0]["digest"] == foreign.client.execute_command("DEBUG", "DIGEST").decode()
+
+        said = refusal("restore", "story", "--store", store, "--dir", seeded.directory)
+        assert said.startswith("the cluster is not empty")
+        done = azimuth("restore", "story", "--store", store, "--dir", same.directory, "--replicas", "0",
+                       "--port", port_of(1))  # fmt: skip
+        assert (done["keys"], len(same.topology.shards)) == (KEYS, 1)
+        check_holds(same, foreign.client)
+        check_filled_again(same, foreign, store, tmp_path)
+        down(same)
+        done = azimuth("restore", "story", "--store", store, "--dir", more.directory, "--replicas", "0",
+                       "--shards", "3", "--port", port_of(3))  # fmt: skip
+        assert (done["keys"], len(more.topology.shards)) == (KEYS, 3)
+        check_holds(more, foreign.client)
+        down(seeded)
+        assert "no node of shard 0001 answers" in refusal("import", rdb, "--dir", seeded.directory)
+        assert azimuth("delete", "story", "--store", store)["unfinished"] is False
+        assert azimuth("list", "--store", store)["snapshots"] == []
+    finally:
+        for launcher in launchers:
+            if launcher.exists():
+                down(launcher, wipe=True)
+
+
+def test_a_seeded_cluster_keeps_its_data_through_a_lost_disk_and_a_restart(
+    tmp_path: Path, foreign: Valkey
+) -> None:
+    """No log has them. A write behind them must reach the replicas, too."""
+    launcher, port = Launcher(tmp_path / "new"), free_base_port(1, 1, DEFAULT_AZS)
+    azimuth("import", foreign.directory / "dump.rdb", "--dir", launcher.directory, "--shards", "1",
+            "--replicas", "1", "--port", str(port))  # fmt: skip
+    try:
+        with cluster_client(launcher) as client:
+            assert client.incr("number") == foreign.client.incr("number")
+        launcher.kill(launcher.node_ids())
+        lost = launcher.node_ids()[0]
+        shutil.rmtree(launcher.node_directory(lost))
+        up(launcher, UpOptions())
+        for words in (["status", "--wait"], ["failover", "0001", "--to", lost]):
+            assert CliRunner().invoke(cli, [*words, "--dir", str(launcher.directory)]).exit_code == 0
+            check_holds(launcher, foreign.client)
+    finally:
+        down(launcher, wipe=True)
+
+
+def test_an_engine_that_cannot_be_seeded_is_written_to(
+    tmp_path: Path, foreign: Valkey, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("azimuth.cluster.control.snapshots.restore.new_cluster.ENGINES", "another")
+    launcher = Launcher(tmp_path / "new")
+    azimuth("import", foreign.directory / "dump.rdb", "--dir", launcher.directory, "--shards", "1",
+            "--replicas", "0", "--port", port_of(1))  # fmt: skip
+    try:
+        check_holds(launcher, foreign.client)
+    finally:
+        down(launcher, wipe=True)
+
+
+def test_a_cluster_with_users_is_seeded_by_a_user_that_may(
+    tmp_path: Path, foreign: Valkey, make_cluster: Callable[..., RunningCluster]
+) -> None:
+    rdb, directory = foreign.directory / "dump.rdb", make_cluster(replicas=0).launcher.directory
+    right, wrong = tmp_path / "right", tmp_path / "wrong"
+    right.write_text("the-right-password\n")
+    wrong.write_text("the-wrong-password\n")
+    for name, access in (("admin", "~* &* +@all"), ("reader", "~* +@read +@connection")):
+        done = CliRunner().invoke(
+            cli,
+            [
+                "user",
+                "create",
+                name,
+                "--access",
+                access,
+                "--password-file",
+                str(right),
+                "--dir",
+                str(directory),
+            ],
+        )
+        assert done.exit_code == 0, done.output
+    assert "this cluster has users: give --user" in refusal("import", rdb, "--dir", directory)
+    as_admin = ("import", rdb, "--dir", directory, "--user", "admin", "--password-file")
+    assert "user admin cannot log in" in refusal(*as_admin, wrong)
+    as_reader = ("import", rdb, "--dir", directory, "--user", "reader", "--password-file", right)
+    assert "has no permissions" in refusal(*as_reader)
+    assert azimuth(*as_admin, right)["keys"] == KEYS

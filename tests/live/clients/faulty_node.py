@@ -1,0 +1,157 @@
+"""A node that plays foul, and a worker process with what it tells."""
+
+import json
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO, Any
+
+import hiredis
+
+from azimuth.cluster.live.clients.oplog import read_log
+from azimuth.cluster.sim.workloads.history import Op
+from tests.support.waiting import DEADLINE_S
+
+# What a node does with a command: answers, closes the connection (None), or says nothing (b"").
+Behaviour = Callable[[list[bytes]], bytes | None]
+
+
+class FakeNode:
+    """One node that plays a whole cluster of one shard, and keeps what arrives besides the handshake."""
+
+    def __init__(self, behaviour: Behaviour | None = None) -> None:
+        self.behaviour: Behaviour = behaviour or (lambda command: b"+OK\r\n")
+        self.seen: list[list[bytes]] = []
+        self.members = [self]  # of the shard, in this node's opinion; first the primary
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.port: int = self._listener.getsockname()[1]
+        self._closing = False
+        self._connections: list[socket.socket] = []
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    @property
+    def address(self) -> tuple[str, int]:
+        return ("127.0.0.1", self.port)
+
+    def count(self, name: str) -> int:
+        return sum(command[0] == name.encode() for command in self.seen)
+
+    def _accept(self) -> None:
+        while not self._closing:
+            try:
+                connection, _ = self._listener.accept()
+            except OSError:
+                return
+            self._connections.append(connection)
+            threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
+
+    def _serve(self, connection: socket.socket) -> None:
+        """What came together is answered together: a client that hangs up at the first answer has been seen
+        to send the rest."""
+        reader = hiredis.Reader()
+        try:
+            with connection:
+                while data := connection.recv(65536):
+                    reader.feed(data)
+                    answers: list[bytes | None] = []
+                    while None not in answers and (command := reader.gets()) is not False:
+                        answers.append(self._answer(command))
+                    connection.sendall(b"".join(filter(None, answers)))
+                    if None in answers:
+                        return
+        except OSError:
+            return
+
+    def _answer(self, command: list[bytes]) -> bytes | None:
+        match command[0].upper():
+            case b"CLUSTER":
+                rows = [b"*3\r\n$9\r\n127.0.0.1\r\n:%d\r\n$40\r\n%040d\r\n" % (n.port, n.port)
+                        for n in self.members]  # fmt: skip
+                return b"*1\r\n*%d\r\n:0\r\n:16383\r\n" % (2 + len(rows)) + b"".join(rows)
+            case b"COMMAND":
+                rows = [b"*6\r\n$%d\r\n%s\r\n:-2\r\n*1\r\n+write\r\n:1\r\n:1\r\n:1\r\n" % (len(n), n)
+                        for n in (b"rpush", b"lrange", b"set", b"incr", b"incrby")]  # fmt: skip
+                return b"*%d\r\n" % len(rows) + b"".join(rows)
+            case b"HELLO" if command[1:2] == [b"3"]:
+                return b"%1\r\n+proto\r\n:3\r\n"
+            case b"INFO":
+                return b"$0\r\n\r\n"
+            case b"CLIENT" | b"HELLO":
+                return b"+OK\r\n"
+            case _:
+                self.seen.append(command)
+                return self.behaviour(command)
+
+    def close(self) -> None:
+        if self._closing:
+            return
+        self._closing = True
+        self._listener.shutdown(socket.SHUT_RDWR)  # wakes accept(), which close() alone does not
+        self._listener.close()
+        for connection in self._connections:
+            try:
+                connection.shutdown(socket.SHUT_RDWR)
+            except OSError:
+                pass
+
+
+def in_turn(*answers: bytes | None) -> Behaviour:
+    """One answer a command; the last one for all that follow."""
+    left = list(answers)
+    return lambda command: left.pop(0) if len(left) > 1 else left[0]
+
+
+def job(**changes: object) -> dict[str, Any]:
+    return {
+        "worker": 0,
+        "via": "raw",
+        "addresses": [["127.0.0.1", 1]],
+        "shards": {"0001": [[0, 16383]]},
+        "seed": 7,
+        "clients": [{"client": 0, "kind": "register", "ops_per_second": 20, "keys": 2}],
+        "log": "/nowhere/log",
+        **changes,
+    }
+
+
+COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.clients.worker")
+
+
+@dataclass
+class Worker:
+    """A worker process, and the last totals that it told."""
+
+    process: "subprocess.Popen[bytes]"
+    log: Path
+    totals: dict[str, int] = field(default_factory=lambda: {"acked": 0, "failed": 0, "in_doubt": 0})
+
+    @classmethod
+    def start(cls, task: dict[str, Any], stderr: IO[bytes] | None = None) -> "Worker":
+        process = subprocess.Popen(
+            COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, start_new_session=True
+        )
+        worker = cls(process, Path(task["log"]))
+        assert process.stdin is not None
+        process.stdin.write(json.dumps(task).encode() + b"\n")
+        process.stdin.flush()
+        threading.Thread(target=worker._listen, daemon=True).start()
+        return worker
+
+    def _listen(self) -> None:
+        assert self.process.stdout is not None
+        for line in self.process.stdout:
+            self.totals = json.loads(line)
+
+    def finish(self) -> int:
+        assert self.process.stdin is not None
+        self.process.stdin.close()
+        return self.process.wait(timeout=DEADLINE_S)
+
+
+def read_history(paths: Sequence[Path]) -> list[Op]:
+    """The operations of all logs, as the checkers want them."""
+    return read_log(paths)[0]

@@ -1,0 +1,81 @@
+"""The demo's client never sends a command twice by itself, and says "refused" only when that is certain.
+
+Against a small server on loopback that plays a one-node cluster and counts what arrives.
+"""
+
+from contextlib import closing
+
+import pytest
+import redis
+
+from azimuth.cluster.live.clients.demo_check import Outcome
+from azimuth.cluster.live.clients.redis_py import classify, connect
+from tests.live.clients.faulty_node import FakeNode, in_turn
+
+
+def serving(answer: bytes | None) -> closing[FakeNode]:
+    return closing(FakeNode(in_turn(answer)))
+
+
+def increment(server: FakeNode, timeout_s: float = 5.0) -> Exception:
+    client = connect([("127.0.0.1", server.port)], timeout_s)
+    try:
+        with pytest.raises(Exception) as caught:
+            client.incr("n")
+        return caught.value
+    finally:
+        client.close()
+
+
+def test_a_connection_lost_after_sending_is_in_doubt_and_never_sent_again() -> None:
+    with serving(None) as server:
+        error = increment(server)
+        assert isinstance(error, redis.exceptions.ConnectionError)
+        assert classify(error) is Outcome.IN_DOUBT
+        assert server.count("INCRBY") == 1
+
+
+def test_a_timeout_is_in_doubt_and_never_sent_again() -> None:
+    with serving(b"") as server:
+        error = increment(server, timeout_s=0.2)
+        assert classify(error) is Outcome.IN_DOUBT
+        assert server.count("INCRBY") == 1
+
+
+@pytest.mark.parametrize("answer", [b"-INDOUBT leadership lost", b"-ERR something else", b"-UNBLOCKED x"])
+def test_an_error_that_does_not_say_so_is_in_doubt(answer: bytes) -> None:
+    with serving(answer + b"\r\n") as server:
+        assert classify(increment(server)) is Outcome.IN_DOUBT
+        assert server.count("INCRBY") == 1
+
+
+@pytest.mark.parametrize(
+    "answer", [b"-CLUSTERDOWN no primary", b"-LOADING rebuilding", b"-READONLY a replica", b"-CROSSSLOT keys"]
+)
+def test_an_error_by_which_nothing_was_executed_is_refused_and_not_sent_again(answer: bytes) -> None:
+    with serving(answer + b"\r\n") as server:
+        assert classify(increment(server)) is Outcome.REFUSED
+        assert server.count("INCRBY") == 1
+
+
+def test_redirects_without_end_are_refused() -> None:
+    with serving(b"") as server:
+        server.behaviour = in_turn(b"-MOVED 0 127.0.0.1:%d\r\n" % server.port)
+        error = increment(server)
+        assert classify(error) is Outcome.REFUSED
+        assert server.count("INCRBY") == 16  # redis-py's own bound, each answered by "not executed"
+
+
+def test_a_refused_connection_is_refused() -> None:
+    with serving(b":1\r\n") as server:
+        client = connect([("127.0.0.1", server.port)])
+        server.close()
+        outcomes = []
+        for _ in range(3):
+            with pytest.raises(Exception) as caught:
+                client.incr("n")
+            outcomes.append(classify(caught.value))
+        client.close()
+    # The first may have gone out on a connection that was open before; the others certainly never left.
+    assert outcomes[1:] == [Outcome.REFUSED, Outcome.REFUSED]
+    assert server.count("INCRBY") == 0

@@ -1,0 +1,560 @@
+"""Disk and clock faults on a node that does not know of them: call by call, then on real clusters."""
+
+import ast
+import errno
+import json
+import os
+import random
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import hiredis
+import pytest
+
+import azimuth.cluster.runtime.system.directory
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, plan
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.live.faults.shim import READS, WRITES, Shim, ShimControl, lose_unsynced
+from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount, leftovers
+from azimuth.cluster.types import NodeId
+from tests.e2e.raw import Client, Connection, InDoubtError, NotSentError
+from tests.e2e.test_durability import more_acked, writers
+from tests.live.faults.test_power_cut import NothingSurvives
+from tests.support.running_cluster import Cluster
+from tests.support.waiting import DEADLINE_S, wait_until
+
+COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.faults.shim")
+BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def shim(tmp_path: Path) -> Iterator[Shim]:
+    with Shim(tmp_path / "data") as installed:
+        yield installed
+
+
+def create(path: Path, content: bytes = b"") -> int:
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT)
+    os.pwrite(descriptor, content, 0)
+    return descriptor
+
+
+def refused(call: Callable[..., object], *arguments: object, **options: object) -> bool:
+    try:
+        call(*arguments, **options)
+    except OSError as error:
+        assert error.errno == errno.ENOSPC
+        return True
+    return False
+
+
+# -- the disk, call by call --------------------------------------------------------------------------------
+
+
+def test_on_a_full_thin_disk_nothing_can_be_written(shim: Shim, tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    log = create(data / "log", b"x" * 8192)
+    shim.control.disk_full()
+    assert refused(os.pwrite, log, b"y", 0)
+    assert refused(os.pwritev, log, [b"y"], 0, os.RWF_DSYNC)
+    assert refused(os.write, log, b"y")
+    assert refused(os.posix_fallocate, log, 0, 100)
+    assert refused(os.open, data / "new", os.O_WRONLY | os.O_CREAT)
+    assert refused(os.mkdir, data / "wal")
+    assert not refused(os.fsync, log)
+    assert os.pread(log, 9000, 0) == b"x" * 8192 and sorted(p.name for p in data.glob("[!s]*")) == ["log"]
+    assert shim.control.seen.refused == 6
+    (tmp_path / "elsewhere").write_bytes(b"y")
+    shim.control.disk_free()
+    assert os.pwrite(log, b"y", 0) == 1
+    os.close(log)
+
+
+def test_on_a_full_disk_reserved_blocks_can_be_written(shim: Shim, tmp_path: Path) -> None:
+    log = create(tmp_path / "data" / "log")
+    os.posix_fallocate(log, 0, 8192)
+    shim.control.disk_full(reserved_blocks_hold=True)
+    assert not refused(os.pwritev, log, [b"y" * 8192], 0, os.RWF_DSYNC)
+    assert refused(os.pwrite, log, b"y", 8192)
+    assert refused(os.posix_fallocate, log, 0, 16384)
+    assert not refused(os.posix_fallocate, log, 0, 8192)
+    assert refused(os.open, tmp_path / "data" / "new", os.O_WRONLY | os.O_CREAT)
+    os.close(log)
+
+
+@pytest.mark.parametrize(
+    "call", ["pwrite", "pwritev", "write", "fsync", "fdatasync", "fsync of the directory"]
+)
+def test_during_a_stall_nothing_returns_until_it_is_over(shim: Shim, tmp_path: Path, call: str) -> None:
+    log = create(tmp_path / "data" / "log", b"old")
+    directory = os.open(tmp_path / "data", os.O_RDONLY)
+    calls: dict[str, Callable[[], object]] = {
+        "pwrite": lambda: os.pwrite(log, b"new", 0),
+        "pwritev": lambda: os.pwritev(log, [b"new"], 0, os.RWF_DSYNC),
+        "write": lambda: os.write(log, b"new"),
+        "fsync": lambda: os.fsync(log),
+        "fdatasync": lambda: os.fdatasync(log),
+        "fsync of the directory": lambda: os.fsync(directory),
+    }
+    before = shim.control.seen.stalled
+    shim.control.disk_stall(HOUR_MS)
+    thread = threading.Thread(target=calls[call], daemon=True)
+    thread.start()
+    wait_until(lambda: shim.control.seen.stalled > before, "the call waits")
+    if "write" in call:
+        assert os.pread(log, 3, 0) == b"new", "what a stalled write leaves behind when the process is killed"
+    assert thread.is_alive()
+    shim.control.disk_free()
+    thread.join(DEADLINE_S)
+    assert not thread.is_alive()
+    os.close(log)
+    os.close(directory)
+
+
+def test_a_stall_ends_by_itself(shim: Shim, tmp_path: Path) -> None:
+    log = create(tmp_path / "data" / "log")
+    shim.control.disk_stall(50)
+    os.fsync(log)
+    os.close(log)
+    assert shim.control.seen.stalled == 1 and shim.control.stall_left_ns <= 0
+
+
+def test_the_engine_the_log_of_the_node_and_other_directories_are_not_watched(
+    shim: Shim, tmp_path: Path
+) -> None:
+    shim.control.disk_full()
+    os.mkdir(tmp_path / "data" / "engine")
+    for path in ("elsewhere", "data/engine/x", "data/node.log", "data-2"):
+        os.close(create(tmp_path / path, b"x"))
+    assert shim.control.seen.refused == 0
+
+
+def test_a_descriptor_that_was_closed_is_forgotten(shim: Shim, tmp_path: Path) -> None:
+    log = create(tmp_path / "data" / "log")
+    os.close(log)
+    shim.control.disk_full()
+    with open(tmp_path / "other", "wb", buffering=0) as other:  # not opened through us
+        assert other.fileno() == log, "the number was given out again"
+        assert os.pwrite(log, b"y", 0) == 1
+
+
+def test_what_the_model_does_not_know_stops_the_node(shim: Shim, tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    log = create(data / "log")
+    for call in (
+        lambda: os.link(data / "log", data / "second"),
+        lambda: os.rename(data / "log", tmp_path / "log"),
+        lambda: os.truncate(data / "log", 3),
+        lambda: os.dup(log),
+        lambda: os.fdopen(log),
+    ):
+        with pytest.raises(AssertionError):
+            call()
+    os.close(log)
+
+
+def test_the_log_calls_nothing_that_would_slip_past() -> None:
+    """By reading its code: a change that makes it call another function of `os` must teach the shim first."""
+    tree = ast.parse(Path(azimuth.cluster.runtime.system.directory.__file__).read_text(encoding="utf-8"))
+    called = {
+        node.func.attr
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Call)
+        and isinstance(node.func, ast.Attribute)
+        and isinstance(node.func.value, ast.Name)
+        and node.func.value.id == "os"
+    }
+    assert {"open", "pwrite", "pwritev", "fsync", "fdatasync", "posix_fallocate", "rename"} <= called
+    assert called - set(WRITES) - set(READS) == set()
+    plain = {
+        node.func.id
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name)
+    }
+    assert "open" not in plain
+
+
+def test_what_was_put_in_is_taken_out_again(tmp_path: Path) -> None:
+    before = [getattr(os, name) for name in WRITES], time.time, time.clock_gettime_ns
+    with Shim(tmp_path):
+        assert os.open is not before[0][0]
+    assert ([getattr(os, name) for name in WRITES], time.time, time.clock_gettime_ns) == before
+
+
+# -- clocks ------------------------------------------------------------------------------------------------
+
+
+def test_a_jump_moves_boot_clock_and_wall_clock_at_once_and_nothing_else(shim: Shim) -> None:
+    clocks: list[Callable[[], float]] = [
+        lambda: time.clock_gettime(BOOTTIME),
+        lambda: time.clock_gettime_ns(BOOTTIME) / 1e9,
+        time.time,
+        lambda: time.time_ns() / 1e9,
+        lambda: time.clock_gettime(time.CLOCK_REALTIME),
+    ]
+    monotonic = time.monotonic()  # first, so that it spans all readings
+    before = [clock() for clock in clocks]
+    shim.control.clock_jump(HOUR_MS)
+    after = [clock() for clock in clocks]
+    passed = time.monotonic() - monotonic
+    for was, now in zip(before, after, strict=True):
+        assert 3600 <= now - was <= 3600 + passed + 0.001
+    shim.control.clock_jump(HOUR_MS)
+    assert time.clock_gettime(BOOTTIME) - after[0] >= 3600
+
+
+def test_a_drift_changes_the_rate_and_not_the_time(tmp_path: Path) -> None:
+    with ShimControl.create(tmp_path / "shim") as control:
+        control.clock_jump(1000)
+        begin = time.clock_gettime_ns(BOOTTIME)
+        assert control.clock_ahead_ns(begin) == 1_000_000_000
+        control.clock_drift(20)
+        now = time.clock_gettime_ns(BOOTTIME)
+        assert 1_000_000_000 <= control.clock_ahead_ns(now) <= 1_000_000_000 + (now - begin) // 5 + 1
+        second = control.clock_ahead_ns(now + 1_000_000_000) - control.clock_ahead_ns(now)
+        assert abs(second - 200_000_000) <= 1
+        control.clock_drift(-20)
+        now = time.clock_gettime_ns(BOOTTIME)
+        second = control.clock_ahead_ns(now + 1_000_000_000) - control.clock_ahead_ns(now)
+        assert abs(second + 200_000_000) <= 1
+        control.clock_drift(0)
+        assert control.clock_ahead_ns(now) == control.clock_ahead_ns(now + HOUR_MS)
+        with pytest.raises(AssertionError):
+            control.clock_jump(-1)
+
+
+def test_the_clock_never_goes_back_when_its_change_comes_late(shim: Shim) -> None:
+    """A thread that changes it can be held up between looking at it and writing the change down."""
+    with shim.control._clock_change() as (now_ns, ahead_ns, _):
+        pass
+    shim.control.clock_jump(1000)
+    seen = time.clock_gettime_ns(BOOTTIME)
+    shim.control._put_clock(now_ns, ahead_ns, 0)
+    assert time.clock_gettime_ns(BOOTTIME) == seen
+    shim.control.clock_jump(1000)
+    assert time.clock_gettime_ns(BOOTTIME) > seen
+
+
+def test_timers_of_the_loop_go_by_the_drifting_clock(shim: Shim) -> None:
+    loop: Any = __import__("uvloop").new_event_loop()
+    try:
+        shim.control.clock_drift(300)
+        fast = loop.call_later(1000, lambda: None).when() - loop.time()
+        shim.control.clock_drift(-50)
+        slow = loop.call_later(1000, lambda: None).when() - loop.time()
+        shim.control.clock_drift(0)
+        true = loop.call_later(1000, lambda: None).when() - loop.time()
+    finally:
+        loop.close()
+    assert (round(fast / 10), round(slow / 10), round(true / 10)) == (25, 200, 100)
+
+
+# -- the control file --------------------------------------------------------------------------------------
+
+
+def test_the_control_outlives_the_node_and_is_made_once(tmp_path: Path) -> None:
+    with ShimControl.create(tmp_path / "shim") as first, ShimControl.create(tmp_path / "shim") as second:
+        first.disk_full()
+        first.clock_jump(5)
+        assert second.full and second.clock_ahead_ns(time.clock_gettime_ns(BOOTTIME)) == 5_000_000
+    with Shim(tmp_path) as shim:
+        assert shim.control.full and shim.control.seen.pid == os.getpid()
+        assert refused(os.open, tmp_path / "new", os.O_WRONLY | os.O_CREAT)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["shim", "shim.unsynced"]
+
+
+def test_a_file_that_is_no_control_is_refused_in_one_line(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="no node runs under the shim here"):
+        ShimControl(tmp_path / "shim")
+    (tmp_path / "shim").write_bytes(b"x" * 4096)
+    with pytest.raises(ConfigError, match="not a control file of this version"):
+        ShimControl(tmp_path / "shim")
+    (tmp_path / "shim").write_bytes(b"x")
+    with pytest.raises(ConfigError, match="not a control file"):
+        ShimControl.create(tmp_path / "shim")
+
+
+# -- real clusters -----------------------------------------------------------------------------------------
+
+
+class ShimCluster(Cluster):
+    """Three nodes of one shard, each under the shim."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.launcher = Launcher(directory, node_command=COMMAND)
+
+    def __enter__(self) -> "ShimCluster":
+        super().__enter__()
+        return self
+
+    def control(self, node: NodeId) -> ShimControl:
+        return ShimControl(self.launcher.node_directory(node) / "shim")
+
+    def events(self, node: NodeId) -> list[dict[str, Any]]:
+        """What the node has logged, over all of its lives."""
+        lines = self.launcher.log_path(node).read_text().splitlines()
+        return [json.loads(line) for line in lines if line.startswith("{") and line.endswith("}")]
+
+    def said(self, node: NodeId, event: str) -> list[dict[str, Any]]:
+        return [found for found in self.events(node) if found.get("event") == event]
+
+    def ended(self, node: NodeId) -> bool:
+        return node not in self.launcher.running()
+
+    def cut_the_power(self, rng: random.Random) -> list[str]:
+        self.launcher.kill(self.launcher.node_ids())
+        nodes = self.launcher.node_ids()
+        return [str(lose_unsynced(self.launcher.node_directory(node), rng)) for node in nodes]
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[ShimCluster]:
+    with ShimCluster(tmp_path / "cluster") as running:
+        yield running
+
+
+@pytest.mark.e2e
+@pytest.mark.story  # any change of how a node writes files can break the shim, or bypass it
+def test_a_primary_whose_disk_is_full_stops_and_others_serve(nodes: ShimCluster) -> None:
+    started = writers(nodes, 3)
+    more_acked(started)
+    old = nodes.primary()
+    with nodes.control(old) as control:
+        control.disk_full()
+        wait_until(lambda: nodes.ended(old), "the node with the full disk has ended")
+        assert nodes.said(old, "disk_failed") and control.seen.refused
+        assert nodes.primary(but=old) != old
+        more_acked(started)
+        argv = [*COMMAND, "--config", str(nodes.launcher.config_path), "--node", old]
+        again = subprocess.run(
+            [*argv, "--data", str(nodes.launcher.node_directory(old))],
+            capture_output=True,
+            timeout=DEADLINE_S,
+        )
+        assert again.returncode == 74, again.stderr
+        assert b"No space left on device" in again.stderr
+        control.disk_free()
+    nodes.launcher.start([old])
+    nodes.launcher.wait_serving()
+    more_acked(started)
+    for writer in started:
+        writer.finish()
+    nodes.assert_replicas_agree()
+    for writer in started:
+        writer.check(nodes.raw_client())
+
+
+@pytest.mark.e2e
+def test_a_write_is_acknowledged_by_disks_that_move_and_not_by_those_that_stand(nodes: ShimCluster) -> None:
+    started = writers(nodes, 3)
+    more_acked(started)
+    primary = nodes.primary()
+    replica = next(node for node in nodes.launcher.node_ids() if node != primary)
+    with nodes.control(primary) as own, nodes.control(replica) as other:
+        own.disk_stall(HOUR_MS)  # the two others write: service goes on
+        more_acked(started)
+        assert own.seen.stalled
+        assert nodes.primary() == primary
+        other.disk_stall(HOUR_MS)
+        connection = Connection(nodes.address(primary), timeout_s=DEADLINE_S)
+        connection.send("SET", "one copy", "durable")
+        wait_until(lambda: other.seen.stalled > 0, "a second disk stands")
+        answer = connection.read()  # the leader gives way, since it needs the disks that stand
+        assert isinstance(answer, hiredis.ReplyError) and str(answer).startswith("INDOUBT"), (
+            "one durable copy"
+        )
+        other.disk_free()
+        assert nodes.raw_client().until_answered("two copies", "SET", "two copies", "durable") == b"OK"
+        more_acked(started)
+        lost = nodes.cut_the_power(NothingSurvives())  # what only the primary had stalls to this day
+        assert "un-synced sectors lost" in lost[nodes.launcher.node_ids().index(primary)]
+        own.disk_free()
+    for writer in started:
+        writer.finish()
+    nodes.again()
+    client = nodes.raw_client()
+    assert client.until_answered("two copies", "GET", "two copies") == b"durable"
+    for writer in started:
+        writer.check(client)
+    nodes.assert_replicas_agree()
+
+
+class Reader(threading.Thread):
+    """Reads a counter; each answer must count what had been acknowledged before it was asked."""
+
+    def __init__(self, client: Client, key: str, acked: Callable[[], int]) -> None:
+        super().__init__(daemon=True)
+        self.client, self.key, self.acked = client, key, acked
+        self.reads = 0
+        self.stale: list[tuple[int, int]] = []
+        self.stopping = threading.Event()
+
+    def run(self) -> None:
+        while not self.stopping.is_set():
+            least = self.acked()
+            try:
+                reply = self.client.call(self.key, "GET", self.key)
+            except (InDoubtError, NotSentError):
+                continue
+            if isinstance(reply, bytes):
+                self.reads += 1
+                if int(reply) < least:
+                    self.stale.append((int(reply), least))
+
+
+@pytest.mark.e2e
+def test_a_clock_that_jumps_ends_the_lease_and_no_read_is_stale(nodes: ShimCluster) -> None:
+    started = writers(nodes, 2)
+    more_acked(started)
+    reader = Reader(nodes.raw_client(), started[0].counter, lambda: started[0].incremented)
+    reader.start()
+    rng = random.Random(8)
+    for _ in range(6):
+        jumping = nodes.primary()
+        before = len(nodes.said(jumping, "tick_late"))
+        with nodes.control(jumping) as control:
+            control.clock_jump(rng.choice((700, 5_000, 60_000)))
+        wait_until(
+            lambda node=jumping, had=before: len(nodes.said(node, "tick_late")) > had,  # type: ignore[misc]
+            "the node has seen its clock jump",
+        )
+        more_acked(started, by=5)
+    read = reader.reads
+    wait_until(lambda: reader.reads > read, "reads go on")
+    reader.stopping.set()
+    reader.join(DEADLINE_S)
+    for writer in started:
+        writer.finish()
+    assert not reader.stale
+    nodes.assert_replicas_agree()
+    for writer in started:
+        writer.check(nodes.raw_client())
+
+
+@pytest.mark.e2e
+def test_a_primary_cut_off_whose_clock_jumps_answers_no_read(nodes: ShimCluster) -> None:
+    """Its lease lasts on its own clock only, so time that it did not live through uses it up."""
+    old = nodes.primary()
+    connection = Connection(nodes.address(old), timeout_s=DEADLINE_S)
+    assert connection.call("SET", "k", "old") == b"OK"
+    assert connection.call("GET", "k") == b"old"
+    nodes.launcher.isolate(nodes.az_of(old), True)
+    with nodes.control(old) as control:
+        control.clock_jump(60_000)
+    connection.send("GET", "k")
+    new = nodes.primary(but=old)
+    assert Connection(nodes.address(new)).call("SET", "k", "new") == b"OK"
+    assert isinstance(connection.read(), hiredis.ReplyError)
+    nodes.launcher.isolate(nodes.az_of(old), False)
+    nodes.assert_replicas_agree()
+
+
+@pytest.mark.e2e
+def test_after_power_cuts_of_everything_each_acknowledged_write_is_there(nodes: ShimCluster) -> None:
+    for rng in (random.Random(1), NothingSurvives()):
+        started = writers(nodes, 3)
+        more_acked(started)
+        lost = nodes.cut_the_power(rng)
+        for writer in started:
+            writer.finish()
+        nodes.again()
+        client = nodes.raw_client()
+        for writer in started:
+            try:
+                writer.check(client)
+            except AssertionError as error:
+                raise AssertionError(f"{error} after a power cut that took {lost}") from None
+            for key in (writer.list, writer.counter):
+                assert client.until_answered(key, "DEL", key) == 1
+    nodes.assert_replicas_agree()
+
+
+@pytest.mark.e2e
+def test_with_disks_that_lie_a_power_cut_loses_acknowledged_writes(nodes: ShimCluster) -> None:
+    """Or the test above would prove nothing."""
+    for node in nodes.launcher.node_ids():
+        with nodes.control(node) as control:
+            control.syncs_lie()
+    started = writers(nodes, 3)
+    more_acked(started)
+    lost = nodes.cut_the_power(NothingSurvives())
+    for writer in started:
+        writer.finish()
+    assert all("un-synced sectors lost" in text for text in lost), lost
+    nodes.again()
+    client = nodes.raw_client()
+    for writer in started:
+        assert writer.acked
+        kept = client.until_answered(writer.list, "LRANGE", writer.list, 0, -1)
+        assert isinstance(kept, list)
+        assert not {value.encode() for value in writer.acked} <= set(kept)
+
+
+@pytest.mark.e2e
+@pytest.mark.skipif(not can_mount(), reason="mounting needs root on Linux")
+def test_a_disk_that_is_full_for_real_ends_its_node_and_no_other(tmp_path: Path) -> None:
+    """The node's own log is on it too, so that it cannot even say what happened."""
+    launcher = Launcher(tmp_path / "cluster")
+    small = Cluster(tmp_path / "cluster")
+    small.launcher = launcher
+    launcher.create(plan(UpOptions(shards=1, port=free_base_port(1, 2, DEFAULT_AZS))))
+    victim = launcher.node_ids()[0]
+    try:
+        with SmallDisk(launcher.node_directory(victim), 200) as disk:
+            launcher.start(launcher.node_ids())
+            launcher.wait_serving()
+            disk.fill()
+            fill_last_page(launcher.log_path(victim))
+            client = small.raw_client()
+            value = b"x" * (1 << 20)
+            for number in range(70):  # a segment is 64 MB: then there has to be a next one
+                key = f"big:{number}"
+                wait_until(lambda key=key: answered_ok(client, key, value), f"{key} is acknowledged")  # type: ignore[misc]
+            wait_until(lambda: victim not in launcher.running(), "the node with the full disk has ended")
+            assert small.primary(but=victim) != victim
+            for number in range(70):
+                key = f"big:{number}"
+                assert client.until_answered(key, "STRLEN", key) == len(value)
+            disk.free()
+            launcher.start([victim])
+            launcher.wait_serving()
+            small.assert_replicas_agree()
+    finally:
+        launcher.kill(launcher.node_ids())
+    assert leftovers(tmp_path) == []
+
+
+def fill_last_page(path: Path) -> None:
+    """A file on a full disk still grows to the end of its last page."""
+    with path.open("ab", buffering=0) as file:
+        while not refused(file.write, b"\n"):
+            pass
+
+
+def answered_ok(client: Client, key: str, value: bytes) -> bool:
+    try:
+        return client.call(key, "SET", key, value) == b"OK"
+    except (InDoubtError, NotSentError):
+        return False
+
+
+@pytest.mark.e2e
+def test_a_node_under_the_shim_ends_as_any_other(nodes: ShimCluster) -> None:
+    victim = nodes.primary()
+    assert nodes.said(victim, "shim_installed")
+    nodes.launcher.stop([victim])
+    assert nodes.said(victim, "node_stopped")[-1]["exit_code"] == 0
+    other = nodes.primary(but=victim)
+    os.kill(nodes.launcher.running()[other].pid, signal.SIGKILL)
+    wait_until(lambda: nodes.ended(other), "it is gone")
+    nodes.again()
+    nodes.assert_replicas_agree()

@@ -1,0 +1,118 @@
+"""What C writes to an encrypted log is what Python writes, to the byte that it reads."""
+
+import random
+import socket
+import time
+from pathlib import Path
+
+import pytest
+
+from azimuth.cluster import native
+from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind, HardState
+from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
+from azimuth.cluster.runtime.system.process_setup import BOOTTIME
+from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.wal.format import RECORD_HEADER_BYTES, Record, segment_name
+from azimuth.cluster.wal.storage import DurableLog
+from azimuth.cluster.wal.writer import Journal, Place
+from tests.native.test_log_bytes import framed
+from tests.support.keys import file_keys
+from tests.support.memory_disk import MemoryDisk
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+IDENTITY, TERM = "c/0001-001", Term(5)
+LINK = (0, None, 1, 9, 0, 0, 1 << 30, 1 << 30, 0, 0, 0)
+
+
+def opened(disk: MemoryDisk) -> Journal:
+    return Journal.open(disk, IDENTITY, 1 << 20, keys=file_keys())
+
+
+def seal(place: Place, batch: bytes) -> bytes:
+    """What the disk's thread does to a batch."""
+    ffi, lib, copy = native.core.ffi, native.core.lib, bytearray(batch)
+    cipher = ffi.new("Seal *")
+    assert native.core.begin_seal(cipher, place.key)
+    assert lib.seal_batch(cipher, ffi.from_buffer(copy), len(copy), place.seed)
+    native.core.begin_seal(cipher, b"")
+    return bytes(copy)
+
+
+def test_a_lent_log_is_read_by_python_and_shows_nothing() -> None:
+    disk, rng = MemoryDisk(), random.Random(3)
+    journal = opened(disk)
+    journal.write([(HardState(TERM, NodeId("0001-002")), [])])
+    place = journal.lend()
+    assert isinstance(place, Place) and len(place.key) == 32
+    core = native.make_core()
+    assert core.use_key(place.key, place.seed)
+    core.lend_log(False, TERM, 0, 0, 0, 1, 40_000, 0, *place[:-1], [LINK], -1, 0, 0, b"\0\0\0", b"", 0)
+    new = tuple(
+        Entry(Index(n), TERM, EntryKind.EFFECTS, b"marked" + rng.randbytes(n * 7 % 60)) for n in range(1, 40)
+    )
+    core.hear_for_log(0, framed(1, AppendEntries(TERM, Index(0), TERM, new, Index(0), 1)), 1)
+    position, batch, _, _ = core.turn_log(False, 2)
+    assert [record.payload for record in place.decode(batch, position)] == [one.payload for one in new]
+
+    sealed = seal(place, batch)
+    assert b"marked" not in sealed and len(sealed) == len(batch)
+    disk.names[segment_name(1)].write_durable(position, sealed)
+    written = journal.adopt(batch)
+    assert written.entries == list(new)
+    found = opened(disk).recovered
+    assert found.positions.last_index == 39
+    assert found.hard_state.term == TERM
+    again = seal(place, batch)
+    assert again != sealed, "another nonce each time"
+
+
+def test_without_a_cipher_nothing_is_written() -> None:
+    core = native.make_core()
+    assert core.use_key(b"", 0)
+    assert not core.use_key(b"short", 0)
+
+
+def test_the_thread_that_writes_an_encrypted_log_writes_nothing_plain(tmp_path: Path) -> None:
+    directory = RealDirectory(tmp_path)
+    journal = Journal.open(directory, IDENTITY, 1 << 20, keys=file_keys())
+    journal.write([(HardState(TERM, NodeId("0001-002")), [])])
+    place, file = journal.lend(), journal.file
+    assert place is not None and isinstance(file, RealFile)
+    ours, theirs = socket.socketpair()
+    ours.setblocking(False)
+    core = native.make_core()
+    core.start()
+    try:
+        assert core.use_key(place.key, place.seed)
+        link = (ours.fileno(), *LINK[1:])
+        now_us = time.clock_gettime_ns(BOOTTIME) // 1000
+        words = place._replace(descriptor=file.fileno())[:-1]
+        core.lend_log(False, TERM, 0, 0, 0, now_us, 10**9, 0, *words, [link], -1, 0, 0, b"\0\0\0", b"", 0)
+        new = tuple(Entry(Index(n), TERM, EntryKind.EFFECTS, b"marked %d" % n) for n in range(1, 9))
+        durable: list[Record] = []
+
+        def all_are_durable() -> bool:
+            told = core.fetch_log(False, now_us)
+            assert told[0] is None, f"it stops: {told[0]}"
+            durable.extend(place.decode(told[6], told[5]))
+            return len(durable) == number
+
+        for number, entry in enumerate(new, start=1):  # a batch each
+            append = AppendEntries(TERM, Index(number - 1), TERM, (entry,), Index(0), number)
+            theirs.sendall(framed(number, append))
+            wait_until(all_are_durable, "the entry is durable")
+        core.fetch_log(True, now_us)
+        core.let_disk_go()
+    finally:
+        ours.close()
+        theirs.close()
+    assert [record.payload for record in durable] == [one.payload for one in new]
+    file.close()
+    directory.close()
+    written = (tmp_path / segment_name(1)).read_bytes()
+    assert b"marked" not in written
+    salts = {written[start : start + 8] for start in (one.position + RECORD_HEADER_BYTES for one in durable)}
+    assert len(salts) == len(new)
+    again = DurableLog(RealDirectory(tmp_path), IDENTITY, 1 << 20, 1 << 20, file_keys())
+    assert list(again.entries(Index(1), Index(8), 1 << 20)) == list(new)

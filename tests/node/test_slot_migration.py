@@ -1,0 +1,290 @@
+"""Whole nodes on virtual time while slots move: what clients, scripts, users and operators do meanwhile."""
+
+from collections.abc import Callable, Iterator, Sequence
+
+import hiredis
+import pytest
+
+from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.shard.acl import Access, User
+from azimuth.cluster.shard.migration.source import Phase
+from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.members import Members
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.sim.model import connection_commands
+from azimuth.cluster.sim.model import data as model_data
+from azimuth.cluster.sim.model.commands import COMMAND_TABLE
+from azimuth.cluster.sim.model.engine import ModelEngine, ModelLane
+from azimuth.cluster.sim.model.replies import Refused
+from azimuth.cluster.sim.model.scripts import SCRIPTS
+from azimuth.cluster.types import ShardId
+from tests.support.node_world import World
+
+SECOND = 1_000_000
+FIRST, SECOND_SHARD, THIRD = ShardId("0001"), ShardId("0002"), ShardId("0003")
+STRAY = b"redis.call('SET', ARGV[1], 'by script') return redis.call('INCR', KEYS[1])"
+Call = Callable[[list[bytes]], object]
+
+
+def with_shards(shards: int = 2) -> World:
+    world = World(seed=3, shards=shards)
+    for shard in world.topology.shards:
+        world.primary(shard.id)
+    world.run(2 * SECOND)
+    return world
+
+
+def key_of(world: World, shard: ShardId, beginning: str = "k") -> str:
+    keys = (f"{beginning}{number}" for number in range(1000))
+    return next(key for key in keys if world.topology.shard_of_slot(key_slot(key.encode())).id == shard)
+
+
+def move(world: World, key: str, source: ShardId, target: ShardId) -> None:
+    """The key's slot, and wait for the end."""
+    moves = world.primary(source).node.moves
+    world.run_until(lambda: not moves.busy, 20 * SECOND)
+    moves.start({key_slot(key.encode())}, target)
+    world.run_until(lambda: moves.export is None, 20 * SECOND)
+    assert moves.last is not None and not moves.last.trouble
+
+
+def is_in_doubt(reply: object) -> bool:
+    return isinstance(reply, hiredis.ReplyError) and str(reply).startswith("INDOUBT")
+
+
+@pytest.fixture
+def writes_unnamed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The model engine learns STRAY, which writes a key that it does not name. front/commands/key_guard.py
+    misses it, as in the cases of docs/limits.md."""
+
+    def twin(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> object:
+        call([b"SET", args[0], b"by script"])
+        return call([b"INCR", keys[0]])
+
+    monkeypatch.setitem(SCRIPTS, STRAY, twin)
+    monkeypatch.setattr("azimuth.cluster.front.commands.scripts.guarded", lambda text, *_, **__: text)
+
+
+def test_a_key_that_was_deleted_does_not_come_back_with_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A script keeps the engine busy when what is left of the move is to be deleted."""
+    world = with_shards()
+    first, second = world.primary("0001"), world.primary("0002")
+    key = key_of(world, FIRST)
+    assert world.client(first).call("SET", key, "old") == b"OK"
+    execute = first.engine._execute
+    refused: list[object] = []
+
+    def busy(lane: ModelLane, argv: list[bytes]) -> object:
+        if argv[0] != b"UNLINK":
+            return execute(lane, argv)
+        refused.append(argv)
+        return Refused("BUSY Valkey is busy running a script. You can only call SCRIPT KILL.")
+
+    monkeypatch.setattr(first.engine, "_execute", busy)
+    move(world, key, FIRST, SECOND_SHARD)
+    world.run(2 * SECOND)
+    monkeypatch.undo()
+    assert refused
+    assert world.client(second).call("DEL", key) == 1
+    move(world, key, SECOND_SHARD, FIRST)
+    world.run(SECOND)
+    assert world.client(first).call("GET", key) is None
+
+
+@pytest.mark.parametrize("after_us", [9_000, 45_000])
+def test_a_move_ends_though_users_begin_to_matter(after_us: int) -> None:
+    """Clients' connections to the engine are closed then, and the node's own must not be."""
+    world = with_shards()
+    first, second = world.primary("0001").node, world.primary("0002").node
+    key = key_of(world, FIRST)
+    client = world.client(world.primary("0001"))
+    for number in range(400):
+        client.send("SET", f"{{{key}}}{number}", "v")
+    world.run(SECOND)
+    first.moves.start({key_slot(key.encode())}, SECOND_SHARD)
+    world.run(after_us)
+    assert first.moves.busy
+    first.propose_access(Access(1, {"default": User("default", "~* &* +@all")}))
+    world.run_until(lambda: not first.moves.busy and not second.moves.busy, 30 * SECOND)
+
+
+def test_a_planned_failover_while_what_is_left_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That takes as long as there are keys, here 3 s."""
+    monkeypatch.setattr("azimuth.cluster.shard.migration.manager.SCAN_KEYS", 1)
+    world = with_shards()
+    first = world.primary("0001")
+    key, other = key_of(world, FIRST), key_of(world, FIRST, "o")
+    client = world.client(first)
+    for number in range(300):
+        client.send("SET", f"{{{other}}}{number}", "v")
+    world.run(SECOND)
+    moves = first.node.moves
+    moves.start({key_slot(key.encode())}, SECOND_SHARD)
+    world.run_until(lambda: moves.export is None and moves._sweeping is not None, 20 * SECOND)
+    monkeypatch.setattr(first.engine, "_defer", lambda act: world.at(world.now + 10_000, act))
+    first.node.transfer(None)
+    world.run(SECOND)
+    assert not first.node.raft.is_leader
+
+
+@pytest.mark.parametrize("moment", [Phase.COPY, Phase.END, Phase.OVER])
+def test_a_script_writes_what_it_does_not_name_around_a_move(writes_unnamed: None, moment: Phase) -> None:
+    """Either it counts, or the client that ran the script hears that it may not."""
+    world = with_shards()
+    first, second = world.primary("0001"), world.primary("0002")
+    moving, named = key_of(world, FIRST), key_of(world, FIRST, "n")
+    client = world.client(first)
+    assert client.call("SET", moving, "before") == b"OK"
+    moves = first.node.moves
+    moves.start({key_slot(moving.encode())}, SECOND_SHARD)
+    if moment is Phase.OVER:
+        world.run_until(lambda: not moves.busy, 20 * SECOND)
+    else:
+        world.run_until(lambda: moves.export is not None and moves.export.phase is moment)
+    if moment is Phase.COPY:  # and it has been read
+        world.run_until(lambda: second.node.moves.incoming.executing > 0)
+    reply = client.call("EVAL", STRAY, 1, named, moving)
+    world.run(3 * SECOND)
+    owner = first if first.node.clients.owns(key_slot(moving.encode())) else second
+    assert is_in_doubt(reply) or world.client(owner).call("GET", moving) == b"by script"
+
+
+def test_a_script_writes_what_is_on_its_way_to_its_shard(writes_unnamed: None) -> None:
+    """What has come must not be taken for its doing, and deleted."""
+    world = with_shards()
+    first, second = world.primary("0001"), world.primary("0002")
+    moving, named = key_of(world, FIRST), key_of(world, SECOND_SHARD, "n")
+    keys = {f"{{{moving}}}{number}".encode() for number in range(200)}
+    client = world.client(first)
+    for key in keys:
+        client.send("SET", key, "v")
+    world.run(SECOND)
+    moves = first.node.moves
+    moves.start({key_slot(moving.encode())}, SECOND_SHARD)
+    come = second.engine.keys
+    world.run_until(lambda: len(come()) >= 100)
+    copied = next(key for key in come() if key in keys)
+    reply = world.client(second).call("EVAL", STRAY, 1, named, copied)
+    world.run(3 * SECOND)
+    assert moves.last is not None and not moves.last.trouble
+    value = world.client(second).call("GET", copied)
+    assert value == b"by script" or (value == b"v" and is_in_doubt(reply))
+
+
+def test_another_connection_cuts_off_the_effects_of_a_script(
+    writes_unnamed: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An engine reads 16 kB of a connection, then others have their turn: so the ROLE behind a script can be
+    answered long after the script, and one of another connection between them."""
+    world = with_shards()
+    first = world.primary("0001")
+    foreign, named, other = key_of(world, SECOND_SHARD), key_of(world, FIRST, "n"), key_of(world, FIRST, "o")
+    scripted, plain = world.client(first), world.client(first)
+    plain.call("HELLO", 3)  # on a connection to the engine of its own
+    assert plain.call("SET", other, 1) == scripted.call("SET", named, 1) == b"OK"
+    world.run(SECOND)
+    role = b"*1\r\n$4\r\nROLE\r\n"
+    write = ModelLane.write
+
+    def in_pieces(lane: ModelLane, data: bytes) -> None:
+        if b"EVAL" in data and data.endswith(role):
+            write(lane, data.removesuffix(role))
+            world.at(world.now + 10_000, lambda: write(lane, role))
+        else:
+            write(lane, data)
+
+    monkeypatch.setattr(ModelLane, "write", in_pieces)
+    scripted.send("EVAL", STRAY, 1, named, foreign)
+    world.run(1)
+    plain.send("SET", other, 2)
+    world.run(SECOND)
+    assert is_in_doubt(scripted.replies[-1])
+    left = first.engine.keys()
+    assert foreign.encode() not in left
+
+
+def test_the_first_shard_does_not_take_what_others_have_given_away() -> None:
+    """0003 gives a slot to 0002 and is removed, while 0001 hears of nothing but the removal."""
+    world = with_shards(3)
+    first, second, third = (world.primary(shard.id) for shard in world.topology.shards)
+    key = key_of(world, THIRD)
+    assert world.client(third).call("SET", key, "old") == b"OK"
+    for one in world.members:
+        for other in world.members:
+            if one.startswith("0001") != other.startswith("0001"):
+                world.cut.add(frozenset((one, other)))
+    move(world, key, THIRD, SECOND_SHARD)
+    for member in world.members.values():
+        if member.id.startswith(THIRD):
+            world.crash(member.id)
+        else:
+            member.node.hear_members(MembersRecord(THIRD, 1 << 62, Members((), 0).encode()))
+    world.run(SECOND)
+    client = world.client(first)
+    client.send("SET", key, "new")
+    world.run(5 * SECOND)
+    assert client.replies == [] or isinstance(client.replies[0], hiredis.ReplyError)
+    world.heal()
+    world.run(5 * SECOND)
+    assert str(world.client(first).call("GET", key)).startswith("MOVED")
+    assert world.client(second).call("GET", key) == b"old"
+
+
+# -- a stream's reader that waits for what is new ----------------------------------------------------------
+
+READS_NEW = b"\0xread"
+XREAD = [  # as Valkey's COMMAND has it, shortened
+    b"xread", -4, [b"readonly", b"blocking", b"movablekeys"], 0, 0, 0, [], [],
+    [[b"flags", [b"RO", b"access"],
+      b"begin_search", [b"type", b"keyword", b"spec", [b"keyword", b"STREAMS", b"startfrom", 1]],
+      b"find_keys", [b"type", b"range", b"spec", [b"lastkey", -1, b"keystep", 1, b"limit", 2]]]], [],
+]  # fmt: skip
+
+
+@pytest.fixture
+def xread(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """The model engine learns XREAD BLOCK 0 STREAMS key $."""
+
+    def handler(engine: ModelEngine, lane: ModelLane, argv: list[bytes]) -> None:
+        engine.block(lane, [READS_NEW, argv[4], engine.call([b"XLEN", argv[4]])], 0)  # type: ignore[list-item]
+
+    pop_first = ModelEngine.pop_first
+
+    def pop_or_read(engine: ModelEngine, keys: Sequence[bytes]) -> object:
+        if not keys or keys[0] != READS_NEW:
+            return pop_first(engine, keys)
+        _, key, seen = keys
+        entries = engine.call([b"XRANGE", key, b"-", b"+"])
+        assert isinstance(entries, list) and isinstance(seen, int)
+        return [[key, entries[seen:]]] if entries[seen:] else None
+
+    monkeypatch.setattr(ModelEngine, "pop_first", pop_or_read)
+    monkeypatch.setitem(connection_commands.HANDLERS, b"xread", handler)
+    monkeypatch.setitem(model_data.ARITIES, b"xread", -4)
+    monkeypatch.setitem(model_data.FLAGS, b"xread", frozenset({b"readonly", b"blocking"}))
+    monkeypatch.setattr(CommandTable, "_last", None)
+    COMMAND_TABLE.append(XREAD)
+    yield
+    COMMAND_TABLE.remove(XREAD)
+
+
+def test_a_reader_of_what_is_new_does_not_miss_it_silently(xread: None) -> None:
+    """A move that comes to nothing takes its command back: sent anew, `$` would be later than it was."""
+    world = with_shards()
+    first = world.primary("0001")
+    stream = key_of(world, FIRST)
+    reader, writer = world.client(first), world.client(first)
+    writer.call("XADD", stream, "*", "n", 0)
+    reader.send("XREAD", "BLOCK", 0, "STREAMS", stream, "$")
+    world.run(5 * SECOND)
+    assert reader.replies == []
+    moves = first.node.moves
+    moves.start({key_slot(stream.encode())}, SECOND_SHARD)
+    world.run_until(lambda: moves.export is not None and moves.export.phase is Phase.HOLD)
+    for one in world.members:
+        for other in world.members:
+            if one[:4] != other[:4]:
+                world.cut.add(frozenset((one, other)))
+    assert not isinstance(writer.call("XADD", stream, "*", "n", 1), Exception)
+    world.run(5 * SECOND)
+    assert str(reader.replies[0]).startswith("UNBLOCKED")

@@ -1,0 +1,68 @@
+"""Administration through the port of the log's messages, with grpcio on both sides."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from grpc import aio
+
+from azimuth.cluster.control import certificates
+from azimuth.cluster.runtime.net.admin_proxy import AdminPort
+from azimuth.cluster.runtime.net.peer_transport import PeerTransport
+from azimuth.cluster.runtime.security import tls
+from azimuth.cluster.types import Az, NodeId, NullLog
+from tests.support.topologies import make_topology
+
+ME, OTHER = NodeId("0001-001"), NodeId("0001-002")
+PIECE, PIECES = bytes(1 << 20), 20
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_a_caller_is_answered_in_full_and_known_by_its_certificate(tmp_path: Path, encrypted: bool) -> None:
+    azs = [Az("az-a"), Az("az-b"), Az("az-c")]
+    topology = make_topology(cluster_id="c", azs=azs, base_port=21000)
+    if encrypted:
+        certificates.ensure_certificates(tmp_path / "tls", topology)
+    heard: list[tuple[bytes, frozenset[str], bool]] = []
+
+    async def answer(request: bytes, context: Any) -> Any:
+        heard.append((request, administration.caller_names(context), transport.admits(context)))
+        for _ in range(PIECES):
+            yield PIECE
+
+    def register(server: aio.Server) -> None:
+        handler = grpc.unary_stream_rpc_method_handler(answer)
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("Service", {"Ask": handler}),))
+
+    administration = AdminPort(tmp_path / ("long" * 30) / "admin", register)
+    transport = PeerTransport(
+        node_id=ME,
+        cluster_id="c",
+        listen=("127.0.0.1", 0),
+        peers={OTHER: "127.0.0.1:1"},
+        on_messages=lambda peer, messages: None,
+        log=NullLog(),
+        identity=tls.Identity(tmp_path / "tls", "c", ME) if encrypted else None,
+    )
+
+    async def test() -> None:
+        await transport.start(administration)
+        address = f"127.0.0.1:{transport.port}"
+        caller = tls.Identity(tmp_path / "tls", "c", tls.ADMIN)
+        if encrypted:
+            channel = aio.secure_channel(address, caller.caller(), options=caller.wanting(ME))
+        else:
+            channel = aio.insecure_channel(address)
+        async with channel:
+            ask: Any = channel.unary_stream("/Service/Ask")
+            for request in (b"first", b"second"):
+                assert [piece async for piece in ask(request)] == [PIECE] * PIECES
+            with pytest.raises(aio.AioRpcError, match="UNIMPLEMENTED"):
+                [piece async for piece in channel.unary_stream("/Service/Other")(b"")]
+        await transport.close()
+
+    asyncio.run(test())
+    names = frozenset({tls.identity("c", tls.ADMIN)}) if encrypted else frozenset()
+    assert heard == [(b"first", names, True), (b"second", names, True)]

@@ -1,0 +1,199 @@
+"""gRPC on the wire: the stream against itself, cut anywhere, and against what breaks the rules. That stock
+grpcio takes it for one of its own is shown in both roles here and in test_peer_transport.py."""
+
+import asyncio
+import random
+import struct
+from collections.abc import Callable
+from typing import Any
+
+import grpc
+import pytest
+from grpc import aio
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from azimuth.cluster.runtime.net import grpc_stream as module
+from azimuth.cluster.runtime.net.admin_proxy import _Pipe, _WithoutAcknowledgement
+from azimuth.cluster.runtime.net.grpc_connection import CallEnded, Wire
+from azimuth.cluster.runtime.net.grpc_stream import PREFACE, MessageStream, Status
+
+PATH, MOST = "/azimuth.raft.Peer/Exchange", 40 << 20
+
+
+def frame(kind: int, flags: int, stream: int, body: bytes = b"") -> bytes:
+    return struct.pack(">HBBBL", len(body) >> 8, len(body) & 255, kind, flags, stream) + body
+
+
+def pair() -> tuple[MessageStream, MessageStream]:
+    """Caller and called, past their headers."""
+    caller, called = MessageStream(PATH, MOST, authority="there"), MessageStream(PATH, MOST)
+    exchange(caller, called)
+    assert called.is_open and caller.ended is called.ended is None
+    return caller, called
+
+
+def exchange(
+    a: MessageStream, b: MessageStream, cut: Callable[[int], int] = lambda size: size
+) -> list[bytes]:
+    """Let both say all they have to say, in pieces. Returns what b got."""
+    got: list[bytes] = []
+    while True:
+        from_a, from_b = a.take(), b.take()
+        if not from_a and not from_b:
+            return got
+        for data, to, heard in ((from_a, b, got), (from_b, a, [])):
+            while data:
+                size = max(1, cut(len(data)))
+                heard += to.receive(data[:size])
+                data = data[size:]
+
+
+@settings(max_examples=40, deadline=None)
+@given(st.lists(st.integers(0, 70_000) | st.sampled_from([1 << 20, 3 << 20]), max_size=5), st.integers())
+def test_messages_arrive_whole_and_in_order_however_the_bytes_are_cut(sizes: list[int], seed: int) -> None:
+    rng = random.Random(seed)
+    messages = [rng.randbytes(size) for size in sizes]
+    caller, called = pair()
+    for sender, receiver in ((caller, called), (called, caller)):
+        for message in messages:
+            sender.send(message)
+        widest = rng.choice((7, 1_000, 100_000, 1 << 30))
+        if sum(sizes) > 1000 * widest:
+            widest = 1 << 20
+        assert exchange(sender, receiver, lambda size, w=widest: min(size, rng.randint(1, w))) == messages
+
+
+def test_no_more_is_sent_than_the_other_side_gives_credit_for() -> None:
+    caller, called = pair()
+    caller.send(bytes(module.WINDOW_BYTES - 5))
+    first = caller.take()
+    assert not caller.is_blocked
+    caller.send(b"one more")
+    assert caller.is_blocked and caller.take() == b""
+    assert called.receive(first) == [bytes(module.WINDOW_BYTES - 5)]
+    caller.receive(called.take())
+    assert not caller.is_blocked
+    assert called.receive(caller.take()) == [b"one more"]
+
+
+def test_a_peer_that_ends_says_why_and_the_other_side_hears_it() -> None:
+    caller, called = pair()
+    called.end(module.FAILED_PRECONDITION, "näh: 100 % wrong\n")
+    caller.receive(called.take())
+    assert caller.ended == Status(module.FAILED_PRECONDITION, "näh: 100 % wrong\n")
+    caller, called = pair()
+    caller.end()
+    called.receive(caller.take())
+    assert called.ended is not None and called.ended.code == module.UNAVAILABLE
+    caller.end(module.INTERNAL, "the first reason counts")
+    assert caller.ended == Status(module.OK)
+
+
+def test_a_message_is_refused_from_its_length_on() -> None:
+    _, called = pair()
+    assert called.receive(frame(0, 0, 1, struct.pack(">BL", 0, MOST + 1))) == []
+    assert called.ended is not None and called.ended.code == module.RESOURCE_EXHAUSTED
+    _, called = pair()
+    called.receive(frame(0, 0, 1, struct.pack(">BL", 1, 3) + b"zip"))
+    assert called.ended is not None and "compressed" in called.ended.details
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        frame(0, 0, 0, b"data for the connection"),
+        frame(0, 0, 7, b"data for no stream"),
+        frame(8, 0, 0, bytes(4)),
+        frame(8, 0, 1, struct.pack(">L", module.NUMBER_MAX)),
+        frame(4, 0, 0, b"odd"),
+        frame(9, 4, 1, b"headers that go on, and never began"),
+        frame(1, 4, 3, b"\xff\xff\xff\xff\xff"),
+        struct.pack(">HBBBL", 0xFFFF, 0xFF, 0, 0, 1),
+        struct.pack(">HBBBL", 0xFF, 0xFF, 1, 0, 1),
+    ],
+)
+def test_a_peer_that_breaks_the_rules_is_told_and_heard_no_more(data: bytes) -> None:
+    _, called = pair()
+    assert called.receive(data + frame(0, 0, 1, bytes(5))) == []
+    assert called.ended is not None and called.ended.code == module.INTERNAL
+    assert called.take()[3] == 7  # GOAWAY
+
+
+@settings(max_examples=200, deadline=None)
+@given(st.binary(max_size=200), st.booleans())
+def test_no_bytes_raise(data: bytes, begins_well: bool) -> None:
+    called = MessageStream(PATH, MOST)
+    called.receive(PREFACE + frame(4, 0, 0) + data if begins_well else data)
+    _, called = pair()
+    called.receive(data)
+
+
+@pytest.mark.parametrize("path", ["/azimuth.admin.Admin/Status", "/azimuth.raft.Peer/Other"])
+def test_another_request_is_for_another_service(path: str) -> None:
+    caller, called = MessageStream(path, MOST, authority="there"), MessageStream(PATH, MOST)
+    caller.send(b"question")
+    assert called.receive(caller.take()) == []
+    assert called.is_foreign and not called.is_open
+
+
+@given(st.lists(st.tuples(st.sampled_from([0, 1, 4, 8]), st.booleans(), st.binary(max_size=40))), st.data())
+def test_one_acknowledgement_of_settings_is_held_back(
+    frames: list[tuple[int, bool, bytes]], data: st.DataObject
+) -> None:
+    heard = [frame(kind, ack, 1, b"" if kind == 4 and ack else body) for kind, ack, body in frames]
+    rest, first = list(heard), next((n for n, (kind, ack, _) in enumerate(frames) if kind == 4 and ack), None)
+    if first is not None:
+        del rest[first]
+    filtered, said, whole = _WithoutAcknowledgement(), b"", PREFACE + b"".join(heard)
+    while whole:
+        size = data.draw(st.integers(1, len(whole)))
+        said += filtered(whole[:size])
+        whole = whole[size:]
+    assert said == PREFACE + b"".join(rest)
+
+
+async def test_a_server_of_grpcio_takes_it_for_one_of_its_own() -> None:
+    """As old nodes are servers."""
+
+    async def echo(requests: Any, context: Any) -> None:
+        while (message := await context.read()) is not aio.EOF:  # type: ignore[attr-defined]
+            if message == b"enough":
+                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "as you like")
+            await context.write(message)
+
+    server = aio.server(options=[("grpc.max_receive_message_length", MOST)])
+    handler = grpc.stream_stream_rpc_method_handler(echo)
+    server.add_generic_rpc_handlers(
+        (grpc.method_handlers_generic_handler("azimuth.raft.Peer", {"Exchange": handler}),)
+    )
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    wire = Wire(MessageStream(PATH, MOST, authority="there"))
+    await asyncio.get_running_loop().create_connection(lambda: wire, "127.0.0.1", port)
+    for message in (b"", b"small", bytes(20 << 20)):
+        wire.send(message)
+        assert await wire.first_message() == message
+    wire.send(b"enough")
+    with pytest.raises(CallEnded) as ended:
+        await wire.first_message()
+    assert ended.value.status == Status(module.FAILED_PRECONDITION, "as you like")
+    await server.stop(None)
+
+
+class Caller(asyncio.Protocol):
+    def __init__(self) -> None:
+        self.gone = asyncio.Event()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.gone.set()
+
+
+async def test_what_comes_for_a_caller_that_has_gone_is_dropped() -> None:
+    server = await asyncio.start_server(lambda reader, writer: None, "127.0.0.1", 0)
+    port = server.sockets[0].getsockname()[1]
+    transport, caller = await asyncio.get_running_loop().create_connection(Caller, "127.0.0.1", port)
+    transport.close()
+    await caller.gone.wait()
+    _Pipe(transport, asyncio.Event()).data_received(b"a late answer")
+    server.close()

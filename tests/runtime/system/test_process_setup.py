@@ -1,0 +1,49 @@
+"""What the node says goes to stderr, which may be a file on the very disk that fails."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.waiting import DEADLINE_S
+
+FULL = Path("/dev/full")  # every write to it fails with ENOSPC
+
+SAY = """
+import sys
+from azimuth.cluster.runtime.system.process_setup import JsonLog
+log = JsonLog(node="0001-001")
+for number in range(3000):
+    log.error("disk_failed", number=number)
+sys.exit(74)
+"""
+
+
+@pytest.mark.skipif(not FULL.exists(), reason="/dev/full is Linux's")
+def test_a_full_disk_under_the_log_lines_changes_nothing_but_them() -> None:
+    with FULL.open("wb") as full:
+        said = subprocess.run([sys.executable, "-P", "-c", SAY], stderr=full, timeout=DEADLINE_S)
+    assert said.returncode == 74
+
+
+@pytest.mark.skipif(not FULL.exists(), reason="/dev/full is Linux's")
+def test_the_exit_code_is_right_though_the_reason_cannot_be_said(tmp_path: Path) -> None:
+    argv = ["--config", str(tmp_path / "none.toml"), "--node", "0001-001"]
+    with FULL.open("wb") as full:
+        ended = subprocess.run(
+            [sys.executable, "-P", "-m", "azimuth.cluster.runtime.main", *argv],
+            stderr=full,
+            timeout=DEADLINE_S,
+        )
+    assert ended.returncode == 64
+
+
+def test_each_event_is_one_line_of_json(tmp_path: Path) -> None:
+    said = subprocess.run([sys.executable, "-P", "-c", SAY], stderr=subprocess.PIPE, timeout=DEADLINE_S)
+    lines = [json.loads(line) for line in said.stderr.splitlines()]
+    assert [line["number"] for line in lines] == list(range(3000))
+    assert {(line["event"], line["level"], line["node"]) for line in lines} == {
+        ("disk_failed", "error", "0001-001")
+    }

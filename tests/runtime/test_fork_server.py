@@ -1,0 +1,48 @@
+"""Nodes that are started together are copies of one process, and look as if each had been started alone."""
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import psutil
+import pytest
+
+from azimuth.cluster.control.local.processes import command_line
+from azimuth.cluster.runtime.fork_server import PYTHON, Birth, is_possible, nursery
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.skipif(not is_possible([PYTHON]), reason="only Linux lets a process rename itself")
+SLEEP = [*PYTHON, "timeit", "-n1", "-r1", "import time; time.sleep(600)"]
+FAIL = [*PYTHON, "timeit", "1 / 0"]
+
+
+@contextmanager
+def opened(*paths: Path) -> Iterator[list[int]]:
+    with ExitStack() as files:
+        yield [files.enter_context(path.open("ab")).fileno() for path in paths]
+
+
+def test_a_copy_has_a_session_a_directory_a_log_and_a_command_line_of_its_own(tmp_path: Path) -> None:
+    with opened(tmp_path / "a.log", tmp_path / "b.log") as logs:
+        with nursery([SLEEP, FAIL], logs) as home:
+            slow = home.bear(Birth(SLEEP, str(tmp_path), logs[0]))
+            home.bear(Birth(FAIL, str(tmp_path), logs[1]))
+        process = psutil.Process(slow)
+        try:
+            assert command_line(process) == SLEEP
+            assert process.cwd() == str(tmp_path)
+            assert os.getsid(slow) == slow
+            assert [os.readlink(f"/proc/{slow}/fd/{number}") for number in (0, 1, 2)] == [
+                os.devnull,
+                os.devnull,
+                str(tmp_path / "a.log"),
+            ]
+            wait_until(lambda: "ZeroDivisionError" in (tmp_path / "b.log").read_text(), "it has failed")
+        finally:
+            process.send_signal(signal.SIGKILL)
+
+
+def test_what_is_not_python_is_started_by_itself() -> None:
+    assert not is_possible([SLEEP, ["ip", "netns", "exec", "zone", *SLEEP]])

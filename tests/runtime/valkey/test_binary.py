@@ -1,0 +1,109 @@
+"""Which program is taken for an engine, and which is refused."""
+
+import tempfile
+from pathlib import Path
+
+import psutil
+import pytest
+
+from azimuth.cluster.control.local.engine_check import try_engine
+from azimuth.cluster.errors import EngineError
+from azimuth.cluster.runtime.valkey.binary import check_engine, checked_version, find_engine
+from tests.support.engine_driver import fake_engine
+
+
+def test_the_bundled_engine_is_found_and_good() -> None:
+    assert check_engine(find_engine(None)).startswith("Valkey ")
+
+
+def test_a_missing_engine_is_one_clear_line(tmp_path: Path) -> None:
+    with pytest.raises(EngineError, match="no such file"):
+        find_engine(str(tmp_path / "nothing"))
+    with pytest.raises(EngineError, match="no such file"):
+        find_engine("no-such-engine-on-path")
+    with pytest.raises(EngineError, match="is a directory"):
+        find_engine(str(tmp_path))
+
+
+def test_a_program_that_goes_by_its_name_is_run_under_that_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Debian's redis-server is a symbolic link to redis-check-rdb: one file, told apart by argv[0]."""
+    real = tmp_path / "redis-check-rdb"
+    real.write_text(
+        '#!/bin/sh\n[ "$(basename "$0")" = redis-server ] && echo "Redis server v=7.2.4 sha=0:0"\n'
+    )
+    real.chmod(0o755)
+    link = tmp_path / "redis-server"
+    link.symlink_to(real.name)
+    assert check_engine(find_engine(str(link))) == "Redis 7.2.4"
+    monkeypatch.chdir(tmp_path)
+    assert find_engine("./redis-server") == link
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert find_engine("redis-server") == link
+
+
+def test_a_file_that_cannot_be_executed_is_one_clear_line(tmp_path: Path) -> None:
+    plain = tmp_path / "plain"
+    plain.write_text("")
+    with pytest.raises(EngineError, match="not executable"):
+        find_engine(str(plain))
+
+
+@pytest.mark.parametrize(
+    ("output", "complaint"),
+    [
+        ("Redis server v=6.2.14 sha=0", "Redis 6.2.14, at least Redis 7.0 is needed"),
+        ("Valkey server v=7.2.5 sha=0", "Valkey 7.2.5, at least Valkey 8.0 is needed"),
+        ("hello", "neither a Valkey nor a Redis"),
+    ],
+)
+def test_an_old_or_foreign_program_is_refused(tmp_path: Path, output: str, complaint: str) -> None:
+    with pytest.raises(EngineError, match=complaint):
+        check_engine(fake_engine(tmp_path, output))
+
+
+def test_versions_are_compared_as_numbers() -> None:
+    assert checked_version("Valkey", "10.0.1") == "Valkey 10.0.1"
+    assert checked_version("Redis", "7.0.0") == "Redis 7.0.0"
+    with pytest.raises(EngineError):
+        checked_version("Redis", "6.10.0")
+
+
+def test_a_program_that_cannot_run_is_one_clear_line(tmp_path: Path) -> None:
+    broken = tmp_path / "broken"
+    broken.write_bytes(b"\x7fELF nonsense")
+    broken.chmod(0o755)
+    with pytest.raises(EngineError, match="did not run"):
+        check_engine(broken)
+
+
+def test_a_sound_engine_passes_its_trial() -> None:
+    try_engine(find_engine(None))
+
+
+@pytest.mark.parametrize(
+    ("does", "complaint"),
+    [
+        ("echo 1; echo '12:M 01 Jan 2026 00:00:00.000 # no such option'; exit 1", "code 1; it said: no such"),
+        ("kill -SEGV $$", "was killed by SIGSEGV"),
+        ("exec sleep 600", r"does not answer within 0\.3 s of its start"),
+    ],
+    ids=["ends", "crashes", "hangs"],
+)
+def test_an_engine_that_cannot_start_is_one_line_and_leaves_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, does: str, complaint: str
+) -> None:
+    short = Path(tempfile.mkdtemp(prefix="azt"))  # a path that is too long for a socket is not tried
+    monkeypatch.setattr(tempfile, "tempdir", str(short))
+    engine = tmp_path / "engine"
+    engine.write_text(
+        f'#!/bin/sh\n[ "$1" = --version ] && echo "Valkey server v=9.1.2 sha=0" && exit\n{does}\n'
+    )
+    engine.chmod(0o755)
+    assert check_engine(engine) == "Valkey 9.1.2"
+    with pytest.raises(EngineError, match=complaint) as caught:
+        try_engine(engine, timeout_s=0.3 if "sleep" in does else 30)
+    assert str(caught.value).startswith(f"engine '{engine}': ")
+    short.rmdir()  # it is empty
+    assert not [p for p in psutil.Process().children(recursive=True) if "sleep" in p.name()]

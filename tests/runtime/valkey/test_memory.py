@@ -1,0 +1,184 @@
+"""Real engines under a memory budget, and when they run out of memory."""
+
+import asyncio
+import itertools
+import os
+import resource
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from azimuth.cluster.runtime.memory.limits import MemoryPool
+from azimuth.cluster.runtime.memory.node import MB, MemoryBudget, NodeMemory
+from azimuth.cluster.runtime.valkey import process
+from azimuth.cluster.runtime.valkey.parameters import complete, for_engine
+from tests.support.engine_driver import (
+    Client,
+    Maker,
+    digest_of,
+    feed_empty,
+    new_primary,
+    pack,
+    promoted,
+    until_offset,
+)
+from tests.support.topologies import make_topology
+
+LIMIT = 20 * MB
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and prlimit")
+
+
+class FixedMemory(NodeMemory):
+    """A node whose budget the test chooses."""
+
+    def __init__(self, ceiling: int = 1 << 40) -> None:
+        topology = make_topology()
+        super().__init__(topology.nodes[0], lambda: topology)
+        self.fixed = MemoryBudget(LIMIT, ceiling, "the test")
+
+    def budget(self) -> MemoryBudget:
+        return self.fixed
+
+
+def options(memory: NodeMemory, **parameters: str) -> dict:
+    given = {name.replace("_", "-"): value for name, value in parameters.items()}
+    return {"memory": memory, "parameters": for_engine(complete(given)), "ping_interval_s": 0.02}
+
+
+async def until(condition) -> None:
+    while not condition():  # noqa: ASYNC110 (nothing announces the change; the test has a timeout)
+        await asyncio.sleep(0.01)
+
+
+async def maxmemory(client: Client) -> int:
+    return int((await client.call("CONFIG", "GET", "maxmemory"))[1])
+
+
+async def until_maxmemory(client: Client, condition) -> None:
+    while not condition(await maxmemory(client)):  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+
+
+async def write_megabytes(client: Client, count: int) -> list[str]:
+    """Returns the first word of each reply."""
+    replies = [await client.call("SETRANGE", f"new{number}", MB - 100, "x") for number in range(count)]
+    return ["OK" if isinstance(reply, int) else str(reply).split()[0] for reply in replies]
+
+
+async def test_a_full_primary_refuses_writes_and_still_deletes_and_digests(make: Maker, kind: str) -> None:
+    if kind == "model":
+        pytest.skip("the model has no memory limit")
+    memory = FixedMemory()
+    engine, _, client = await new_primary(make, **options(memory))
+    assert await maxmemory(client) == LIMIT
+    replies = await write_megabytes(client, 30)
+    assert (replies[0], replies[-1]) == ("OK", "OOM")
+    await until(lambda: "writes get OOM" in memory.problem)
+    assert (await digest_of(engine))[0] == await client.role_offset()
+    assert await client.call("DEL", *(f"new{number}" for number in range(5))) == 5
+    assert await client.call("SET", "small", 1) == b"OK"
+    await until(lambda: not memory.problem)
+
+
+@pytest.mark.parametrize("policy", ["noeviction", "allkeys-lru"])
+async def test_existing_data_above_the_budget_survive_replay_and_promotion(
+    make_valkey: Maker, policy
+) -> None:
+    engine, recorder = await make_valkey(**options(FixedMemory(), maxmemory_policy=policy))
+    await feed_empty(engine, recorder)
+    log = b"".join(pack("SETRANGE", f"old{number}", MB - 100, "x") for number in range(60))
+    engine.feed(log)
+    await until_offset(engine, recorder, len(log))
+    client = Client(engine)
+    assert (await client.call("DBSIZE"), await maxmemory(client)) == (60, LIMIT)
+    await promoted(engine, recorder)
+    await until_maxmemory(client, bool)
+    assert await client.call("DBSIZE") == 60
+    replies = await write_megabytes(client, 10)
+    if policy == "noeviction":
+        assert set(replies) == {"OOM"} and await client.call("DBSIZE") == 60
+    else:
+        assert set(replies) == {"OK"} and 50 < await client.call("DBSIZE") < 65
+
+
+async def test_a_budget_that_shrinks_evicts_nothing(make_valkey: Maker) -> None:
+    memory = FixedMemory()
+    memory.fixed = memory.fixed._replace(maxmemory=100 * MB)
+    _, _, client = await new_primary(make_valkey, **options(memory, maxmemory_policy="allkeys-random"))
+    await write_megabytes(client, 40)
+    memory.fixed = memory.fixed._replace(maxmemory=LIMIT)
+    await until_maxmemory(client, lambda size: size < 100 * MB)
+    assert await client.call("DBSIZE") == 40
+    await client.call("FLUSHALL", "SYNC")
+    await until_maxmemory(client, lambda size: size == LIMIT)
+
+
+async def test_an_evicting_primary_is_full_only_if_no_key_can_be_evicted(make_valkey: Maker) -> None:
+    memory = FixedMemory()
+    engine, _, client = await new_primary(make_valkey, **options(memory, maxmemory_policy="volatile-lru"))
+    assert (await write_megabytes(client, 30))[-1] == "OOM"
+    await until(lambda: memory.problem)
+    engine.set_parameters({**engine.parameters, "maxmemory-policy": "allkeys-lru"})
+    await until(lambda: not memory.problem)
+
+
+@on_linux
+@pytest.mark.parametrize("explicit", [0, 500 * MB])
+async def test_an_explicit_setting_replaces_the_budget(make_valkey: Maker, explicit: int) -> None:
+    engine, _, client = await new_primary(make_valkey, **options(FixedMemory(ceiling=30 * MB)))
+    engine.set_parameters({**engine.parameters, "maxmemory": str(explicit)})
+    await until_maxmemory(client, lambda size: size == explicit)
+    assert set(await write_megabytes(client, 60)) == {"OK"}
+    engine.set_parameters({**engine.parameters, "maxmemory": "auto"})
+    await until_maxmemory(client, lambda size: size == LIMIT)
+    assert await client.call("STRLEN", "new0") > 0
+
+
+@on_linux
+async def test_a_script_above_the_ceiling_ends_the_primary_before_it_has_effects(make_valkey: Maker) -> None:
+    _, recorder, client = await new_primary(make_valkey, **options(FixedMemory(ceiling=100 * MB)))
+    client.lane.write(pack("EVAL", "for i = 1, 200 do redis.call('SETRANGE', 'k' .. i, 1e6, 'x') end", 0))
+    await recorder.until(lambda: bool(recorder.effects or recorder.log))
+    assert not recorder.effects
+    _, reason = await recorder.until_event("died")
+    assert reason.startswith("ran out of memory: it could not allocate")
+
+
+@on_linux
+async def test_a_demoted_engine_has_no_ceiling(make_valkey: Maker) -> None:
+    engine, _, _ = await new_primary(make_valkey, **options(FixedMemory(ceiling=100 * MB)))
+    inherited = resource.getrlimit(resource.RLIMIT_DATA)
+    assert resource.prlimit(engine.pid, resource.RLIMIT_DATA) != inherited
+    engine.demote()
+    assert resource.prlimit(engine.pid, resource.RLIMIT_DATA) == inherited
+
+
+@on_linux
+@pytest.mark.parametrize("kernel_killed", [True, False])
+async def test_sigkill_is_blamed_on_memory_only_if_the_kernel_counted_a_kill(
+    make_valkey: Maker, monkeypatch: pytest.MonkeyPatch, kernel_killed: bool
+) -> None:
+    counter = itertools.count(7, int(kernel_killed))
+    monkeypatch.setattr(process, "oom_kills", lambda: next(counter))
+    engine, recorder = await make_valkey()
+    os.kill(engine.pid, signal.SIGKILL)
+    _, reason = await recorder.until_event("died")
+    assert reason.startswith("ran out of memory" if kernel_killed else "was killed by SIGKILL")
+
+
+@on_linux
+async def test_the_snapshot_engine_goes_first_under_memory_pressure(
+    make_valkey: Maker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    serving, _, client = await new_primary(make_valkey, **options(FixedMemory()))
+    snapshot, recorder = await make_valkey(nice=10)
+    scores = [
+        Path(f"/proc/{pid}/oom_score_adj").read_bytes() for pid in (os.getpid(), serving.pid, snapshot.pid)
+    ]
+    assert scores == [scores[0], scores[0], b"1000\n"]
+    monkeypatch.setattr(process, "memory_pools", lambda: [MemoryPool("/box", 1 << 30, MB)])
+    _, reason = await recorder.until_event("died")
+    assert reason.startswith("ran out of memory") and "cgroup /box" in reason
+    assert await client.call("PING") == b"PONG"

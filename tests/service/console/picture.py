@@ -1,0 +1,45 @@
+"""Makes docs/console.webp, the picture in the README: `python -m tests.service.console.picture`, on a quiet
+machine.
+
+A real cluster, a minute after a zone was killed by a click.
+"""
+
+import base64
+import tempfile
+from pathlib import Path
+
+from playwright.sync_api import Page
+
+from tests.service.console.browser import chromium, count, opened
+from tests.service.console.test_console import make_cluster, served
+from tests.support.waiting import wait_until
+
+TARGET = Path(__file__).resolve().parents[3] / "docs" / "console.webp"
+WIDTH, HEIGHT = 1440, 900
+WRITES_BEFORE, WRITES_AFTER = 2_500, 1_200  # acknowledged ones
+
+
+def main() -> None:
+    with (
+        tempfile.TemporaryDirectory() as root,
+        served(Path(root)) as url,
+        chromium() as browser,
+        opened(browser, url, WIDTH, HEIGHT) as page,
+    ):
+        make_cluster(page, "shop", shards=3)
+        wait_until(lambda: count(page, "acked") > WRITES_BEFORE, "there is something to see")
+        page.get_by_role("button", name="Kill az-b").click()
+        killed_at = count(page, "acked")
+        wait_until(lambda: count(page, "acked") > killed_at + WRITES_AFTER, "the others go on")
+        save(page, TARGET)
+
+
+def save(page: Page, path: Path) -> None:
+    """As WebP, which playwright itself has not."""
+    session = page.context.new_cdp_session(page)
+    taken = session.send("Page.captureScreenshot", {"format": "webp", "quality": 88})
+    path.write_bytes(base64.b64decode(taken["data"]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,156 @@
+"""The proof counts what is so: nothing lost on a healthy server, and every loss that the test makes."""
+
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import IO, Any
+
+import pytest
+import redis
+
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.service.console.proof import KEYS
+from tests.support.programs import free_port
+from tests.support.waiting import DEADLINE_S, wait_until
+
+
+@pytest.fixture(scope="module", params=[pytest.param("one server", marks=pytest.mark.nightly), "a cluster"])
+def server(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Any]:
+    """A stock server, which nothing protects from us."""
+    port, bus, tmp_path = free_port(), free_port(), tmp_path_factory.mktemp("valkey")
+    alone = ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(tmp_path)]
+    cluster = ["--cluster-enabled", "yes", "--cluster-port", str(bus), "--cluster-announce-ip", "127.0.0.1"]
+    is_cluster = request.param == "a cluster"
+    server = subprocess.Popen(
+        [find_engine(None), *alone, *(cluster if is_cluster else [])], stdout=subprocess.DEVNULL
+    )
+    client = redis.Redis(port=port, decode_responses=True)
+    try:
+        wait_until(lambda: answers(client), "the server answers")
+        if is_cluster:
+            client.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16_383)
+            wait_until(lambda: "ok" in str(client.execute_command("CLUSTER INFO")), "it serves")
+        yield client
+    finally:
+        client.close()
+        server.kill()
+        server.wait()
+
+
+@pytest.fixture
+def valkey(server: Any) -> Any:
+    server.execute_command("ACL SETUSER", "default", "on", "nopass")
+    server.flushall()
+    return server
+
+
+def answers(client: Any) -> bool:
+    try:
+        return bool(client.ping())
+    except redis.ConnectionError:
+        return False
+
+
+def job_for(valkey: Any, pause_ms: int = 5, **options: str) -> str:
+    port = valkey.connection_pool.connection_kwargs["port"]
+    is_plain = not valkey.info("cluster")["cluster_enabled"]
+    job = {
+        "run": "test", "stem": KEYS, "worker": 0, "plain": is_plain, "options": options, "pause_ms": pause_ms,
+        "addresses": [["127.0.0.1", port]], "shards": {"0001": [[0, 16_383]]},
+    }  # fmt: skip
+    return json.dumps(job) + "\n"
+
+
+@contextmanager
+def proving(valkey: Any) -> Iterator[tuple[Iterator[dict[str, Any]], IO[str]]]:
+    """Its reports as they come, and where it is told of changes. At the end it removes its keys."""
+    command = [sys.executable, "-P", "-m", "azimuth.cluster.service.console.proof_worker"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdin is not None and process.stdout is not None
+        tell(process.stdin, job_for(valkey))
+        try:
+            yield map(json.loads, process.stdout), process.stdin
+        finally:
+            process.stdin.close()
+            process.stdout.read()
+
+
+def tell(prover: IO[str], job: str) -> None:
+    prover.write(job)
+    prover.flush()
+
+
+def until(
+    reports: Iterator[dict[str, Any]], name: str, meanwhile: Callable[[], object] = bool
+) -> dict[str, Any]:
+    """The first report in which this is not 0."""
+    deadline = time.monotonic() + DEADLINE_S
+    for report in reports:
+        if report[name]:
+            return report
+        meanwhile()
+        assert time.monotonic() < deadline, f"no {name} in {report}"
+    raise AssertionError("it ended")
+
+
+def test_everything_is_found_and_removed_again(valkey: Any) -> None:
+    with proving(valkey) as (reports, _):
+        report = until(reports, "checked")
+        assert (report["lost"], report["duplicated"], report["ghosts"]) == (0, 0, 0)
+        assert report["latency_ms"][0] > 0
+        wait_until(lambda: valkey.dbsize() > 0, "there is something to remove")
+    assert valkey.keys() == []
+
+
+def test_a_write_that_disappears_is_lost(valkey: Any) -> None:
+    with proving(valkey) as (reports, _):
+        report = until(reports, "lost", lambda: delete_one(valkey))
+        assert "azimuth-proof" in report["findings"][0]
+
+
+def delete_one(valkey: Any) -> bool:
+    key = next(valkey.scan_iter(f"{KEYS}-*:string:*", count=1000), None)
+    return key is not None and bool(valkey.delete(key))
+
+
+def test_a_write_that_counts_twice_is_seen(valkey: Any) -> None:
+    with proving(valkey) as (reports, _):
+        assert until(reports, "duplicated", lambda: repeat_one(valkey))["lost"] == 0
+
+
+def repeat_one(valkey: Any) -> bool:
+    """As if a client had sent its last RPUSH again."""
+    key = next(valkey.scan_iter(f"{KEYS}-*:list:*", count=1000), None)
+    return key is not None and bool(valkey.eval(REPEAT, 1, key))
+
+
+REPEAT = "return redis.call('RPUSHX', KEYS[1], redis.call('LINDEX', KEYS[1], -1) or '')"
+
+
+def test_a_rest_is_no_gap_and_ends_when_it_is_told_to(valkey: Any) -> None:
+    with proving(valkey) as (reports, prover):
+        until(reports, "acked")
+
+        def now() -> dict[str, Any]:
+            tell(prover, job_for(valkey, pause_ms=3_600_000))
+            return next(reports)
+
+        wait_until(lambda: [now()["gaps_ms"] for _ in range(50)] == [{"0001": 0}] * 50, "it rests")
+        before = now()["acked"]
+        tell(prover, job_for(valkey))
+        wait_until(lambda: next(reports)["acked"] > before + 1, "it writes again")
+
+
+def test_where_there_are_users_it_says_so_and_logs_in(valkey: Any) -> None:
+    with proving(valkey) as (reports, prover):
+        until(reports, "checked")
+        valkey.acl_setuser("prover", enabled=True, passwords=["+secret"], keys=["*"], commands=["+@all"])
+        valkey.acl_setuser("default", enabled=False, reset_passwords=True)  # our own connection stays
+        valkey.client_kill_filter(_type="normal", skipme=True)
+        assert "auth" in until(reports, "trouble")["trouble"].lower()
+        tell(prover, job_for(valkey, username="prover", password="secret"))
+        before = next(reports)["checked"]
+        assert any(report["checked"] > before and not report["trouble"] for report in reports)

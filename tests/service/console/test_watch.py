@@ -1,0 +1,92 @@
+"""What the console makes of a cluster's state and history."""
+
+import json
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.service.console import watch
+from azimuth.cluster.service.console.watch import History, Rates, zones_of
+from azimuth.cluster.service.service import Service
+from azimuth.cluster.types import NodeId
+from tests.service.console.samples import cluster
+
+Lay = Callable[..., Path]
+
+
+def state_of(found: dict[str, Any], az: str) -> str:
+    return next(str(zone["state"]) for zone in zones_of(found) if zone["id"] == az)
+
+
+@pytest.mark.parametrize(
+    ("changes", "state"),
+    [
+        ([{}, {}, {}], "up"),
+        ([{"state": "dead", "alive": False, "role": None}] * 3, "down"),
+        ([{"state": "paused", "role": None}] * 3, "paused"),
+        ([{"state": "dead", "alive": False, "role": None}, {}, {}], "partly"),
+        ([{"role": "rebuilding"}, {}, {}], "catching-up"),
+    ],
+)
+def test_a_zone_is_what_its_nodes_are(changes: list[dict[str, Any]], state: str) -> None:
+    found = cluster()
+    nodes = [node for shard in found["shards"] for node in shard["nodes"] if node["az"] == "az-b"]
+    for node, change in zip(nodes, changes, strict=True):
+        node |= change
+    assert state_of(found, "az-b") == state
+    assert state_of(found, "az-a") == "up"
+
+
+def test_an_isolated_zone_says_so_although_its_nodes_run() -> None:
+    assert state_of({**cluster(), "isolated": ["az-c"]}, "az-c") == "isolated"
+
+
+def test_a_node_that_was_started_again_has_no_rate_below_zero() -> None:
+    rates, node = Rates(), NodeId("0001-001")
+    assert [rates.of(node, count, at) for at, count in ((1.0, 500), (3.0, 700), (4.0, 10))] == [0, 100, 0]
+
+
+def test_only_new_events_are_told(root: Path, lay: Lay) -> None:
+    launcher, history = Launcher(lay(root / "clusters" / "shop")), History()
+    file = launcher.node_directory(NodeId("0001-001")) / "events.jsonl"
+
+    def happen(at: str) -> None:
+        line = {"timestamp": at, "event": "node_started", "node": "0001-001", "shard": "0001", "version": "1"}
+        with open(file, "a", encoding="utf-8") as events:
+            events.write(json.dumps(line) + "\n")
+
+    assert history.new(launcher) == []
+    happen("2026-01-01T00:00:00+00:00")
+    assert [event.event for event in history.new(launcher)] == ["node_started"]
+    assert history.new(launcher) == []
+    happen("2026-01-01T00:00:09+00:00")
+    assert [event.at for event in history.new(launcher)] == ["2026-01-01T00:00:09+00:00"]
+
+
+def test_an_untouched_page_rests_until_something_happens(
+    idle_service: Service, lay: Lay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 1000.0, time=time.time)
+    monkeypatch.setattr(watch, "time", clock)
+    shop = idle_service.adopt(lay(idle_service.root / "shop"))
+    watched = watch.Watch(idle_service, "shop")
+
+    def looks_in(seconds: int) -> int:
+        before = len(watched._looks)
+        for _ in range(seconds):
+            clock.monotonic = partial(float, clock.monotonic() + 1)
+            watched._turn()
+        return len(watched._looks) - before
+
+    assert (looks_in(62), looks_in(60)) == (62, 2)
+    watched.look_now()
+    assert (looks_in(61), looks_in(9)) == (61, 0)
+    shop.launcher().isolate("az-b", cut=True)
+    assert looks_in(3) == 3
+    watched._forget()

@@ -1,0 +1,102 @@
+"""The simulator's operator, who does what the command line does while everything goes wrong."""
+
+import random
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from azimuth.cluster.shard.migration.source import Phase
+from azimuth.cluster.sim.client import Connection, SimClient
+from azimuth.cluster.sim.faults import maintenance, swarm
+from azimuth.cluster.sim.faults.change_replicas import SPARES, scale
+from azimuth.cluster.sim.faults.replace_node import Replacement
+from azimuth.cluster.sim.model.engine import NEWER_VERSION
+from azimuth.cluster.sim.simulation import Simulation
+from tests.sim.regressions.slots import TARGET, Move
+from tests.sim.regressions.stage import SECOND
+from tests.support.seeds import seeds
+
+
+def test_the_only_engine_of_a_shard_is_lost_for_good_while_slots_come() -> None:
+    move = Move("list", replicas=0, spare_azs=("az-a", "az-b", "az-c"))
+    stage, sim = move.stage, move.stage.sim
+
+    def script() -> None:
+        stage.acked(stage.rpush())
+        move.fill(120)
+        lost = move.primary(TARGET)
+        move.until_phase(move.start(), Phase.COPY)
+        comes = next(spare for spare in sim.spares if (spare.shard, spare.az) == (TARGET, lost.az))
+        replacement = Replacement(sim, comes, lost, random.Random(1))
+        replacement.begin(lost=True)
+        stage.until(lambda: replacement.over and sim.primary_of(TARGET) is comes, "it serves", 10 * SECOND)
+
+    assert stage.play(script) == []
+
+
+class Maintained(Simulation):
+    """The random world of a seed, in which replicas come and go, a zone is drained or all nodes are upgraded.
+    Every fault ends by itself here, so that the operator comes to an end."""
+
+    def __init__(self, seed: int) -> None:
+        drawn = swarm.draw_config(seed)
+        faults = tuple(fault for fault in drawn.faults if fault.kind not in ("replace", "upgrade"))
+        spares = drawn.azs[:1] * SPARES
+        super().__init__(replace(drawn, faults=faults, replicas=drawn.replicas or 1, spare_azs=spares))
+
+    def _safety_phase(self) -> None:
+        self.world.after(self.config.duration_us // 8, self._operate)
+        super()._safety_phase()
+        self.hostile_for_good = False
+
+    def _operate(self) -> None:
+        third_us, work = self.config.duration_us // 3, self.config.seed % 3
+        if work == 0:
+            for number, replicas in enumerate((4, 1, 2)):
+                self.world.after(number * third_us, partial(scale, self, self.shards[0], replicas))
+        elif work == 1:
+            az = self.fault_rng.choice(self.config.azs)
+            zone = [machine for machine in self.machines_in_order if machine.az == az]
+            self.world.after(2 * third_us, maintenance.drain(self, zone))
+        else:
+            maintenance.upgrade(self, self.machines_in_order)
+
+    def _liveness_phase(self) -> None:
+        """It is not defined which zones are a quorum while members change."""
+
+    def _settled(self) -> bool:
+        versions = {machine.engine_version for machine in self.machines_in_order}
+        is_upgraded = self.config.seed % 3 != 2 or versions == {NEWER_VERSION}
+        is_over = is_upgraded and not self.scaling_to
+        refuses = any(
+            machine.corrupt for machine in self.machines_in_order
+        )  # then the operator waits for good
+        return (is_over or refuses) and super()._settled()
+
+
+@pytest.mark.parametrize("seed", seeds(3, 45))
+def test_nothing_is_lost_in_maintenance_under_all_faults(seed: int) -> None:
+    outcome = Maintained(seed).run()
+    assert outcome.violations == []
+    assert outcome.acked > 0, "or it shows nothing"
+
+
+def test_the_end_of_a_connection_does_not_overtake_its_replies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A removed node ends each connection with a reply, which must not look lost."""
+    sim, heard = Maintained(0), []
+    client = SimClient(sim, 99, random.Random(1))
+    machine = sim.machines_in_order[0]
+    machine.wanted = True
+    machine.boot()
+    sim.world.run_until(sim.world.now + SECOND)
+    connection = Connection(client, machine)
+    sim.world.run_until(sim.world.now + SECOND)
+    assert connection.open
+    monkeypatch.setattr(client, "delay", iter([500, 50]).__next__)
+    monkeypatch.setattr(connection, "_deliver", lambda replies: heard.append("reply"))
+    monkeypatch.setattr(connection, "_closed", lambda: heard.append("end"))
+    connection.write(b"")
+    connection.close()
+    sim.world.run_until(sim.world.now + 1_000)
+    assert heard == ["reply", "end"]

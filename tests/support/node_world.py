@@ -1,0 +1,419 @@
+"""A small deterministic world: whole nodes with model engines on virtual time, a network and disks that
+can fail.
+
+It tests the node in milliseconds; the simulator, `azimuth.cluster.sim`, is the real thing.
+Time is in microseconds. Everything random comes from one seed.
+"""
+
+import heapq
+import random
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+import hiredis
+
+from azimuth.cluster import native
+from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.node import Node, NodeSettings
+from azimuth.cluster.raft import MemoryStorage, RaftConfig
+from azimuth.cluster.raft.messages import Entry, HardState
+from azimuth.cluster.shard.messages import PeerMessage
+from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.sim.model.engine import ModelEngine
+from azimuth.cluster.ticks import Ticks
+from azimuth.cluster.types import NodeId, NullLog
+from tests.support.topologies import make_topology
+
+
+class Client:
+    """One connection: `call` sends, `replies` holds what came back, parsed."""
+
+    def __init__(self, world: "World", member: "Member", protocol: int = 2, address: str = "test:1") -> None:
+        self.world = world
+        self.closed = False
+        self.paused = False
+        self.raw = b""
+        self.replies: list[object] = []
+        self._reader = hiredis.Reader()
+        self.session = member.node.clients.open_session(self, address)
+
+    def write(self, data: bytes) -> None:
+        self.raw += data
+        self._reader.feed(data)
+        while (reply := self._reader.gets()) is not False:
+            self.replies.append(reply)
+
+    def close(self) -> None:
+        self.closed = True
+
+    def abort(self) -> None:
+        self.closed = True
+
+    def pause_reading(self) -> None:
+        self.paused = True
+
+    def resume_reading(self) -> None:
+        self.paused = False
+
+    def send(self, *args: str | bytes | int) -> None:
+        self.session.receive(hiredis.pack_command(args))  # type: ignore[arg-type]  # its stub knows one-tuples only
+
+    def call(self, *args: str | bytes | int, within_us: int = 5_000_000) -> object:
+        """Send one command and run the world until its reply is here."""
+        had = len(self.replies)
+        self.send(*args)
+        self.world.run_until(lambda: len(self.replies) > had, within_us)
+        return self.replies[-1]
+
+
+@dataclass
+class Member:
+    """One node of the world and what survives its crash: the storage."""
+
+    id: NodeId
+    storage: MemoryStorage = field(default_factory=MemoryStorage)
+    node: Node = field(init=False)
+    engine: ModelEngine = field(init=False)
+    host: "MemberHost" = field(init=False)
+    alive: bool = False
+    paused: bool = False
+    generation: int = 0
+    held: list[Callable[[], None]] = field(default_factory=list)
+    disk: list[tuple[HardState | None, Sequence[Entry], Callable[[], None]]] = field(default_factory=list)
+
+
+class Timer:
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback: Callable[[], None] | None = callback
+
+    def __call__(self) -> None:
+        if self._callback is not None:
+            self._callback()
+
+    def cancel(self) -> None:
+        self._callback = None
+
+
+class MemberHost:
+    """`Host` for one life of one member: whatever belongs to an older life is dropped."""
+
+    def __init__(self, world: "World", member: Member) -> None:
+        self.world = world
+        self.member = member
+        self.generation = member.generation
+        self.ticks = Ticks(self, 10_000, self.now_us, self.start_timer)
+
+    def on_tick(self, rested_us: int = 0) -> None:
+        self.member.node.on_tick(rested_us)
+
+    def rest_us(self) -> int:
+        return self.member.node.rest_us()
+
+    def start_timer(self, delay_us: int, callback: Callable[[], None]) -> "Timer":
+        timer = Timer(callback)
+        self.after(delay_us, timer)
+        return timer
+
+    def now_us(self) -> int:
+        return self.world.now
+
+    def after(self, delay_us: int, callback: Callable[[], None]) -> None:
+        def run() -> None:
+            member = self.member
+            if not member.alive or member.generation != self.generation:
+                return
+            if member.paused:
+                member.held.append(run)
+            else:
+                callback()
+
+        self.world.at(self.world.now + delay_us, run, self.member)
+
+    def send(self, to: NodeId, message: PeerMessage) -> None:
+        self.world.deliver(self.member, to, message)
+
+    def on_topology(self, topology: Topology) -> None: ...
+
+    def persist(
+        self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]
+    ) -> None:
+        self.ticks.end_rest()
+        self.member.disk.append((hard_state, list(entries), on_durable))
+        delay_us = self.world.rng.randint(50, 400)
+        self.after(1_000_000 if self.member.id in self.world.slow_disks else delay_us, self._sync)
+
+    def _sync(self) -> None:
+        if self.member.disk:
+            hard_state, entries, on_durable = self.member.disk.pop(0)
+            self.member.storage.append(hard_state, entries)
+            on_durable()
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        self.after(0, callback)
+
+    def call_later(self, delay_us: int, callback: Callable[[], None]) -> None:
+        self.after(delay_us, callback)
+
+
+class FrontLane:
+    """A connection from one member's front to another's, which breaks with either."""
+
+    def __init__(
+        self, member: Member, to: Member, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
+    ) -> None:
+        self.closed = False
+        self._member, self._to, self._life = member, to, to.generation
+        self._on_data, self._on_closed = on_data, on_closed
+        self._session: Session | None = None
+        member.host.after(10, self._look)
+
+    def _look(self) -> None:
+        """Whether the other side still lives."""
+        if self.closed:
+            return
+        if not self._to.alive or self._to.generation != self._life:
+            self.closed = True
+            self._on_closed()
+        else:
+            self._member.host.after(1_000, self._look)
+
+    def write(self, data: bytes) -> None:
+        self._to.host.after(50, lambda: self._arrive(data))
+
+    def _arrive(self, data: bytes) -> None:
+        if self._session is None:
+            self._session = self._to.node.clients.open_session(FrontTransport(self), "front:1")
+        if not self.closed:
+            self._session.receive(data)
+
+    def hear(self, data: bytes) -> None:
+        def arrive() -> None:
+            if not self.closed:
+                self._on_data(data)
+
+        self._member.host.after(50, arrive)
+
+    def close(self) -> None:
+        self.closed = True
+        if self._session is not None:
+            self._to.node.clients.close_session(self._session)
+
+
+class FrontTransport:
+    """The same, as the session at its end sees it."""
+
+    def __init__(self, lane: FrontLane) -> None:
+        self._lane = lane
+        self.write = lane.hear
+
+    def close(self) -> None:
+        """Behind what was written."""
+        lane = self._lane
+
+        def end() -> None:
+            if not lane.closed:
+                lane.closed = True
+                lane._on_closed()
+
+        lane._member.host.after(50, end)
+
+    abort = close
+
+    def pause_reading(self) -> None: ...
+    def resume_reading(self) -> None: ...
+
+
+class World:
+    native = False  # plain commands take the common path in C
+    plain = False  # clients see one Redis
+    primaries_return_after_us = 0  # to a lost zone; 0: never
+
+    def __init__(self, seed: int = 0, shards: int = 1, replicas: int = 2, read_mode: str = "lease") -> None:
+        self.rng = random.Random(seed)
+        self.now = 1_000_000
+        self.topology: Topology = make_topology(shards=shards, replicas=replicas)
+        self.use_lease = read_mode == "lease"
+        self.cut: set[frozenset[NodeId]] = set()
+        self.drop_percent = 0
+        self.slow_disks: set[NodeId] = set()
+        self._events: list[tuple[int, int, Callable[[], None], Member | None]] = []
+        self._sequence = 0
+        self.members = {node.id: Member(node.id) for node in self.topology.nodes}
+        self.journal_only = {node.id for node in self.topology.nodes if node.journal_only}
+        for member in self.members.values():
+            self.start(member.id)
+
+    # -- time ------------------------------------------------------------------------------------------
+
+    def at(self, when: int, callback: Callable[[], None], only: Member | None = None) -> None:
+        """`only` is the one member that the event can change; the others need no check after it."""
+        self._sequence += 1
+        heapq.heappush(self._events, (when, self._sequence, callback, only))
+
+    def run(self, duration_us: int) -> None:
+        end = self.now + duration_us
+        while self._events and self._events[0][0] <= end:
+            self._step()
+        self.now = end
+
+    def run_until(self, condition: Callable[[], bool], within_us: int = 10_000_000) -> None:
+        end = self.now + within_us
+        while not condition():
+            assert self._events and self._events[0][0] <= end, "the condition never came true"
+            self._step()
+
+    def _step(self) -> None:
+        when, _, callback, only = heapq.heappop(self._events)
+        self.now = max(self.now, when)
+        callback()
+        for member in (only,) if only else self.members.values():
+            if member.alive:
+                member.node.raft.check_invariants()
+
+    # -- nodes -----------------------------------------------------------------------------------------
+
+    def start(self, node_id: NodeId | str) -> None:
+        member = self.members[NodeId(node_id)]
+        assert not member.alive
+        member.alive = True
+        member.paused = False
+        member.generation += 1
+        member.disk = []
+        host = member.host = MemberHost(self, member)
+
+        def make_engine(node: Node) -> ModelEngine:
+            member.engine = ModelEngine(events=node, clock=host, defer=host.call_soon)
+            return member.engine
+
+        member.node = Node(
+            node_id=member.id,
+            topology=self.topology,
+            settings=NodeSettings(
+                raft=RaftConfig(),
+                use_lease=self.use_lease,
+                primaries_return_after_us=self.primaries_return_after_us,
+            ),
+            storage=member.storage,
+            make_engine=None if member.id in self.journal_only else make_engine,
+            host=host,
+            rng=random.Random(self.rng.random()),
+            log=NullLog(),
+            make_express=native.express if self.native else None,
+            connect=(lambda to, *heard: FrontLane(member, self.members[to], *heard)) if self.plain else None,
+        )
+        member.node.end_rest = host.ticks.end_rest
+        member.node.start()
+
+        host.after(self.rng.randint(0, 10_000), host.ticks.tick)
+
+        def tick_engine() -> None:
+            member.engine.tick()
+            host.after(10_000, tick_engine)
+
+        if member.id not in self.journal_only:
+            host.after(0, tick_engine)
+
+    def crash(self, node_id: NodeId | str) -> None:
+        """Power cut: what was not durable is gone."""
+        member = self.members[NodeId(node_id)]
+        member.alive = False
+        member.generation += 1
+        member.disk = []
+        member.held = []
+
+    def pause(self, node_id: NodeId | str) -> None:
+        self.members[NodeId(node_id)].paused = True
+
+    def resume(self, node_id: NodeId | str) -> None:
+        member = self.members[NodeId(node_id)]
+        member.paused = False
+        held, member.held = member.held, []
+        for callback in held:
+            self.at(self.now, callback)
+
+    def deliver(self, sender: Member, to: NodeId, message: PeerMessage) -> None:
+        target = self.members[to]
+        if frozenset((sender.id, to)) in self.cut or self.rng.randrange(100) < self.drop_percent:
+            return
+        generation = target.generation
+
+        def arrive() -> None:
+            if not target.alive or target.generation != generation:
+                return
+            if target.paused:
+                target.held.append(arrive)
+            elif frozenset((sender.id, to)) not in self.cut:
+                target.host.ticks.before_message()
+                target.node.on_peer_messages(sender.id, [message])
+
+        self.at(self.now + self.rng.randint(100, 2_000), arrive, self.members[to])
+
+    def isolate(self, node_id: NodeId | str) -> None:
+        for other in self.members:
+            if other != node_id:
+                self.cut.add(frozenset((NodeId(node_id), other)))
+
+    def heal(self) -> None:
+        self.cut.clear()
+
+    # -- looking ---------------------------------------------------------------------------------------
+
+    def primary(self, shard: str = "0001", within_us: int = 10_000_000, but: str = "") -> Member:
+        """Run until some living, unpaused member of the shard serves as primary."""
+
+        def candidates() -> list[Member]:
+            return [
+                member
+                for node_id, member in sorted(self.members.items())
+                if node_id.startswith(shard)
+                and node_id != but
+                and member.alive
+                and not member.paused
+                and member.node.replica.serving is Serving.PRIMARY
+                and member.node.raft.is_leader
+            ]
+
+        self.run_until(lambda: bool(candidates()), within_us)
+        return max(candidates(), key=lambda member: member.node.raft.term)
+
+    def client(self, member: Member, address: str = "test:1") -> Client:
+        return Client(self, member, address=address)
+
+    def digests(self, shard: str = "0001") -> set[tuple[int, str]]:
+        """`(offset, digest)` of every living engine of the shard."""
+        found: list[tuple[int, str]] = []
+        asked = 0
+        for node_id, member in sorted(self.members.items()):
+            if node_id.startswith(shard) and member.alive and node_id not in self.journal_only:
+                asked += 1
+                member.engine.ask_digest(lambda offset, digest: found.append((offset, digest)))
+        self.run_until(lambda: len(found) == asked)
+        return set(found)
+
+    def converge(self, shard: str = "0001", within_us: int = 20_000_000) -> None:
+        """Run until every member of the shard serves and holds the same data at the same offset."""
+
+        def settled() -> bool:
+            members = [member for node_id, member in self.members.items() if node_id.startswith(shard)]
+            states = {member.node.replica.serving for member in members}
+            return states <= {Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL} and (
+                len({member.node.replica.commit_offset for member in members}) == 1
+            )
+
+        end = self.now + within_us
+        while self.now < end:
+            self.run_until(settled, within_us)
+            if len(self.digests(shard)) == 1:
+                return
+            self.run(50_000)
+        raise AssertionError(f"replicas do not agree: {self.digests(shard)}")
+
+
+def text(reply: object) -> str:
+    assert isinstance(reply, hiredis.ReplyError), reply
+    return str(reply)
+
+
+def text_code(reply: object) -> str:
+    return str(reply).split(" ")[0] if isinstance(reply, hiredis.ReplyError) else ""

@@ -1,0 +1,516 @@
+"""The log's format and recovery against a disk that loses, tears and rots."""
+
+import errno
+import random
+from collections.abc import Sequence
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from azimuth.cluster.errors import ConfigError, WalCorrupt
+from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
+from azimuth.cluster.raft.storage import MemoryStorage
+from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.wal.cache import RecentEntries
+from azimuth.cluster.wal.encryption import Altered, FileKeys
+from azimuth.cluster.wal.format import (
+    RECORD_HEADER_BYTES,
+    decode_record,
+    encode_record,
+    header_bytes,
+    segment_name,
+    segment_seed,
+    used_bytes,
+)
+from azimuth.cluster.wal.index import LogPositions
+from azimuth.cluster.wal.reader import JournalReader
+from azimuth.cluster.wal.writer import Journal
+from tests.support.keys import file_keys
+from tests.support.memory_disk import MemoryDisk, MemoryFile, PowerCut
+from tests.support.seeds import seeds
+
+IDENTITY = "c/0001-001"
+SEGMENT_BYTES = 1024
+Append = tuple[HardState | None, list[Entry]]
+State = tuple[HardState, tuple[Entry, ...]]
+KEYS: FileKeys | None = None
+
+
+@pytest.fixture(autouse=True, scope="module", params=["plain", "encrypted"])
+def keys(request: pytest.FixtureRequest) -> None:
+    """All of this holds for an encrypted log, too."""
+    global KEYS
+    KEYS = file_keys() if request.param == "encrypted" else None
+
+
+def entry(index: int, term: int, payload: bytes = b"") -> Entry:
+    return Entry(Index(index), Term(term), EntryKind.EFFECTS, payload or b"payload of %d/%d" % (index, term))
+
+
+def hard_state(term: int, vote: str | None = "0001-002") -> HardState:
+    return HardState(Term(term), None if vote is None else NodeId(vote))
+
+
+def state_of(disk: MemoryDisk) -> State:
+    """What a node would start with. Raises what `Journal.open` raises."""
+    recent = RecentEntries(1 << 30)
+    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, recent, KEYS)
+    found = journal.recovered
+    reader = JournalReader(disk, IDENTITY, found.positions, KEYS)
+    entries = reader.entries(1, found.positions.last_index, 1 << 30)
+    assert (recent.entries(1, found.positions.last_index, 1 << 30) or []) == entries
+    for item in entries:
+        assert found.positions.term(item.index) == item.term
+    return found.hard_state, tuple(entries)
+
+
+def twin_state(twin: MemoryStorage) -> State:
+    return twin.hard_state, tuple(twin.entries(Index(1), twin.last_index, 1 << 30))
+
+
+def states_within(before: State, batch: Sequence[Append]) -> list[State]:
+    """Every state on the way from `before` through the records of `batch`."""
+    twin = MemoryStorage(before[0], before[1])
+    found = [before]
+    for state, entries in batch:
+        for step in [(state, []), *((None, [one]) for one in entries)]:
+            twin.append(*step)
+            found.append(twin_state(twin))
+    return found
+
+
+def small_log(*, sealed: bool) -> tuple[MemoryDisk, list[State], tuple[str, int]]:
+    """A log of several segments with overwritten entries. Also the states that the last batch may leave
+    behind, first the one before it, last the one with it; and the file and position where that batch
+    begins."""
+    disk = MemoryDisk()
+    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    twin = MemoryStorage()
+    batches: list[list[Append]] = [
+        [(hard_state(1), []), (None, [entry(1, 1), entry(2, 1)])],
+        [(None, [entry(3, 1, b"x" * 300), entry(4, 1)])],
+        [(hard_state(2, None), [entry(4, 2)]), (None, [entry(5, 2), entry(6, 2, b"\0" * 50)])],
+        [(None, [entry(7, 2, b"y" * 401)])],
+        [(hard_state(3), [entry(6, 3), entry(7, 3)])],
+        [(None, [entry(8, 3, b"z" * 270)])],
+        [(None, [entry(9, 3)])],
+        [(hard_state(4), [entry(10, 4), entry(11, 4)])],
+    ]
+    allowed: list[State] = []
+    begins = (segment_name(1), 0)
+    for batch in batches:
+        written = journal.write(batch)
+        allowed = states_within(twin_state(twin), batch)
+        for append in batch:
+            twin.append(*append)
+        begins = (segment_name(written.segment), journal._position - written.bytes_written)
+    if sealed:
+        assert journal.seal()
+        assert not journal.seal()
+    assert len(disk.names) >= 3
+    assert allowed[-1] == twin_state(twin) == state_of(disk.copy())
+    return disk, allowed, begins
+
+
+some_and_all = pytest.mark.parametrize("step", [7, pytest.param(1, marks=pytest.mark.nightly)])
+
+
+@pytest.mark.parametrize("sealed", [False, True])
+@pytest.mark.parametrize("flip", [0x01, pytest.param(0x80, marks=pytest.mark.nightly)])
+@some_and_all
+def test_one_damaged_byte_anywhere_is_harmless_or_refused(sealed: bool, flip: int, step: int) -> None:
+    disk, allowed, (last_name, last_position) = small_log(sealed=sealed)
+    refused = cut = 0
+    for name in disk.list():
+        for position in range(0, len(disk.names[name].current), step):
+            damaged = disk.copy()
+            damaged.names[name].current[position] ^= flip
+            try:
+                state = state_of(damaged)
+            except WalCorrupt as error:
+                assert "\n" not in str(error) and ".wal at " in str(error)
+                refused += 1
+                continue
+            if state != allowed[-1]:
+                assert not sealed and name == last_name and position >= last_position, (name, position)
+                assert state in allowed
+                cut += 1
+            assert state_of(damaged.copy()) == state, "the second start sees what the first one saw"
+    assert refused > 0
+    assert (cut > 0) != sealed
+
+
+@pytest.mark.parametrize("sealed", [False, True])
+@some_and_all
+def test_a_file_cut_at_any_byte_is_refused_unless_nothing_is_missing(sealed: bool, step: int) -> None:
+    disk, allowed, _ = small_log(sealed=sealed)
+    for name in disk.list():
+        for size in range(0, len(disk.names[name].current), step):
+            damaged = disk.copy()
+            del damaged.names[name].current[size:]
+            with pytest.raises(WalCorrupt):
+                state_of(damaged)
+    assert state_of(disk) == allowed[-1]
+
+
+@some_and_all
+def test_zeros_from_any_byte_on_cut_nothing_but_the_last_batch(step: int) -> None:
+    disk, allowed, (last_name, last_position) = small_log(sealed=False)
+    for name in disk.list():
+        for position in range(last_position if name == last_name else 0, SEGMENT_BYTES, step):
+            damaged = disk.copy()
+            damaged.names[name].current[position:] = bytes(len(damaged.names[name].current) - position)
+            try:
+                state = state_of(damaged)
+            except WalCorrupt:
+                assert name != last_name
+                continue
+            assert state == allowed[-1] or (name == last_name and state in allowed)
+
+
+@pytest.mark.parametrize("missing", [1, 2])
+def test_a_missing_segment_is_refused(missing: int) -> None:
+    disk, _, _ = small_log(sealed=True)
+    del disk.names[segment_name(missing)]
+    with pytest.raises(WalCorrupt, match="missing"):
+        state_of(disk)
+
+
+def test_segments_in_each_others_place_are_refused() -> None:
+    disk, _, _ = small_log(sealed=True)
+    one, two = segment_name(1), segment_name(2)
+    disk.names[one], disk.names[two] = disk.names[two], disk.names[one]
+    with pytest.raises(WalCorrupt, match="another name"):
+        state_of(disk)
+
+
+def test_another_identity_is_a_configuration_error() -> None:
+    disk, _, _ = small_log(sealed=True)
+    with pytest.raises(ConfigError, match="0001-009"):
+        Journal.open(disk, "c/0001-009", SEGMENT_BYTES)
+
+
+def test_a_record_written_to_another_place_is_no_record() -> None:
+    seed = segment_seed(IDENTITY, 1)
+    record = b"".join(encode_record(seed, 64, 64, 17, 1, 1, b"value"))
+    assert decode_record(seed, record, 0, 64) is not None
+    assert decode_record(seed, record, 0, 128) is None
+    assert decode_record(segment_seed(IDENTITY, 2), record, 0, 64) is None
+    assert decode_record(segment_seed("c/0001-002", 1), record, 0, 64) is None
+
+
+def test_a_value_that_looks_like_a_later_record_does_not_stop_a_torn_tail_from_being_cut() -> None:
+    disk = MemoryDisk()
+    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal.write([(None, [entry(1, 1)])])
+    at = journal._position
+    guess = b"".join(encode_record(segment_seed("guess", 1), at + 40, at + 40, 4, 0, 0, b""))
+    journal.write([(None, [entry(2, 1, guess)])])
+    disk.names[segment_name(1)].current[at] ^= 1
+    assert state_of(disk)[1] == (entry(1, 1),)
+
+
+@pytest.mark.parametrize("pages", range(2**6))
+def test_any_pages_of_the_unsynced_batch_leave_what_was_acknowledged(pages: int) -> None:
+    disk = MemoryDisk()
+    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    acked: list[Append] = [(hard_state(1), [entry(1, 1), entry(2, 1)])]
+    journal.write(acked)
+    before = states_within((hard_state(0, None), ()), acked)[-1]
+    batch: list[Append] = [(hard_state(2), [entry(2, 2), entry(3, 2, b"v" * 150), entry(4, 2)])]
+    old = bytes(disk.names[segment_name(1)].current)
+    start = journal._position
+    journal.write(batch)
+    file = disk.names[segment_name(1)]
+    step = (journal._position - start + 5) // 6
+    for page in range(6):
+        if not pages & 1 << page:
+            low = start + page * step
+            file.current[low : low + step] = old[low : low + step]
+    state = state_of(disk)
+    assert state in states_within(before, batch)
+    if pages == 2**6 - 1:
+        assert state == states_within(before, batch)[-1]
+
+
+def test_a_hard_state_torn_at_every_byte_is_the_old_pair_or_the_new_one() -> None:
+    disk = MemoryDisk()
+    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal.write([(hard_state(7, "0001-001"), [])])
+    start = journal._position
+    journal.write([(hard_state(8, "0001-003"), [])])
+    seen = set()
+    for size in range(journal._position - start + 1):
+        for keep_front in (True, False):
+            torn = disk.copy()
+            content = torn.names[segment_name(1)].current
+            low, high = (start + size, journal._position) if keep_front else (start, start + size)
+            content[low:high] = bytes(high - low)
+            seen.add(state_of(torn)[0])
+    assert seen == {hard_state(7, "0001-001"), hard_state(8, "0001-003")}
+
+
+def random_batch(rng: random.Random, twin: MemoryStorage) -> list[Append]:
+    shadow = MemoryStorage(twin.hard_state, twin.entries(Index(1), twin.last_index, 1 << 30))
+    batch: list[Append] = []
+    for _ in range(rng.randint(1, 3)):
+        term = Term(shadow.hard_state.term)
+        state = None
+        if term == 0 or rng.random() < 0.3:
+            term = Term(term + 1)
+            state = HardState(term, rng.choice([None, NodeId("0001-001"), NodeId("0001-002")]))
+        index = shadow.last_index + 1
+        if state is not None and index > 1 and rng.random() < 0.5:
+            index = rng.randint(max(1, index - 4), index)
+        entries = [
+            Entry(Index(index + n), term, EntryKind.EFFECTS, rng.randbytes(rng.choice([0, 5, 40, 300])))
+            for n in range(rng.randint(0 if state else 1, 3))
+        ]
+        shadow.append(state, entries)
+        batch.append((state, entries))
+    return batch
+
+
+@pytest.mark.parametrize("seed", seeds(20, 60))
+def test_power_cuts_at_any_moment_never_take_what_was_acknowledged(seed: int) -> None:
+    """Write, seal, idle and recover; the power goes at a random operation; every write that returned is
+    there."""
+    rng = random.Random(seed)
+    disk = MemoryDisk()
+    twin = MemoryStorage()
+    for _ in range(12):
+        disk.trip_at = disk.operations + rng.randint(1, 25)
+        batch: list[Append] = []
+        try:
+            journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+            while True:
+                batch = []
+                if rng.random() < 0.3:
+                    journal.idle()
+                if rng.random() < 0.2:
+                    journal.seal()
+                batch = random_batch(rng, twin)
+                journal.write(batch)
+                for append in batch:
+                    twin.append(*append)
+        except PowerCut:
+            if rng.random() < 0.5:
+                disk = disk.after_power_cut(rng)
+        disk.trip_at = None
+        allowed = states_within(twin_state(twin), batch)
+        state = state_of(disk)
+        assert state in allowed
+        twin = MemoryStorage(*state)
+
+
+def test_a_segment_whose_name_was_lost_was_never_acknowledged() -> None:
+    """Regression dirent-lost: cut the power at each step of making a segment, losing all un-synced names."""
+    for steps in range(1, 12):
+        disk = MemoryDisk()
+        journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+        journal.write([(hard_state(1), [entry(1, 1, b"a" * 700)])])
+        disk.trip_at = disk.operations + steps
+        acked = False
+        try:
+            journal.write([(None, [entry(2, 1, b"b" * 700)])])
+            acked = True
+        except PowerCut:
+            pass
+        survivor = MemoryDisk()
+        for name, file in disk.durable_names.items():
+            survivor.names[name] = file.survivor(survivor, random.Random(1))
+        last = len(state_of(survivor)[1])
+        assert last == 2 if acked else last in (1, 2)
+
+
+def test_idle_makes_the_next_segment_before_it_is_needed() -> None:
+    disk = MemoryDisk()
+    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal.write([(hard_state(1), [entry(1, 1, b"a" * 600)])])
+    while journal.idle():
+        pass
+    assert disk.list() == [segment_name(1), segment_name(2)]
+    before = disk.operations
+    journal.write([(None, [entry(2, 1, b"b" * 600)])])
+    assert disk.operations == before + 1, "one durable write, no creation on the way"
+    assert len(state_of(disk)[1]) == 2
+
+
+class Crowded(MemoryDisk):
+    """As a real one, it keeps the name of a file for which it had no room."""
+
+    has_room = True
+
+    def create(self, name: str, size: int) -> MemoryFile:
+        file = super().create(name, size)
+        if not self.has_room:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return file
+
+
+def test_no_room_for_the_next_segment_is_no_harm_until_it_is_needed() -> None:
+    disk = Crowded()
+    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    disk.has_room = False
+    journal.write([(hard_state(1), [entry(1, 1, b"a" * 500)])])
+    while journal.idle():
+        pass
+    assert disk.list() == [segment_name(1)]
+    journal.write([(None, [entry(2, 1, b"b" * 40)])])
+    disk.has_room = True
+    while journal.idle():
+        pass
+    assert disk.list() == [segment_name(1), segment_name(2)], "it does not ask again"
+    journal.write([(None, [entry(3, 1, b"c" * 600)])])
+    assert len(state_of(disk)[1]) == 3
+
+    disk.has_room = False
+    while journal.idle():
+        pass
+    with pytest.raises(OSError, match="No space"):
+        journal.write([(None, [entry(4, 1, b"d" * 600)])])
+
+
+@given(st.binary(max_size=9), st.integers(0, 2), st.integers(-2, 2))
+def test_used_bytes_end_where_the_trailing_zeros_begin(end: bytes, blocks: int, more: int) -> None:
+    """Around the edges of the blocks in which they are looked for."""
+    zeros = bytes(max(0, (blocks << 16) + more))
+    for data in (end + zeros, zeros + end, zeros + end + zeros):
+        assert used_bytes(data) == len(data.rstrip(b"\0"))
+
+
+def test_an_entry_larger_than_a_segment_has_one_of_its_own() -> None:
+    disk = MemoryDisk()
+    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal.write([(hard_state(1), [entry(1, 1)])])
+    journal.write([(None, [entry(2, 1, b"b" * 5000)])])
+    journal.write([(None, [entry(3, 1)])])
+    assert [len(one.payload) for one in state_of(disk)[1]] == [14, 5000, 14]
+    assert len(disk.names) == 3
+
+
+def test_recovery_writes_the_last_unsealed_batch_again_and_seals_it() -> None:
+    """After an fsync error a restarted process may read pages that never reached the disk."""
+    disk = MemoryDisk()
+    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal.write([(hard_state(1), [entry(1, 1)])])
+    file = disk.names[segment_name(1)]
+    start = header_bytes(IDENTITY, KEYS)
+    file.durable[start:] = bytes(len(file.durable) - start)  # the cache has it, the platter does not
+    expected = state_of(disk)
+    assert state_of(disk.after_power_cut(random.Random(3))) == expected
+    assert expected[1] == (entry(1, 1),)
+
+
+def test_reading_back_rotten_entries_is_refused() -> None:
+    disk = MemoryDisk()
+    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    written = journal.write([(hard_state(1), [entry(1, 1), entry(2, 1)])])
+    positions = LogPositions()
+    written.put_into(positions)
+    reader = JournalReader(disk, IDENTITY, positions, KEYS)
+    assert reader.entries(1, 2, 1 << 20) == [entry(1, 1), entry(2, 1)]
+    disk.names[segment_name(1)].current[written.spans[1][0] + RECORD_HEADER_BYTES] ^= 4
+    assert reader.entries(1, 1, 1 << 20) == [entry(1, 1)]
+    with pytest.raises(WalCorrupt, match="entry 2"):
+        reader.entries(1, 2, 1 << 20)
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.integers(0, 1 << 30), st.integers(0, 1500))
+def test_reads_equal_the_twin_whatever_was_overwritten(seed: int, bytes_max: int) -> None:
+    rng = random.Random(seed)
+    disk = MemoryDisk()
+    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    twin = MemoryStorage()
+    positions = LogPositions()
+    for _ in range(12):
+        batch = random_batch(rng, twin)
+        journal.write(batch).put_into(positions)
+        for append in batch:
+            twin.append(*append)
+    assert positions.last_index == twin.last_index
+    reader = JournalReader(disk, IDENTITY, positions, KEYS)
+    for low in range(1, twin.last_index + 1):
+        assert positions.term(low) == twin.term(Index(low))
+        high = Index(rng.randint(low, twin.last_index))
+        assert reader.entries(low, high, bytes_max) == list(twin.entries(Index(low), high, bytes_max))
+    with pytest.raises(KeyError):
+        positions.term(twin.last_index + 1)
+    with pytest.raises(KeyError):
+        positions.term(-1)
+
+
+def test_an_encrypted_log_shows_no_payload_and_no_vote() -> None:
+    disk = MemoryDisk()
+    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
+    journal.write([(hard_state(1, "0001-002"), [entry(1, 1, b"a marked value")])])
+    written = b"".join(bytes(disk.names[name].current) for name in disk.list())
+    assert b"marked" not in written
+    assert b"0001-002" not in written
+
+
+def test_a_record_that_was_changed_with_its_checksum_is_refused_if_the_log_is_encrypted() -> None:
+    """A torn one it cannot be: its checksum is right."""
+    disk = MemoryDisk()
+    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
+    written = journal.write([(hard_state(1), [entry(1, 1)])])
+    codec = journal._codec
+    at = written.spans[0][0]
+    file = disk.names[segment_name(1)]
+    record = decode_record(codec.seed, bytes(file.current), at, at)
+    assert record is not None
+    for changed in (record._replace(term=2), record._replace(payload=bytes(len(record.payload)))):
+        altered = disk.copy()
+        data = b"".join(
+            encode_record(
+                codec.seed,
+                at,
+                changed.batch,
+                changed.kind,
+                changed.entry_index,
+                changed.term,
+                changed.payload,
+            )
+        )
+        altered.names[segment_name(1)].current[at : at + len(data)] = data
+        with pytest.raises(WalCorrupt, match="altered"):
+            Journal.open(altered, IDENTITY, SEGMENT_BYTES, keys=file_keys())
+
+
+def test_a_log_says_in_one_line_that_it_is_encrypted_or_is_not() -> None:
+    plain, sealed = MemoryDisk(), MemoryDisk()
+    Journal.open(plain, IDENTITY, SEGMENT_BYTES)
+    Journal.open(sealed, IDENTITY, SEGMENT_BYTES, keys=file_keys())
+    with pytest.raises(ConfigError, match=r"^00000001.wal is encrypted, and no key was given"):
+        Journal.open(sealed.copy(), IDENTITY, SEGMENT_BYTES)
+    with pytest.raises(ConfigError, match="is not encrypted"):
+        Journal.open(plain.copy(), IDENTITY, SEGMENT_BYTES, keys=file_keys())
+    with pytest.raises(WalCorrupt, match="another key than this node's"):
+        Journal.open(sealed.copy(), IDENTITY, SEGMENT_BYTES, keys=file_keys(2))
+
+
+def test_what_is_written_again_at_the_same_place_has_another_nonce() -> None:
+    """After a torn write it is: with one nonce twice, both could be read."""
+    sealer, _ = file_keys().make()
+    first, second = sealer.seal(64, b"\0" * 32), sealer.seal(64, b"\0" * 32)
+    assert first[:8] != second[:8]
+    assert first[8:40] != second[8:40]
+    assert sealer.open(64, first) == sealer.open(64, second) == bytes(32)
+    with pytest.raises(Altered):
+        sealer.open(72, first)
+
+
+def test_a_borrower_that_is_lent_the_log_writes_no_zeros_over_it() -> None:
+    """A batch that is larger than what was zeroed ahead may end in the segment's last page."""
+    disk = MemoryDisk()
+    journal = Journal.open(disk, IDENTITY, 3 << 20, keys=KEYS)
+    while journal.idle():
+        pass
+    journal.write([(hard_state(1), [entry(1, 1, b"a" * ((3 << 20) - 1000))])])
+    while journal.idle():
+        pass
+    place = journal.lend()
+    assert place is not None
+    assert place.zeroed >= place.position
