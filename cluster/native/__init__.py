@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Final
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.engine.native_path import COMMON_BYTES_MAX, Express, ExpressHost, ThreadCore
+from azimuth.cluster.front.engine.native_path import COMMON_BYTES_MAX, NativePath, NativePathHost, ThreadCore
 
 SWITCH: Final = "AZIMUTH_NATIVE"
 
@@ -43,6 +43,6 @@ def make_core(command_bytes_max: int = COMMON_BYTES_MAX) -> ThreadCore:
     return front
 
 
-def express(host: ExpressHost) -> Express:
+def native_path(host: NativePathHost) -> NativePath:
     """For a node in a simulation, or where there is no epoll."""
-    return Express(make_core(), host)
+    return NativePath(make_core(), host)

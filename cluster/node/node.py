@@ -23,7 +23,7 @@ from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.front.engine.cursors import mark_of
 from azimuth.cluster.front.engine.forwarding import Connect
-from azimuth.cluster.front.engine.native_path import Express, ExpressHost
+from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.users import EngineUsers
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.node.auto_replace import Caretaking
@@ -90,10 +90,10 @@ class Node(NodeContext):
         rng: random.Random,
         log: Log,
         keeping: Keeping | None = None,
-        make_express: Callable[[ExpressHost], Express] | None = None,
+        make_native_path: Callable[[NativePathHost], NativePath] | None = None,
         connect: Connect | None = None,
     ) -> None:
-        """Without `keeping` the log is kept from its beginning. Without `make_express` all commands are
+        """Without `keeping` the log is kept from its beginning. Without `make_native_path` all commands are
         Python's. With `connect` the cluster is a plain one (front/engine/forwarding.py)."""
         super().__init__(node_id, topology, settings, host, log)
         self._rng = rng
@@ -120,8 +120,8 @@ class Node(NodeContext):
         self.functions = ClusterFunctions(self._shard_host, shards, self.shard.id, first_number=host.now_us())
         self.moves = SlotMoves(self._shard_host, self.shard_map, self.shard.id, log)
         self._build(engine, [] if keeping is None else keeping.found.snapshots)
-        if make_express is not None and engine is not None and settings.use_lease:
-            self.clients.express = make_express(self.clients)
+        if make_native_path is not None and engine is not None and settings.use_lease:
+            self.clients.native_path = make_native_path(self.clients)
         self._drive_scheduled = False
         self._led_term: Term | None = None
         self._noticed: tuple[Role, Term, NodeId | None] | None = None  # what `_notice_role` last saw
@@ -263,8 +263,8 @@ class Node(NodeContext):
         self._mind_own_disk(now_us)
         lanes, engine = self.clients.lanes, self.replica.engine
         lanes.ask_boundaries()
-        if self.clients.express is not None:
-            self.clients.express.on_tick()
+        if self.clients.native_path is not None:
+            self.clients.native_path.on_tick()
         if engine is not None and engine.busy_reply:
             lanes.refuse_gathered(engine.busy_reply)
         if self.replica.draining_to is not None:
@@ -399,7 +399,7 @@ class Node(NodeContext):
         """Most ticks, and most answers to heartbeats, leave nothing to do: then no turn is spent on finding
         that out."""
         self._notice_role()
-        self.clients.tell_express()
+        self.clients.update_native_path()
         if self.raft.has_ready() or self.replica.awaits_progress:
             self.touch()
 
@@ -413,13 +413,13 @@ class Node(NodeContext):
             self._hand_out(raft.ready())
         self._notice_role()
         self.replica.on_progress()
-        self.clients.tell_express()
+        self.clients.update_native_path()
         if raft.has_ready():
             self.touch()  # in the next turn: a long replay must not keep heartbeats waiting
 
     def _hand_out(self, ready: Ready) -> None:
         """The steps that `Ready` numbers."""
-        self.clients.tell_express()
+        self.clients.update_native_path()
         send = self.host.send
         for to, message in ready.messages:
             send(to, message)
@@ -604,7 +604,7 @@ class Node(NodeContext):
         """A committed record."""
         was_open = self.users.is_open
         if self.users.learn(data):
-            self.clients.tell_express()
+            self.clients.update_native_path()
             self.clients.disconnect_strangers(all_clients=was_open != self.users.is_open)
             self._tell_engine_users()
 
@@ -665,7 +665,7 @@ class Node(NodeContext):
             self.clients.lose_lanes()
         elif self.replica.draining_to is not None:
             self.clients.recall_blocked()
-        self.clients.tell_express()
+        self.clients.update_native_path()
         self._gossip.look_after_health(self.host.now_us())
         self.clients.retry_soon()
 
@@ -677,8 +677,8 @@ class Node(NodeContext):
         table = self.clients.table = CommandTable.from_engine(
             command_table, together=not self.clients.cluster_enabled
         )
-        if self.clients.express is not None:
-            self.clients.express.learn(table)
+        if self.clients.native_path is not None:
+            self.clients.native_path.learn(table)
         self.users.forget_engine()
         self._tell_engine_users()
         self.replica.on_booted(version, command_table)
@@ -702,13 +702,13 @@ class Node(NodeContext):
         self.replica.on_offset(offset)
 
     def on_promoted(self, offset: Offset) -> None:
-        if self.clients.express is not None:
-            self.clients.express.reset(offset)
+        if self.clients.native_path is not None:
+            self.clients.native_path.reset(offset)
         self.replica.on_promoted(offset)
 
     def on_effects(self, data: bytes) -> None:
-        if self.clients.express is not None:
-            self.clients.express.on_effects(data)
+        if self.clients.native_path is not None:
+            self.clients.native_path.on_effects(data)
         self.grace.expect(self.replica.waiting_bytes + len(data))
         self.replica.on_effects(data)
 

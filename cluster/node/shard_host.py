@@ -34,7 +34,7 @@ class ShardHost:
         return self._context.roster.orphans
 
     def on_route_changed(self) -> None:
-        self._clients.tell_express()
+        self._clients.update_native_path()
         self._clients.retry_soon()
 
     def offsets(self) -> tuple[Offset, Offset]:

@@ -35,7 +35,7 @@ from azimuth.cluster.errors import (
     WalFailed,
 )
 from azimuth.cluster.front.commands.key_guard import slots_text
-from azimuth.cluster.front.engine.native_path import Express, ExpressHost
+from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.lua import place_text
 from azimuth.cluster.node import Keeping, Node, NodeSettings
 from azimuth.cluster.node.native_handoff import Lending
@@ -57,7 +57,7 @@ from azimuth.cluster.runtime.net.admin_proxy import AdminPort
 from azimuth.cluster.runtime.net.client_connection import ClientConnection
 from azimuth.cluster.runtime.net.forwarding import FrontLinks
 from azimuth.cluster.runtime.net.listener import Door, bind, listen
-from azimuth.cluster.runtime.net.native_clients import ThreadExpress
+from azimuth.cluster.runtime.net.native_clients import ThreadedNativePath
 from azimuth.cluster.runtime.net.peer_transport import CONNECTIONS_A_PEER, PeerTransport
 from azimuth.cluster.runtime.security.allowlist import Admitted
 from azimuth.cluster.runtime.security.iam import verifies
@@ -259,17 +259,17 @@ class NodeProcess:
             )
             return self.engine
 
-        def make_express(host: ExpressHost) -> Express:
+        def make_native_path(host: NativePathHost) -> NativePath:
             core = native.make_core(config.limits.command_bytes_max)
             assert self.engine is not None, "it is made before"
             if self._identity is None or native.HAS_TLS:
                 try:
-                    return ThreadExpress(core, host, self.engine.connect, self.loop)
+                    return ThreadedNativePath(core, host, self.engine.connect, self.loop)
                 except OSError as error:  # no epoll
                     self.log.info("no_client_thread", reason=str(error))
             else:
                 self.log.warning("no_client_thread", reason="the C core cannot use this Python's OpenSSL")
-            return Express(core, host)
+            return NativePath(core, host)
 
         self.node = Node(
             node_id=node_id,
@@ -296,17 +296,17 @@ class NodeProcess:
                 opened.recovering,
                 self._history_files,
             ),
-            make_express=None if native.core is None else make_express,
+            make_native_path=None if native.core is None else make_native_path,
             connect=self._fronts.connect if config.plain else None,
         )
         self.node.end_rest = self._ticks.end_rest
-        express = self.node.clients.express
-        if isinstance(express, ThreadExpress):
+        native_path = self.node.clients.native_path
+        if isinstance(native_path, ThreadedNativePath):
             assert self.engine is not None
             engine = self.engine
-            lending = Lending(self.node, express.core, self.wal, self.transport, lambda: engine.tap)
-            self.node.lender, express.on_woken = lending, lending.on_called
-            express.expect = self.node.grace.expect
+            lending = Lending(self.node, native_path.core, self.wal, self.transport, lambda: engine.tap)
+            self.node.lender, native_path.on_woken = lending, lending.on_called
+            native_path.expect = self.node.grace.expect
             self.transport.on_linked = lending.on_linked
         self.transport.on_part = lambda peer: self.node.raft.be_patient(peer)
         self.transport.on_unlinked = lambda peer: self.node.raft.end_grace(peer)
@@ -415,7 +415,7 @@ class NodeProcess:
         listen(bound)
         clients = self.node.clients
         clients.info.of_process = lambda: process_facts(self.node, self._config_path, context)
-        adopt = self._adopt if isinstance(clients.express, ThreadExpress) else None
+        adopt = self._adopt if isinstance(clients.native_path, ThreadedNativePath) else None
         make = lambda: ClientConnection(clients)  # noqa: E731
         return Door(bound, make, clients.crowded, context, self.log, adopt, self._admits)
 
@@ -427,8 +427,8 @@ class NodeProcess:
 
     def _adopt(self, connection: socket.socket, address: str, tls: Tls | None) -> None:
         clients = self.node.clients
-        assert isinstance(clients.express, ThreadExpress)
-        clients.express.adopt(
+        assert isinstance(clients.native_path, ThreadedNativePath)
+        clients.native_path.adopt(
             connection, lambda transport: clients.open_session(transport, address), clients.close_session, tls
         )
 
@@ -570,8 +570,8 @@ class NodeProcess:
 
     def counters(self) -> dict[str, int]:
         """Numbers that only grow, and a few that tell the present load."""
-        express = self.node.clients.express
-        _, waited, waited_us = (0, 0, 0) if express is None else express.core.counters()
+        native_path = self.node.clients.native_path
+        _, waited, waited_us = (0, 0, 0) if native_path is None else native_path.core.counters()
         return {
             "sessions": len(self.node.clients.sessions),
             "sessions_opened": self.node.clients.totals.sessions_opened,

@@ -91,9 +91,9 @@ def both_worlds(seed: int, monkeypatch: pytest.MonkeyPatch) -> list[World]:
 
 
 def taken_in_c(world: World) -> int:
-    express = world.primary().node.clients.express
-    assert express is not None
-    return express.core.counters()[0]
+    native_path = world.primary().node.clients.native_path
+    assert native_path is not None
+    return native_path.core.counters()[0]
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -156,9 +156,9 @@ def test_a_client_that_comes_back_when_lanes_are_lost_is_answered_once(
     for name in (b"a", b"b"):
         client.session.receive(b"*3\r\n$3\r\nSET\r\n$1\r\n%s\r\n$1\r\n1\r\n" % name)
         client.session.receive(b"*1\r\n$5\r\nMULTI\r\n*2\r\n$3\r\nGET\r\n$1\r\na\r\n*1\r\n$4\r\nEXEC\r\n")
-        express = primary.node.clients.express
-        assert express is not None and express.busy
-        express._on_lost()
+        native_path = primary.node.clients.native_path
+        assert native_path is not None and native_path.busy
+        native_path._on_lost()
         world.run(300_000)
     assert client.raw.count(b"-INDOUBT ") == 2
     assert client.raw.count(b"+OK\r\n+QUEUED\r\n*1\r\n") == 2

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_path import Express
+from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.protocol.resp import encode_command
 from tests.support.command_streams import TINY, random_reads, random_values
 from tests.support.node_world import World, text
@@ -16,7 +16,7 @@ BYTES_MAX = 2 * TINY.command_bytes_max  # the nodes of a plain cluster send each
 
 
 def world_with_tiny_limit(monkeypatch: pytest.MonkeyPatch, seed: int = 0, *, plain: bool = False) -> World:
-    monkeypatch.setattr(native, "express", lambda host: Express(native.make_core(BYTES_MAX), host))
+    monkeypatch.setattr(native, "native_path", lambda host: NativePath(native.make_core(BYTES_MAX), host))
     monkeypatch.setattr(World, "plain", plain)
     world = World(seed)
     for member in world.members.values():

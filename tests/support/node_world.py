@@ -299,7 +299,7 @@ class World:
             host=host,
             rng=random.Random(self.rng.random()),
             log=NullLog(),
-            make_express=native.express if self.native else None,
+            make_native_path=native.native_path if self.native else None,
             connect=(lambda to, *heard: FrontLane(member, self.members[to], *heard)) if self.plain else None,
         )
         member.node.end_rest = host.ticks.end_rest

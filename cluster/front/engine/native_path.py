@@ -10,7 +10,7 @@ are ours. So the core never lets a reply out that Python would have kept back.
 Clients in other databases than 0 stay Python's: an engine that a script keeps busy refuses SELECT, and what
 follows on that connection would be executed in the database before.
 
-`Express` passes bytes between sessions, core and engine. Where the system has epoll, a subclass in
+`NativePath` passes bytes between sessions, core and engine. Where the system has epoll, a subclass in
 cluster/runtime leaves that to a thread.
 """
 
@@ -39,7 +39,7 @@ _SLOW = struct.Struct("=QQ")  # a client, and the size of its command, which fol
 NOT_COMMON = SCRIPTED | CURSOR_AT.keys() | LIMITED_COMMANDS  # besides those whose keys may stand anywhere
 
 
-class Standing(NamedTuple):
+class NativeState(NamedTuple):
     """`sent` commands, of which so many were `answered` by the engine; so many replies have `left`."""
 
     boundary: int  # the newest offset that the engine told
@@ -112,7 +112,7 @@ class ThreadCore(Core, Protocol):
     def send_progress(self, client: int, /) -> tuple[int, int]: ...
 
 
-class ExpressHost(Protocol):
+class NativePathHost(Protocol):
     """What it asks of its node."""
 
     def now_us(self) -> int: ...
@@ -121,7 +121,7 @@ class ExpressHost(Protocol):
         """Whole commands end there. `is_awaited`: wake us once that is committed."""
         ...
 
-    def on_express_lost(self) -> None:
+    def on_native_path_lost(self) -> None:
         """Its connection to the engine."""
         ...
 
@@ -136,11 +136,11 @@ class Receiver(Protocol):
     def deliver(self, data: bytes, count: int) -> None: ...
 
 
-class Passenger(Protocol):
+class NativeClient(Protocol):
     """A session, to which the core's replies go and whose bytes may come back."""
 
-    def say_express(self, data: bytes) -> None: ...
-    def take_back(self, unread: bytes) -> None: ...
+    def send_on_native_path(self, data: bytes) -> None: ...
+    def resume_in_python(self, unread: bytes) -> None: ...
     def disconnect(self) -> None: ...
 
 
@@ -167,17 +167,17 @@ def lost_replies(why: str = "") -> tuple[bytes, bytes]:
     return InDoubt(why or usual).resp(), TryAgain(again).resp()
 
 
-class Express:
+class NativePath:
     """One node's. Serves between `serve` and `lose`."""
 
     has_thread = False
 
-    def __init__(self, core: Core, host: ExpressHost) -> None:
+    def __init__(self, core: Core, host: NativePathHost) -> None:
         self.core = core
         self.closed = True
         self._host = host
         self._lane: Lane | None = None
-        self._passengers: dict[int, Passenger] = {}
+        self._native_clients: dict[int, NativeClient] = {}
         self._returned: dict[int, bytes] = {}  # unread bytes of clients that the core has handed back
         self._scheduled = False
         self._boundary = 0
@@ -245,12 +245,12 @@ class Express:
         self.wake()
 
     def _disconnect(self, client: int) -> None:
-        if client in self._passengers:
-            self._passengers[client].disconnect()
+        if client in self._native_clients:
+            self._native_clients[client].disconnect()
 
     def _on_lost(self) -> None:
         self._next_try_us = self._host.now_us() + RECONNECT_US
-        self._host.on_express_lost()
+        self._host.on_native_path_lost()
 
     def hold(self, held: bool) -> None:
         """New commands are Python's for now."""
@@ -313,8 +313,8 @@ class Express:
     # -- what happens ------------------------------------------------------------------------------------
 
     @property
-    def standing(self) -> Standing:
-        return Standing(*self.core.standing())
+    def standing(self) -> NativeState:
+        return NativeState(*self.core.standing())
 
     @property
     def busy(self) -> bool:
@@ -372,14 +372,14 @@ class Express:
 
     def _session_of(self, client: int) -> object:
         """None: it has gone."""
-        return self._passengers.get(client)
+        return self._native_clients.get(client)
 
     def _pass_bytes(self) -> None:
         self._say()
         returned, self._returned = self._returned, {}
         for client, unread in returned.items():
-            if client in self._passengers:  # an earlier one may have ended it
-                self._passengers[client].take_back(unread)
+            if client in self._native_clients:  # an earlier one may have ended it
+                self._native_clients[client].resume_in_python(unread)
 
     def _say(self) -> None:
         """To the engine and to clients. Sessions do not get their clients back here: they go on at once, and
@@ -388,20 +388,20 @@ class Express:
         if for_engine and self._lane is not None:
             self._lane.write(for_engine)
         for client, replies, unread in news:
-            if replies and client in self._passengers:
-                self._passengers[client].say_express(replies)
+            if replies and client in self._native_clients:
+                self._native_clients[client].send_on_native_path(replies)
             if unread is not None:
                 self._returned[client] = unread
 
     # -- clients -----------------------------------------------------------------------------------------
 
-    def open(self, passenger: Passenger) -> int:
+    def open(self, native_client: NativeClient) -> int:
         client = self.core.adopt()
-        self._passengers[client] = passenger
+        self._native_clients[client] = native_client
         return client
 
     def close(self, client: int) -> None:
-        if self._passengers.pop(client, None) is not None:
+        if self._native_clients.pop(client, None) is not None:
             self.core.close(client)
 
     def receive(self, client: int, data: bytes) -> None:

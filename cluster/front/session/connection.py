@@ -17,7 +17,7 @@ from typing import NamedTuple
 from azimuth.cluster.errors import ClusterDown, Loading, ReplyError
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import ClientLane
-from azimuth.cluster.front.engine.native_path import Express, greeting, lost_replies
+from azimuth.cluster.front.engine.native_path import NativePath, greeting, lost_replies
 from azimuth.cluster.front.engine.work_budget import work_of
 from azimuth.cluster.front.protocol.resp import (
     COMMAND_BYTES_MAX,
@@ -148,9 +148,11 @@ class Connection(Client):
         self._seconds_closing = 0  # without reading
         self._sent_closing = 0
         # With a thread the sockets are there: what comes to us is for us.
-        self._express = None if host.express is None or host.express.has_thread else host.express
-        self.express_id = 0 if self._express is None else self._express.open(self)
-        self._in_express = False  # which has the client's bytes now
+        self._native_path = (
+            None if host.native_path is None or host.native_path.has_thread else host.native_path
+        )
+        self.native_id = 0 if self._native_path is None else self._native_path.open(self)
+        self._on_native_path = False  # which has the client's bytes now
         self._introduced: tuple[int, str | None] | None = None  # protocol and user
 
     @property
@@ -216,12 +218,12 @@ class Connection(Client):
             self.bytes_out,
             self.seconds_idle,
         )
-        express = self._host.express
-        if express is None or not self.express_id or self.closed:
+        native_path = self._host.native_path
+        if native_path is None or not self.native_id or self.closed:
             return own
-        count, last, bytes_in, bytes_out, heard_us = express.core.taken(self.express_id)
+        count, last, bytes_in, bytes_out, heard_us = native_path.core.taken(self.native_id)
         commands, last_command = own.commands + count, last.decode() or self.last_command
-        if not express.has_thread:
+        if not native_path.has_thread:
             return own._replace(commands=commands, last_command=last_command)
         idle = (self._host.now_us() - heard_us) // 1_000_000
         return Usage(commands, last_command, bytes_in, bytes_out, idle)
@@ -233,12 +235,12 @@ class Connection(Client):
             return
         self._heard = True
         self.bytes_in += len(data)
-        express = self._express
-        if express is not None and (self._in_express or (express.serves and self.is_plain)):
-            if not self._in_express:
-                self.introduce(express)
-            self._in_express = True
-            express.receive(self.express_id, data)
+        native_path = self._native_path
+        if native_path is not None and (self._on_native_path or (native_path.serves and self.is_plain)):
+            if not self._on_native_path:
+                self.introduce(native_path)
+            self._on_native_path = True
+            native_path.receive(self.native_id, data)
         else:
             self._take(data)
 
@@ -259,8 +261,8 @@ class Connection(Client):
         if self._stall is Stall.CLOSING:
             return bool(self._inflight)
         self._ended = True
-        if self._in_express and self._express is not None:
-            self._express.end(self.express_id)
+        if self._on_native_path and self._native_path is not None:
+            self._native_path.end(self.native_id)
         elif self._stall is None:
             self._pump()
         return True
@@ -271,8 +273,8 @@ class Connection(Client):
         self._choked = choked
         self.unread_bytes = self._unread_push_bytes = 0
         self._unread_replies = UnreadReplies(self.send_progress(), self._host.now_us()) if choked else None
-        if self._express is not None:
-            self._express.choke(self.express_id, choked)
+        if self._native_path is not None:
+            self._native_path.choke(self.native_id, choked)
         if not choked and self._stall is None:
             self._pump()
 
@@ -304,14 +306,14 @@ class Connection(Client):
     # -- the common path (front/engine/native_path.py)
     # --------------------------------------------------------------------
 
-    def introduce(self, express: Express) -> None:
+    def introduce(self, native_path: NativePath) -> None:
         """It has our commands from now on: as which user does it speak to the engine?"""
         identity = self.protocol, self._host.engine_user(self.user)
         if identity != self._introduced:
             self._introduced = identity
-            express.core.introduce(self.express_id, greeting(*identity))
+            native_path.core.introduce(self.native_id, greeting(*identity))
 
-    def say_express(self, data: bytes) -> None:
+    def send_on_native_path(self, data: bytes) -> None:
         """Replies to its commands there, in their turn."""
         self._transport.write(data)
         self.bytes_out += len(data)
@@ -319,9 +321,9 @@ class Connection(Client):
             self.unread_bytes += len(data)
             self.check_unread()
 
-    def take_back(self, unread: bytes) -> None:
+    def resume_in_python(self, unread: bytes) -> None:
         """Nothing is in flight there, and what it has not read begins with what is not common."""
-        self._in_express = False
+        self._on_native_path = False
         if self._stall is not Stall.CLOSING and not self.closed:
             self._take(unread)
 
@@ -585,8 +587,8 @@ class Connection(Client):
 
     def disconnect(self) -> None:
         self._stall = Stall.CLOSING
-        if self._in_express and self._express is not None:
-            self._express.disconnect(self.express_id)
+        if self._on_native_path and self._native_path is not None:
+            self._native_path.disconnect(self.native_id)
         if self._inflight:
             self.lanes_lost("This connection is being closed; the write may or may not have happened")
         else:
@@ -599,10 +601,14 @@ class Connection(Client):
 
     def disconnect_if_silent(self) -> None:
         """A client whose command has just arrived stays for its reply: it would be in doubt otherwise."""
-        express = self._host.express
+        native_path = self._host.native_path
         if self.closed or self._parser.buffered:
             return
-        if express is None or not express.has_thread or not express.core.has_unread(self.express_id):
+        if (
+            native_path is None
+            or not native_path.has_thread
+            or not native_path.core.has_unread(self.native_id)
+        ):
             self.disconnect()
 
     @property

@@ -18,7 +18,7 @@ from azimuth.cluster.front.commands.tracking_redirect import Listener
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, Receiver
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
-from azimuth.cluster.front.engine.native_path import Express
+from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
@@ -55,7 +55,7 @@ class SessionHost(Protocol):
     """What a session asks of its node."""
 
     table: CommandTable | None
-    express: Express | None  # where plain commands take the common path in C
+    native_path: NativePath | None  # where plain commands take the common path in C
     turns: Turns
     monitors: Monitors
 

@@ -94,8 +94,8 @@ class Session(EngineClient):
         self._close_own_lane()
         if self.subscriptions is not None:
             self.subscriptions.close()
-        if self._express is not None:
-            self._express.close(self.express_id)
+        if self._native_path is not None:
+            self._native_path.close(self.native_id)
 
     def _stop_listening(self) -> None:
         for relay in list(self.relays):

@@ -18,7 +18,7 @@ from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.forwarding import ACCEPTS_RETURNS, Connect, farewell_of
 from azimuth.cluster.front.engine.lane import ClientLane
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
-from azimuth.cluster.front.engine.native_path import Express
+from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
 from azimuth.cluster.front.engine.work_budget import COMMAND_WORK, Turns
 from azimuth.cluster.front.protocol.command_table import PLAIN_DATABASES, CommandSpec, CommandTable
@@ -85,8 +85,8 @@ class Clients:
         self.script_receiver = self.cross_shard.script_receiver
         self.publish_from_replica = self.cross_shard.publish_from_replica
         self.call_soon = context.host.call_soon
-        self.express: Express | None = None
-        self._told_slots: tuple[object, ...] = ()  # what the slots that `express` knows were made of
+        self.native_path: NativePath | None = None
+        self._told_slots: tuple[object, ...] = ()  # what the slots that `native_path` knows were made of
         self._hosts: Counter[str] = Counter()  # where they come from
         self._refused_logins = RefusedLogins()
         self.monitors = Monitors(lambda: self.wall_ms())
@@ -165,9 +165,11 @@ class Clients:
 
     def commands_seen(self) -> int:
         """Client commands since the start, those of closed connections included."""
-        in_express = 0 if self.express is None else self.express.core.counters()[0]
+        on_native_path = 0 if self.native_path is None else self.native_path.core.counters()[0]
         return (
-            self.totals.commands_of_closed + sum(one.commands for one in self.sessions.values()) + in_express
+            self.totals.commands_of_closed
+            + sum(one.commands for one in self.sessions.values())
+            + on_native_path
         )
 
     def sweep(self) -> None:
@@ -175,8 +177,8 @@ class Clients:
         self._follow_scripts()
         if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
             self.standstill.tell(paused=self.is_paused)
-        if self.express is not None:
-            self.express.sweep()
+        if self.native_path is not None:
+            self.native_path.sweep()
 
     def _sweep_sessions(self, sessions: list[Session]) -> None:
         """Applies the timeouts of sessions, a part of them in each turn of the event loop."""
@@ -221,7 +223,7 @@ class Clients:
     def monitor(self, session: Session) -> None:
         self.monitors.add(session)
         self._follow_scripts()
-        self.tell_express()
+        self.update_native_path()
 
     def _follow_scripts(self) -> None:
         """For MONITOR: where the engine is that executes them."""
@@ -399,8 +401,8 @@ class Clients:
     @property
     def waiting_bytes(self) -> int:
         """Of replies that wait for a commit, and of effects that have none yet."""
-        in_express = 0 if self.express is None else self.express.core.waiting_bytes()
-        return self._context.replica.waiting_bytes + in_express
+        on_native_path = 0 if self.native_path is None else self.native_path.core.waiting_bytes()
+        return self._context.replica.waiting_bytes + on_native_path
 
     def _conditions(self) -> object:
         """All that can change about whether a command waits, see `route`."""
@@ -433,7 +435,7 @@ class Clients:
         self._pause.until_us = max(self._pause.until_us, self.now_us() + pause_us)
         if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
             self.standstill.tell(paused=self.is_paused)
-        self.tell_express()
+        self.update_native_path()
 
     def _end_pause(self) -> None:
         self._pause.until_us = 0
@@ -442,7 +444,7 @@ class Clients:
 
     def unpause_clients(self) -> None:
         self._end_pause()
-        self.tell_express()
+        self.update_native_path()
         self.retry_soon()
 
     # -- waiting ---------------------------------------------------------------------------------------
@@ -514,8 +516,8 @@ class Clients:
         self.lanes.close()
         self._recalls.forget()
         why, context.replica.lost_because = context.replica.lost_because, ""
-        if self.express is not None:
-            self.express.lose(why, breaks=not self.cluster_enabled)
+        if self.native_path is not None:
+            self.native_path.lose(why, breaks=not self.cluster_enabled)
         context.functions.forget()
         context.moves.forget(is_primary=self.is_primary)
         self.cross_shard.forget()
@@ -529,7 +531,7 @@ class Clients:
 
     def lanes_busy(self) -> bool:
         shared = self._recalls.is_busy or any(lane.busy for lane in self.lanes.of_primary())
-        shared = shared or (self.express is not None and self.express.busy)
+        shared = shared or (self.native_path is not None and self.native_path.busy)
         return shared or any(session.awaits_primary for session in self.sessions.values())
 
     def recall_blocked(self, slots: frozenset[Slot] | None = None) -> None:
@@ -549,8 +551,8 @@ class Clients:
     def settle(self, slots: frozenset[Slot], on_settled: Callable[[bool], None]) -> Settling:
         self._context.raft.take_back()  # the log's holder does not tell when replies have left
         lanes: list[Carries] = [*self.lanes.of_primary()]
-        if self.express is not None and not self.express.closed:
-            lanes.append(self.express)
+        if self.native_path is not None and not self.native_path.closed:
+            lanes.append(self.native_path)
         for session in self.sessions.values():
             session.lose_watch(slots)
             own = session.lane_to_settle(slots)
@@ -568,21 +570,21 @@ class Clients:
     def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
         self._context.replica.on_boundary(offset, is_awaited=is_awaited)
 
-    def on_express_lost(self) -> None:
+    def on_native_path_lost(self) -> None:
         self.lanes.on_shared_lost(2)
 
-    def tell_express(self) -> None:
+    def update_native_path(self) -> None:
         """What holds now for plain commands. Before any message leaves, since our lease may end with it."""
-        express, context = self.express, self._context
-        if express is None or not self.is_primary:
+        native_path, context = self.native_path, self._context
+        if native_path is None or not self.is_primary:
             return
         replica, held = context.replica, context.moves.held
         rules = context.topology, self.shard_map.ownership, held
         if any(a is not b for a, b in zip_longest(rules, self._told_slots)):
             self._told_slots = rules
-            express.own(self.shard_map.slots_of(context.shard.id), held)
-        express.note_slow_from(self.lanes.slow_clients.slow_us())
-        express.hold(
+            native_path.own(self.shard_map.slots_of(context.shard.id), held)
+        native_path.note_slow_from(self.lanes.slow_clients.slow_us())
+        native_path.hold(
             context.installing
             or not context.users.lanes_open
             or context.roster.was_removed
@@ -591,9 +593,9 @@ class Clients:
             or bool(self.monitors)
             or self._logs_all()  # the core has room to note only some commands
         )
-        if express.closed and replica.engine is not None and not context.installing:
-            express.serve(replica.engine)
-        express.advance(replica.gate.committed, context.raft)
+        if native_path.closed and replica.engine is not None and not context.installing:
+            native_path.serve(replica.engine)
+        native_path.advance(replica.gate.committed, context.raft)
 
     def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None:
         """That it changes. None: any."""

@@ -3,7 +3,7 @@
 The thread answers plain commands by itself. A client that says anything else is lent: its session gets the
 bytes, its replies go out through the thread, and when nothing is left under way the thread has it again.
 Where it cannot be (no epoll, or TLS of an OpenSSL that the core does not find) sockets are asyncio's
-(client_connection.py), and sessions pass plain commands to the core (`Express`).
+(client_connection.py), and sessions pass plain commands to the core (`NativePath`).
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from functools import partial
 
 from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.errors import ReplyError
-from azimuth.cluster.front.engine.native_path import Express, ExpressHost, ThreadCore, lost_replies
+from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost, ThreadCore, lost_replies
 from azimuth.cluster.front.session.host import Transport
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.unread_replies import SendProgress
@@ -21,7 +21,7 @@ from azimuth.cluster.runtime.net.listener import cork
 from azimuth.cluster.runtime.security.tls_layer import Tls
 
 
-class ThreadExpress(Express):
+class ThreadedNativePath(NativePath):
     """`connect` gives a new connection to the engine; OSError if there is none now."""
 
     has_thread = True
@@ -30,7 +30,7 @@ class ThreadExpress(Express):
     def __init__(
         self,
         core: ThreadCore,
-        host: ExpressHost,
+        host: NativePathHost,
         connect: Callable[[], socket.socket],
         loop: asyncio.AbstractEventLoop,
     ) -> None:
@@ -97,9 +97,11 @@ class ThreadExpress(Express):
 class ThreadClient:
     """A client's connection, as its session sees it: a `Transport`."""
 
-    def __init__(self, express: ThreadExpress, number: int, close_session: Callable[[Session], None]) -> None:
-        self._express = express
-        self._core = express.core
+    def __init__(
+        self, native_path: ThreadedNativePath, number: int, close_session: Callable[[Session], None]
+    ) -> None:
+        self._native_path = native_path
+        self._core = native_path.core
         self._number = number
         self._close_session = close_session
         self.session: Session | None = None
@@ -113,7 +115,7 @@ class ThreadClient:
         """`first`: bytes that have come already. The core closes `descriptor` only after the session."""
         try:
             self.session = open_session(self)
-            self.session.express_id = self._number
+            self.session.native_id = self._number
             self.session.cork = partial(cork, descriptor)
             self.session.send_progress = lambda: SendProgress(*self._core.send_progress(self._number))
         except ReplyError as error:
@@ -132,7 +134,7 @@ class ThreadClient:
             if lost:
                 if session is not None:
                     self._close_session(session)
-                self._express.forget(self._number)
+                self._native_path.forget(self._number)
             return
         if choked != self._choked:
             self._choked = choked
@@ -152,10 +154,10 @@ class ThreadClient:
             self.close()
 
     def _may_go_back(self, session: Session) -> bool:
-        return self._express.serves and session.is_plain
+        return self._native_path.serves and session.is_plain
 
     def _give_back(self, session: Session, unread: bytes) -> None:
-        session.introduce(self._express)
+        session.introduce(self._native_path)
         self._is_lent = self._waits = False
         self._core.receive(self._number, unread)
 

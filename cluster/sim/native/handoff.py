@@ -8,7 +8,7 @@ in the middle, and the checkers see each batch when it is handed out and when it
 from collections.abc import Callable
 from functools import partial
 
-from azimuth.cluster.front.engine.native_path import Express
+from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.native_handoff import Lending, LentLink
 from azimuth.cluster.raft.messages import AppendEntries, AppendResponse, Entry
@@ -69,16 +69,16 @@ class SimTap:
 class SimLending(Lending):
     """`on_message` and `on_effects` have to be asked first: what they take is not the node's."""
 
-    def __init__(self, node: Node, process: SimProcess, express: Express) -> None:
+    def __init__(self, node: Node, process: SimProcess, native_path: NativePath) -> None:
         assert process.wal is not None
         self._process = process
-        self._express = express
+        self._native_path = native_path
         self._on_peer_messages = node.on_peer_messages
         self._wal: SimWal = process.wal
         self._sim_links: dict[NodeId, SimLink] = {}
         self._due_us = 0  # when the next turn comes by itself; 0: none does
         self._tap = SimTap(lambda: Offset(0))
-        super().__init__(node, express.core, process.wal, self, lambda: self._tap)
+        super().__init__(node, native_path.core, process.wal, self, lambda: self._tap)
 
     # -- LinksOf ---------------------------------------------------------------------------------------
 
@@ -147,7 +147,7 @@ class SimLending(Lending):
         if not self._due_us or due_us < self._due_us:
             self._due_us = due_us
             self._process.after(max(TURN_US, due_us - self._now_us()), partial(self._turn_again, due_us))
-        self._express.wake()
+        self._native_path.wake()
 
     def _turn_again(self, due_us: int) -> None:
         if due_us == self._due_us:

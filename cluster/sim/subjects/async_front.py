@@ -15,7 +15,7 @@ from azimuth.cluster.front.commands.info import Replication
 from azimuth.cluster.front.commands.monitor import Monitors
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, Receiver
-from azimuth.cluster.front.engine.native_path import Express
+from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
 from azimuth.cluster.front.engine.users import DEFAULT
 from azimuth.cluster.front.engine.work_budget import Turns
@@ -54,7 +54,7 @@ class AsyncFront:
     """A `SessionHost` and a `NodeView`."""
 
     def __init__(self, node: NodeState, process: SimProcess) -> None:
-        self.express: Express | None = None
+        self.native_path: NativePath | None = None
         self.table: CommandTable | None = None
         self.is_paused = self.holds_all = False  # there is no CLIENT PAUSE
         self.holds_whole = False  # slots never move

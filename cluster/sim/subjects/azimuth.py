@@ -6,7 +6,7 @@ from functools import partial
 
 from azimuth.cluster import native
 from azimuth.cluster.errors import NotLeader, ReplyError
-from azimuth.cluster.front.engine.native_path import Express, ExpressHost
+from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node import Node, NodeSettings
@@ -23,8 +23,8 @@ from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Slot
 _SETTLED = frozenset({Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL})
 
 
-def _express(command_bytes_max: int, host: ExpressHost) -> Express:
-    return Express(native.make_core(command_bytes_max), host)
+def _native_path(command_bytes_max: int, host: NativePathHost) -> NativePath:
+    return NativePath(native.make_core(command_bytes_max), host)
 
 
 class _Timer:
@@ -68,7 +68,7 @@ class AzimuthNode:
             rng=process.rng,
             log=process.log,
             keeping=process.keeping,
-            make_express=partial(_express, command_bytes_max) if config.uses_native_path else None,
+            make_native_path=partial(_native_path, command_bytes_max) if config.uses_native_path else None,
             connect=partial(FrontLink, process) if config.plain else None,
         )
         self.refresh()
@@ -76,7 +76,7 @@ class AzimuthNode:
         self.on_tick: Callable[[], None] = self.inner.on_tick
         if config.uses_native_path:
             self._rest_between_ticks(process)
-        if self.inner.clients.express is not None:
+        if self.inner.clients.native_path is not None:
             self._lend_log(process)
         self._on_peer_messages = self.inner.on_peer_messages
 
@@ -101,9 +101,9 @@ class AzimuthNode:
     def _lend_log(self, process: SimProcess) -> None:
         from azimuth.cluster.sim.native.handoff import SimLending  # no other part here needs gRPC's bytes
 
-        node, express = self.inner, self.inner.clients.express
-        assert express is not None
-        lending = node.lender = SimLending(node, process, express)
+        node, native_path = self.inner, self.inner.clients.native_path
+        assert native_path is not None
+        lending = node.lender = SimLending(node, process, native_path)
         on_messages, on_effects = node.on_peer_messages, node.on_effects
 
         def hear_messages(sender: NodeId, messages: Sequence[PeerMessage]) -> None:
