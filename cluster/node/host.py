@@ -71,7 +71,7 @@ class SnapshotShell(Protocol):
         """The node's Raft core and replica are others now: it has installed a snapshot."""
         ...
 
-    def on_remembers(self) -> None:
+    def on_recovery_finished(self) -> None:
         """A node that was started as `recovering` need not be again."""
         ...
 

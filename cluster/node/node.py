@@ -157,7 +157,7 @@ class Node(NodeContext):
             recovering=self._recovering,
             history=self.forming.history,
         )
-        self._recall_members()
+        self._relearn_members()
         self.replica = ShardReplica(
             raft=self.raft,
             engine=engine,
@@ -461,9 +461,9 @@ class Node(NodeContext):
             send(to, message)
         assert ready.persist is not None
         self.raft.persisted(ready.persist, self.host.now_us())
-        if self._recovering and self.raft.remembers:
+        if self._recovering and self.raft.has_recovered:
             self._recovering = False
-            self._shell.on_remembers()
+            self._shell.on_recovery_finished()
         if not self.raft.is_leader and ready.entries:
             self.host.call_soon(self._lend_if_calm)  # once the acknowledgement has left
         self._touch_if_needed()
@@ -517,10 +517,10 @@ class Node(NodeContext):
     def hear_members(self, record: MembersRecord) -> None:
         """Committed in that shard, or from the command that adds or removes it."""
         self.roster.hear(record)
-        self._recall_members()
+        self._relearn_members()
         self._use_topology()
 
-    def _recall_members(self) -> None:
+    def _relearn_members(self) -> None:
         """A member that has lost its log asks them. A description, and a snapshot, may name members that are
         gone."""
         if self.raft.recovering and (known := self.roster.voters()) is not None:

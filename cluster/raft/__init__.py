@@ -45,8 +45,8 @@ a higher term it deposes the leader.
 
 **TimeoutNow** (leader → its successor). Everything you need you have: campaign now.
 
-**Recall, RecallAnswer** (a member that lost its memory → all voters, and back). What have I forgotten? See
-recovery.py. The same messages form a new group: see bootstrap.py.
+**RecoveryRequest, RecoveryResponse** (a member that lost its memory → all voters, and back). What have I
+forgotten? See recovery.py. The same messages form a new group: see bootstrap.py.
 """
 
 from azimuth.cluster.raft.config import RaftConfig
@@ -59,8 +59,8 @@ from azimuth.cluster.raft.messages import (
     HardState,
     Membership,
     Message,
-    Recall,
-    RecallAnswer,
+    RecoveryRequest,
+    RecoveryResponse,
     RequestVote,
     TimeoutNow,
     VoteResponse,
@@ -88,8 +88,8 @@ __all__ = [
     "RaftConfig",
     "RaftNode",
     "Ready",
-    "Recall",
-    "RecallAnswer",
+    "RecoveryRequest",
+    "RecoveryResponse",
     "RequestVote",
     "Role",
     "RoleEvent",

@@ -26,7 +26,7 @@ Learners take no part. Version 0.2.0 reports no phase: a voter of that version i
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from azimuth.cluster.raft.messages import BootstrapPhase, Recall, RecallAnswer, RequestVote
+from azimuth.cluster.raft.messages import BootstrapPhase, RecoveryRequest, RecoveryResponse, RequestVote
 from azimuth.cluster.raft.state import RaftState
 from azimuth.cluster.types import NodeId, Term
 
@@ -60,7 +60,7 @@ class Bootstrap:
         self._history = history
         self._life = life
         self._stop_recovering, self._raise_term = stop_recovering, raise_term
-        self._answers: dict[NodeId, RecallAnswer] = {}
+        self._answers: dict[NodeId, RecoveryResponse] = {}
         self._all_started = False
         self._next_question_ticked_us = 0
         self._logged: tuple[bool, list[NodeId]] | None = None
@@ -82,7 +82,7 @@ class Bootstrap:
             return BootstrapPhase.STARTED
         if history.formed_before and not history.loss_accepted:
             return BootstrapPhase.LOST
-        return BootstrapPhase.PREPARED if node.remembers else BootstrapPhase.EMPTY
+        return BootstrapPhase.PREPARED if node.has_recovered else BootstrapPhase.EMPTY
 
     @property
     def may_campaign(self) -> bool:
@@ -104,7 +104,7 @@ class Bootstrap:
         """Return the other voters that have not answered, sorted."""
         return [voter for voter in self._others() if voter not in self._answers]
 
-    def on_answer(self, from_node: NodeId, answer: RecallAnswer) -> None:
+    def on_answer(self, from_node: NodeId, answer: RecoveryResponse) -> None:
         """Take an answer into account, also from a voter that has joined since our description."""
         if answer.life != self._life:
             return
@@ -129,7 +129,7 @@ class Bootstrap:
         self._advance()
         if node.clock.ticked_us >= self._next_question_ticked_us:
             self._next_question_ticked_us = node.clock.ticked_us + node.config.heartbeat_ms * 1000
-            question = Recall(node.term, self._life, remembers=not node.recovering)
+            question = RecoveryRequest(node.term, self._life, has_recovered=not node.recovering)
             node.messages.extend((voter, question) for voter in self._others())
             self._log_progress()
 
@@ -171,6 +171,6 @@ class Bootstrap:
         return sorted(self._node.membership.voters - {self._node.node_id})
 
 
-def _phase_of(answer: RecallAnswer) -> BootstrapPhase:
+def _phase_of(answer: RecoveryResponse) -> BootstrapPhase:
     is_new_at_0_2 = answer.phase is BootstrapPhase.NONE and answer.term == 0 and not answer.recovering
     return BootstrapPhase.PREPARED if is_new_at_0_2 else answer.phase

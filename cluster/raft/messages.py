@@ -126,17 +126,17 @@ class TimeoutNow:
 
 
 @dataclass(frozen=True, slots=True)
-class Recall:
+class RecoveryRequest:
     """A member that lost its memory asks what the others know (recovery.py). `life` is drawn anew each
-    time it starts. `remembers`: the sender has lost nothing, and only asks for the `BootstrapPhase`."""
+    time it starts. `has_recovered`: the sender has lost nothing, and only asks for the `BootstrapPhase`."""
 
     term: Term
     life: int
-    remembers: bool = False
+    has_recovered: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class RecallAnswer:
+class RecoveryResponse:
     """`leads_to`: the last index of the answering leader's log; None if it does not lead. `recovering`: it
     has lost its memory as well, and its term says nothing. The rest is the membership it goes by: the voters,
     the index of the entry that says so, and whether that is committed. `phase` and `seeded`: see
@@ -154,4 +154,12 @@ class RecallAnswer:
     seeded: bool = False
 
 
-Message = RequestVote | VoteResponse | AppendEntries | AppendResponse | TimeoutNow | Recall | RecallAnswer
+Message = (
+    RequestVote
+    | VoteResponse
+    | AppendEntries
+    | AppendResponse
+    | TimeoutNow
+    | RecoveryRequest
+    | RecoveryResponse
+)

@@ -45,14 +45,14 @@ from azimuth.cluster.raft.messages import (
     HardState,
     Membership,
     Message,
-    Recall,
-    RecallAnswer,
+    RecoveryRequest,
+    RecoveryResponse,
     RequestVote,
     TimeoutNow,
     VoteResponse,
 )
 from azimuth.cluster.raft.ready import PersistQueue, PersistToken, Ready, add_reply
-from azimuth.cluster.raft.recovery import Recollection
+from azimuth.cluster.raft.recovery import DiskLossRecovery
 from azimuth.cluster.raft.roles import Role, RoleEvent
 from azimuth.cluster.raft.state import RaftState
 from azimuth.cluster.raft.storage import LogStorage
@@ -96,13 +96,13 @@ class RaftNode(RaftState):
         self._elections = Elections(self, self._become_leader, self._become_follower)
         self._leadership: Leadership | None = None  # while it leads
         self._persists = PersistQueue()
-        self._next_recall_ticked_us = 0
+        self._next_recovery_request_ticked_us = 0
         self._listens = not recovering  # False: a sender may have been replaced long ago
         self._recollected: HardState | None = None  # what ends recovering, once it is durable
-        self.remembers = not recovering
+        self.has_recovered = not recovering
         life = rng.getrandbits(61) + 1 if recovering or history is not None else 0
         if recovering:
-            self.recollection = Recollection(node_id, life, self.membership)
+            self.recovery = DiskLossRecovery(node_id, life, self.membership)
         self.bootstrap: Bootstrap | None = None
         if history is not None:
             self.bootstrap = Bootstrap(self, history, life, self._become_founder, self._raise_term)
@@ -214,7 +214,7 @@ class RaftNode(RaftState):
         usual. A caller that then gets a message ticks before `step`."""
         if self._leadership is not None:
             return self._leadership.rest_us()
-        if self.role is Role.FOLLOWER and self.leader is not None and self.recollection is None:
+        if self.role is Role.FOLLOWER and self.leader is not None and self.recovery is None:
             beat_us = self.config.heartbeat_ms * 1000 + self.clock.tick_us  # its next heartbeat comes first
             return max(0, min(beat_us, self.clock.timeout_us - self.clock.elapsed_us))
         return 0
@@ -229,8 +229,8 @@ class RaftNode(RaftState):
             if not self._leadership.tick():
                 self._become_follower(RoleEvent.QUORUM_LOST, self.term, None)
             return
-        if self.recollection is not None:
-            self._recollect(self.recollection)
+        if self.recovery is not None:
+            self._recollect(self.recovery)
         if self.bootstrap is not None:
             self.bootstrap.tick()
             if not self.bootstrap.may_campaign:
@@ -245,7 +245,7 @@ class RaftNode(RaftState):
         """A message from `from_node` came in, not later than `now_us`: promises are counted from there."""
         self.take_back()
         self.clock.see(now_us)
-        if not self._listens and not isinstance(message, (Recall, RecallAnswer)):
+        if not self._listens and not isinstance(message, (RecoveryRequest, RecoveryResponse)):
             return
         if self.bootstrap is not None and isinstance(message, RequestVote):
             self.bootstrap.on_request_vote(message)
@@ -265,14 +265,14 @@ class RaftNode(RaftState):
                 self._elections.on_vote_response(from_node, message)
             case TimeoutNow():
                 self._elections.on_timeout_now(from_node, message)
-            case Recall():
-                self._on_recall(from_node, message)
-            case RecallAnswer():
+            case RecoveryRequest():
+                self._on_recovery_request(from_node, message)
+            case RecoveryResponse():
                 if self.bootstrap is not None:
                     self.bootstrap.on_answer(from_node, message)
-                if self.recollection is not None:
-                    self.recollection.hear(from_node, message)
-                    self._maybe_listen(self.recollection)
+                if self.recovery is not None:
+                    self.recovery.hear(from_node, message)
+                    self._maybe_listen(self.recovery)
             case _:
                 assert_never(message)
 
@@ -305,8 +305,8 @@ class RaftNode(RaftState):
     def learn_membership(self, membership: Membership, index: Index) -> None:
         """A peer says that this one, which is not joint, is committed since that entry. Only a member that
         has lost its log makes use of it: it needs to know which members to ask."""
-        if self.recollection is not None:
-            self.recollection.learn(membership, index)
+        if self.recovery is not None:
+            self.recovery.learn(membership, index)
 
     def has_caught_up(self, peer: NodeId) -> bool:
         """Of a leader: it answers, and all that it lacks is on its way to it (4.2.1)."""
@@ -356,7 +356,7 @@ class RaftNode(RaftState):
             self.durable_term = hard_state.term
             recollected = self._recollected
             if recollected is not None and (hard_state.term > recollected.term or hard_state == recollected):
-                self._recollected, self.remembers = None, True
+                self._recollected, self.has_recovered = None, True
         if stable_index:
             self.log.stable_to(stable_index)
         if self._leadership is not None:
@@ -538,20 +538,20 @@ class RaftNode(RaftState):
 
     # ── a memory that was lost ──────────────────────────────────────────────────────────────────────────────
 
-    def _recollect(self, recollection: Recollection) -> None:
+    def _recollect(self, recovery: DiskLossRecovery) -> None:
         """Ask again now and then; vote again when the answers suffice."""
         held = min(self.log.commit_index, self.log.stable_index)
-        if recollection.suffices(self.term, self.leader, held):
+        if recovery.suffices(self.term, self.leader, held):
             self._stop_recovering(vote=self.leader)  # in this term we may have voted for any candidate
             self.events.info("recollected", term=self.term, index=held)
-        elif self.clock.ticked_us >= self._next_recall_ticked_us:
-            self._next_recall_ticked_us = self.clock.ticked_us + self.clock.promise_us
-            recall = Recall(self.term, recollection.life)
-            self.messages.extend((peer, recall) for peer in recollection.others())
+        elif self.clock.ticked_us >= self._next_recovery_request_ticked_us:
+            self._next_recovery_request_ticked_us = self.clock.ticked_us + self.clock.promise_us
+            request = RecoveryRequest(self.term, recovery.life)
+            self.messages.extend((peer, request) for peer in recovery.others())
 
     def _stop_recovering(self, vote: NodeId | None) -> None:
-        """Use up the vote of this term. `remembers` becomes true when that is durable."""
-        self.recollection = None
+        """Use up the vote of this term. `has_recovered` becomes true when that is durable."""
+        self.recovery = None
         self.vote = vote
         self._recollected = HardState(self.term, vote)
         self.handed_hard_state = HardState(self.handed_hard_state.term, None)  # write it even if unchanged
@@ -564,9 +564,9 @@ class RaftNode(RaftState):
     def _raise_term(self, term: Term) -> None:
         self._become_follower(RoleEvent.HIGHER_TERM, term, None)
 
-    def _maybe_listen(self, recollection: Recollection) -> None:
+    def _maybe_listen(self, recovery: DiskLossRecovery) -> None:
         """Once we know a term that no deposed leader can have."""
-        term = recollection.term_known()
+        term = recovery.term_known()
         if self._listens or term is None or (self.bootstrap is not None and self.bootstrap.may_be_new):
             return
         self._listens = True
@@ -574,12 +574,12 @@ class RaftNode(RaftState):
             self._become_follower(RoleEvent.HIGHER_TERM, term, None)
         self.events.info("listens", term=self.term)
 
-    def _on_recall(self, from_node: NodeId, message: Recall) -> None:
-        if self._leadership is not None and not message.remembers:
-            self._leadership.on_recall(from_node, message.life)
+    def _on_recovery_request(self, from_node: NodeId, message: RecoveryRequest) -> None:
+        if self._leadership is not None and not message.has_recovered:
+            self._leadership.on_recovery_request(from_node, message.life)
         leads_to = self.log.last_index if self.role is Role.LEADER else None
         since = self.memberships.newest_index
-        answer = RecallAnswer(
+        answer = RecoveryResponse(
             self.term,
             message.life,
             leads_to,

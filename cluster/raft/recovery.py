@@ -12,8 +12,8 @@ we ever belonged (`term_known`). With the highest of those terms as our own we f
 we now hold. In a shard of three that takes both others, and it has to: if one of them is down, it may hold
 the only copy of what the lost disk had.
 
-It asks every other voter (`Recall`), each answers with its term, and the leader also with its last index
-(`RecallAnswer`). It remembers enough when, in answers of this life of its own:
+It asks every other voter (`RecoveryRequest`), each answers with its term, and the leader also with its last
+index (`RecoveryResponse`). It remembers enough when, in answers of this life of its own:
 
 1. **every** other voter has answered. Any candidate that we can have voted for stood in a term that was
    durable on its own disk before it asked, so all our votes were cast in terms up to the highest that they
@@ -24,8 +24,8 @@ It asks every other voter (`Recall`), each answers with its term, and the leader
    earlier life was acknowledged to a leader of at most `M`, and is either in that leader's log, so at or
    before that index, or was never committed.
 
-A leader that hears of our new life forgets what it believed of the earlier one (`RaftNode`, `_on_recall`):
-otherwise it would go on counting entries that only the lost disk had.
+A leader that hears of our new life forgets what it believed of the earlier one (`RaftNode`,
+`_on_recovery_request`): otherwise it would go on counting entries that only the lost disk had.
 
 **The membership** may have changed since we last knew. Each answer names the membership that its sender
 goes by. The newest one that is committed takes the place of what we started with; one that is newer still, or
@@ -46,13 +46,13 @@ four: rarer than a quorum, but a majority would not do (rule 1). Compare Chandra
 2012, 4.3), whose members never have any durable state.
 """
 
-from azimuth.cluster.raft.messages import Membership, RecallAnswer
+from azimuth.cluster.raft.messages import Membership, RecoveryResponse
 from azimuth.cluster.types import Index, NodeId, Term
 
 VOTERS_MIN = 3  # of a shard in which a member sets a damaged log aside by itself
 
 
-class Recollection:
+class DiskLossRecovery:
     """What a recovering member has been told so far. `life`: a number that no other life of it has."""
 
     def __init__(self, node_id: NodeId, life: int, membership: Membership) -> None:
@@ -61,11 +61,11 @@ class Recollection:
         self._node_id = node_id
         self._membership = membership
         self._since = Index(0)
-        self._answers: dict[NodeId, RecallAnswer] = {}
+        self._answers: dict[NodeId, RecoveryResponse] = {}
         self._joins = node_id not in membership.voters | membership.outgoing
         self._never_voted = False
 
-    def hear(self, from_node: NodeId, answer: RecallAnswer) -> None:
+    def hear(self, from_node: NodeId, answer: RecoveryResponse) -> None:
         """The latest word of each counts."""
         if answer.life == self.life and not answer.recovering:
             self._answers[from_node] = answer
@@ -114,10 +114,10 @@ class Recollection:
             return False
         return all(answer.term <= term for answer in self._answers.values())
 
-    def _lists_as_voter(self, answer: RecallAnswer) -> bool:
+    def _lists_as_voter(self, answer: RecoveryResponse) -> bool:
         return self._node_id in answer.voters | answer.outgoing
 
-    def _proves_learner(self, answer: RecallAnswer) -> bool:
+    def _proves_learner(self, answer: RecoveryResponse) -> bool:
         """Return whether `answer` is from a leader that was not deposed, and for which we do not vote."""
         if answer.leads_to is None or answer.outgoing or not answer.decided or self._lists_as_voter(answer):
             return False

@@ -13,7 +13,7 @@ from azimuth.cluster.raft.messages import (
     Message,
 )
 from azimuth.cluster.raft.quorum import Quorum
-from azimuth.cluster.raft.recovery import Recollection
+from azimuth.cluster.raft.recovery import DiskLossRecovery
 from azimuth.cluster.raft.roles import TRANSITIONS, Role, RoleEvent
 from azimuth.cluster.raft.storage import LogStorage
 from azimuth.cluster.types import Index, Log, NodeId, Term
@@ -59,8 +59,8 @@ class RaftState:
         self.handed_hard_state = storage.hard_state
         self.messages: list[tuple[NodeId, Message]] = []
         self.after_persist: list[tuple[NodeId, Message]] = []
-        self.recollection: Recollection | None = None  # while recovering
-        self.remembers = True  # it is not recovering, and that is durable
+        self.recovery: DiskLossRecovery | None = None  # while recovering
+        self.has_recovered = True  # it is not recovering, and that is durable
 
     @property
     def is_learner(self) -> bool:
@@ -81,10 +81,10 @@ class RaftState:
     @property
     def recovering(self) -> bool:
         """It lost its memory: it neither votes nor campaigns (recovery.py)."""
-        return self.recollection is not None
+        return self.recovery is not None
 
     def may_vote_for(self, candidate: NodeId) -> bool:
-        return self.recollection is None or self.recollection.may_vote_for(candidate)
+        return self.recovery is None or self.recovery.may_vote_for(candidate)
 
     def has_promised(self) -> bool:
         """Votes are refused now. A leader refuses them until check-quorum deposes it."""

@@ -21,12 +21,12 @@ def on_calm(self: Lending) -> bool:
     return began
 
 
-def on_recall(self: Lending) -> None:
+def on_recovery_request(self: Lending) -> None:
     times["taken back"] += 1
     recall(self)
 
 
-Lending.on_calm, Lending.recall = on_calm, on_recall
+Lending.on_calm, Lending.recall = on_calm, on_recovery_request
 runs = {seed: run_config(replace(draw_config(int(seed)), native=True)) for seed in sys.argv[1:]}
 broken = {seed: str(run.violations[0]) for seed, run in runs.items() if run.violations}
 print(json.dumps({"broken": broken, **times}))

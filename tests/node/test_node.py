@@ -280,8 +280,8 @@ def test_a_member_that_begins_anew_without_its_log_still_knows_the_newest_member
     node.hear_members(MembersRecord(node.shard.id, 9, members_of([one, two, four]).encode()))
     node._recovering = True
     node._build(node.replica.engine, [])
-    assert node.raft.recollection is not None
-    assert node.raft.recollection.others() == [two.id, four.id]
+    assert node.raft.recovery is not None
+    assert node.raft.recovery.others() == [two.id, four.id]
 
 
 def test_no_client_is_sent_to_a_member_that_serves_no_clients() -> None:

@@ -278,7 +278,7 @@ class Cluster:
         self._reach_disk(member, ready)
         self._send(member.node_id, ready.messages_after_persist)
         node.persisted(ready.persist, self.clock(member.node_id))
-        if member.recovering and node.remembers:
+        if member.recovering and node.has_recovered:
             member.recovering = False
             self.safety.wiped.discard(member.node_id)
         self.safety.check_node(node)

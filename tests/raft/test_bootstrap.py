@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.raft import EntryKind, Membership, MemoryStorage, RaftConfig, RaftNode, RecallAnswer
+from azimuth.cluster.raft import EntryKind, Membership, MemoryStorage, RaftConfig, RaftNode, RecoveryResponse
 from azimuth.cluster.raft.bootstrap import ShardHistory
-from azimuth.cluster.raft.messages import BootstrapPhase, Recall
-from azimuth.cluster.raft.recovery import Recollection
+from azimuth.cluster.raft.messages import BootstrapPhase, RecoveryRequest
+from azimuth.cluster.raft.recovery import DiskLossRecovery
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.types import Index, NodeId, NullLog, Term
 from tests.raft.harness import Cluster, Member, Packet
@@ -74,7 +74,7 @@ def test_group_forms_when_the_last_voter_starts_however_late(voters: int) -> Non
         cluster.start(name)
         cluster.run(5000)
     assert [node.node_id for node in cluster.leaders()] == [A]
-    assert all(node.remembers for node in cluster.running())
+    assert all(node.has_recovered for node in cluster.running())
     assert "peer_lost_its_memory" not in cluster.marks
 
 
@@ -124,7 +124,7 @@ def test_one_surviving_disk_prevents_forming_again_even_if_it_never_got_an_entry
 def test_first_election_waits_until_every_voter_has_started() -> None:
     cluster = empty_group()
     start(cluster)
-    while not cluster.node(C).remembers:
+    while not cluster.node(C).has_recovered:
         cluster.run(10)
     cluster.members[C].disk.held = True
     cluster.run(5000)
@@ -141,7 +141,7 @@ def test_answers_from_the_first_start_do_not_count_after_a_disk_is_lost() -> Non
     delayed: list[Packet] = []
 
     def keep(packet: Packet) -> bool:
-        if packet.to == C and isinstance(packet.message, RecallAnswer):
+        if packet.to == C and isinstance(packet.message, RecoveryResponse):
             delayed.append(packet)
         return True
 
@@ -181,7 +181,7 @@ def test_group_of_two_recovers_from_one_lost_disk(lost: NodeId) -> None:
     cluster = formed_group(2)
     lose_disks(cluster, lost)
     cluster.run(3000)
-    assert all_have(cluster, b"paid") and cluster.node(lost).remembers
+    assert all_have(cluster, b"paid") and cluster.node(lost).has_recovered
 
 
 def test_member_of_0_2_that_is_new_forms_a_group_with_newer_members() -> None:
@@ -192,7 +192,7 @@ def test_member_of_0_2_that_is_new_forms_a_group_with_newer_members() -> None:
     cluster.run(4000)
     commit(cluster, b"paid")
     cluster.run(500)
-    assert all_have(cluster, b"paid") and all(node.remembers for node in cluster.running())
+    assert all_have(cluster, b"paid") and all(node.has_recovered for node in cluster.running())
 
 
 def test_new_learner_can_vote_although_the_voter_that_it_replaces_is_down() -> None:
@@ -202,19 +202,21 @@ def test_new_learner_can_vote_although_the_voter_that_it_replaces_is_down() -> N
     cluster.crash(C)
     cluster.start(D)
     cluster.run(1000)
-    assert cluster.node(D).remembers
+    assert cluster.node(D).has_recovered
 
 
 def test_learner_that_was_promoted_before_it_lost_its_disk_needs_every_voter() -> None:
     """Its cluster.toml may still list it as joining."""
-    recollection = Recollection(D, 7, Membership(frozenset({A, B, C})))
-    deposed = RecallAnswer(Term(2), 7, Index(4), voters=frozenset({A, B, C}), since=Index(3), decided=True)
-    current = RecallAnswer(Term(3), 7, voters=frozenset({B, D, E}), since=Index(9), decided=True)
-    recollection.hear(A, deposed)
-    assert recollection.term_known() is None
-    recollection.hear(B, current)
-    assert not recollection.suffices(Term(3), B, Index(9))
-    assert recollection.missing() == [E]
+    recovery = DiskLossRecovery(D, 7, Membership(frozenset({A, B, C})))
+    deposed = RecoveryResponse(
+        Term(2), 7, Index(4), voters=frozenset({A, B, C}), since=Index(3), decided=True
+    )
+    current = RecoveryResponse(Term(3), 7, voters=frozenset({B, D, E}), since=Index(9), decided=True)
+    recovery.hear(A, deposed)
+    assert recovery.term_known() is None
+    recovery.hear(B, current)
+    assert not recovery.suffices(Term(3), B, Index(9))
+    assert recovery.missing() == [E]
 
 
 def test_member_recovers_although_all_voters_of_its_description_were_replaced() -> None:
@@ -224,7 +226,7 @@ def test_member_recovers_although_all_voters_of_its_description_were_replaced() 
     )  # fmt: skip
     voters = frozenset({A, D, E})
     node.learn_membership(Membership(voters), Index(9))
-    answer = RecallAnswer(Term(6), node.recollection.life, voters=voters, since=Index(9), decided=True)
+    answer = RecoveryResponse(Term(6), node.recovery.life, voters=voters, since=Index(9), decided=True)
     for peer in (D, E):
         node.step(peer, answer, 0)
     assert node.term == 6 and node.recovering
@@ -250,7 +252,7 @@ def run_restored(seeded: set[NodeId], *, needs_seed: bool) -> set[NodeId]:
                 storages[name].append(ready.hard_state, ready.entries)
                 node.persisted(ready.persist, now_us)
             for to, message in (*ready.messages, *ready.messages_after_persist):
-                if isinstance(message, (Recall, RecallAnswer)):
+                if isinstance(message, (RecoveryRequest, RecoveryResponse)):
                     nodes[to].step(name, message, now_us)
                 else:
                     candidates.add(name)
@@ -281,7 +283,9 @@ def test_group_forms_despite_crashes_a_bad_network_and_one_member_that_loses_dis
             cluster.release_disk(name)
         for _ in range(100):
             cluster.run(100)
-            if cluster.leaders() and all(node.remembers and node.commit_index for node in cluster.running()):
+            if cluster.leaders() and all(
+                node.has_recovered and node.commit_index for node in cluster.running()
+            ):
                 break
         else:
             pytest.fail(f"seed {seed}: the group did not form")

@@ -11,11 +11,11 @@ from azimuth.cluster.raft import (
     MemoryStorage,
     RaftConfig,
     RaftNode,
-    Recall,
-    RecallAnswer,
+    RecoveryRequest,
+    RecoveryResponse,
     VoteResponse,
 )
-from azimuth.cluster.raft.recovery import Recollection
+from azimuth.cluster.raft.recovery import DiskLossRecovery
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.types import Index, NodeId, NullLog, Term
 from tests.raft.harness import Cluster, FixedRng, Member
@@ -47,7 +47,7 @@ def test_a_wiped_member_gets_everything_again_and_votes_again() -> None:
     assert cluster.node(C).recovering
     cluster.run(600)
     assert not cluster.node(C).recovering
-    assert cluster.node(C).remembers
+    assert cluster.node(C).has_recovered
     assert cluster.node(C).commit_index == cluster.node(A).commit_index
     cluster.crash(A)
     cluster.run(1000)
@@ -143,43 +143,55 @@ def test_its_leader_no_longer_counts_what_the_lost_disk_had() -> None:
 
 
 def test_an_answer_of_an_earlier_life_is_none() -> None:
-    recollection = Recollection(C, 7, Membership(frozenset({A, B, C})))
-    recollection.hear(A, RecallAnswer(Term(3), 6, Index(4)))
-    recollection.hear(B, RecallAnswer(Term(3), 7))
-    assert recollection.missing() == [A]
+    recovery = DiskLossRecovery(C, 7, Membership(frozenset({A, B, C})))
+    recovery.hear(A, RecoveryResponse(Term(3), 6, Index(4)))
+    recovery.hear(B, RecoveryResponse(Term(3), 7))
+    assert recovery.missing() == [A]
 
 
 @pytest.mark.parametrize(
     ("answers", "term", "leader", "held", "suffices"),
     [
-        ({A: RecallAnswer(Term(3), 7, Index(4)), B: RecallAnswer(Term(3), 7)}, 3, A, 4, True),
-        ({A: RecallAnswer(Term(3), 7, Index(4)), B: RecallAnswer(Term(2), 7)}, 3, A, 9, True),
+        ({A: RecoveryResponse(Term(3), 7, Index(4)), B: RecoveryResponse(Term(3), 7)}, 3, A, 4, True),
+        ({A: RecoveryResponse(Term(3), 7, Index(4)), B: RecoveryResponse(Term(2), 7)}, 3, A, 9, True),
         (
-            {A: RecallAnswer(Term(3), 7, Index(4)), B: RecallAnswer(Term(3), 7)},
+            {A: RecoveryResponse(Term(3), 7, Index(4)), B: RecoveryResponse(Term(3), 7)},
             3,
             A,
             3,
             False,
         ),  # not all held
-        ({A: RecallAnswer(Term(3), 7, Index(4))}, 3, A, 4, False),  # B not asked: it may have had our vote
         (
-            {A: RecallAnswer(Term(3), 7, Index(4)), B: RecallAnswer(Term(5), 7)},
+            {A: RecoveryResponse(Term(3), 7, Index(4))},
+            3,
+            A,
+            4,
+            False,
+        ),  # B not asked: it may have had our vote
+        (
+            {A: RecoveryResponse(Term(3), 7, Index(4)), B: RecoveryResponse(Term(5), 7)},
             3,
             A,
             4,
             False,
         ),  # B stood later
-        ({A: RecallAnswer(Term(3), 7), B: RecallAnswer(Term(3), 7)}, 3, A, 4, False),  # it does not lead
         (
-            {A: RecallAnswer(Term(3), 7, Index(4)), B: RecallAnswer(Term(3), 7)},
+            {A: RecoveryResponse(Term(3), 7), B: RecoveryResponse(Term(3), 7)},
+            3,
+            A,
+            4,
+            False,
+        ),  # it does not lead
+        (
+            {A: RecoveryResponse(Term(3), 7, Index(4)), B: RecoveryResponse(Term(3), 7)},
             4,
             A,
             4,
             False,
         ),  # leads no more
-        ({A: RecallAnswer(Term(3), 7, Index(4)), B: RecallAnswer(Term(3), 7)}, 3, None, 4, False),
+        ({A: RecoveryResponse(Term(3), 7, Index(4)), B: RecoveryResponse(Term(3), 7)}, 3, None, 4, False),
         (
-            {A: RecallAnswer(Term(3), 7, Index(4)), B: RecallAnswer(Term(0), 7, None, True)},
+            {A: RecoveryResponse(Term(3), 7, Index(4)), B: RecoveryResponse(Term(0), 7, None, True)},
             3,
             A,
             4,
@@ -199,12 +211,12 @@ def test_an_answer_of_an_earlier_life_is_none() -> None:
     ],
 )
 def test_what_suffices(
-    answers: dict[NodeId, RecallAnswer], term: int, leader: NodeId | None, held: int, suffices: bool
+    answers: dict[NodeId, RecoveryResponse], term: int, leader: NodeId | None, held: int, suffices: bool
 ) -> None:
-    recollection = Recollection(C, 7, Membership(frozenset({A, B, C})))
+    recovery = DiskLossRecovery(C, 7, Membership(frozenset({A, B, C})))
     for name, answer in answers.items():
-        recollection.hear(name, answer)
-    assert recollection.suffices(Term(term), leader, Index(held)) is suffices
+        recovery.hear(name, answer)
+    assert recovery.suffices(Term(term), leader, Index(held)) is suffices
 
 
 def make_replaced() -> Cluster:
@@ -260,22 +272,22 @@ def test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgo
 
 
 def test_which_node_must_be_asked_follows_the_newest_membership() -> None:
-    recollection = Recollection(C, 7, Membership(frozenset({A, B, C})))
-    assert recollection.others() == [A, B]
-    old = RecallAnswer(
+    recovery = DiskLossRecovery(C, 7, Membership(frozenset({A, B, C})))
+    assert recovery.others() == [A, B]
+    old = RecoveryResponse(
         Term(3), 7, voters=frozenset({A, C, D}), since=Index(5), decided=True
     )  # it has taken the place of what we started with
-    recollection.hear(A, old)
-    assert recollection.others() == [A, D]
+    recovery.hear(A, old)
+    assert recovery.others() == [A, D]
     voters, outgoing = frozenset({C, D, E}), frozenset({A, C, D})
-    recollection.hear(D, RecallAnswer(Term(3), 7, None, False, voters, outgoing, Index(8), True))
-    assert recollection.others() == [A, D, E]  # joint: both halves count
-    assert recollection.term_known() is None
-    recollection.hear(E, RecallAnswer(Term(4), 7, voters=voters, since=Index(9), decided=False))
-    assert recollection.others() == [A, D, E]  # the end of the change may be cut off again
-    assert recollection.term_known() == 4
-    recollection.hear(E, RecallAnswer(Term(4), 7, voters=voters, since=Index(9), decided=True))
-    assert recollection.others() == [D, E]
+    recovery.hear(D, RecoveryResponse(Term(3), 7, None, False, voters, outgoing, Index(8), True))
+    assert recovery.others() == [A, D, E]  # joint: both halves count
+    assert recovery.term_known() is None
+    recovery.hear(E, RecoveryResponse(Term(4), 7, voters=voters, since=Index(9), decided=False))
+    assert recovery.others() == [A, D, E]  # the end of the change may be cut off again
+    assert recovery.term_known() == 4
+    recovery.hear(E, RecoveryResponse(Term(4), 7, voters=voters, since=Index(9), decided=True))
+    assert recovery.others() == [D, E]
 
 
 def test_a_vote_of_the_earlier_life_is_not_given_twice() -> None:
@@ -305,7 +317,7 @@ def test_a_recovering_member_sends_no_vote_request_and_refuses_each() -> None:
     cluster.packets.clear()
     cluster.run(1000)
     said = [packet.message for packet in cluster.packets if packet.from_node == C]
-    assert all(isinstance(message, Recall) for message in said)
+    assert all(isinstance(message, RecoveryRequest) for message in said)
     assert not any(isinstance(message, VoteResponse) and message.granted for message in said)
 
 
@@ -318,5 +330,5 @@ def test_lives_differ() -> None:
         cluster.start(C)
         cluster.tick(C)
         cluster.advance(200)
-        lives |= {p.message.life for p in cluster.packets if isinstance(p.message, Recall)}
+        lives |= {p.message.life for p in cluster.packets if isinstance(p.message, RecoveryRequest)}
     assert len(lives) == 3

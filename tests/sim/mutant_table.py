@@ -149,7 +149,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         8,
         NODE,
-        "        if recollection.suffices(self.term, self.leader, held):",
+        "        if recovery.suffices(self.term, self.leader, held):",
         "        if self._listens:",
         "a member that has lost its disk votes as soon as it knows the term",
     ),

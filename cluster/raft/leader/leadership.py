@@ -238,7 +238,7 @@ class Leadership:
             self._events.warning("peer_forgot_entries", peer=peer, match_index=progress.match_index)
             progress.probe_sent = True
 
-    def on_recall(self, from_node: NodeId, life: int) -> None:
+    def on_recovery_request(self, from_node: NodeId, life: int) -> None:
         """The peer lost its memory, in that life of it."""
         progress = self.progress.get(from_node)
         if progress is not None and progress.life != life:

@@ -24,8 +24,8 @@ from azimuth.cluster.raft.messages import (
     BootstrapPhase,
     Entry,
     EntryKind,
-    Recall,
-    RecallAnswer,
+    RecoveryRequest,
+    RecoveryResponse,
     RequestVote,
     TimeoutNow,
     VoteResponse,
@@ -63,7 +63,7 @@ _FLAT: dict[str, type[PeerMessage]] = {
     "request_vote": RequestVote,
     "vote_response": VoteResponse,
     "timeout_now": TimeoutNow,
-    "recall": Recall,
+    "recovery_request": RecoveryRequest,
     "snapshot_offer": SnapshotOffer,
     "snapshot_fetch": SnapshotFetch,
     "publication": Publication,
@@ -127,9 +127,9 @@ def encode_message(message: PeerMessage) -> bytes:
             response.round = message.round
             response.hint_index = message.hint_index
             response.hint_term = message.hint_term
-        case RecallAnswer():
-            out.recall_answer.CopyFrom(
-                pb.RecallAnswer(
+        case RecoveryResponse():
+            out.recovery_response.CopyFrom(
+                pb.RecoveryResponse(
                     term=message.term,
                     life=message.life,
                     leads=message.leads_to is not None,
@@ -247,10 +247,10 @@ def _message(message: pb.Message) -> PeerMessage:
             return _append_entries(message.append_entries)
         case "append_response":
             return _append_response(message.append_response)
-        case "recall_answer":
-            answer = message.recall_answer
+        case "recovery_response":
+            answer = message.recovery_response
             leads_to = _index(answer.last_index) if answer.leads else None
-            return RecallAnswer(
+            return RecoveryResponse(
                 _term(answer.term),
                 _number(answer.life, "life"),
                 leads_to,

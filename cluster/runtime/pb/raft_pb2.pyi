@@ -82,17 +82,17 @@ class TimeoutNow(_message.Message):
     term: int
     def __init__(self, term: _Optional[int] = ...) -> None: ...
 
-class Recall(_message.Message):
-    __slots__ = ("term", "life", "remembers")
+class RecoveryRequest(_message.Message):
+    __slots__ = ("term", "life", "has_recovered")
     TERM_FIELD_NUMBER: _ClassVar[int]
     LIFE_FIELD_NUMBER: _ClassVar[int]
-    REMEMBERS_FIELD_NUMBER: _ClassVar[int]
+    HAS_RECOVERED_FIELD_NUMBER: _ClassVar[int]
     term: int
     life: int
-    remembers: bool
-    def __init__(self, term: _Optional[int] = ..., life: _Optional[int] = ..., remembers: _Optional[bool] = ...) -> None: ...
+    has_recovered: bool
+    def __init__(self, term: _Optional[int] = ..., life: _Optional[int] = ..., has_recovered: _Optional[bool] = ...) -> None: ...
 
-class RecallAnswer(_message.Message):
+class RecoveryResponse(_message.Message):
     __slots__ = ("term", "life", "leads", "last_index", "recovering", "voters", "outgoing", "since", "decided", "phase", "seeded")
     TERM_FIELD_NUMBER: _ClassVar[int]
     LIFE_FIELD_NUMBER: _ClassVar[int]
@@ -265,15 +265,15 @@ class FunctionsChanged(_message.Message):
     def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., error: _Optional[bytes] = ...) -> None: ...
 
 class Message(_message.Message):
-    __slots__ = ("request_vote", "vote_response", "append_entries", "append_response", "timeout_now", "gossip", "recall", "recall_answer", "snapshot_offer", "snapshot_fetch", "snapshot_chunk", "access_record", "publication", "functions_change", "functions_changed", "functions_request", "functions_reply", "members_record", "move_request", "move_answer", "move_question", "slot_news")
+    __slots__ = ("request_vote", "vote_response", "append_entries", "append_response", "timeout_now", "gossip", "recovery_request", "recovery_response", "snapshot_offer", "snapshot_fetch", "snapshot_chunk", "access_record", "publication", "functions_change", "functions_changed", "functions_request", "functions_reply", "members_record", "move_request", "move_answer", "move_question", "slot_news")
     REQUEST_VOTE_FIELD_NUMBER: _ClassVar[int]
     VOTE_RESPONSE_FIELD_NUMBER: _ClassVar[int]
     APPEND_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     APPEND_RESPONSE_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_NOW_FIELD_NUMBER: _ClassVar[int]
     GOSSIP_FIELD_NUMBER: _ClassVar[int]
-    RECALL_FIELD_NUMBER: _ClassVar[int]
-    RECALL_ANSWER_FIELD_NUMBER: _ClassVar[int]
+    RECOVERY_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    RECOVERY_RESPONSE_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_OFFER_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FETCH_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_CHUNK_FIELD_NUMBER: _ClassVar[int]
@@ -294,8 +294,8 @@ class Message(_message.Message):
     append_response: AppendResponse
     timeout_now: TimeoutNow
     gossip: Gossip
-    recall: Recall
-    recall_answer: RecallAnswer
+    recovery_request: RecoveryRequest
+    recovery_response: RecoveryResponse
     snapshot_offer: SnapshotOffer
     snapshot_fetch: SnapshotFetch
     snapshot_chunk: SnapshotChunk
@@ -310,7 +310,7 @@ class Message(_message.Message):
     move_answer: MoveAnswer
     move_question: MoveQuestion
     slot_news: SlotNews
-    def __init__(self, request_vote: _Optional[_Union[RequestVote, _Mapping]] = ..., vote_response: _Optional[_Union[VoteResponse, _Mapping]] = ..., append_entries: _Optional[_Union[AppendEntries, _Mapping]] = ..., append_response: _Optional[_Union[AppendResponse, _Mapping]] = ..., timeout_now: _Optional[_Union[TimeoutNow, _Mapping]] = ..., gossip: _Optional[_Union[Gossip, _Mapping]] = ..., recall: _Optional[_Union[Recall, _Mapping]] = ..., recall_answer: _Optional[_Union[RecallAnswer, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., snapshot_fetch: _Optional[_Union[SnapshotFetch, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., access_record: _Optional[_Union[AccessRecord, _Mapping]] = ..., publication: _Optional[_Union[Publication, _Mapping]] = ..., functions_change: _Optional[_Union[FunctionsChange, _Mapping]] = ..., functions_changed: _Optional[_Union[FunctionsChanged, _Mapping]] = ..., functions_request: _Optional[_Union[FunctionsRequest, _Mapping]] = ..., functions_reply: _Optional[_Union[FunctionsReply, _Mapping]] = ..., members_record: _Optional[_Union[MembersRecord, _Mapping]] = ..., move_request: _Optional[_Union[MoveRequest, _Mapping]] = ..., move_answer: _Optional[_Union[MoveAnswer, _Mapping]] = ..., move_question: _Optional[_Union[MoveQuestion, _Mapping]] = ..., slot_news: _Optional[_Union[SlotNews, _Mapping]] = ...) -> None: ...
+    def __init__(self, request_vote: _Optional[_Union[RequestVote, _Mapping]] = ..., vote_response: _Optional[_Union[VoteResponse, _Mapping]] = ..., append_entries: _Optional[_Union[AppendEntries, _Mapping]] = ..., append_response: _Optional[_Union[AppendResponse, _Mapping]] = ..., timeout_now: _Optional[_Union[TimeoutNow, _Mapping]] = ..., gossip: _Optional[_Union[Gossip, _Mapping]] = ..., recovery_request: _Optional[_Union[RecoveryRequest, _Mapping]] = ..., recovery_response: _Optional[_Union[RecoveryResponse, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., snapshot_fetch: _Optional[_Union[SnapshotFetch, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., access_record: _Optional[_Union[AccessRecord, _Mapping]] = ..., publication: _Optional[_Union[Publication, _Mapping]] = ..., functions_change: _Optional[_Union[FunctionsChange, _Mapping]] = ..., functions_changed: _Optional[_Union[FunctionsChanged, _Mapping]] = ..., functions_request: _Optional[_Union[FunctionsRequest, _Mapping]] = ..., functions_reply: _Optional[_Union[FunctionsReply, _Mapping]] = ..., members_record: _Optional[_Union[MembersRecord, _Mapping]] = ..., move_request: _Optional[_Union[MoveRequest, _Mapping]] = ..., move_answer: _Optional[_Union[MoveAnswer, _Mapping]] = ..., move_question: _Optional[_Union[MoveQuestion, _Mapping]] = ..., slot_news: _Optional[_Union[SlotNews, _Mapping]] = ...) -> None: ...
 
 class MoveId(_message.Message):
     __slots__ = ("source", "term", "number")

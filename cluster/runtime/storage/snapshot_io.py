@@ -105,7 +105,7 @@ class ProcessSnapshots:
             if not asked.done():
                 asked.set_exception(SnapshotInvalid("the node has just begun anew from another snapshot"))
 
-    def on_remembers(self) -> None:
+    def on_recovery_finished(self) -> None:
         unmark(self._data, RECOVERING_NAME)
         self._recovering = False
         self._log.info("recovered")

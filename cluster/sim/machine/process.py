@@ -442,7 +442,7 @@ class SimProcess:
         self.node.refresh()  # type: ignore[attr-defined]  # only nodes of Azimuth begin anew
         self._observe = self.watcher.observer(self)
 
-    def on_remembers(self) -> None:
+    def on_recovery_finished(self) -> None:
         self.machine.recovering = False
 
     # -- the engine ------------------------------------------------------------------------------------
