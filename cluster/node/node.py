@@ -268,7 +268,7 @@ class Node(NodeContext):
         if engine is not None and engine.busy_reply:
             lanes.refuse_gathered(engine.busy_reply)
         if self.replica.draining_to is not None:
-            self.clients.recall_blocked()  # also clients that were only about to block
+            self.clients.unblock_for_failover()  # also clients that were only about to block
 
     def _mind_own_disk(self, now_us: int) -> None:
         """With the others' disks alone a shard goes on committing, and what ours has not taken stays in
@@ -664,7 +664,7 @@ class Node(NodeContext):
         if serving is not Serving.PRIMARY:
             self.clients.lose_lanes()
         elif self.replica.draining_to is not None:
-            self.clients.recall_blocked()
+            self.clients.unblock_for_failover()
         self.clients.update_native_path()
         self._gossip.look_after_health(self.host.now_us())
         self.clients.retry_soon()

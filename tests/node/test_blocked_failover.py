@@ -39,7 +39,7 @@ def test_slow_recall_times_out_neither_the_failover_nor_the_clients() -> None:
     clients = block(world, [primary])
     slow_down(primary, 200_000)
     primary.node.transfer(None)
-    assert sum(client.session._recalled for client in clients) == BATCH_CLIENTS_MAX
+    assert sum(client.session._unblocked for client in clients) == BATCH_CLIENTS_MAX
     assert world.client(primary).call("INCR", "n") == 1, "other commands are served meanwhile"
     world.primary(but=primary.id)
     world.run(SECOND)

@@ -25,22 +25,22 @@ class Carries(Protocol):
 
 class Settling:
     def __init__(
-        self, lanes: Sequence[Carries], recall: Callable[[], None], on_settled: Callable[[bool], None]
+        self, lanes: Sequence[Carries], unblock_client: Callable[[], None], on_settled: Callable[[bool], None]
     ) -> None:
-        """`recall` unblocks clients; it is called again, as one may be about to block. `on_settled`
+        """`unblock_client` unblocks clients; it is called again, as one may be about to block. `on_settled`
         hears False if the engine did not do what it was asked: a script keeps it busy. Never called at
         once."""
         self._open = dict(enumerate(lanes))
-        self._recall = recall
+        self._unblock_client = unblock_client
         self._on_settled: Callable[[bool], None] | None = on_settled
         for number, lane in list(self._open.items()):
             lane.submit(ReplyTo(partial(self._on_role, number)), _ROLE)
-        recall()
+        unblock_client()
 
     def look(self) -> None:
         """Call it every tick."""
         if self._on_settled is not None:
-            self._recall()
+            self._unblock_client()
             for number in [number for number, lane in self._open.items() if lane.closed]:
                 del self._open[number]
             self._end_if_settled()

@@ -137,7 +137,7 @@ class Connection(Client):
         self._skipping = False  # … nor to this one
         self._blocks: Command | None = None  # in flight, and may block
         self._may_wait_long = False
-        self._recalled = False  # the engine has been told to give it back
+        self._unblocked = False  # the engine has been told to give it back
         self._ended = False  # the client has said that it will send no more
         self._heard = True  # something came since `sweep` last looked
         self._seconds_quiet = 0  # in the middle of a command
@@ -333,7 +333,7 @@ class Connection(Client):
         inflight = self._inflight
         if self.closed or (self._stall is Stall.CLOSING and not inflight):
             return  # gone, or expelled: what was in flight has been answered
-        if self._recalled and count and self._take_back(data):
+        if self._unblocked and count and self._take_back(data):
             return
         if not count:
             data = self._as_heard(data)
@@ -369,7 +369,7 @@ class Connection(Client):
     def _take_back(self, reply: bytes) -> bool:
         """Unblocked, a command was not executed: it waits for the new primary as if it had just come. False
         if it got something before."""
-        self._recalled = False
+        self._unblocked = False
         command, self._blocks = self._blocks, None
         if command is None or not reply.startswith(b"-UNBLOCKED"):
             return False
@@ -449,7 +449,7 @@ class Connection(Client):
 
     def _on_drained(self) -> None:
         self._lane = self._blocks = None
-        self._recalled = False
+        self._unblocked = False
         self._skipping = False
         if self._stall is Stall.CLOSING:
             self._transport.close()

@@ -206,13 +206,13 @@ class EngineClient(Connection):
             self._transport.write(_FORGET_ALL)
 
     @property
-    def can_be_recalled(self) -> bool:
+    def can_be_unblocked(self) -> bool:
         """Returns whether a command may be blocked in the primary's engine, on a lane whose id is known."""
         return self._blocks is not None and self.engine_client > 0 and self.awaits_primary
 
-    def recall(self) -> int:
+    def unblock_client(self) -> int:
         """Notes that the blocked command is about to be unblocked. Returns the id for CLIENT UNBLOCK."""
-        self._recalled = True
+        self._unblocked = True
         return self.engine_client
 
     def _take_back(self, reply: bytes) -> bool:
@@ -232,7 +232,7 @@ class EngineClient(Connection):
 
     def _maybe_queue_for_lane(self, command: Command, route: Route) -> bool:
         """Holds a blocking command until it may open a lane. Returns False if it need not wait."""
-        if self.likeness.is_recalling():
+        if self.likeness.is_unblocking():
             self._wait(command)
             return True
         own, queue = self._own, self.likeness.lane_queue

@@ -234,4 +234,4 @@ class Likeness:
     # Runs an encoded command in a database of the primary, with the node's own rights.
     execute_in: Callable[[int, bytes, Callable[[bytes], None]], None] | None = None
     lane_queue: LaneQueue | None = None  # None: blocking commands open their lanes at once
-    is_recalling: Callable[[], bool] = lambda: False  # blocking commands wait, though others are executed
+    is_unblocking: Callable[[], bool] = lambda: False  # blocking commands wait, though others are executed

@@ -33,7 +33,7 @@ from azimuth.cluster.node.clients.info_fields import Facts
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.clients.replica_offsets import Replicas
 from azimuth.cluster.node.clients.unblock import unblock
-from azimuth.cluster.node.clients.unblock_queue import Recalls
+from azimuth.cluster.node.clients.unblock_queue import UnblockQueue
 from azimuth.cluster.node.clients.wait_queue import HeldClients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
@@ -48,7 +48,7 @@ PARKED_BYTES_MAX = 64 << 20
 NAME_CHARS_MAX = 200  # of a refused login
 SWEPT_PER_TURN_MAX = 512
 # Work that grows with the number of sessions asks for a grace (grace.py), as for so many bytes each.
-RECALL_BYTES_PER_SESSION = 2048
+UNBLOCK_BYTES_PER_SESSION = 2048
 INFO_BYTES_PER_SESSION = 512
 
 
@@ -103,8 +103,8 @@ class Clients:
         self._waiting = HeldClients(self._conditions)
         self.retry_waiting = self._waiting.retry
         self._no_timeout_until_us = 0  # for commands that wait: blocked clients are being recalled
-        self._recalls = Recalls(
-            self.sessions, partial(self.lanes.shared, Route.PRIMARY, 2, None), self._on_recalled
+        self._unblock_queue = UnblockQueue(
+            self.sessions, partial(self.lanes.shared, Route.PRIMARY, 2, None), self._on_unblocked
         )
         self.lane_queue = LaneQueue(self.now_us, context.host.call_later)
         self._unsubscribed: dict[int, Client] = {}  # the engine has forgotten their subscriptions
@@ -123,7 +123,7 @@ class Clients:
             loader,
             self.lanes.execute_in,
             self.lane_queue,
-            self._is_recalling,
+            self._is_unblocking,
         )
 
     # -- sessions --------------------------------------------------------------------------------------
@@ -359,7 +359,7 @@ class Clients:
         if context.installing or (moving and (readonly or replica.serving is Serving.PRIMARY)):
             return Route.WAIT  # what served a moment ago is gone, or on its way to another shard
         if replica.serving is Serving.PRIMARY:
-            serves = replica.draining_to is None or self._is_recalling()
+            serves = replica.draining_to is None or self._is_unblocking()
             return Route.PRIMARY if serves and knows_users else Route.WAIT
         if not write and (slot is None or readonly):
             if replica.serving is Serving.REPLICA:
@@ -381,12 +381,12 @@ class Clients:
     @property
     def is_moving_blocked(self) -> bool:
         """Returns whether many blocked clients are being recalled or sent on, which takes seconds."""
-        return self._recalls.is_busy or bool(self.lane_queue)
+        return self._unblock_queue.is_busy or bool(self.lane_queue)
 
-    def _is_recalling(self) -> bool:
+    def _is_unblocking(self) -> bool:
         """Returns whether a planned failover still has many blocked clients to recall. That takes a while,
         and meanwhile only blocking commands wait."""
-        return self._recalls.is_busy and self._context.replica.draining_to not in (None, self.node_id)
+        return self._unblock_queue.is_busy and self._context.replica.draining_to not in (None, self.node_id)
 
     def _holds_back(self, *, write: bool) -> bool:
         """Commands that could be executed wait: for the end of a pause, or because too many replies wait for
@@ -478,7 +478,7 @@ class Clients:
         if self._waiting:
             self._waiting.retry_due(now_us, may_time_out=now_us >= self._no_timeout_until_us)
         if self.lane_queue:
-            self.turns.expect(len(self.sessions) * RECALL_BYTES_PER_SESSION)
+            self.turns.expect(len(self.sessions) * UNBLOCK_BYTES_PER_SESSION)
         if self._replicas.are_awaited:
             self._replicas.look()
         if self.passing is not None:
@@ -514,7 +514,7 @@ class Clients:
     def lose_lanes(self) -> None:
         context = self._context
         self.lanes.close()
-        self._recalls.forget()
+        self._unblock_queue.forget()
         why, context.replica.lost_because = context.replica.lost_because, ""
         if self.native_path is not None:
             self.native_path.lose(why, breaks=not self.cluster_enabled)
@@ -530,20 +530,20 @@ class Clients:
                 session.lanes_lost(why)
 
     def lanes_busy(self) -> bool:
-        shared = self._recalls.is_busy or any(lane.busy for lane in self.lanes.of_primary())
+        shared = self._unblock_queue.is_busy or any(lane.busy for lane in self.lanes.of_primary())
         shared = shared or (self.native_path is not None and self.native_path.busy)
         return shared or any(session.awaits_primary for session in self.sessions.values())
 
-    def recall_blocked(self, slots: frozenset[Slot] | None = None) -> None:
+    def unblock_for_failover(self, slots: frozenset[Slot] | None = None) -> None:
         """A planned failover need not leave clients in doubt: commands that block are taken back. Nor need a
         move of slots."""
-        self.turns.expect(len(self.sessions) * RECALL_BYTES_PER_SESSION)
+        self.turns.expect(len(self.sessions) * UNBLOCK_BYTES_PER_SESSION)
         if slots is None:
-            self._recalls.start(lambda session: self._context.replica.draining_to is not None)
+            self._unblock_queue.start(lambda session: self._context.replica.draining_to is not None)
         else:
-            self._recalls.start(lambda session: session.blocks_in(slots))
+            self._unblock_queue.start(lambda session: session.blocks_in(slots))
 
-    def _on_recalled(self) -> None:
+    def _on_unblocked(self) -> None:
         """Postpones the timeouts of the failover and of waiting commands while the recall makes progress."""
         self._no_timeout_until_us = self.now_us() + self._context.settings.unavailable_wait_us
         self._context.replica.extend_drain()
@@ -558,7 +558,7 @@ class Clients:
             own = session.lane_to_settle(slots)
             if own is not None:
                 lanes.append(own)
-        return Settling(lanes, partial(self.recall_blocked, slots), on_settled)
+        return Settling(lanes, partial(self.unblock_for_failover, slots), on_settled)
 
     def on_slots_given(self, slots: frozenset[Slot]) -> None:
         for session_id in sorted(self.sessions):

@@ -15,7 +15,7 @@ from azimuth.cluster.front.session.session import Session
 BATCH_CLIENTS_MAX: Final = 64
 
 
-class Recalls:
+class UnblockQueue:
     def __init__(
         self, sessions: Mapping[int, Session], lane: Callable[[], ClientLane], on_progress: Callable[[], None]
     ) -> None:
@@ -36,7 +36,7 @@ class Recalls:
         if not self._queue:
             self._is_wanted = is_wanted
             self._queue.extend(
-                one for one in self._sessions.values() if one.can_be_recalled and is_wanted(one)
+                one for one in self._sessions.values() if one.can_be_unblocked and is_wanted(one)
             )
             self._send_batch()
 
@@ -48,10 +48,10 @@ class Recalls:
         sent = 0
         while self._queue and sent < BATCH_CLIENTS_MAX:
             session = self._queue.popleft()
-            if not (session.can_be_recalled and self._is_wanted(session)):
+            if not (session.can_be_unblocked and self._is_wanted(session)):
                 continue
             sent += 1
-            raw = encode_command([b"CLIENT", b"UNBLOCK", b"%d" % session.recall(), b"ERROR"])
+            raw = encode_command([b"CLIENT", b"UNBLOCK", b"%d" % session.unblock_client(), b"ERROR"])
             if sent == BATCH_CLIENTS_MAX and self._queue:
                 self._lane().submit(ReplyTo(self._on_batch_done), raw)
             else:
