@@ -30,7 +30,7 @@ from azimuth.cluster.native.calls import (
     size_of,
     take,
 )
-from azimuth.cluster.native.log_binding import LAST_US, LentLog
+from azimuth.cluster.native.log_binding import LAST_US, HandoffLog
 
 __all__ = ["HAS_OPENSSL", "HAS_TLS", "Front", "create_tls", "ffi", "inject_faults", "lib"]
 
@@ -40,13 +40,13 @@ PLACE_BITS = 32  # of a client's id
 
 def _take_unread(client: Pointer) -> bytes | None:
     """What the core has not read of a client that it has just lent to Python; else None."""
-    if client.holder != lib.LENT or client.told:
+    if client.holder != lib.HANDED_OFF or client.told:
         return None
     client.told = True
     return take(client.input)
 
 
-class Front(LentLog):
+class Front(HandoffLog):
     _stop_threads = ffi.addressof(lib, "thread_stop")  # through a pointer, as `disk_let_go`
 
     def __init__(self, command_bytes_max: int) -> None:
@@ -70,7 +70,7 @@ class Front(LentLog):
         self.lose(b"", b"")
         for number in list(self._clients):
             self.close(number)
-        self._end_loan()
+        self._end_handoff()
         begin_seal(self._disk.seal, b"")
         free(self._thread.noted, self._front.with_news, self._uncommitted.unread, self._disk.batch)
         for descriptor in self._descriptors:
@@ -181,7 +181,7 @@ class Front(LentLog):
     @locked
     def adopt(self, socket: int = -1, tls: object = None) -> int:
         """A new client, which is lent. The thread owns its socket from now on."""
-        client = ffi.new("Client *", {"wire": as_wire(socket, tls), "holder": lib.LENT, "told": True})
+        client = ffi.new("Client *", {"wire": as_wire(socket, tls), "holder": lib.HANDED_OFF, "told": True})
         if not self._free_places:
             self._add_places()
         self._opened = self._opened % (1 << PLACE_BITS - 1) + 1
@@ -228,7 +228,7 @@ class Front(LentLog):
     def receive(self, number: int, data: bytes) -> None:
         """The core takes these bytes of a client, and from now on its others."""
         client = self._clients[number]
-        if client.holder == lib.LENT:
+        if client.holder == lib.HANDED_OFF:
             client.holder = lib.HERE
         append(client.input, data)
         lib.front_take_commands(self._front, client)
@@ -249,12 +249,12 @@ class Front(LentLog):
         """A client that keeps us waiting for the rest of a command is Python's: it knows how long one may."""
         for client in self._clients.values():
             if client.input.end:  # without the lock: there may be thousands
-                self._lend_if_idle(client)
+                self._hand_off_if_idle(client)
 
     @locked
-    def _lend_if_idle(self, client: Pointer) -> None:
+    def _hand_off_if_idle(self, client: Pointer) -> None:
         if size_of(client.input) and client.holder == lib.HERE and not client.inflight:
-            lib.client_lend(self._front, client)
+            lib.client_hand_off(self._front, client)
             lib.thread_wake(self._thread)
 
     @locked

@@ -24,15 +24,15 @@ LAST_US = (1 << 63) - 1
 _disk_let_go = ffi.addressof(lib, "disk_let_go")
 
 
-class LentLog(Guarded):
+class HandoffLog(Guarded):
     def __init__(self) -> None:
         super().__init__()
         self._log = ffi.addressof(self._thread, "log")
         self._disk = ffi.addressof(self._thread, "disk")
         self._written = 0, 0  # batches, and the time they took, as of the last `fetch_log`
-        self._end_loan()
+        self._end_handoff()
 
-    def _end_loan(self) -> None:
+    def _end_handoff(self) -> None:
         log = self._log
         for peer in log.peers[0 : log.peers_count]:
             free(peer.input, peer.out)
@@ -42,12 +42,12 @@ class LentLog(Guarded):
         self._thread.tap, self._thread.wanted = -1, NO_OFFSET
 
     def use_key(self, key: bytes, seed: int) -> bool:
-        """Before `lend_log`, with an empty key for a plain log. False: there is no cipher."""
+        """Before `hand_off_log`, with an empty key for a plain log. False: there is no cipher."""
         self._disk.seed = seed  # it has nothing to write now
         return begin_seal(self._disk.seal, key)
 
     @locked
-    def lend_log(self, *terms: Any) -> None:
+    def hand_off_log(self, *terms: Any) -> None:
         log, disk = ffi.new("Log *"), self._disk
         log.leads, log.term, log.last, log.committed, log.round = terms[:5]
         log.heard_us, log.heartbeat_us, log.lease_us = terms[5:8]
@@ -99,7 +99,7 @@ class LentLog(Guarded):
         if log.committed_offset >= self._thread.wanted:
             self._thread.wanted = NO_OFFSET
         if is_over:
-            self._end_loan()
+            self._end_handoff()
         return told
 
     def log_calls(self) -> bool:

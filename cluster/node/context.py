@@ -19,10 +19,10 @@ from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Term
 
 
-class Lender(Protocol):
-    """Lends the log to the core in C: `Lending`, which the shell sets."""
+class HandoffManager(Protocol):
+    """Lends the log to the core in C: `LogHandoff`, which the shell sets."""
 
-    def on_calm(self) -> bool: ...
+    def on_quiescent(self) -> bool: ...
     def on_boundary(self, offset: Offset) -> None: ...
     def refresh(self) -> None: ...
 
@@ -49,14 +49,14 @@ class NodeContext(ABC):
         self.installing = False  # a snapshot, in place of log and data: nothing is handled meanwhile
         self.file_due_us = 0  # see `awaits_file`
         self._generation = 0  # how often one was: tells timers of what was before
-        self.lender: Lender | None = None
+        self.handoff_manager: HandoffManager | None = None
         self.end_rest: Callable[[], None] = lambda: None  # ticks are needed again (cluster/ticks.py)
         self._use(topology)
 
     def refresh(self) -> None:
         """Know what the core knows that has our log (native_handoff.py)."""
-        if self.lender is not None:
-            self.lender.refresh()
+        if self.handoff_manager is not None:
+            self.handoff_manager.refresh()
 
     def _use(self, topology: Topology) -> None:
         self.topology = self.shard_map.topology = topology

@@ -67,8 +67,10 @@ from azimuth.cluster.types import Index, Log, NodeId, Offset, Term
 
 GOSSIP_INTERVAL_US = 500_000
 TIMER_SLACK_US = 2_000  # by which a timer may come early
-LENT_REST_US = 150_000  # while the log is lent (native_handoff.py), which calls if something cannot wait
-LEND_AFTER_US = 2_000  # a tick comes with a heartbeat, which needs the log until it is answered
+HANDOFF_QUIESCE_US = (
+    150_000  # while the log is lent (native_handoff.py), which calls if something cannot wait
+)
+HAND_OFF_AFTER_US = 2_000  # a tick comes with a heartbeat, which needs the log until it is answered
 MAKE_WAY_US = 500_000
 FAREWELL_US = 1_000_000
 ANEW_PAUSE_US = 50_000  # for the old engine process to be gone
@@ -213,14 +215,14 @@ class Node(NodeContext):
             or self.clients.awaits_tick
             or moves.export is not None
             or moves.record.incoming is not None
-            or (snapshots is not None and snapshots.job is not None and self.raft.recall is None)
+            or (snapshots is not None and snapshots.job is not None and self.raft.reclaim is None)
         )
         if is_busy:
             return 0
-        if self.raft.recall is None:
+        if self.raft.reclaim is None:
             return self.raft.rest_us()
         until_gossip_us = self._next_gossip_us - self.host.now_us() + TIMER_SLACK_US
-        return max(0, until_gossip_us) if self._is_idle else LENT_REST_US
+        return max(0, until_gossip_us) if self._is_idle else HANDOFF_QUIESCE_US
 
     def on_tick(self, rested_us: int = 0) -> None:
         """Call about every `RaftConfig.tick_ms`, or after a rest as long as `rest_us` said."""
@@ -255,8 +257,8 @@ class Node(NodeContext):
             if self.peers:
                 self._gossip.tell(self._rng.choice(self.peers))
             self.functions.on_tick()
-        if self.lender is not None and self.raft.recall is None:
-            self.host.call_later(LEND_AFTER_US, self._lend_if_calm)
+        if self.handoff_manager is not None and self.raft.reclaim is None:
+            self.host.call_later(HAND_OFF_AFTER_US, self._hand_off_if_quiescent)
         self._touch_if_needed()
 
     def _tick_as_primary(self, now_us: int) -> None:
@@ -330,8 +332,8 @@ class Node(NodeContext):
     def _load(self, entry: Entry) -> None:
         """As `install_snapshot`, with one that is in the log."""
         self.log.info("loading_file", index=entry.index)
-        self.raft.take_back()
-        for to, message in self.raft.last_words():
+        self.raft.reclaim_log()
+        for to, message in self.raft.final_heartbeats():
             self.host.send(to, message)
         self.file_due_us = self.host.now_us() + patience_us(decode_load(entry.payload)[1].size)
         self._stand_still()
@@ -465,7 +467,7 @@ class Node(NodeContext):
             self._recovering = False
             self._shell.on_recovery_finished()
         if not self.raft.is_leader and ready.entries:
-            self.host.call_soon(self._lend_if_calm)  # once the acknowledgement has left
+            self.host.call_soon(self._hand_off_if_quiescent)  # once the acknowledgement has left
         self._touch_if_needed()
 
     def _notice_role(self) -> None:
@@ -631,17 +633,17 @@ class Node(NodeContext):
 
     # -- from the replica (`ReplicaHost`) --------------------------------------------------------------
 
-    def _lend_if_calm(self) -> None:
-        self.log_is_calm()
+    def _hand_off_if_quiescent(self) -> None:
+        self.maybe_hand_off()
 
-    def log_is_calm(self) -> bool:
+    def maybe_hand_off(self) -> bool:
         moves = self.moves
         is_plain = moves.export is None and moves.record.incoming is None and not self.installing
-        return self.lender is not None and is_plain and self.lender.on_calm()
+        return self.handoff_manager is not None and is_plain and self.handoff_manager.on_quiescent()
 
-    def on_lent_boundary(self, offset: Offset) -> None:
-        assert self.lender is not None
-        self.lender.on_boundary(offset)
+    def on_native_boundary(self, offset: Offset) -> None:
+        assert self.handoff_manager is not None
+        self.handoff_manager.on_boundary(offset)
 
     def lanes_busy(self) -> bool:
         return self.clients.lanes_busy()

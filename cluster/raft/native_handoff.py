@@ -3,9 +3,9 @@ taken back.
 
 All rules stay with `RaftNode`. Only what is left of them while a term is stable goes out of its hands:
 entries of effects that continue the log in the same term, their acknowledgements, and the counting of both.
-Meanwhile the node's own view lags behind, and is told now and then what has happened (`absorb`). Before it
-does anything else with the log it calls `recall`, which has to end in `absorb` with `is_over`: so what a
-vote, a proposal or another leader meets is always the whole truth.
+Meanwhile the node's own view lags behind, and is told now and then what has happened (`merge_progress`).
+Before it does anything else with the log it calls `reclaim`, which has to end in `merge_progress` with
+`is_over`: so what a vote, a proposal or another leader meets is always the whole truth.
 
 What comes back is believed no more than a peer's word: it must be what a run of the rules here could have led
 to, or this is an AssertionError.
@@ -24,7 +24,7 @@ from azimuth.cluster.raft.roles import Role
 from azimuth.cluster.types import Index, NodeId, Term
 
 
-class PeerStanding(NamedTuple):
+class PeerProgress(NamedTuple):
     """Of a follower, as its leader knows it."""
 
     match_index: Index
@@ -32,7 +32,7 @@ class PeerStanding(NamedTuple):
     sent_at_us: int
 
 
-class Loan(NamedTuple):
+class Handoff(NamedTuple):
     leads: bool
     term: Term
     last_index: Index  # all of it is durable, and of this term at the end
@@ -41,10 +41,10 @@ class Loan(NamedTuple):
     heard_at_us: int  # when a follower heard its leader; its timers count from there
     heartbeat_us: int
     lease_us: int
-    peers: dict[NodeId, PeerStanding]  # a follower's leader, or a leader's followers
+    peers: dict[NodeId, PeerProgress]  # a follower's leader, or a leader's followers
 
 
-class News(NamedTuple):
+class HandoffProgress(NamedTuple):
     """What has happened since the last time."""
 
     entries: Sequence[Entry]  # durable now
@@ -52,19 +52,19 @@ class News(NamedTuple):
     commit_index: Index
     round: int
     heard_at_us: int  # when a follower heard its leader
-    peers: dict[NodeId, PeerStanding]
+    peers: dict[NodeId, PeerProgress]
     is_over: bool
     quiet_us: int = 0  # has surely passed since `heard_at_us`, even if the clock has jumped
 
 
-def lend(
-    node: RaftNode, present: Sequence[NodeId], recall: Callable[[], None], lease_until_us: Callable[[], int]
-) -> Loan | None:
+def hand_off(
+    node: RaftNode, present: Sequence[NodeId], reclaim: Callable[[], None], lease_until_us: Callable[[], int]
+) -> Handoff | None:
     """None while anything is under way that a loan does not know. `present`: the peers that can be reached;
     the others keep what they have acknowledged."""
     log, membership = node.log, node.membership
     is_calm = (
-        node.recall is None
+        node.reclaim is None
         and not (node._persists or node.messages or node.after_persist or node.recovering)
         and log.stable_index == log.last_index
         and log.last_term == node.term == node.durable_term
@@ -83,11 +83,11 @@ def lend(
         return None  # it would come back at once, and each time the leader would get more patience
     else:
         leader = node.leader
-        peers = None if leader is None or leader not in present else {leader: PeerStanding(Index(0), 0, 0)}
+        peers = None if leader is None or leader not in present else {leader: PeerProgress(Index(0), 0, 0)}
     if not peers:
         return None
-    node.recall, node.lent_lease_until_us = recall, lease_until_us
-    return Loan(
+    node.reclaim, node.native_lease_until_us = reclaim, lease_until_us
+    return Handoff(
         leads=node.role is Role.LEADER,
         term=node.term,
         last_index=log.last_index,
@@ -100,7 +100,7 @@ def lend(
     )
 
 
-def _followers(node: RaftNode, present: Sequence[NodeId]) -> dict[NodeId, PeerStanding] | None:
+def _followers(node: RaftNode, present: Sequence[NodeId]) -> dict[NodeId, PeerProgress] | None:
     """None unless all that is left to do is to append."""
     log, leadership = node.log, node._leadership
     assert leadership is not None
@@ -113,12 +113,12 @@ def _followers(node: RaftNode, present: Sequence[NodeId]) -> dict[NodeId, PeerSt
         return None
     leadership.send_wanted = False
     return {
-        peer: PeerStanding(progress.match_index, *leadership.lease.last_answer(peer))
+        peer: PeerProgress(progress.match_index, *leadership.lease.last_answer(peer))
         for peer, progress in leadership.progress.items()
     }
 
 
-def absorb(node: RaftNode, news: News, now_us: int) -> None:
+def merge_progress(node: RaftNode, news: HandoffProgress, now_us: int) -> None:
     """Take over what has happened, and with `is_over` the log itself."""
     log = node.log
     node.clock.see(now_us)
@@ -137,7 +137,7 @@ def absorb(node: RaftNode, news: News, now_us: int) -> None:
             node._reply_to_append(node.leader, reply)
     log.maybe_commit(min(news.commit_index, log.last_index))
     if news.is_over:
-        node.recall = None
+        node.reclaim = None
         node.clock.skip_to_now()
         if node._leadership is not None:
             node._leadership._commit_moved_ticked_us = node.clock.ticked_us
@@ -145,7 +145,7 @@ def absorb(node: RaftNode, news: News, now_us: int) -> None:
     invariants.check_roles(node, node._leadership)
 
 
-def _hear_followers(node: RaftNode, leadership: Leadership, news: News) -> None:
+def _hear_followers(node: RaftNode, leadership: Leadership, news: HandoffProgress) -> None:
     log, lease = node.log, leadership.lease
     reached = {node.node_id: int(log.stable_index)}
     for peer, standing in news.peers.items():

@@ -88,10 +88,10 @@ class RaftNode(RaftState):
         its members as not recovering. ValueError if `membership` has no voter."""
         memberships = MembershipLog(membership, membership_index)
         super().__init__(node_id, memberships, config, storage, applied, rng, now_us, log)
-        self.recall: Callable[[], None] | None = (
+        self.reclaim: Callable[[], None] | None = (
             None  # while the log is lent (native_handoff.py): what takes it back …
         )
-        self.lent_lease_until_us: Callable[[], int] = lambda: 0  # … and until when we lead for certain
+        self.native_lease_until_us: Callable[[], int] = lambda: 0  # … and until when we lead for certain
         self.leader_commit_index = Index(0)  # highest that any leader told in this life of ours
         self._elections = Elections(self, self._become_leader, self._become_follower)
         self._leadership: Leadership | None = None  # while it leads
@@ -188,14 +188,14 @@ class RaftNode(RaftState):
         """Up to then `lease_valid`, unless something happens here before; 0 if it is not now."""
         if self._leadership is None:
             return 0
-        return self._leadership.lease_until_us() if self.recall is None else self.lent_lease_until_us()
+        return self._leadership.lease_until_us() if self.reclaim is None else self.native_lease_until_us()
 
     def read_round(self) -> int:
         """Begin a ReadIndex (6.4): the round that a message sent from now on will have. Sends heartbeats at
         once, or, while those of an earlier read are under way, as soon as they are answered: many reads share
         them. NotLeader if we are not."""
         leadership = self._led()
-        self.take_back()
+        self.reclaim_log()
         return leadership.read_round()
 
     def read_confirmed(self, round_: int) -> bool:
@@ -223,7 +223,7 @@ class RaftNode(RaftState):
         """Time passes. Call about every `tick_ms`, or after a rest as long as `rest_us` said."""
         clock = self.clock
         ticked_us = clock.tick(now_us, rested_us)
-        if self.recall is not None:
+        if self.reclaim is not None:
             return
         if self._leadership is not None:
             if not self._leadership.tick():
@@ -243,7 +243,7 @@ class RaftNode(RaftState):
 
     def step(self, from_node: NodeId, message: Message, now_us: int) -> None:
         """A message from `from_node` came in, not later than `now_us`: promises are counted from there."""
-        self.take_back()
+        self.reclaim_log()
         self.clock.see(now_us)
         if not self._listens and not isinstance(message, (RecoveryRequest, RecoveryResponse)):
             return
@@ -284,7 +284,7 @@ class RaftNode(RaftState):
         leadership = self._led()
         if leadership.transfer is not None:
             raise NotLeader(f"{self.node_id} is handing over to {leadership.transfer.to}")
-        self.take_back()
+        self.reclaim_log()
         return leadership.append(kind, payload)
 
     def _led(self) -> Leadership:
@@ -299,7 +299,7 @@ class RaftNode(RaftState):
         assert not wanted.outgoing, "a change ends with one set of voters"
         if self._leadership is None or self._leadership.transfer is not None:
             raise NotLeader(f"{self.node_id} cannot change members: it does not lead, or hands over")
-        self.take_back()
+        self.reclaim_log()
         return self._leadership.change_membership(wanted)
 
     def learn_membership(self, membership: Membership, index: Index) -> None:
@@ -325,7 +325,7 @@ class RaftNode(RaftState):
         """Hand leadership to `to`, or to the most caught-up voter, one of `avoid` only if there is no member
         besides them; returns the target. Given up after one election timeout. The lease ends here, proposals
         are refused until it is decided. ValueError, with the reason as text, if it cannot be begun."""
-        self.take_back()
+        self.reclaim_log()
         self.clock.see(now_us)
         if self._leadership is None:
             raise ValueError(f"{self.node_id} is not the leader")
@@ -404,7 +404,7 @@ class RaftNode(RaftState):
             commit_index=self.log.commit_index,
         )
 
-    def last_words(self) -> list[tuple[NodeId, Message]]:
+    def final_heartbeats(self) -> list[tuple[NodeId, Message]]:
         """Of a leader that is not driven any more: or its followers would hear of its last commit only from
         the next one."""
         if self._leadership is None:
@@ -414,11 +414,11 @@ class RaftNode(RaftState):
         self._leadership.send_appends()
         return self.messages
 
-    def take_back(self) -> None:
+    def reclaim_log(self) -> None:
         """The log is needed here."""
-        if self.recall is not None:
-            self.recall()
-            assert self.recall is None, "it was not given back"
+        if self.reclaim is not None:
+            self.reclaim()
+            assert self.reclaim is None, "it was not given back"
 
     def _hear_leader(self, leader: NodeId) -> None:
         """A leader of our term spoke: be patient, and keep the promise from now on."""

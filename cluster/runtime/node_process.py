@@ -38,7 +38,7 @@ from azimuth.cluster.front.commands.key_guard import slots_text
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.lua import place_text
 from azimuth.cluster.node import Keeping, Node, NodeSettings
-from azimuth.cluster.node.native_handoff import Lending
+from azimuth.cluster.node.native_handoff import LogHandoff
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.runtime.auto_replace import Caretaker
@@ -304,10 +304,12 @@ class NodeProcess:
         if isinstance(native_path, ThreadedNativePath):
             assert self.engine is not None
             engine = self.engine
-            lending = Lending(self.node, native_path.core, self.wal, self.transport, lambda: engine.tap)
-            self.node.lender, native_path.on_woken = lending, lending.on_called
+            log_handoff = LogHandoff(
+                self.node, native_path.core, self.wal, self.transport, lambda: engine.tap
+            )
+            self.node.handoff_manager, native_path.on_woken = log_handoff, log_handoff.on_called
             native_path.expect = self.node.grace.expect
-            self.transport.on_linked = lending.on_linked
+            self.transport.on_linked = log_handoff.on_linked
         self.transport.on_part = lambda peer: self.node.raft.be_patient(peer)
         self.transport.on_unlinked = lambda peer: self.node.raft.end_grace(peer)
         self.wal.reader.before_read = self.node.grace.expect

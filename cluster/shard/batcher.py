@@ -28,7 +28,7 @@ from azimuth.cluster.types import Index, Offset, Term
 ENTRY_BYTES_MAX = 72 << 20
 SCAN_BYTES_MIN = 16 << 20  # between two boundaries; more than a batch with the largest usual command
 INFLIGHT_BYTES_MAX = 16 << 20  # no further entry is proposed while so much is not committed
-LEND_BYTES_MAX = 2 << 20  # of effects that are not proposed; the borrower would return more at once
+HANDOFF_BYTES_MAX = 2 << 20  # of effects that are not proposed; the borrower would return more at once
 
 
 class StreamEnd(NamedTuple):
@@ -56,16 +56,16 @@ class EffectCutter:
         entry_bytes_target: int = 1 << 20,
         entry_bytes_max: int = ENTRY_BYTES_MAX,
         hold: Callable[[], None] | None = None,
-        lend: Callable[[], bool] | None = None,
+        hand_off: Callable[[], bool] | None = None,
         request_scan: Callable[[], None] = lambda: None,
     ) -> None:
         """`hold` asks the caller to call `flush` a moment later (about a millisecond); None: never hold.
-        `lend` hears when nothing is under way and an entry is due. True: it has lent the stream's end away,
-        or is about to; no entry then, until the next commit or tick.
-        `request_scan` asks the caller to call `scan` in a later turn of the event loop."""
+        `hand_off` hears when nothing is under way and an entry is due. True: it has lent the stream's end
+        away, or is about to; no entry then, until the next commit or tick. `request_scan` asks the caller to
+        call `scan` in a later turn of the event loop."""
         self._propose = propose
-        self._lend = lend
-        self.is_lent = False
+        self._hand_off = hand_off
+        self.is_handed_off = False
         self._inflight_max = inflight_max
         self.gather_bytes = gather_bytes
         self._hold = hold
@@ -102,18 +102,18 @@ class EffectCutter:
     @property
     def idle(self) -> bool:
         """Everything that the engine did is committed, as far as the tap knows."""
-        return not self.is_lent and not self.inflight and self.tapped == self.proposed
+        return not self.is_handed_off and not self.inflight and self.tapped == self.proposed
 
     @property
-    def can_lend(self) -> bool:
+    def can_hand_off(self) -> bool:
         """Return whether the stream's end may be lent. A borrower keeps only the newest boundary."""
-        return self.tapped - self.proposed <= min(LEND_BYTES_MAX, self._entry_bytes_max)
+        return self.tapped - self.proposed <= min(HANDOFF_BYTES_MAX, self._entry_bytes_max)
 
     @property
     def wants_boundary(self) -> bool:
         """Effects have come that no client's batch accounts for (an expiry): a lane must ask for the
         offset."""
-        return not self.is_lent and self.tapped > (
+        return not self.is_handed_off and self.tapped > (
             self._boundaries[-1] if self._boundaries else self.proposed
         )
 
@@ -150,7 +150,7 @@ class EffectCutter:
         gathered_bytes = self._boundaries[-1] - self.proposed  # what is beyond has no answered ROLE yet
         if gathered_bytes < self.gather_bytes and (self.inflight or self._hold_for_more(gathered_bytes)):
             return False
-        if not self.inflight and self._lend is not None and self._lend():
+        if not self.inflight and self._hand_off is not None and self._hand_off():
             return False
         self._holding = False
         end = self._take_boundary()
@@ -189,20 +189,20 @@ class EffectCutter:
         self._boundaries.extendleft(reversed(scanner.boundaries))
         self.maybe_propose(term)
 
-    def lend(self) -> StreamEnd:
+    def hand_off(self) -> StreamEnd:
         """Until `resume` nothing is known here of what is executed and what is proposed."""
         assert not self.inflight
         boundary = self._boundaries[-1] if self._boundaries else Offset(0)
         end = StreamEnd(self.proposed, self.crc, self.series, b"".join(self._chunks), boundary)
         self.reset(self.tapped, self.crc)
-        self.is_lent = True
+        self.is_handed_off = True
         return end
 
     def resume(self, end: StreamEnd, inflight: Iterable[tuple[Index, Term, Offset]]) -> None:
         """`inflight`: the entries that are not committed."""
         usual_bytes = self._usual_bytes
         self.reset(end.proposed, end.crc)
-        self.is_lent, self._usual_bytes = False, usual_bytes
+        self.is_handed_off, self._usual_bytes = False, usual_bytes
         self.inflight.extend(inflight)
         self._chunks.append(end.effects)
         self.tapped = Offset(end.proposed + len(end.effects))

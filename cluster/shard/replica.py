@@ -93,7 +93,7 @@ class ShardReplica:
         self.cutter = EffectCutter(
             self._propose,
             hold=self._hold_entry,
-            lend=lambda: host.log_is_calm(),
+            hand_off=lambda: host.maybe_hand_off(),
             request_scan=lambda: host.call_later(SCAN_PAUSE_US, self._scan_effects),
         )
         self.serving = Serving.BOOTING if engine is not None else Serving.JOURNAL
@@ -331,7 +331,7 @@ class ShardReplica:
     def drain(self, to: NodeId, then: Callable[[], bool]) -> None:
         """Of a primary that does not drain yet. `then` is called once no command is under way, if that is
         soon. It says whether a transfer has begun."""
-        self.raft.take_back()
+        self.raft.reclaim_log()
         self.draining_to, self._when_drained = to, then
         self._drain_deadline_us = self._clock.now_us() + DRAIN_LIMIT_US
         self._host.on_serving_changed(self.serving)
@@ -548,15 +548,15 @@ class ShardReplica:
             self.gate.on_effects(data)
             self.cutter.on_effects(data, self._leader_term)
 
-    def lend_stream(self, is_clean: Callable[[bytes, Offset], bool]) -> StreamEnd | None:
+    def hand_off_stream(self, is_clean: Callable[[bytes, Offset], bool]) -> StreamEnd | None:
         """Of a primary that nothing special is asked of; until `resume_stream`. `is_clean`: the borrower that
         has the effects tells, as `UncommittedKeys` does."""
         if self.serving is not Serving.PRIMARY or self.draining_to is not None or len(self.gate):
             return None
-        if not self.cutter.can_lend:
+        if not self.cutter.can_hand_off:
             return None
         self.gate.is_clean = is_clean
-        return self.cutter.lend()
+        return self.cutter.hand_off()
 
     def resume_stream(self, end: StreamEnd) -> None:
         raft = self.raft
@@ -572,9 +572,9 @@ class ShardReplica:
         """A lane learned that whole commands end at `offset`. `is_awaited`: replies wait for them. The part
         that has borrowed the log knows the offset, but not that."""
         if self.serving is Serving.PRIMARY and self._leader_term is not None:
-            if self.cutter.is_lent:
+            if self.cutter.is_handed_off:
                 if is_awaited and offset > self.gate.committed:
-                    self._host.on_lent_boundary(offset)
+                    self._host.on_native_boundary(offset)
                 return
             self.cutter.on_boundary(offset, self._leader_term)
 
@@ -648,7 +648,7 @@ class ShardReplica:
 
     def _end_engine(self) -> None:
         assert self.engine is not None
-        self.raft.take_back()
+        self.raft.reclaim_log()
         if self.serving is Serving.PRIMARY:
             self._left_index = self.raft.last_index
         self.engine.kill()

@@ -56,10 +56,10 @@ class ReplicaHost(Protocol):
         """Raft has something to hand out."""
         ...
 
-    def log_is_calm(self) -> bool:
-        """As `lend` of `EffectCutter`."""
+    def maybe_hand_off(self) -> bool:
+        """As `hand_off` of `EffectCutter`."""
         ...
 
-    def on_lent_boundary(self, offset: Offset) -> None:
+    def on_native_boundary(self, offset: Offset) -> None:
         """Whole commands end there, and the borrower that has the end of the stream has to know."""
         ...

@@ -14,7 +14,7 @@ thread, asyncio, Valkey itself; those have tests with real processes.
 | `world` | time, the event queue, the trace hash |
 | `clock`, `network`, `disk`, `wal` | the machine room, with its faults |
 | `model` | the engine |
-| `lending`, `frames` | the native path's sockets and disk thread |
+| `log_handoff`, `frames` | the native path's sockets and disk thread |
 | `environment`, `cluster` | what all parts of a run share; the same with machines and history |
 | `process` | machines and lives of processes; the `Host` of a node; kill points |
 | `subjects` | what is put in: azimuth, or what it is compared with |

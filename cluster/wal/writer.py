@@ -209,7 +209,7 @@ class Journal:
         written.bytes_written = at - batch
         return written
 
-    def lend(self) -> Place | None:
+    def hand_off(self) -> Place | None:
         """Until `adopt` has been called for the last time nothing may be written here. None: not now."""
         if self._fresh():
             return None

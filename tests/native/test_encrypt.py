@@ -43,11 +43,11 @@ def test_a_lent_log_is_read_by_python_and_shows_nothing() -> None:
     disk, rng = MemoryDisk(), random.Random(3)
     journal = opened(disk)
     journal.write([(HardState(TERM, NodeId("0001-002")), [])])
-    place = journal.lend()
+    place = journal.hand_off()
     assert isinstance(place, Place) and len(place.key) == 32
     core = native.make_core()
     assert core.use_key(place.key, place.seed)
-    core.lend_log(False, TERM, 0, 0, 0, 1, 40_000, 0, *place[:-1], [LINK], -1, 0, 0, b"\0\0\0", b"", 0)
+    core.hand_off_log(False, TERM, 0, 0, 0, 1, 40_000, 0, *place[:-1], [LINK], -1, 0, 0, b"\0\0\0", b"", 0)
     new = tuple(
         Entry(Index(n), TERM, EntryKind.EFFECTS, b"marked" + rng.randbytes(n * 7 % 60)) for n in range(1, 40)
     )
@@ -77,7 +77,7 @@ def test_the_thread_that_writes_an_encrypted_log_writes_nothing_plain(tmp_path: 
     directory = RealDirectory(tmp_path)
     journal = Journal.open(directory, IDENTITY, 1 << 20, keys=file_keys())
     journal.write([(HardState(TERM, NodeId("0001-002")), [])])
-    place, file = journal.lend(), journal.file
+    place, file = journal.hand_off(), journal.file
     assert place is not None and isinstance(file, RealFile)
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
@@ -88,7 +88,7 @@ def test_the_thread_that_writes_an_encrypted_log_writes_nothing_plain(tmp_path: 
         link = (ours.fileno(), *LINK[1:])
         now_us = time.clock_gettime_ns(BOOTTIME) // 1000
         words = place._replace(descriptor=file.fileno())[:-1]
-        core.lend_log(False, TERM, 0, 0, 0, now_us, 10**9, 0, *words, [link], -1, 0, 0, b"\0\0\0", b"", 0)
+        core.hand_off_log(False, TERM, 0, 0, 0, now_us, 10**9, 0, *words, [link], -1, 0, 0, b"\0\0\0", b"", 0)
         new = tuple(Entry(Index(n), TERM, EntryKind.EFFECTS, b"marked %d" % n) for n in range(1, 9))
         durable: list[Record] = []
 

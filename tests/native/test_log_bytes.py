@@ -21,7 +21,7 @@ def follower():
     core = native.make_core()
     link = (0, None, 1, 9, 0, 0, 1 << 30, 1 << 30, 0, 0, 0)
     place = SEED, POSITION, POSITION, 1 << 20, -1
-    core.lend_log(False, TERM, 10, 10, 0, 1, 40_000, 0, *place, [link], -1, 0, 0, b"\0\0\0", b"", 0)
+    core.hand_off_log(False, TERM, 10, 10, 0, 1, 40_000, 0, *place, [link], -1, 0, 0, b"\0\0\0", b"", 0)
     return core
 
 
@@ -122,7 +122,9 @@ def leader(lease_us: int = 100_000):
     links = [(0, None, 1, 9, 0, 0, 1 << 30, 1 << 30, 10, 0, 1_000) for _ in range(2)]
     place = SEED, POSITION, POSITION, 1 << 20, -1
     core.reset(100)
-    core.lend_log(True, TERM, 10, 10, 0, 0, 40_000, lease_us, *place, links, -1, 100, 0, b"\0\0\0", b"", 0)
+    core.hand_off_log(
+        True, TERM, 10, 10, 0, 0, 40_000, lease_us, *place, links, -1, 100, 0, b"\0\0\0", b"", 0
+    )
     core.hear_for_log(-1, EFFECT, 2_000)
     core.note_boundary(END)
     return core

@@ -32,7 +32,7 @@ MUTANTS = {
     ),
     "Python answers before its turn": (
         "front.c",
-        "client->inflight == 0 ? LENT : LEAVING",
+        "client->inflight == 0 ? HANDED_OFF : LEAVING",
         "LENT",
     ),
     "a slot of others is served": (

@@ -179,8 +179,8 @@ def test_a_client_is_lent_in_its_turn_and_comes_back(middle: Middle) -> None:
     number, client = middle.connect()
     with closing(client):
         client.sendall(GET + PING + GET)
-        [(lent, unread, choked, ended, lost)] = middle.hear()
-        assert (lent, unread, choked, ended, lost) == (number, PING + GET, False, False, False)
+        [(handed_off, unread, choked, ended, lost)] = middle.hear()
+        assert (handed_off, unread, choked, ended, lost) == (number, PING + GET, False, False, False)
         middle.core.write(number, bytearray(b"+PONG\r\n"))  # as huge replies come
         middle.core.receive(number, GET)
         assert exactly(client, 15) == b":0\r\n+PONG\r\n:0\r\n"
@@ -230,10 +230,10 @@ def test_clients_that_go_and_come_leave_nothing_behind(middle: Middle) -> None:
         client.sendall((GET, SET, PING, GET + GET[:9], b"nonsense")[turn % 5])
         client.close()
         heard: list[tuple[int, bytes | None, bool, bool, bool]] = []
-        while not any(lent == number and (ended or lost) for lent, _, _, ended, lost in heard):
+        while not any(handed_off == number and (ended or lost) for handed_off, _, _, ended, lost in heard):
             heard += middle.hear()
-            for lent, _, _, ended, lost in heard:
-                if lent == number and not (ended or lost):
+            for handed_off, _, _, ended, lost in heard:
+                if handed_off == number and not (ended or lost):
                     middle.core.read_on(number)
             middle.core.effects(b"")
             middle.core.advance(middle.core.standing()[0], FOR_EVER_US, 0)

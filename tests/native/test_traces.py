@@ -38,7 +38,7 @@ class InSteps(Simulation):
             )
         )
         self.steps = random.Random(seed)
-        self.lent = 0  # operations that ended while the core had the primary's log
+        self.handed_off = 0  # operations that ended while the core had the primary's log
 
     def lines(self):
         self._boot()
@@ -57,7 +57,7 @@ class InSteps(Simulation):
             if op.result is not Result.FAIL:
                 break
         node = self.primary_of(request.shard).node.inner
-        self.lent += node.raft.recall is not None
+        self.handed_off += node.raft.reclaim is not None
         return f"{op.command} {op.key} {op.argument}: {op.result.value} {op.reply}"
 
     def _break(self):
@@ -79,8 +79,8 @@ class InSteps(Simulation):
 def test_the_same_steps_give_the_same_replies_and_logs(seed):
     plain, native = InSteps(seed, native=False), InSteps(seed, native=True)
     assert list(plain.lines()) == list(native.lines())
-    assert plain.lent == 0
-    assert native.lent > ROUNDS * OPERATIONS / 4
+    assert plain.handed_off == 0
+    assert native.handed_off > ROUNDS * OPERATIONS / 4
 
 
 def test_a_run_reports_the_path_that_it_used():

@@ -22,11 +22,15 @@ def test_an_entry_that_both_followers_have_is_committed_while_our_disk_stands() 
     """No later answer would make the leader count: the followers have nothing more to acknowledge."""
     group = led_by_1()
     leader = group.node("1")
-    lent = native_handoff.lend(leader, ["2", "3"], lambda: None, lambda: 0)
-    entry = Entry(lent.last_index + 1, lent.term, EntryKind.EFFECTS, b"x")
-    peers = {peer: standing._replace(match_index=entry.index) for peer, standing in lent.peers.items()}
-    native_handoff.absorb(
-        leader, native_handoff.News([], [entry], lent.commit_index, lent.round, 0, peers, True), group.now_us
+    handed_off = native_handoff.hand_off(leader, ["2", "3"], lambda: None, lambda: 0)
+    entry = Entry(handed_off.last_index + 1, handed_off.term, EntryKind.EFFECTS, b"x")
+    peers = {peer: standing._replace(match_index=entry.index) for peer, standing in handed_off.peers.items()}
+    native_handoff.merge_progress(
+        leader,
+        native_handoff.HandoffProgress(
+            [], [entry], handed_off.commit_index, handed_off.round, 0, peers, True
+        ),
+        group.now_us,
     )
     assert leader.log.stable_index < leader.log.commit_index == entry.index
 
@@ -34,14 +38,14 @@ def test_an_entry_that_both_followers_have_is_committed_while_our_disk_stands() 
 def test_a_clock_that_jumps_while_the_log_is_lent_breaks_no_promise() -> None:
     group = led_by_1()
     follower, now_us = group.node("2"), group.now_us
-    lent = native_handoff.lend(follower, ["1", "3"], lambda: None, lambda: 0)
+    handed_off = native_handoff.hand_off(follower, ["1", "3"], lambda: None, lambda: 0)
     now_us += 500_000
     follower.tick(now_us, 500_000)
-    news = native_handoff.News(
-        [], [], lent.commit_index, 1, now_us + 400_000, lent.peers, True, quiet_us=50_000
+    news = native_handoff.HandoffProgress(
+        [], [], handed_off.commit_index, 1, now_us + 400_000, handed_off.peers, True, quiet_us=50_000
     )
     now_us += 3_600_000_000
-    native_handoff.absorb(follower, news, now_us)
+    native_handoff.merge_progress(follower, news, now_us)
     kept = []
     for tick in range(1, 13):
         follower.tick(now_us + tick * 10_000, 500_000 if tick == 1 else 0)
@@ -52,9 +56,11 @@ def test_a_clock_that_jumps_while_the_log_is_lent_breaks_no_promise() -> None:
 def test_a_clock_that_jumps_behind_a_loan_breaks_no_promise() -> None:
     group = led_by_1()
     follower, now_us = group.node("2"), group.now_us + 400_000
-    lent = native_handoff.lend(follower, ["1", "3"], lambda: None, lambda: 0)
-    native_handoff.absorb(
-        follower, native_handoff.News([], [], lent.commit_index, 1, now_us, lent.peers, True), now_us
+    handed_off = native_handoff.hand_off(follower, ["1", "3"], lambda: None, lambda: 0)
+    native_handoff.merge_progress(
+        follower,
+        native_handoff.HandoffProgress([], [], handed_off.commit_index, 1, now_us, handed_off.peers, True),
+        now_us,
     )
     follower.tick(now_us + 3_600_000_000, 400_000)
     assert follower.clock.has_promised()
@@ -65,14 +71,19 @@ def test_a_leader_that_rested_while_the_log_was_lent_stays_one(rests: int) -> No
     """The rest is no silence of its followers, and no wait for its disk."""
     group = led_by_1()
     leader, now_us = group.node("1"), group.now_us
-    lent = native_handoff.lend(leader, ["2", "3"], lambda: None, lambda: 0)
+    handed_off = native_handoff.hand_off(leader, ["2", "3"], lambda: None, lambda: 0)
     for _ in range(rests):
         now_us += 500_000
         leader.tick(now_us, 500_000)
     now_us += 450_000
-    peers = {peer: it._replace(round=lent.round + 9, sent_at_us=now_us) for peer, it in lent.peers.items()}
-    native_handoff.absorb(
-        leader, native_handoff.News([], [], lent.commit_index, lent.round + 9, 0, peers, True), now_us
+    peers = {
+        peer: it._replace(round=handed_off.round + 9, sent_at_us=now_us)
+        for peer, it in handed_off.peers.items()
+    }
+    native_handoff.merge_progress(
+        leader,
+        native_handoff.HandoffProgress([], [], handed_off.commit_index, handed_off.round + 9, 0, peers, True),
+        now_us,
     )
     leader.propose(EntryKind.EFFECTS, b"not durable yet")
     leader.tick(now_us + 10_000, 450_000)
@@ -83,7 +94,7 @@ def test_a_follower_of_a_silent_leader_keeps_its_log() -> None:
     group = led_by_1()
     follower = group.node("2")
     follower.tick(group.now_us + 120_000)
-    assert native_handoff.lend(follower, ["1", "3"], lambda: None, lambda: 0) is None
+    assert native_handoff.hand_off(follower, ["1", "3"], lambda: None, lambda: 0) is None
 
 
 def test_a_follower_does_not_rest_beyond_its_timeout() -> None:

@@ -511,6 +511,6 @@ def test_a_borrower_that_is_lent_the_log_writes_no_zeros_over_it() -> None:
     journal.write([(hard_state(1), [entry(1, 1, b"a" * ((3 << 20) - 1000))])])
     while journal.idle():
         pass
-    place = journal.lend()
+    place = journal.hand_off()
     assert place is not None
     assert place.zeroed >= place.position

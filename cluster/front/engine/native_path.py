@@ -87,7 +87,7 @@ class Core(Protocol):
 
     # The log (cluster/node/native_handoff.py):
     def use_key(self, key: bytes, seed: int, /) -> bool: ...
-    def lend_log(self, *terms: object) -> None: ...
+    def hand_off_log(self, *terms: object) -> None: ...
     def fetch_log(self, is_over: bool, now_us: int, /) -> tuple[Any, ...]: ...
     def log_calls(self) -> bool: ...
     def log_lease(self) -> int: ...
@@ -147,7 +147,7 @@ class NativeClient(Protocol):
 class Proof(Protocol):
     """The part of a RaftNode that is asked."""
 
-    recall: Callable[[], None] | None
+    reclaim: Callable[[], None] | None
 
     def lease_until_us(self) -> int: ...
     def read_round(self) -> int: ...
@@ -281,7 +281,7 @@ class NativePath:
 
     def advance(self, committed: Offset, proof: Proof) -> None:
         """To be called before a message leaves, and whenever some came."""
-        if self.closed or proof.recall is not None:  # the log's holder tells the core
+        if self.closed or proof.reclaim is not None:  # the log's holder tells the core
             return
         lease_until_us = proof.lease_until_us()
         if lease_until_us <= self._host.now_us():

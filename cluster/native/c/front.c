@@ -46,10 +46,10 @@ Client *front_next_news(Front *front) {
     return client;
 }
 
-void client_lend(Front *front, Client *client) {
+void client_hand_off(Front *front, Client *client) {
     client->last_command = NULL; /* the next one is the session's */
-    client->holder = client->inflight == 0 ? LENT : LEAVING;
-    if (client->holder == LENT)
+    client->holder = client->inflight == 0 ? HANDED_OFF : LEAVING;
+    if (client->holder == HANDED_OFF)
         client_has_news(front, client);
 }
 
@@ -61,7 +61,7 @@ static void answer(Front *front, Client *client, const char *data, size_t size) 
     buffer_append(&client->out, data, size);
     client_has_news(front, client);
     if (client->holder == LEAVING && client->inflight == 0)
-        client->holder = LENT;
+        client->holder = HANDED_OFF;
 }
 
 /* -- commands -------------------------------------------------------------------------------------------- */
@@ -158,7 +158,7 @@ void front_take_commands(Front *front, Client *client) {
             return;
         const CommandSpec *spec = length > 0 && !too_large ? common_command(front, args, count) : NULL;
         if (spec == NULL) {
-            client_lend(front, client);
+            client_hand_off(front, client);
             return;
         }
         execute(front, client, spec, args, (Slice){data, (size_t)length});

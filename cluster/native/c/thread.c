@@ -70,7 +70,7 @@ static void lose_client(DataThread *thread, Client *client) {
 static bool may_read(const Client *client) {
     if (client->ended || client->closing)
         return false;
-    return client->holder == LENT ? !client->told : buffer_size(&client->input) < UNTAKEN_BYTES_MAX;
+    return client->holder == HANDED_OFF ? !client->told : buffer_size(&client->input) < UNTAKEN_BYTES_MAX;
 }
 
 static bool has_unsent(const Client *client) { return wire_has_unsent(&client->wire, &client->out); }
@@ -131,7 +131,7 @@ static void on_client(DataThread *thread, Client *client, uint32_t events) {
 static void serve_client(DataThread *thread, Client *client) {
     front_take_commands(&thread->front, client);
     send_replies(thread, client);
-    if (client->holder == LENT && !client->told && (buffer_size(&client->input) > 0 || client->ended))
+    if (client->holder == HANDED_OFF && !client->told && (buffer_size(&client->input) > 0 || client->ended))
         note(thread, client);
     update_interest(thread, client);
 }
@@ -332,7 +332,7 @@ void thread_write(DataThread *thread, Client *client, const char *data, size_t s
 
 void thread_finish(DataThread *thread, Client *client, bool at_once) {
     client->closing = client->told = true;
-    client->holder = LENT; /* no more of its commands is taken */
+    client->holder = HANDED_OFF; /* no more of its commands is taken */
     if (at_once) {
         lose_client(thread, client);
     } else {

@@ -25,7 +25,7 @@ enum {
 typedef enum {
     HERE,    /* we take its commands */
     LEAVING, /* the next one is Python's; replies to those before are on their way */
-    LENT,    /* Python has it */
+    HANDED_OFF,    /* Python has it */
 } Holder;
 
 typedef struct {
@@ -112,7 +112,7 @@ typedef struct {
 } Front;
 
 Client *client_find(const Front *front, uint64_t id); /* NULL: it has gone */
-void client_lend(Front *front, Client *client);
+void client_hand_off(Front *front, Client *client);
 void client_has_news(Front *front, Client *client);
 Client *client_next(const Front *front, Buffer *ids); /* takes the first one that has not gone; or NULL */
 Client *front_next_news(Front *front); /* away from the list; NULL: there is no more */

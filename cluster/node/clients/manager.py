@@ -549,7 +549,7 @@ class Clients:
         self._context.replica.extend_drain()
 
     def settle(self, slots: frozenset[Slot], on_settled: Callable[[bool], None]) -> Settling:
-        self._context.raft.take_back()  # the log's holder does not tell when replies have left
+        self._context.raft.reclaim_log()  # the log's holder does not tell when replies have left
         lanes: list[Carries] = [*self.lanes.of_primary()]
         if self.native_path is not None and not self.native_path.closed:
             lanes.append(self.native_path)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import cast
 
 from azimuth.cluster import native
-from azimuth.cluster.runtime.net.grpc_stream import OK, UNAVAILABLE, MessageStream, Status, StreamStanding
+from azimuth.cluster.runtime.net.grpc_stream import OK, UNAVAILABLE, MessageStream, Status, StreamState
 from azimuth.cluster.runtime.security.tls_layer import TlsLayer
 
 QUIET_S, QUIET_TIMES = 2.0, 2
@@ -48,8 +48,8 @@ class Wire(asyncio.Protocol):
         self._is_full = False  # what was written has not left
         self._quiet = 0  # how many times QUIET_S nothing has come
         self._watch: asyncio.TimerHandle | None = None
-        self.recall: Callable[[], None] | None = None  # while a borrower reads and writes: what ends that
-        self._lent: int | None = None
+        self.reclaim: Callable[[], None] | None = None  # while a borrower reads and writes: what ends that
+        self._handed_off: int | None = None
         self._resumes = False  # it has come back, and what was not read then is still to be read
         self.on_part: Callable[[], None] = lambda: None  # something large is on its way
 
@@ -102,8 +102,8 @@ class Wire(asyncio.Protocol):
 
     def close(self, code: int = OK, details: str = "") -> None:
         """Say why, and hang up. Nothing is delivered any more. Idempotent."""
-        if self.recall is not None:
-            self.recall()
+        if self.reclaim is not None:
+            self.reclaim()
         if self.ended.is_set() or self._stream.is_foreign:
             return
         self._stream.end(code, details)
@@ -112,7 +112,7 @@ class Wire(asyncio.Protocol):
     def abort(self) -> None:
         self.transport.abort()
 
-    def lend(self, recall: Callable[[], None]) -> tuple[int, object, StreamStanding] | None:
+    def hand_off(self, reclaim: Callable[[], None]) -> tuple[int, object, StreamState] | None:
         """A socket on which a borrower continues until `resume`, and its TLS. None while anything is under
         way, or if the core can't do TLS."""
         tls = self.transport.tls.for_core if isinstance(self.transport, TlsLayer) else None
@@ -120,20 +120,20 @@ class Wire(asyncio.Protocol):
             return None
         self._stream.return_credit(BUFFER_BYTES)  # the borrower counts from nothing
         self._write()
-        standing = None if self.transport.get_write_buffer_size() else self._stream.lend()
+        standing = None if self.transport.get_write_buffer_size() else self._stream.hand_off()
         if standing is None:
             return None
-        self.recall = recall
+        self.reclaim = reclaim
         self.transport.pause_reading()
         self._stop_watching()
-        self._lent = os.dup(self.transport.get_extra_info("socket").fileno())
-        return self._lent, tls, standing
+        self._handed_off = os.dup(self.transport.get_extra_info("socket").fileno())
+        return self._handed_off, tls, standing
 
-    def resume(self, standing: StreamStanding, unread: bytes, unsent: bytes) -> None:
+    def resume(self, standing: StreamState, unread: bytes, unsent: bytes) -> None:
         """`unread` was not looked at; `unsent` goes first."""
-        assert self._lent is not None
-        os.close(self._lent)
-        self._lent = self.recall = None
+        assert self._handed_off is not None
+        os.close(self._handed_off)
+        self._handed_off = self.reclaim = None
         self._stream.resume(standing)
         if not self.transport.is_closing():
             self.transport.write(unsent)

@@ -64,7 +64,7 @@ class Status:
     details: str = ""
 
 
-class StreamStanding(NamedTuple):
+class StreamState(NamedTuple):
     call: int
     call_window: int  # how much the other side takes …
     connection_window: int
@@ -163,15 +163,15 @@ class MessageStream:
             else:
                 waiting.popleft()
 
-    def lend(self) -> "StreamStanding | None":
+    def hand_off(self) -> "StreamState | None":
         """For a borrower that continues with whole messages, one in each frame, until `resume`. None while
         anything is under way."""
         is_calm = not (self._waiting or self._kept or self._body or self._data_left or self._out)
         if not is_calm or self.ended is not None or not self._has_spoken or self._frame_max < FRAME_BYTES_MAX:
             return None
-        return StreamStanding(self._call, self._call_window, self._connection_window, 0)
+        return StreamState(self._call, self._call_window, self._connection_window, 0)
 
-    def resume(self, standing: "StreamStanding") -> None:
+    def resume(self, standing: "StreamState") -> None:
         self._call_window, self._connection_window = standing.call_window, standing.connection_window
         self._taken += standing.taken
 

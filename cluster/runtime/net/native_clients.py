@@ -105,7 +105,7 @@ class ThreadClient:
         self._number = number
         self._close_session = close_session
         self.session: Session | None = None
-        self._is_lent = False  # since before the bytes that come now
+        self._is_handed_off = False  # since before the bytes that come now
         self._choked = False
         self._reads = True
         self._waits = False  # the thread, for our word whether to read on
@@ -123,7 +123,7 @@ class ThreadClient:
             self.close()
         self._waits = True
         if first and self.session is not None:
-            self._is_lent = True
+            self._is_handed_off = True
             self.session.receive(first)
         self._go_on()
 
@@ -142,10 +142,10 @@ class ThreadClient:
         session.check_unread()
         if unread is None:
             return
-        if self._is_lent and not ended and self._may_go_back(session):
+        if self._is_handed_off and not ended and self._may_go_back(session):
             self._give_back(session, unread)
             return
-        self._is_lent = self._waits = True
+        self._is_handed_off = self._waits = True
         if unread:
             session.receive(unread)
         if not ended:
@@ -158,7 +158,7 @@ class ThreadClient:
 
     def _give_back(self, session: Session, unread: bytes) -> None:
         session.introduce(self._native_path)
-        self._is_lent = self._waits = False
+        self._is_handed_off = self._waits = False
         self._core.receive(self._number, unread)
 
     def _go_on(self) -> None:

@@ -39,7 +39,7 @@ from functools import partial
 from typing import Any
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.node.native_handoff import LentLink
+from azimuth.cluster.node.native_handoff import HandedOffLink
 from azimuth.cluster.runtime.net.admin_proxy import AdminPort
 from azimuth.cluster.runtime.net.codec import (
     PROTOCOL_VERSION,
@@ -53,7 +53,7 @@ from azimuth.cluster.runtime.net.codec import (
     message_pieces,
 )
 from azimuth.cluster.runtime.net.grpc_connection import CallEnded, Wire
-from azimuth.cluster.runtime.net.grpc_stream import FAILED_PRECONDITION, MessageStream, StreamStanding
+from azimuth.cluster.runtime.net.grpc_stream import FAILED_PRECONDITION, MessageStream, StreamState
 from azimuth.cluster.runtime.net.listener import Door, bind, listen
 from azimuth.cluster.runtime.security.tls import ADMIN, Identity, Reloaded, identity, names_of
 from azimuth.cluster.runtime.security.tls_layer import Tls, TlsLayer
@@ -147,19 +147,21 @@ class Link:
         self._sequence_out += 1
         return frame_pieces(self.session, self._sequence_out, messages)
 
-    def lend(self, recall: Callable[[], None], say: Callable[[bytes], None]) -> LentLink | None:
+    def hand_off(self, reclaim: Callable[[], None], say: Callable[[bytes], None]) -> HandedOffLink | None:
         """As `Link` of cluster/node/native_handoff.py."""
-        lent = None if self.queued else self.wire.lend(recall)
-        if lent is None:
+        handed_off = None if self.queued else self.wire.hand_off(reclaim)
+        if handed_off is None:
             return None
         self._say = say
-        socket_, tls, (call, *windows) = lent
-        return LentLink(socket_, tls, call, self.session, self._sequence_out, self._sequence_in, *windows)
+        socket_, tls, (call, *windows) = handed_off
+        return HandedOffLink(
+            socket_, tls, call, self.session, self._sequence_out, self._sequence_in, *windows
+        )
 
-    def resume(self, lent: LentLink, unread: bytes, unsent: bytes) -> None:
+    def resume(self, handed_off: HandedOffLink, unread: bytes, unsent: bytes) -> None:
         self._say = None
-        self._sequence_out, self._sequence_in = lent.said, lent.heard
-        self.wire.resume(StreamStanding(lent.call, *lent[6:]), unread, unsent)
+        self._sequence_out, self._sequence_in = handed_off.said, handed_off.heard
+        self.wire.resume(StreamState(handed_off.call, *handed_off[6:]), unread, unsent)
 
     def accepts(self, frame: Frame) -> bool:
         """Whether the frame is the next one of this session. If not, the stream is not to be trusted."""
@@ -343,9 +345,9 @@ class PeerTransport:
     def set_blocked(self, nodes: set[NodeId]) -> None:
         """Fault injection: from now on drop everything from and to exactly these, what is queued for them
         included."""
-        for lent in self._links.values():
-            if lent.wire.recall is not None:
-                lent.wire.recall()
+        for handed_off in self._links.values():
+            if handed_off.wire.reclaim is not None:
+                handed_off.wire.reclaim()
         self._blocked = frozenset(nodes)
         for node in sorted(nodes):
             link = self._links.get(node)

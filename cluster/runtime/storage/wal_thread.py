@@ -102,7 +102,7 @@ class Wal:
         self._given = 0  # items for the writer's thread, counted by the loop's …
         self._taken = self._rests_after = 0  # … and by itself: so many it had finished when it began to wait
         self._seen_idle = Index(0)  # the last entry, when it was last asked to seal
-        self.recall: Callable[[], None] | None = None  # while a borrower writes: what ends that
+        self.reclaim: Callable[[], None] | None = None  # while a borrower writes: what ends that
         self.counters = {
             "appends": 0,
             "batches": 0,  # groups made durable, one sync each
@@ -235,7 +235,7 @@ class Wal:
         if self._closed or self._journal.sealed:
             return
         was_idle, self._seen_idle = self._seen_idle == self.last_index, self.last_index
-        if was_idle or self.recall is None:
+        if was_idle or self.reclaim is None:
             self._take_back()
             self._give(_SEAL)
 
@@ -255,15 +255,15 @@ class Wal:
 
     # A borrower writes (cluster/node/native_handoff.py)
 
-    def lend(self, recall: Callable[[], None]) -> Place | None:
+    def hand_off(self, reclaim: Callable[[], None]) -> Place | None:
         """None while there is work. The borrower has to tell by `adopt` what is durable, and to `resume`
-        at the end and whenever `recall` is called."""
-        if self._closed or self._failed or self.recall or self._rests_after != self._given:
+        at the end and whenever `reclaim` is called."""
+        if self._closed or self._failed or self.reclaim or self._rests_after != self._given:
             return None
-        place = self._journal.lend()
+        place = self._journal.hand_off()
         if place is None:
             return None
-        self.recall = recall
+        self.reclaim = reclaim
         assert isinstance(self._journal.file, RealFile)
         return place._replace(descriptor=self._journal.file.fileno())
 
@@ -279,7 +279,7 @@ class Wal:
     def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
         """Writing goes on here, once `let_go` has returned: it waits for what is still being written, and
         says up to where there are zeros. OSError as any failed write."""
-        self.recall = None
+        self.reclaim = None
         self._give(_Resume(let_go, unfinished))
 
     def _give(self, item: Item) -> None:
@@ -287,8 +287,8 @@ class Wal:
         self._queue.put(item)
 
     def _take_back(self) -> None:
-        if self.recall is not None:
-            self.recall()
+        if self.reclaim is not None:
+            self.reclaim()
 
     # The writer's thread
 

@@ -271,7 +271,7 @@ class Feed(asyncio.Protocol):
         """A snapshot is to be sent."""
         self._behind = []
 
-    async def lend(self, head: bytes) -> int | None:
+    async def hand_off(self, head: bytes) -> int | None:
         """Send `head`. Then the connection, as a descriptor to be closed, on which the snapshot follows; None
         if it is gone."""
         if self._transport is not None:
@@ -313,7 +313,7 @@ class Tap(asyncio.Protocol):
         self._closed = False
         self.offset = offset
         self.open = False
-        self._lent: int | None = None
+        self._handed_off: int | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.WriteTransport, transport)
@@ -360,19 +360,19 @@ class Tap(asyncio.Protocol):
             self._closed = True
             self._life.on_tap_lost(self)
 
-    def lend(self) -> int | None:
+    def hand_off(self) -> int | None:
         """As `Tap` of cluster/node/native_handoff.py."""
         if not self.open or self._closed or self._transport is None:
             return None
         transport = cast(asyncio.Transport, self._transport)
         transport.pause_reading()
-        self._lent = os.dup(cast(int, transport.get_extra_info("socket").fileno()))
-        return self._lent
+        self._handed_off = os.dup(cast(int, transport.get_extra_info("socket").fileno()))
+        return self._handed_off
 
     def resume(self, offset: Offset) -> None:
-        assert self._lent is not None
-        os.close(self._lent)
-        self._lent, self.offset = None, offset
+        assert self._handed_off is not None
+        os.close(self._handed_off)
+        self._handed_off, self.offset = None, offset
         if not self._closed and self._transport is not None:
             cast(asyncio.Transport, self._transport).resume_reading()
 

@@ -61,7 +61,7 @@ async def send_snapshot(
         size = file.size()
         if file.read(max(0, size - TRAILER_BYTES), 1) != RDB_END:
             raise EngineError("does not end as an RDB ends")
-        descriptor = await feed.lend(head + b"$%d\r\n" % size)
+        descriptor = await feed.hand_off(head + b"$%d\r\n" % size)
         if descriptor is None:
             return False
         work = asyncio.get_running_loop().run_in_executor(None, pour, file, size, descriptor, feed, crc32c)

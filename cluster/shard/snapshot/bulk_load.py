@@ -54,7 +54,7 @@ class Upload:
 
     def __init__(self, raft: RaftNode, replica: ShardReplica, manifest: Snapshot, seen: Offset) -> None:
         """`manifest` gets its place in log and stream here."""
-        raft.take_back()
+        raft.reclaim_log()
         self.is_proposed = False  # the LOAD
         self._raft = raft
         self._replica = replica
@@ -70,7 +70,7 @@ class Upload:
     def _check(self, draining_to: NodeId | None = None) -> None:
         """Rule 1."""
         raft, replica = self._raft, self._replica
-        raft.take_back()
+        raft.reclaim_log()
         serves = replica.serving is Serving.PRIMARY and replica.draining_to == draining_to
         if not (serves and raft.is_leader and raft.term == self._term and raft.transferring_to is None):
             raise ValueError("this node is not the shard's primary, or is handing over")

@@ -56,7 +56,7 @@ class SimWal(DurableLog):
         self._queue: list[Append | _Mark | _Compact | partial[None]] = []
         self._busy = True
         self._failed = False
-        self.recall: Callable[[], None] | None = None  # while the borrower writes
+        self.reclaim: Callable[[], None] | None = None  # while the borrower writes
         disk.begin()
         try:
             super().__init__(disk, identity, segment_bytes, cache_bytes, keys)
@@ -87,8 +87,8 @@ class SimWal(DurableLog):
             self._put(_Compact(up_to))
 
     def _put(self, item: Append | _Mark | _Compact) -> None:
-        if self.recall is not None:
-            self.recall()
+        if self.reclaim is not None:
+            self.reclaim()
         if not self._failed:
             self._queue.append(item)
             if not self._busy:
@@ -96,19 +96,19 @@ class SimWal(DurableLog):
 
     def idle_work(self) -> None:
         """What the runtime's thread does when nothing waits: a seal, zeroing ahead, the next segment."""
-        if not self._busy and not self._failed and self.recall is None:
+        if not self._busy and not self._failed and self.reclaim is None:
             self._use_disk(self._idle_step, self._next)
 
     def _idle_step(self) -> None:
         if not self.journal.idle():
             self.journal.seal()
 
-    # -- as `LentLog` of cluster/node/native_handoff.py
+    # -- as `HandoffLog` of cluster/node/native_handoff.py
     # ---------------------------------------------------------
 
-    def lend(self, recall: Callable[[], None]) -> Place | None:
-        place = None if self._busy or self._failed or self.recall is not None else self.journal.lend()
-        self.recall = None if place is None else recall
+    def hand_off(self, reclaim: Callable[[], None]) -> Place | None:
+        place = None if self._busy or self._failed or self.reclaim is not None else self.journal.hand_off()
+        self.reclaim = None if place is None else reclaim
         return place
 
     def adopt(self, records: bytes, batches: int, write_us: int) -> Sequence[Entry]:
@@ -117,18 +117,18 @@ class SimWal(DurableLog):
         return written.entries
 
     def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
-        self.recall = None
+        self.reclaim = None
         self._queue.insert(0, partial(self.journal.resume, let_go(), unfinished))
         if not self._busy:
             self._next()
 
-    def write_lent(self, position: int, records: bytes, on_durable: Callable[[], None]) -> None:
+    def write_native(self, position: int, records: bytes, on_durable: Callable[[], None]) -> None:
         """Write for the borrower of the log. The write finishes even if the log is returned first."""
 
         def done() -> None:
             self._busy = False
             on_durable()
-            if self.recall is None and not self._busy:
+            if self.reclaim is None and not self._busy:
                 self._next()
 
         batch = self.journal.sealed_batch(position, records)

@@ -387,12 +387,12 @@ class SimProcess:
         assert self.wal is not None
         self.wal.append(hard_state, entries, partial(self._durable, on_durable))
 
-    def on_lent_write(self, entries: Sequence[Entry]) -> None:
+    def on_native_write(self, entries: Sequence[Entry]) -> None:
         """They are written while the log is lent (sim/native/handoff.py) …"""
         self.point("persist")
         self.watcher.on_persist(self, None, entries)
 
-    def on_lent_written(self, written: Written) -> None:
+    def on_native_written(self, written: Written) -> None:
         """… and durable."""
         self._on_written(written)
         self.point("durable")

@@ -10,7 +10,7 @@ from functools import partial
 
 from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.node import Node
-from azimuth.cluster.node.native_handoff import Lending, LentLink
+from azimuth.cluster.node.native_handoff import HandedOffLink, LogHandoff
 from azimuth.cluster.raft.messages import AppendEntries, AppendResponse, Entry
 from azimuth.cluster.runtime.net.codec import decode_message
 from azimuth.cluster.shard.messages import PeerMessage
@@ -34,11 +34,11 @@ class SimLink:
         self.life = life
         self.heard = 0  # frames, since it was lent
 
-    def lend(self, recall: Callable[[], None], say: Callable[[bytes], None]) -> LentLink | None:
+    def hand_off(self, reclaim: Callable[[], None], say: Callable[[bytes], None]) -> HandedOffLink | None:
         self.heard = 0
-        return LentLink(0, None, 1, 0, 0, 0, WINDOW_BYTES, WINDOW_BYTES)
+        return HandedOffLink(0, None, 1, 0, 0, 0, WINDOW_BYTES, WINDOW_BYTES)
 
-    def resume(self, lent: LentLink, unread: bytes, unsent: bytes) -> None:
+    def resume(self, handed_off: HandedOffLink, unread: bytes, unsent: bytes) -> None:
         self.send(unsent)
         for message in messages(unread):
             self._process.call_soon(partial(self._deliver, message))
@@ -60,13 +60,13 @@ class SimTap:
     def offset(self) -> Offset:
         return self._offset_of()
 
-    def lend(self) -> int | None:
+    def hand_off(self) -> int | None:
         return 0
 
     def resume(self, offset: Offset) -> None: ...
 
 
-class SimLending(Lending):
+class SimLogHandoff(LogHandoff):
     """`on_message` and `on_effects` have to be asked first: what they take is not the node's."""
 
     def __init__(self, node: Node, process: SimProcess, native_path: NativePath) -> None:
@@ -100,14 +100,16 @@ class SimLending(Lending):
     # -- what comes ------------------------------------------------------------------------------------
 
     def takes_message(self, sender: NodeId, message: object) -> bool:
-        lent = self._loan
-        if lent is None or lent.links.get(sender) is None:  # the node handles a peer that returns
+        handed_off = self._handoff
+        if handed_off is None or handed_off.links.get(sender) is None:  # the node handles a peer that returns
             return False
         if not isinstance(message, (AppendEntries, AppendResponse)):
             return False
         link = self._sim_links[sender]
         link.heard += 1
-        self._core.hear_for_log(list(lent.links).index(sender), frame(link.heard, message), self._now_us())
+        self._core.hear_for_log(
+            list(handed_off.links).index(sender), frame(link.heard, message), self._now_us()
+        )
         self._turn()
         return True
 
@@ -118,8 +120,8 @@ class SimLending(Lending):
         self._turn()
         return True
 
-    def on_calm(self) -> bool:
-        began = super().on_calm()
+    def on_quiescent(self) -> bool:
+        began = super().on_quiescent()
         if began:
             self._process.call_soon(self._turn)
         return began
@@ -131,19 +133,19 @@ class SimLending(Lending):
     # -- what the thread does in production --------------------------------------------------------------
 
     def _turn(self, *, written: bool = False) -> None:
-        lent = self._loan
-        if lent is None:
+        handed_off = self._handoff
+        if handed_off is None:
             return
         position, batch, said, due_us = self._core.turn_log(written, self._now_us())
-        for link, data in zip(lent.links.values(), said, strict=True):
+        for link, data in zip(handed_off.links.values(), said, strict=True):
             if link is not None:
                 assert isinstance(link[0], SimLink)
                 link[0].send(data)
-        self._fetch(lent)  # the checkers have to know of a commit before a reply shows it
-        if self._loan is not lent:
+        self._fetch(handed_off)  # the checkers have to know of a commit before a reply shows it
+        if self._handoff is not handed_off:
             return
         if batch:
-            self._write(lent.place, position, batch)
+            self._write(handed_off.place, position, batch)
         if not self._due_us or due_us < self._due_us:
             self._due_us = due_us
             self._process.after(max(TURN_US, due_us - self._now_us()), partial(self._turn_again, due_us))
@@ -160,10 +162,10 @@ class SimLending(Lending):
             index, kind = Index(record.entry_index), ENTRY_KINDS[record.kind]
             written.entries.append(Entry(index, Term(record.term), kind, record.payload))
             written.spans.append((record.position, record.end))
-        self._process.on_lent_write(written.entries)
-        self._wal.write_lent(position, batch, partial(self._on_written, self._loan, written))
+        self._process.on_native_write(written.entries)
+        self._wal.write_native(position, batch, partial(self._on_written, self._handoff, written))
 
-    def _on_written(self, lent: object, written: Written) -> None:
-        if lent is self._loan:  # else it is written again
-            self._process.on_lent_written(written)
+    def _on_written(self, handed_off: object, written: Written) -> None:
+        if handed_off is self._handoff:  # else it is written again
+            self._process.on_native_written(written)
             self._turn(written=True)

@@ -77,7 +77,7 @@ class AzimuthNode:
         if config.uses_native_path:
             self._rest_between_ticks(process)
         if self.inner.clients.native_path is not None:
-            self._lend_log(process)
+            self._hand_off_log(process)
         self._on_peer_messages = self.inner.on_peer_messages
 
     def _rest_between_ticks(self, process: SimProcess) -> None:
@@ -98,20 +98,20 @@ class AzimuthNode:
         self.on_tick = begin
         node.on_peer_messages = hear_messages  # type: ignore[method-assign]
 
-    def _lend_log(self, process: SimProcess) -> None:
-        from azimuth.cluster.sim.native.handoff import SimLending  # no other part here needs gRPC's bytes
+    def _hand_off_log(self, process: SimProcess) -> None:
+        from azimuth.cluster.sim.native.handoff import SimLogHandoff  # no other part here needs gRPC's bytes
 
         node, native_path = self.inner, self.inner.clients.native_path
         assert native_path is not None
-        lending = node.lender = SimLending(node, process, native_path)
+        log_handoff = node.handoff_manager = SimLogHandoff(node, process, native_path)
         on_messages, on_effects = node.on_peer_messages, node.on_effects
 
         def hear_messages(sender: NodeId, messages: Sequence[PeerMessage]) -> None:
-            if not lending.takes_message(sender, messages[0]):
+            if not log_handoff.takes_message(sender, messages[0]):
                 on_messages(sender, messages)
 
         def hear_effects(data: bytes) -> None:
-            if not lending.takes_effects(data):
+            if not log_handoff.takes_effects(data):
                 on_effects(data)
 
         node.on_peer_messages = hear_messages  # type: ignore[method-assign]  # as sockets that others read

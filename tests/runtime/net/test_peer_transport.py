@@ -520,14 +520,14 @@ async def test_a_link_is_not_lent_again_before_it_has_read_what_came_back() -> N
     """Else it would go on to read, and to send pings, on a socket that the core uses."""
     async with pair() as (a, _):
         link = a.transport._links[B]
-        lent = link.lend(lambda: None, lambda message: None)
-        assert lent is not None
-        link.resume(lent, b"", b"")
-        assert link.lend(lambda: None, lambda message: None) is None
+        handed_off = link.hand_off(lambda: None, lambda message: None)
+        assert handed_off is not None
+        link.resume(handed_off, b"", b"")
+        assert link.hand_off(lambda: None, lambda message: None) is None
         await asyncio.sleep(0)
-        lent = link.lend(lambda: None, lambda message: None)
-        assert lent is not None
-        link.resume(lent, b"", b"")
+        handed_off = link.hand_off(lambda: None, lambda message: None)
+        assert handed_off is not None
+        link.resume(handed_off, b"", b"")
 
 
 async def test_a_link_that_is_lent_keeps_back_no_credit() -> None:
@@ -536,7 +536,7 @@ async def test_a_link_that_is_lent_keeps_back_no_credit() -> None:
         b.transport.send(A, big(7 << 20))
         await until(lambda: bool(a.got))
         link = a.transport._links[B]
-        lent = link.lend(lambda: None, lambda message: None)
-        assert lent is not None and link.wire._stream._taken == 0
+        handed_off = link.hand_off(lambda: None, lambda message: None)
+        assert handed_off is not None and link.wire._stream._taken == 0
         await until(lambda: b.transport._links[A].wire._stream._call_window > 15 << 20)
-        link.resume(lent, b"", b"")
+        link.resume(handed_off, b"", b"")

@@ -103,7 +103,7 @@ def test_a_batch_that_was_cut_in_vain_is_not_taken_for_part_of_what_stands_befor
 def test_zeros_whose_sync_failed_leave_nothing_behind_the_end_of_a_segment(zeroed_by: str) -> None:
     bench = Bench()
     bench.write(1)
-    place = bench.journal.lend()
+    place = bench.journal.hand_off()
     assert place is not None
     bench.journal.file.write_durable(place.position, b"unfinished" * 100)
     bench.wait()
