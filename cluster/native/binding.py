@@ -20,7 +20,7 @@ from azimuth.cluster.native.calls import (
     append,
     as_slice,
     as_wire,
-    begin_seal,
+    begin_encryption,
     clear,
     close_wire,
     create_tls,
@@ -71,7 +71,7 @@ class Front(HandoffLog):
         for number in list(self._clients):
             self.close(number)
         self._end_handoff()
-        begin_seal(self._disk.seal, b"")
+        begin_encryption(self._disk.encryptor, b"")
         free(self._thread.noted, self._front.with_news, self._uncommitted.unread, self._disk.batch)
         for descriptor in self._descriptors:
             lib.close(descriptor)

@@ -142,17 +142,20 @@ def close_wire(wire: Pointer) -> None:
         lib.close(wire.socket)  # epoll forgets it by that
 
 
-def begin_seal(seal: Pointer, key: bytes) -> bool:
+def begin_encryption(encryptor: Pointer, key: bytes) -> bool:
     """With this key from now on, or with an empty one not at all. False: there is no cipher."""
     openssl = lib.openssl
-    if seal.cipher:
-        openssl.EVP_CIPHER_CTX_free(seal.cipher)
-        seal.cipher = ffi.NULL
-    if not HAS_OPENSSL or len(key) != lib.SEAL_KEY_BYTES:
+    if encryptor.cipher:
+        openssl.EVP_CIPHER_CTX_free(encryptor.cipher)
+        encryptor.cipher = ffi.NULL
+    if not HAS_OPENSSL or len(key) != lib.ENCRYPTION_KEY_BYTES:
         return not key
-    seal.cipher, seal.salt = openssl.EVP_CIPHER_CTX_new(), secrets.randbits(8 * lib.SEAL_SALT_BYTES)
-    return bool(seal.cipher) and (
-        openssl.EVP_EncryptInit_ex(seal.cipher, openssl.EVP_aes_256_gcm(), ffi.NULL, key, ffi.NULL) == 1
+    encryptor.cipher, encryptor.salt = (
+        openssl.EVP_CIPHER_CTX_new(),
+        secrets.randbits(8 * lib.ENCRYPTION_SALT_BYTES),
+    )
+    return bool(encryptor.cipher) and (
+        openssl.EVP_EncryptInit_ex(encryptor.cipher, openssl.EVP_aes_256_gcm(), ffi.NULL, key, ffi.NULL) == 1
     )
 
 

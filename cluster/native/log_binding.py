@@ -10,7 +10,7 @@ from azimuth.cluster.native.calls import (
     append,
     as_slice,
     as_wire,
-    begin_seal,
+    begin_encryption,
     clear,
     free,
     locked,
@@ -44,7 +44,7 @@ class HandoffLog(Guarded):
     def use_key(self, key: bytes, seed: int) -> bool:
         """Before `hand_off_log`, with an empty key for a plain log. False: there is no cipher."""
         self._disk.seed = seed  # it has nothing to write now
-        return begin_seal(self._disk.seal, key)
+        return begin_encryption(self._disk.encryptor, key)
 
     @locked
     def hand_off_log(self, *terms: Any) -> None:
@@ -59,7 +59,7 @@ class HandoffLog(Guarded):
             self._peer_tls.append(tls)
             peer.stream, peer.session, peer.frames_said, peer.frames_heard = numbers[:4]
             peer.call_window, peer.connection_window, peer.match, peer.round, peer.sent_us = numbers[4:]
-        log.runs, log.has_room, log.peers_count = True, bool(disk.seal.cipher), len(peers)
+        log.runs, log.has_room, log.peers_count = True, bool(disk.encryptor.cipher), len(peers)
         log.stable = log.writing_last = log.last
         log.fetched = log.told = log.counted = log.committed
         log.committed_offset, log.first_round = log.proposed, log.round + 1

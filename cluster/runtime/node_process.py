@@ -94,7 +94,7 @@ from azimuth.cluster.wal.encryption import FileKeys
 
 TICK_LATE_WARNING_US = 200_000
 # An idle log says that its last batch was synced, so that rot in it can be told from a tear.
-SEAL_EVERY_US = 500_000
+SYNC_MARKER_INTERVAL_US = 500_000
 NEVER = 1 << 62  # bytes, and microseconds
 DESCRIPTORS_BESIDE = 250  # of files, administration, the engine and itself
 DESCRIPTORS_A_PEER = CONNECTIONS_A_PEER + 1
@@ -140,7 +140,7 @@ class NodeProcess:
             self.now_us,
             lambda delay_us, callback: self.loop.call_later(delay_us / 1e6, callback),
         )
-        self._next_seal_us = 0
+        self._next_sync_marker_us = 0
         self._identity = caller(config, config_path.parent, node_id)
         self._binary = find_engine(config.engine_path)  # a journal-only node needs it too, for its snapshots
         self._door: Door | None = None
@@ -448,8 +448,8 @@ class NodeProcess:
         self.node.on_tick(rested_us)
         if not self._serving_after_us and self.node.replica.serving in SERVES:
             self._note_serving(now)
-        if now >= self._next_seal_us:
-            self._next_seal_us = now + SEAL_EVERY_US
+        if now >= self._next_sync_marker_us:
+            self._next_sync_marker_us = now + SYNC_MARKER_INTERVAL_US
             self._commands_before, self._commands = self._commands, self.node.clients.commands_seen()
             self.wal.seal()
             self._parameters.look()

@@ -17,7 +17,7 @@ from typing import Final
 
 import google_crc32c
 
-from azimuth.cluster.wal.encryption import SEAL_BYTES, WRAPPED_BYTES, Altered, FileKeys, Sealer
+from azimuth.cluster.wal.encryption import ENCRYPTION_OVERHEAD_BYTES, WRAPPED_BYTES, Altered, Cipher, FileKeys
 from azimuth.cluster.wal.format import Directory, File
 
 BLOCK_BYTES: Final = 64 << 10
@@ -28,25 +28,25 @@ _TEMPORARY: Final = ".sealing"
 _HEAD = struct.Struct(f"<8sII{WRAPPED_BYTES}sI4x")
 
 
-def sealed_size(size: int, block_bytes: int = BLOCK_BYTES) -> int:
+def encrypted_size(size: int, block_bytes: int = BLOCK_BYTES) -> int:
     """What a file of `size` bytes takes on the disk."""
-    return HEAD_BYTES + size + SEAL_BYTES * -(-size // block_bytes)
+    return HEAD_BYTES + size + ENCRYPTION_OVERHEAD_BYTES * -(-size // block_bytes)
 
 
 def opened_size(size: int, block_bytes: int = BLOCK_BYTES) -> int:
     """The opposite."""
     size = max(0, size - HEAD_BYTES)
-    return max(0, size - SEAL_BYTES * -(-size // (block_bytes + SEAL_BYTES)))
+    return max(0, size - ENCRYPTION_OVERHEAD_BYTES * -(-size // (block_bytes + ENCRYPTION_OVERHEAD_BYTES)))
 
 
-class SealedFile:
+class EncryptedFile:
     """A `File`. Not for several writers at once."""
 
     def __init__(self, file: File, keys: FileKeys, block_bytes: int = BLOCK_BYTES) -> None:
         self.file = file
         self._keys = keys
         self._block_bytes = block_bytes
-        self._known: Sealer | None = None
+        self._known: Cipher | None = None
 
     def begin(self) -> None:
         """Of a new file: write its head."""
@@ -55,7 +55,7 @@ class SealedFile:
         self.file.write(0, head + google_crc32c.value(head).to_bytes(8, "little"))
 
     @property
-    def _sealer(self) -> Sealer:
+    def _cipher(self) -> Cipher:
         if self._known is None:
             head = self.file.read(0, HEAD_BYTES)
             if len(head) < HEAD_BYTES:
@@ -82,7 +82,7 @@ class SealedFile:
         if position >= end:
             return b""
         first, last = position // self._block_bytes, (end - 1) // self._block_bytes
-        whole = self._block_bytes + SEAL_BYTES
+        whole = self._block_bytes + ENCRYPTION_OVERHEAD_BYTES
         data = self.file.read(HEAD_BYTES + first * whole, (last + 1 - first) * whole)
         blocks = [
             self._opened(number, data[at : at + whole])
@@ -93,10 +93,10 @@ class SealedFile:
 
     def _opened(self, number: int, block: bytes) -> bytes:
         try:
-            return self._sealer.open(number, block)
+            return self._cipher.open(number, block)
         except Altered:
             if block.count(0) == len(block):
-                return bytes(len(block) - SEAL_BYTES)
+                return bytes(len(block) - ENCRYPTION_OVERHEAD_BYTES)
             raise _unreadable(f"block {number} is not what was written") from None
 
     def write(self, position: int, data: bytes) -> None:
@@ -109,10 +109,12 @@ class SealedFile:
         # Of blocks that are written in part the rest stays.
         data = self.read(begin, position - begin) + data + self.read(end, until - end)
         blocks = [
-            self._sealer.seal(number, data[at : at + self._block_bytes])
+            self._cipher.seal(number, data[at : at + self._block_bytes])
             for number, at in enumerate(range(0, len(data), self._block_bytes), start=first)
         ]
-        self.file.write(HEAD_BYTES + first * (self._block_bytes + SEAL_BYTES), b"".join(blocks))
+        self.file.write(
+            HEAD_BYTES + first * (self._block_bytes + ENCRYPTION_OVERHEAD_BYTES), b"".join(blocks)
+        )
 
     def write_durable(self, position: int, data: bytes) -> None:
         self.write(position, data)
@@ -129,7 +131,7 @@ def _unreadable(why: str) -> OSError:
     return OSError(errno.EIO, why)
 
 
-class SealedDirectory:
+class EncryptedDirectory:
     """A `Directory`."""
 
     def __init__(self, directory: Directory, keys: FileKeys, block_bytes: int = BLOCK_BYTES) -> None:
@@ -140,14 +142,14 @@ class SealedDirectory:
     def list(self) -> Sequence[str]:
         return self.directory.list()
 
-    def create(self, name: str, size: int) -> SealedFile:
-        file = self.directory.create(name, sealed_size(size, self._block_bytes))
-        sealed = SealedFile(file, self._keys, self._block_bytes)
+    def create(self, name: str, size: int) -> EncryptedFile:
+        file = self.directory.create(name, encrypted_size(size, self._block_bytes))
+        sealed = EncryptedFile(file, self._keys, self._block_bytes)
         sealed.begin()
         return sealed
 
-    def open(self, name: str) -> SealedFile:
-        return SealedFile(self.directory.open(name), self._keys, self._block_bytes)
+    def open(self, name: str) -> EncryptedFile:
+        return EncryptedFile(self.directory.open(name), self._keys, self._block_bytes)
 
     def rename(self, old: str, new: str) -> None:
         self.directory.rename(old, new)
@@ -159,7 +161,7 @@ class SealedDirectory:
         self.directory.sync_dir()
 
 
-def is_sealed(directory: Directory, name: str) -> bool:
+def is_encrypted(directory: Directory, name: str) -> bool:
     file = directory.open(name)
     try:
         return file.read(0, len(MARK)) == MARK
@@ -167,14 +169,14 @@ def is_sealed(directory: Directory, name: str) -> bool:
         file.close()
 
 
-def seal_files(directory: SealedDirectory) -> list[str]:
+def encrypt_files(directory: EncryptedDirectory) -> list[str]:
     """Encrypt what is not yet, file by file, each in its place. Returns their names."""
     for name in directory.list():
         if name.endswith(_TEMPORARY):  # of one that was interrupted
             directory.unlink(name)
     done = []
     for name in directory.list():
-        if is_sealed(directory.directory, name):
+        if is_encrypted(directory.directory, name):
             continue
         temporary = name + _TEMPORARY
         source = directory.directory.open(name)

@@ -23,7 +23,7 @@ WRAPPED_BYTES: Final = KEY_BYTES + 8
 _SALT_BYTES: Final = 8
 _PLACE_BYTES: Final = 4
 _TAG_BYTES: Final = 16
-SEAL_BYTES: Final = _SALT_BYTES + _TAG_BYTES  # that a sealed block is longer
+ENCRYPTION_OVERHEAD_BYTES: Final = _SALT_BYTES + _TAG_BYTES  # that a sealed block is longer
 
 
 def with_room(block: bytes) -> bytes:
@@ -39,7 +39,7 @@ class Altered(Exception):
     """Not what was sealed with this key for this place."""
 
 
-class Sealer:
+class Cipher:
     """With the key of one file. `chance` gives so many random bytes."""
 
     def __init__(self, key: bytes, chance: Callable[[int], bytes]) -> None:
@@ -70,14 +70,14 @@ class FileKeys:
         self._key = key
         self._chance = chance
 
-    def make(self) -> tuple[Sealer, bytes]:
+    def make(self) -> tuple[Cipher, bytes]:
         """For a new file, and what has to stand at its head."""
         key = self._chance(KEY_BYTES)
-        return Sealer(key, self._chance), aes_key_wrap(self._key, key)
+        return Cipher(key, self._chance), aes_key_wrap(self._key, key)
 
-    def open(self, wrapped: bytes) -> Sealer:
+    def open(self, wrapped: bytes) -> Cipher:
         """Raises Altered, also if it is the key of another owner's file."""
         try:
-            return Sealer(aes_key_unwrap(self._key, wrapped), self._chance)
+            return Cipher(aes_key_unwrap(self._key, wrapped), self._chance)
         except (InvalidUnwrap, ValueError):
             raise Altered from None

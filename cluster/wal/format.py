@@ -38,9 +38,16 @@ import google_crc32c
 from azimuth.cluster.errors import ConfigError, WalCorrupt
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.types import NodeId
-from azimuth.cluster.wal.encryption import SEAL_BYTES, WRAPPED_BYTES, Altered, FileKeys, Sealer, without_room
+from azimuth.cluster.wal.encryption import (
+    ENCRYPTION_OVERHEAD_BYTES,
+    WRAPPED_BYTES,
+    Altered,
+    Cipher,
+    FileKeys,
+    without_room,
+)
 
-PLAIN_VERSION, SEALED_VERSION = 1, 2
+UNENCRYPTED_VERSION, ENCRYPTED_VERSION = 1, 2
 RECORD_HEADER_BYTES = 40
 PAYLOAD_BYTES_MAX = 256 << 20
 SEGMENT_BYTES_MIN = 512
@@ -49,7 +56,7 @@ SEGMENT_BYTES_MAX = 1 << 30
 KIND_SEGMENT = 1
 KIND_BASE = 2
 KIND_HARD_STATE = 3
-KIND_SEAL = 4
+KIND_SYNC_MARKER = 4
 KIND_SNAPSHOT = 5
 KIND_ENTRY = 16  # + EntryKind
 
@@ -192,27 +199,27 @@ class RecordCodec(NamedTuple):
 
     number: int
     seed: int  # of each record's crc
-    sealer: Sealer | None
+    cipher: Cipher | None
 
     @property
     def record_bytes(self) -> int:
         """Of a record without payload."""
-        return RECORD_HEADER_BYTES + (0 if self.sealer is None else SEAL_BYTES)
+        return RECORD_HEADER_BYTES + (0 if self.cipher is None else ENCRYPTION_OVERHEAD_BYTES)
 
     def encode(
         self, position: int, batch: int, kind: int, index: int, term: int, payload: bytes
     ) -> tuple[bytes, bytes, bytes]:
-        if self.sealer is not None:
-            payload = self.sealer.seal(position, payload, _CONTEXT.pack(kind, batch, index, term))
+        if self.cipher is not None:
+            payload = self.cipher.seal(position, payload, _CONTEXT.pack(kind, batch, index, term))
         return encode_record(self.seed, position, batch, kind, index, term, payload)
 
     def opened(self, record: Record) -> Record:
         """As it was before it was encoded. WalCorrupt if it was altered, checksum and all."""
-        if self.sealer is None:
+        if self.cipher is None:
             return record
         context = _CONTEXT.pack(record.kind, record.batch, record.entry_index, record.term)
         try:
-            return record._replace(payload=self.sealer.open(record.position, record.payload, context))
+            return record._replace(payload=self.cipher.open(record.position, record.payload, context))
         except Altered:
             raise corrupt(self.number, record.position, "the record was altered") from None
 
@@ -249,9 +256,9 @@ def decode_header(name: str, data: bytes) -> SegmentHeader:
     if header is None or header.kind != KIND_SEGMENT or len(header.payload) < SEGMENT_PAYLOAD.size:
         raise WalCorrupt(f"{name} at 0: the segment's header is damaged")
     version, number, size = SEGMENT_PAYLOAD.unpack_from(header.payload)
-    if version not in (PLAIN_VERSION, SEALED_VERSION):
-        raise ConfigError(f"{name} has log format {version}, this program writes {SEALED_VERSION}")
-    begin = SEGMENT_PAYLOAD.size + (WRAPPED_BYTES if version == SEALED_VERSION else 0)
+    if version not in (UNENCRYPTED_VERSION, ENCRYPTED_VERSION):
+        raise ConfigError(f"{name} has log format {version}, this program writes {ENCRYPTED_VERSION}")
+    begin = SEGMENT_PAYLOAD.size + (WRAPPED_BYTES if version == ENCRYPTED_VERSION else 0)
     key, identity = header.payload[SEGMENT_PAYLOAD.size : begin], header.payload[begin:]
     return SegmentHeader(version, number, size, key, identity.decode(errors="replace"))
 
@@ -259,9 +266,9 @@ def decode_header(name: str, data: bytes) -> SegmentHeader:
 def codec_of(identity: str, header: SegmentHeader, keys: FileKeys | None) -> RecordCodec:
     """Raises WalCorrupt, ConfigError."""
     name = segment_name(header.number)
-    if header.version == SEALED_VERSION and keys is None:
+    if header.version == ENCRYPTED_VERSION and keys is None:
         raise ConfigError(f"{name} is encrypted, and no key was given ([encryption] in cluster.toml)")
-    if header.version == PLAIN_VERSION and keys is not None:
+    if header.version == UNENCRYPTED_VERSION and keys is not None:
         raise ConfigError(f"{name} is not encrypted, and this log has to be")
     seed = segment_seed(identity, header.number)
     try:
@@ -310,7 +317,7 @@ def create_segment(
     directory: Directory, identity: str, number: int, size: int, keys: FileKeys | None = None
 ) -> None:
     """A segment that holds only its header. It gets its name when that is durable."""
-    version, key = (PLAIN_VERSION, b"") if keys is None else (SEALED_VERSION, keys.make()[1])
+    version, key = (UNENCRYPTED_VERSION, b"") if keys is None else (ENCRYPTED_VERSION, keys.make()[1])
     payload = SEGMENT_PAYLOAD.pack(version, number, size) + key + identity.encode()
     file = directory.create(temporary_name(number), size)
     try:

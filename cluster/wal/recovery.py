@@ -34,8 +34,8 @@ from azimuth.cluster.wal.format import (
     KIND_BASE,
     KIND_ENTRY,
     KIND_HARD_STATE,
-    KIND_SEAL,
     KIND_SNAPSHOT,
+    KIND_SYNC_MARKER,
     MARK,
     SEGMENT_BYTES_MIN,
     Directory,
@@ -160,7 +160,7 @@ class Recovery:
             self._apply(number, codec.opened(record), is_first=replayed == 0)
             replayed += 1
             said.add(record.kind)
-            batch, sealed, position = record.batch, record.kind == KIND_SEAL, record.end
+            batch, sealed, position = record.batch, record.kind == KIND_SYNC_MARKER, record.end
         if not replayed and not is_last:
             raise corrupt(number, position, "the segment is empty although another follows")
         if not replayed and number == self._first > 1:
@@ -208,7 +208,7 @@ class Recovery:
             self._check_base(number, record)
         elif record.kind == KIND_SNAPSHOT:
             self._apply_snapshot(number, record)
-        elif record.kind != KIND_SEAL:
+        elif record.kind != KIND_SYNC_MARKER:
             raise corrupt(number, record.position, f"record kind {record.kind} is unknown to this version")
 
     def _apply_entry(self, number: int, record: Record) -> None:

@@ -33,8 +33,8 @@ from azimuth.cluster.wal.format import (
     KIND_BASE,
     KIND_ENTRY,
     KIND_HARD_STATE,
-    KIND_SEAL,
     KIND_SNAPSHOT,
+    KIND_SYNC_MARKER,
     RECORD_HEADER_BYTES,
     SEGMENT_BYTES_MAX,
     SEGMENT_BYTES_MIN,
@@ -213,8 +213,8 @@ class Journal:
         """Until `adopt` has been called for the last time nothing may be written here. None: not now."""
         if self._fresh():
             return None
-        sealer = self._codec.sealer
-        key = b"" if sealer is None else sealer.key
+        cipher = self._codec.cipher
+        key = b"" if cipher is None else cipher.key
         zeroed = max(self._zeroed, up_to_page(self._position))  # never what a large batch has just written
         return Place(self._codec.seed, self._position, zeroed, self._size, key=key)
 
@@ -223,7 +223,7 @@ class Journal:
         come back as they were before they were sealed."""
         written = Written(self._segment, None, [], [], len(records))
         self._sealed = self._sealed and not records
-        has_room = self._codec.sealer is not None
+        has_room = self._codec.cipher is not None
         for record in decode_records(self._codec.seed, records, self._position, has_room=has_room):
             entry = Entry(
                 Index(record.entry_index), Term(record.term), ENTRY_KINDS[record.kind], record.payload
@@ -234,9 +234,9 @@ class Journal:
         self._position += len(records)
         return written
 
-    def sealed_batch(self, position: int, records: bytes) -> bytes:
+    def encrypted_batch(self, position: int, records: bytes) -> bytes:
         """What a borrower is to write there, as it must stand on the disk. For one that cannot seal."""
-        if self._codec.sealer is None:
+        if self._codec.cipher is None:
             return records
         found = decode_records(self._codec.seed, records, position, has_room=True)
         return b"".join(
@@ -310,7 +310,7 @@ class Journal:
         if self._position + self._codec.record_bytes > self._size:
             return False  # no room: the next segment's first batch is the proof
         pieces: list[bytes] = []
-        end = self._put(pieces, self._position, self._position, KIND_SEAL, 0, 0, b"")
+        end = self._put(pieces, self._position, self._position, KIND_SYNC_MARKER, 0, 0, b"")
         self._file.write_durable(self._position, b"".join(pieces))
         self._position = end
         self._sealed = True

@@ -33,9 +33,9 @@ def seal(place: Place, batch: bytes) -> bytes:
     """What the disk's thread does to a batch."""
     ffi, lib, copy = native.core.ffi, native.core.lib, bytearray(batch)
     cipher = ffi.new("Seal *")
-    assert native.core.begin_seal(cipher, place.key)
-    assert lib.seal_batch(cipher, ffi.from_buffer(copy), len(copy), place.seed)
-    native.core.begin_seal(cipher, b"")
+    assert native.core.begin_encryption(cipher, place.key)
+    assert lib.encrypt_batch(cipher, ffi.from_buffer(copy), len(copy), place.seed)
+    native.core.begin_encryption(cipher, b"")
     return bytes(copy)
 
 

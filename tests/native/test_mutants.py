@@ -63,7 +63,7 @@ LOG_MUTANTS = {
         "memcpy(nonce, record + 16, 4);",
         "memset(nonce, 0, 4);",
     ),
-    "two records have one nonce": ("calls.py", "secrets.randbits(8 * lib.SEAL_SALT_BYTES)", "0"),
+    "two records have one nonce": ("calls.py", "secrets.randbits(8 * lib.ENCRYPTION_SALT_BYTES)", "0"),
     "two batches have one salt": ("encrypt.c", "    seal->salt++;\n", ""),
 }
 

@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 
 from azimuth.cluster.wal.encrypted_files import (
     HEAD_BYTES,
-    SealedDirectory,
-    is_sealed,
+    EncryptedDirectory,
+    encrypt_files,
+    encrypted_size,
+    is_encrypted,
     opened_size,
-    seal_files,
-    sealed_size,
 )
 from tests.support.keys import file_keys
 from tests.support.memory_disk import MemoryDisk, PowerCut
@@ -20,13 +20,13 @@ from tests.support.memory_disk import MemoryDisk, PowerCut
 BLOCK = 32
 
 
-def sealed(disk: MemoryDisk, seed: int = 1) -> SealedDirectory:
-    return SealedDirectory(disk, file_keys(seed), BLOCK)
+def sealed(disk: MemoryDisk, seed: int = 1) -> EncryptedDirectory:
+    return EncryptedDirectory(disk, file_keys(seed), BLOCK)
 
 
 @given(st.integers(0, 10_000), st.integers(1, 200))
 def test_sizes_go_both_ways(size: int, block: int) -> None:
-    assert opened_size(sealed_size(size, block), block) == size
+    assert opened_size(encrypted_size(size, block), block) == size
 
 
 @settings(deadline=None)
@@ -83,13 +83,13 @@ def test_plain_files_become_encrypted_ones_whenever_the_power_goes(steps: int) -
     disk.sync_dir()
     disk.trip_at = disk.operations + steps
     try:
-        seal_files(sealed(disk))
+        encrypt_files(sealed(disk))
     except PowerCut:
         disk = disk.after_power_cut(random.Random(steps))
     disk.trip_at = None
-    seal_files(sealed(disk))
+    encrypt_files(sealed(disk))
     for name, text in texts.items():
-        assert is_sealed(disk, name)
+        assert is_encrypted(disk, name)
         assert sealed(disk).open(name).read(0, 1000) == text
     assert b"marked" not in b"".join(bytes(file.current) for file in disk.names.values())
-    assert seal_files(sealed(disk)) == []
+    assert encrypt_files(sealed(disk)) == []

@@ -493,13 +493,13 @@ def test_a_log_says_in_one_line_that_it_is_encrypted_or_is_not() -> None:
 
 def test_what_is_written_again_at_the_same_place_has_another_nonce() -> None:
     """After a torn write it is: with one nonce twice, both could be read."""
-    sealer, _ = file_keys().make()
-    first, second = sealer.seal(64, b"\0" * 32), sealer.seal(64, b"\0" * 32)
+    cipher, _ = file_keys().make()
+    first, second = cipher.seal(64, b"\0" * 32), cipher.seal(64, b"\0" * 32)
     assert first[:8] != second[:8]
     assert first[8:40] != second[8:40]
-    assert sealer.open(64, first) == sealer.open(64, second) == bytes(32)
+    assert cipher.open(64, first) == cipher.open(64, second) == bytes(32)
     with pytest.raises(Altered):
-        sealer.open(72, first)
+        cipher.open(72, first)
 
 
 def test_a_borrower_that_is_lent_the_log_writes_no_zeros_over_it() -> None:

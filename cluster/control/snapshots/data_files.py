@@ -19,7 +19,7 @@ from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, provide
 from azimuth.cluster.runtime.system.directory import RealFile
 from azimuth.cluster.runtime.system.process_setup import leave_no_core
 from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
-from azimuth.cluster.wal.encrypted_files import SealedFile, sealed_size
+from azimuth.cluster.wal.encrypted_files import EncryptedFile, encrypted_size
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 
 PIECE_BYTES = 1 << 20
@@ -60,7 +60,7 @@ def writer(descriptor: int, keys: FileKeys | None) -> Callable[[bytes], None]:
     """Appends to a new file, encrypted with `keys`."""
     if keys is None:
         return partial(write_all, descriptor)
-    file = SealedFile(RealFile(descriptor), keys)
+    file = EncryptedFile(RealFile(descriptor), keys)
     file.begin()
     return lambda data: file.write(file.size(), data)
 
@@ -80,7 +80,7 @@ def encrypted(file: DataFile, keys: FileKeys | None) -> Iterator[Path]:
 
 def stored_size(size: int, key: WrappedKey | None) -> int:
     """Of a data file in a store."""
-    return size if key is None else sealed_size(size)
+    return size if key is None else encrypted_size(size)
 
 
 def make_key(provider: str) -> tuple[FileKeys, WrappedKey]:

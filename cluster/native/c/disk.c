@@ -24,7 +24,7 @@ static int write_batch(Disk *disk) {
     size_t size = buffer_size(&disk->batch);
     if (disk->batch.failed)
         return ENOMEM;
-    if (disk->seal.cipher != NULL && !seal_batch(&disk->seal, batch, size, disk->seed))
+    if (disk->encryptor.cipher != NULL && !encrypt_batch(&disk->encryptor, batch, size, disk->seed))
         return EIO;
     return write_whole(disk->file, batch, size, disk->position, true);
 }

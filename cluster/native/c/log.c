@@ -3,7 +3,7 @@
 #include "encrypt.h"
 
 enum { DATA = 0, WINDOW_UPDATE = 8, CREDIT_BYTES = 8 << 20, EFFECTS_HEAD_BYTES = 16, EFFECTS_FORMAT = 1,
-       RECORD_BYTES_MAX = RECORD_HEAD_BYTES + EFFECTS_HEAD_BYTES + SEAL_BYTES + 8 /* besides its effects */ };
+       RECORD_BYTES_MAX = RECORD_HEAD_BYTES + EFFECTS_HEAD_BYTES + ENCRYPTION_OVERHEAD_BYTES + 8 /* besides its effects */ };
 
 static const char NO_MEMORY[] = "no memory";
 

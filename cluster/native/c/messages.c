@@ -205,7 +205,7 @@ void write_number(char *data, int size, uint64_t value) {
 }
 
 void add_record(Buffer *records, uint64_t position, const Entry *entry, bool has_room) {
-    size_t size = entry->payload.size + (has_room ? SEAL_BYTES : 0), whole = RECORD_HEAD_BYTES + size + (-size & 7);
+    size_t size = entry->payload.size + (has_room ? ENCRYPTION_OVERHEAD_BYTES : 0), whole = RECORD_HEAD_BYTES + size + (-size & 7);
     char *record = buffer_room(records, whole);
     if (record == NULL)
         return;
@@ -216,7 +216,7 @@ void add_record(Buffer *records, uint64_t position, const Entry *entry, bool has
     write_number(record + 16, 4, position);
     write_number(record + 24, 8, entry->index);
     write_number(record + 32, 8, entry->term);
-    memcpy(record + RECORD_HEAD_BYTES + (has_room ? SEAL_SALT_BYTES : 0), entry->payload.data, entry->payload.size);
+    memcpy(record + RECORD_HEAD_BYTES + (has_room ? ENCRYPTION_SALT_BYTES : 0), entry->payload.data, entry->payload.size);
     buffer_added(records, whole);
 }
 

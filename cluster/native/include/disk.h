@@ -17,7 +17,7 @@ typedef struct {
     int error;              /* an errno: what is on the disk is unknown, and nothing more is written */
     BatchState state;
     Buffer batch;
-    Seal seal; /* of an encrypted log, and the seed of the segment's checksums */
+    Encryptor encryptor; /* of an encrypted log, and the seed of the segment's checksums */
     uint32_t seed;
     uint64_t position, zeroed, segment_end; /* `zeroed`: up to where there are zeros, from the last batch on */
     uint64_t usual_bytes;       /* of recent batches */

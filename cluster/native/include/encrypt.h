@@ -5,13 +5,13 @@
 
 #include "bytes.h"
 
-enum { SEAL_KEY_BYTES = 32, SEAL_SALT_BYTES = 8, SEAL_TAG_BYTES = 16, SEAL_BYTES = SEAL_SALT_BYTES + SEAL_TAG_BYTES };
+enum { ENCRYPTION_KEY_BYTES = 32, ENCRYPTION_SALT_BYTES = 8, ENCRYPTION_TAG_BYTES = 16, ENCRYPTION_OVERHEAD_BYTES = ENCRYPTION_SALT_BYTES + ENCRYPTION_TAG_BYTES };
 
 typedef struct {
     void *cipher;  /* with its key, for one thread at a time */
     uint64_t salt; /* the first is random, the next ones count on: chance takes longer than sealing a record */
-} Seal;
+} Encryptor;
 
 /* A batch, as `end_batch` leaves it. Each payload has room for a salt before it and for a tag behind it. All have the
    same salt: a nonce has the record's position, too, and only another batch can come to stand there. */
-bool seal_batch(Seal *seal, char *records, size_t size, uint32_t seed);
+bool encrypt_batch(Encryptor *encryptor, char *records, size_t size, uint32_t seed);

@@ -37,11 +37,11 @@ from azimuth.cluster.runtime.system.markers import FORMED, NEW_NAME, RECOVERING_
 from azimuth.cluster.shard.snapshot.store import Opened, open_store
 from azimuth.cluster.types import Log
 from azimuth.cluster.wal.copy import copy_log
-from azimuth.cluster.wal.encrypted_files import SealedDirectory, seal_files
+from azimuth.cluster.wal.encrypted_files import EncryptedDirectory, encrypt_files
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import (
-    PLAIN_VERSION,
     SEGMENT_BYTES_MIN,
+    UNENCRYPTED_VERSION,
     Directory,
     decode_header,
 )
@@ -49,7 +49,7 @@ from azimuth.cluster.wal.storage import DurableLog
 from azimuth.cluster.wal.writer import Journal
 
 WAL_NAME, BAD_NAME = "wal", "wal.bad"
-NEW_WAL_NAME, PLAIN_WAL_NAME = "wal.new", "wal.plain"
+NEW_WAL_NAME, UNENCRYPTED_WAL_NAME = "wal.new", "wal.plain"
 SNAPSHOTS_NAME = "snapshots"
 SNAPSHOT_ENGINE_NAME = "snapshot-engine"
 _ENGINE_LEFTOVERS = ("dump.rdb", "temp-*.rdb")
@@ -82,7 +82,7 @@ def open_data(
     """
     make_directory(data)
     try:
-        keys = open_keys(data, key_provider, needed=has_sealed_log(data / WAL_NAME))
+        keys = open_keys(data, key_provider, needed=has_encrypted_log(data / WAL_NAME))
     except OSError as error:
         raise WalFailed(f"{data} cannot be opened: {error}") from error
     opening = _Opening(data, f"{cluster_id}/{node}", segment_bytes, voters >= VOTERS_MIN, log, keys)
@@ -118,7 +118,7 @@ class _Opening:
 
     def run(self, cluster_id: str, shard: str) -> OpenedData:
         data = self._data
-        finish_sealing(data)
+        finish_encryption(data)
         self._note_missing_log()
         wal = self._open_log()
         self._directory = RealDirectory(data / SNAPSHOTS_NAME, "snapshot directory")
@@ -129,7 +129,7 @@ class _Opening:
             wal = self._begin_log_anew(error)
             found = open_store(directory, wal, cluster_id, shard, self._log)
         self._remove_leftovers()
-        if self._keys is not None and has_plain_log(data / BAD_NAME):
+        if self._keys is not None and has_unencrypted_log(data / BAD_NAME):
             shutil.rmtree(data / BAD_NAME)
         unmark(data, NEW_NAME)
         recovering = is_marked(data, RECOVERING_NAME)
@@ -139,8 +139,8 @@ class _Opening:
         """Rule 7, for snapshots."""
         if self._keys is None:
             return directory
-        sealed = SealedDirectory(directory, self._keys)
-        if names := seal_files(sealed):
+        sealed = EncryptedDirectory(directory, self._keys)
+        if names := encrypt_files(sealed):
             self._log.info("snapshots_encrypted", names=names)
         return sealed
 
@@ -162,14 +162,14 @@ class _Opening:
 
     def _open_log(self) -> Wal:
         try:
-            if self._keys is not None and has_plain_log(self._data / WAL_NAME):
-                self._seal_log(self._keys)
+            if self._keys is not None and has_unencrypted_log(self._data / WAL_NAME):
+                self._encrypt_log(self._keys)
             self._wal = self._open_wal()
         except WalCorrupt as error:
             return self._begin_log_anew(error)
         return self._wal
 
-    def _seal_log(self, keys: FileKeys) -> None:
+    def _encrypt_log(self, keys: FileKeys) -> None:
         """Rule 7."""
         data = self._data
         plain = RealDirectory(data / WAL_NAME)
@@ -180,12 +180,12 @@ class _Opening:
             copy_log(source, target)
             source.close()
             target.close()
-            os.rename(data / WAL_NAME, data / PLAIN_WAL_NAME)
+            os.rename(data / WAL_NAME, data / UNENCRYPTED_WAL_NAME)
             sync_directory(data)
         finally:
             plain.close()
             sealed.close()
-        finish_sealing(data)
+        finish_encryption(data)
         self._log.info("log_encrypted", last_index=source.last_index)
 
     def _open_wal(self) -> Wal:
@@ -230,12 +230,12 @@ def has_log(data: Path) -> bool:
         return False  # not there; whatever else is wrong with it, opening it will say
 
 
-def has_sealed_log(directory: Path) -> bool:
-    return _log_version(directory) > PLAIN_VERSION
+def has_encrypted_log(directory: Path) -> bool:
+    return _log_version(directory) > UNENCRYPTED_VERSION
 
 
-def has_plain_log(directory: Path) -> bool:
-    return _log_version(directory) == PLAIN_VERSION
+def has_unencrypted_log(directory: Path) -> bool:
+    return _log_version(directory) == UNENCRYPTED_VERSION
 
 
 def _log_version(directory: Path) -> int:
@@ -250,9 +250,9 @@ def _log_version(directory: Path) -> int:
     return 0
 
 
-def finish_sealing(data: Path) -> None:
+def finish_encryption(data: Path) -> None:
     """Rule 7: of a start that was interrupted."""
-    new, plain = data / NEW_WAL_NAME, data / PLAIN_WAL_NAME
+    new, plain = data / NEW_WAL_NAME, data / UNENCRYPTED_WAL_NAME
     if plain.exists():
         if not (data / WAL_NAME).exists():
             os.rename(new, data / WAL_NAME)

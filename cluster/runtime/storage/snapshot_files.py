@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.runtime.system.directory import RealDirectory
-from azimuth.cluster.wal.encrypted_files import SealedDirectory
+from azimuth.cluster.wal.encrypted_files import EncryptedDirectory
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory
 
@@ -26,7 +26,7 @@ class SnapshotWorker:
         self, directory: RealDirectory, call_soon_threadsafe: Callable[..., object], keys: FileKeys | None
     ) -> None:
         self._directory = directory
-        self._seen: Directory = directory if keys is None else SealedDirectory(directory, keys)
+        self._seen: Directory = directory if keys is None else EncryptedDirectory(directory, keys)
         self._call_soon = call_soon_threadsafe
         self._queue: SimpleQueue[_Work | None] = SimpleQueue()
         self._closed = False

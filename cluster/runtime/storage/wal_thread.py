@@ -67,14 +67,14 @@ class _Resume:
     unfinished: int
 
 
-class _Seal: ...
+class _SyncMarker: ...
 
 
 class _Stop: ...
 
 
-Item = _Append | _Mark | _Compact | _Resume | _Seal | _Stop
-_SEAL, _STOP = _Seal(), _Stop()
+Item = _Append | _Mark | _Compact | _Resume | _SyncMarker | _Stop
+_SYNC_MARKER, _STOP = _SyncMarker(), _Stop()
 
 
 class Wal:
@@ -237,7 +237,7 @@ class Wal:
         was_idle, self._seen_idle = self._seen_idle == self.last_index, self.last_index
         if was_idle or self.reclaim is None:
             self._take_back()
-            self._give(_SEAL)
+            self._give(_SYNC_MARKER)
 
     def close(self) -> None:
         """Write what was appended, seal, let the directory go. Blocks for a sync or two. Idempotent."""
@@ -331,7 +331,7 @@ class Wal:
             self.counters["segments_removed"] += 1
             self._taken -= 1
             self._queue.put(item)  # what waits comes first
-        if isinstance(item, _Seal) and self._queue.empty() and self._journal.seal():
+        if isinstance(item, _SyncMarker) and self._queue.empty() and self._journal.seal():
             self.counters["syncs"] += 1
         return not isinstance(item, _Stop)
 

@@ -23,7 +23,7 @@ from azimuth.cluster.errors import EngineError
 from azimuth.cluster.runtime.system.directory import RealFile
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.connections import Feed, command
-from azimuth.cluster.wal.encrypted_files import BLOCK_BYTES, SealedFile
+from azimuth.cluster.wal.encrypted_files import BLOCK_BYTES, EncryptedFile
 from azimuth.cluster.wal.encryption import FileKeys
 
 PIECE_BYTES = 1 << 20
@@ -43,7 +43,7 @@ class DataFile(Protocol):
 
 def open_data_file(path: Path, keys: FileKeys | None) -> DataFile:
     file = RealFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
-    return file if keys is None else SealedFile(file, keys)
+    return file if keys is None else EncryptedFile(file, keys)
 
 
 async def send_snapshot(
@@ -123,7 +123,7 @@ def receive_dump(door: Path, version: str, path: Path, keys: FileKeys) -> None:
     there is no file."""
     path.unlink(missing_ok=True)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-    file = SealedFile(RealFile(descriptor), keys)
+    file = EncryptedFile(RealFile(descriptor), keys)
     try:
         file.begin()
         with socket.socket(socket.AF_UNIX) as connection:
@@ -136,7 +136,7 @@ def receive_dump(door: Path, version: str, path: Path, keys: FileKeys) -> None:
         file.close()
 
 
-def _receive(connection: socket.socket, version: str, file: SealedFile) -> None:
+def _receive(connection: socket.socket, version: str, file: EncryptedFile) -> None:
     """A stream of unknown length: an RDB, and the mark that was announced before it."""
     connection.sendall(command("REPLCONF", "capa", "eof"))
     stream = cast(io.BufferedReader, connection.makefile("rb", buffering=PIECE_BYTES))

@@ -51,7 +51,7 @@ class Phase(Enum):
     FILL = "fill"
     DIGEST = "digest"
     DUMP = "dump"
-    SEAL = "seal"
+    CHECKSUM = "seal"
     REHEARSE = "rehearse"
     PUBLISH = "publish"
     OVER = "over"
@@ -287,10 +287,12 @@ class SnapshotJob(EngineEvents):
         if reason:
             self._fail(f"the engine could not write it: {reason}")
             return
-        self.phase = Phase.SEAL
-        self._files.run(lambda directory: store.seal(directory, self._temporary), self._on_sealed)
+        self.phase = Phase.CHECKSUM
+        self._files.run(
+            lambda directory: store.checksum_and_sync(directory, self._temporary), self._on_checksummed
+        )
 
-    def _on_sealed(self, result: "tuple[int, str, int] | Exception") -> None:
+    def _on_checksummed(self, result: "tuple[int, str, int] | Exception") -> None:
         if self.over:
             return
         if isinstance(result, Exception):

@@ -142,7 +142,7 @@ def open_store(
     return Opened([], None, install=False)
 
 
-def seal(directory: Directory, name: str) -> tuple[int, str, int]:
+def checksum_and_sync(directory: Directory, name: str) -> tuple[int, str, int]:
     """Size, SHA-256 and CRC-32C of a file, which is on the disk when this returns."""
     file = directory.open(name)
     try:
@@ -289,7 +289,7 @@ def finish_part(directory: Directory, snapshot: Snapshot) -> None:
     """Everything has come: check it and publish it. SnapshotInvalid: it is not what was offered, and gone.
     OSError: it is a part again, if the disk allows that, and a transfer can go on with it."""
     part = snapshot.name + PART_SUFFIX
-    if seal(directory, part) != (snapshot.size, snapshot.sha256, snapshot.crc32c):
+    if checksum_and_sync(directory, part) != (snapshot.size, snapshot.sha256, snapshot.crc32c):
         drop_part(directory, snapshot)
         raise SnapshotInvalid(f"what was received is not {snapshot.name}")
     try:

@@ -131,7 +131,7 @@ class SimWal(DurableLog):
             if self.reclaim is None and not self._busy:
                 self._next()
 
-        batch = self.journal.sealed_batch(position, records)
+        batch = self.journal.encrypted_batch(position, records)
         self._use_disk(partial(self.journal.file.write_durable, position, batch), done)
 
     def _use_disk(self, work: Callable[[], None], then: Callable[[], None]) -> None:

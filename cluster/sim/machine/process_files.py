@@ -7,7 +7,7 @@ from typing import Any
 
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.sim.kernel.disk import SimDisk, SimFile
-from azimuth.cluster.wal.encrypted_files import SealedDirectory
+from azimuth.cluster.wal.encrypted_files import EncryptedDirectory
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory
 
@@ -60,7 +60,7 @@ class ProcessFiles:
         self.directory: Directory = Subdirectory(disk)
         if keys is not None:
             # Pieces of a transfer are whole blocks, as in production.
-            self.directory = SealedDirectory(self.directory, keys, block_bytes)
+            self.directory = EncryptedDirectory(self.directory, keys, block_bytes)
 
     def run(self, work: Callable[[Directory], Any], on_done: Callable[[Any], None]) -> None:
         self._kill_point("snapshot")

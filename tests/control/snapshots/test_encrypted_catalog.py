@@ -29,7 +29,7 @@ from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.runtime.security.master_keys import FileProvider
 from azimuth.cluster.runtime.system.directory import RealFile
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
-from azimuth.cluster.wal.encrypted_files import SealedFile
+from azimuth.cluster.wal.encrypted_files import EncryptedFile
 
 TEXT = b"REDIS0011 a marked value " * 10_000  # several blocks
 
@@ -44,7 +44,7 @@ def made(store: DirectoryRepository, directory: Path, provider: str) -> Snapshot
     keys, key = make_key(provider)
     path = directory / "data"
     with open_new(path) as descriptor:
-        file = SealedFile(RealFile(descriptor), keys)
+        file = EncryptedFile(RealFile(descriptor), keys)
         file.begin()
         file.write(0, TEXT)
     snapshot = Snapshot(

@@ -224,7 +224,7 @@ def make(directory: Directory, snapshot: Snapshot, data: bytes | None = None) ->
     content = data_of(snapshot.index) if data is None else data
     temporary = store.temporary_name(snapshot.index)
     directory.create(temporary, len(content)).write(0, content)
-    assert store.seal(directory, temporary) == (snapshot.size, snapshot.sha256, snapshot.crc32c)
+    assert store.checksum_and_sync(directory, temporary) == (snapshot.size, snapshot.sha256, snapshot.crc32c)
     store.publish(directory, temporary, snapshot)
 
 

@@ -23,9 +23,9 @@ def _one_place_twice() -> list[str]:
     disk = MemoryDisk()
     journal = open_sealed(disk)
     journal.write([(voted(1, "0001-001"), [entry(1, 1)])])
-    before, sealer = disk.copy(), journal._codec.sealer
-    assert sealer is not None
-    first, second = (sealer.seal(journal._position, text) for text in (b"a" * 64, b"b" * 64))
+    before, cipher = disk.copy(), journal._codec.cipher
+    assert cipher is not None
+    first, second = (cipher.seal(journal._position, text) for text in (b"a" * 64, b"b" * 64))
     common = bytes(a ^ b for a, b in zip(first[8:72], second[8:72], strict=True))
     lines = ["the same place has the same nonce twice"] if common == bytes([ord("a") ^ ord("b")]) * 64 else []
     journal.write([(None, [entry(2, 1, b"a marked value")])])

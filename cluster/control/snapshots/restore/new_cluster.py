@@ -50,7 +50,7 @@ from azimuth.cluster.shard.routing.slots import key_slots
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot
 from azimuth.cluster.shard.snapshot.store import TEMPORARY_SUFFIX, publish, temporary_name
 from azimuth.cluster.types import NodeId, ShardId
-from azimuth.cluster.wal.encrypted_files import SealedDirectory
+from azimuth.cluster.wal.encrypted_files import EncryptedDirectory
 
 ENGINES: Final = "Valkey 9."  # they show expired keys, and runtime/valkey/rdb_version.py knows their files
 AT_ONCE: Final = 8  # engines; together they hold no more than the new cluster will
@@ -334,7 +334,7 @@ def seed(
     for shard, files in places.items():
         for file in files:
             with closing(RealDirectory(file.path.parent)) as plain:
-                directory = SealedDirectory(plain, file.keys) if file.keys else plain
+                directory = EncryptedDirectory(plain, file.keys) if file.keys else plain
                 publish(directory, file.path.name, made[shard].manifest)
     return made, seeding.functions
 
