@@ -2,12 +2,12 @@
 
 from azimuth.cluster.types import Index
 from azimuth.cluster.wal.storage import DurableLog
-from azimuth.cluster.wal.writer import Journal
+from azimuth.cluster.wal.writer import WalWriter
 
 SLICE_BYTES = 4 << 20
 
 
-def copy_log(source: DurableLog, target: Journal) -> None:
+def copy_log(source: DurableLog, target: WalWriter) -> None:
     """Into an empty one. All that a node can have promised is in it when this returns, and durable."""
     base = Index(source.first_index - 1)
     target.write([(source.hard_state, [])])

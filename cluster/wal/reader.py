@@ -17,8 +17,8 @@ from azimuth.cluster.wal.format import (
 from azimuth.cluster.wal.index import LogPositions
 
 
-class JournalReader:
-    """Reads durable entries back, each checked again. May live in another thread than the `Journal`."""
+class WalReader:
+    """Reads durable entries back, each checked again. May live in another thread than the `WalWriter`."""
 
     def __init__(
         self, directory: Directory, identity: str, positions: LogPositions, keys: FileKeys | None = None

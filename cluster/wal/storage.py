@@ -14,8 +14,8 @@ from azimuth.cluster.wal.cache import RecentEntries
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory
 from azimuth.cluster.wal.index import LogPositions
-from azimuth.cluster.wal.reader import JournalReader
-from azimuth.cluster.wal.writer import Journal, Written
+from azimuth.cluster.wal.reader import WalReader
+from azimuth.cluster.wal.writer import WalWriter, Written
 
 
 class DurableLog:
@@ -30,13 +30,13 @@ class DurableLog:
         keys: FileKeys | None = None,
     ) -> None:
         self._recent = RecentEntries(cache_bytes)
-        self.journal = Journal.open(directory, identity, segment_bytes, self._recent, keys)
+        self.journal = WalWriter.open(directory, identity, segment_bytes, self._recent, keys)
         found = self.journal.recovered
         self.hard_state = found.hard_state
         self._snapshot = found.snapshot
         self.cut_bytes = found.cut_bytes  # > 0: a torn batch was cut off
         self._positions: LogPositions = found.positions
-        self.reader = JournalReader(directory, identity, self._positions, keys)
+        self.reader = WalReader(directory, identity, self._positions, keys)
 
     @property
     def first_index(self) -> Index:
@@ -79,7 +79,7 @@ class DurableLog:
 
     def compact(self, up_to: Index) -> None:
         """From now on nothing up to that entry is read, so the writer may remove it
-        (`Journal.compact`). A durable snapshot must cover it."""
+        (`WalWriter.compact`). A durable snapshot must cover it."""
         assert self._snapshot is not None and up_to <= self._snapshot.index, "no snapshot covers that"
         self._positions.compact(up_to)
         self.reader.let_go()

@@ -94,7 +94,7 @@ class Place(NamedTuple):
         return decode_records(self.seed, records, position, has_room=bool(self.key))
 
 
-class Journal:
+class WalWriter:
     """The writing side. One thread at a time may call its methods; `open` recovers.
 
     `write` returns only when the batch is durable. An OSError out of any method is final: the caller must not
@@ -139,7 +139,7 @@ class Journal:
         segment_bytes: int,
         recent: RecentEntries | None = None,
         keys: FileKeys | None = None,
-    ) -> "Journal":
+    ) -> "WalWriter":
         """Recover, make what was found durable, seal it. The newest entries are left in `recent`. `keys`: of
         an encrypted log. Raises WalCorrupt, ConfigError (another log's identity; encrypted or not)."""
         assert SEGMENT_BYTES_MIN <= segment_bytes <= SEGMENT_BYTES_MAX

@@ -14,7 +14,7 @@ from azimuth.cluster.runtime.system.process_setup import BOOTTIME
 from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.format import RECORD_HEADER_BYTES, Record, segment_name
 from azimuth.cluster.wal.storage import DurableLog
-from azimuth.cluster.wal.writer import Journal, Place
+from azimuth.cluster.wal.writer import Place, WalWriter
 from tests.native.test_log_bytes import framed
 from tests.support.keys import file_keys
 from tests.support.memory_disk import MemoryDisk
@@ -25,8 +25,8 @@ IDENTITY, TERM = "c/0001-001", Term(5)
 LINK = (0, None, 1, 9, 0, 0, 1 << 30, 1 << 30, 0, 0, 0)
 
 
-def opened(disk: MemoryDisk) -> Journal:
-    return Journal.open(disk, IDENTITY, 1 << 20, keys=file_keys())
+def opened(disk: MemoryDisk) -> WalWriter:
+    return WalWriter.open(disk, IDENTITY, 1 << 20, keys=file_keys())
 
 
 def seal(place: Place, batch: bytes) -> bytes:
@@ -75,7 +75,7 @@ def test_without_a_cipher_nothing_is_written() -> None:
 
 def test_the_thread_that_writes_an_encrypted_log_writes_nothing_plain(tmp_path: Path) -> None:
     directory = RealDirectory(tmp_path)
-    journal = Journal.open(directory, IDENTITY, 1 << 20, keys=file_keys())
+    journal = WalWriter.open(directory, IDENTITY, 1 << 20, keys=file_keys())
     journal.write([(HardState(TERM, NodeId("0001-002")), [])])
     place, file = journal.hand_off(), journal.file
     assert place is not None and isinstance(file, RealFile)

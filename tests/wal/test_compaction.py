@@ -9,9 +9,9 @@ from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.cache import RecentEntries
 from azimuth.cluster.wal.encryption import FileKeys
-from azimuth.cluster.wal.reader import JournalReader
+from azimuth.cluster.wal.reader import WalReader
 from azimuth.cluster.wal.storage import DurableLog
-from azimuth.cluster.wal.writer import Journal, Written
+from azimuth.cluster.wal.writer import WalWriter, Written
 from tests.support.keys import file_keys
 from tests.support.memory_disk import MemoryDisk
 
@@ -39,8 +39,8 @@ def mark(index: int, term: int = 1) -> SnapshotMark:
     return SnapshotMark(Index(index), Term(term))
 
 
-def open_journal(disk: MemoryDisk) -> Journal:
-    return Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+def open_journal(disk: MemoryDisk) -> WalWriter:
+    return WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
 
 
 @dataclass
@@ -58,13 +58,13 @@ class State:
 
 
 def state_of(disk: MemoryDisk) -> State:
-    """Raises what `Journal.open` raises. Reads every entry back; changes nothing."""
+    """Raises what `WalWriter.open` raises. Reads every entry back; changes nothing."""
     disk = disk.copy()
     recent = RecentEntries(1 << 30)
-    found = Journal.open(disk, IDENTITY, SEGMENT_BYTES, recent, KEYS).recovered
+    found = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, recent, KEYS).recovered
     positions = found.positions
     base = positions.first_index - 1
-    reader = JournalReader(disk, IDENTITY, positions, KEYS)
+    reader = WalReader(disk, IDENTITY, positions, KEYS)
     entries = reader.entries(positions.first_index, positions.last_index, 1 << 30)
     assert (recent.entries(positions.first_index, positions.last_index, 1 << 30) or []) == entries
     assert [positions.term(one.index) for one in entries] == [one.term for one in entries]

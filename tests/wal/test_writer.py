@@ -24,8 +24,8 @@ from azimuth.cluster.wal.format import (
     used_bytes,
 )
 from azimuth.cluster.wal.index import LogPositions
-from azimuth.cluster.wal.reader import JournalReader
-from azimuth.cluster.wal.writer import Journal
+from azimuth.cluster.wal.reader import WalReader
+from azimuth.cluster.wal.writer import WalWriter
 from tests.support.keys import file_keys
 from tests.support.memory_disk import MemoryDisk, MemoryFile, PowerCut
 from tests.support.seeds import seeds
@@ -53,11 +53,11 @@ def hard_state(term: int, vote: str | None = "0001-002") -> HardState:
 
 
 def state_of(disk: MemoryDisk) -> State:
-    """What a node would start with. Raises what `Journal.open` raises."""
+    """What a node would start with. Raises what `WalWriter.open` raises."""
     recent = RecentEntries(1 << 30)
-    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, recent, KEYS)
+    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, recent, KEYS)
     found = journal.recovered
-    reader = JournalReader(disk, IDENTITY, found.positions, KEYS)
+    reader = WalReader(disk, IDENTITY, found.positions, KEYS)
     entries = reader.entries(1, found.positions.last_index, 1 << 30)
     assert (recent.entries(1, found.positions.last_index, 1 << 30) or []) == entries
     for item in entries:
@@ -85,7 +85,7 @@ def small_log(*, sealed: bool) -> tuple[MemoryDisk, list[State], tuple[str, int]
     behind, first the one before it, last the one with it; and the file and position where that batch
     begins."""
     disk = MemoryDisk()
-    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     twin = MemoryStorage()
     batches: list[list[Append]] = [
         [(hard_state(1), []), (None, [entry(1, 1), entry(2, 1)])],
@@ -188,7 +188,7 @@ def test_segments_in_each_others_place_are_refused() -> None:
 def test_another_identity_is_a_configuration_error() -> None:
     disk, _, _ = small_log(sealed=True)
     with pytest.raises(ConfigError, match="0001-009"):
-        Journal.open(disk, "c/0001-009", SEGMENT_BYTES)
+        WalWriter.open(disk, "c/0001-009", SEGMENT_BYTES)
 
 
 def test_a_record_written_to_another_place_is_no_record() -> None:
@@ -202,7 +202,7 @@ def test_a_record_written_to_another_place_is_no_record() -> None:
 
 def test_a_value_that_looks_like_a_later_record_does_not_stop_a_torn_tail_from_being_cut() -> None:
     disk = MemoryDisk()
-    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     journal.write([(None, [entry(1, 1)])])
     at = journal._position
     guess = b"".join(encode_record(segment_seed("guess", 1), at + 40, at + 40, 4, 0, 0, b""))
@@ -214,7 +214,7 @@ def test_a_value_that_looks_like_a_later_record_does_not_stop_a_torn_tail_from_b
 @pytest.mark.parametrize("pages", range(2**6))
 def test_any_pages_of_the_unsynced_batch_leave_what_was_acknowledged(pages: int) -> None:
     disk = MemoryDisk()
-    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     acked: list[Append] = [(hard_state(1), [entry(1, 1), entry(2, 1)])]
     journal.write(acked)
     before = states_within((hard_state(0, None), ()), acked)[-1]
@@ -236,7 +236,7 @@ def test_any_pages_of_the_unsynced_batch_leave_what_was_acknowledged(pages: int)
 
 def test_a_hard_state_torn_at_every_byte_is_the_old_pair_or_the_new_one() -> None:
     disk = MemoryDisk()
-    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     journal.write([(hard_state(7, "0001-001"), [])])
     start = journal._position
     journal.write([(hard_state(8, "0001-003"), [])])
@@ -283,7 +283,7 @@ def test_power_cuts_at_any_moment_never_take_what_was_acknowledged(seed: int) ->
         disk.trip_at = disk.operations + rng.randint(1, 25)
         batch: list[Append] = []
         try:
-            journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+            journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
             while True:
                 batch = []
                 if rng.random() < 0.3:
@@ -308,7 +308,7 @@ def test_a_segment_whose_name_was_lost_was_never_acknowledged() -> None:
     """Regression dirent-lost: cut the power at each step of making a segment, losing all un-synced names."""
     for steps in range(1, 12):
         disk = MemoryDisk()
-        journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+        journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
         journal.write([(hard_state(1), [entry(1, 1, b"a" * 700)])])
         disk.trip_at = disk.operations + steps
         acked = False
@@ -326,7 +326,7 @@ def test_a_segment_whose_name_was_lost_was_never_acknowledged() -> None:
 
 def test_idle_makes_the_next_segment_before_it_is_needed() -> None:
     disk = MemoryDisk()
-    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     journal.write([(hard_state(1), [entry(1, 1, b"a" * 600)])])
     while journal.idle():
         pass
@@ -351,7 +351,7 @@ class Crowded(MemoryDisk):
 
 def test_no_room_for_the_next_segment_is_no_harm_until_it_is_needed() -> None:
     disk = Crowded()
-    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     disk.has_room = False
     journal.write([(hard_state(1), [entry(1, 1, b"a" * 500)])])
     while journal.idle():
@@ -382,7 +382,7 @@ def test_used_bytes_end_where_the_trailing_zeros_begin(end: bytes, blocks: int, 
 
 def test_an_entry_larger_than_a_segment_has_one_of_its_own() -> None:
     disk = MemoryDisk()
-    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     journal.write([(hard_state(1), [entry(1, 1)])])
     journal.write([(None, [entry(2, 1, b"b" * 5000)])])
     journal.write([(None, [entry(3, 1)])])
@@ -393,7 +393,7 @@ def test_an_entry_larger_than_a_segment_has_one_of_its_own() -> None:
 def test_recovery_writes_the_last_unsealed_batch_again_and_seals_it() -> None:
     """After an fsync error a restarted process may read pages that never reached the disk."""
     disk = MemoryDisk()
-    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     journal.write([(hard_state(1), [entry(1, 1)])])
     file = disk.names[segment_name(1)]
     start = header_bytes(IDENTITY, KEYS)
@@ -405,11 +405,11 @@ def test_recovery_writes_the_last_unsealed_batch_again_and_seals_it() -> None:
 
 def test_reading_back_rotten_entries_is_refused() -> None:
     disk = MemoryDisk()
-    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     written = journal.write([(hard_state(1), [entry(1, 1), entry(2, 1)])])
     positions = LogPositions()
     written.put_into(positions)
-    reader = JournalReader(disk, IDENTITY, positions, KEYS)
+    reader = WalReader(disk, IDENTITY, positions, KEYS)
     assert reader.entries(1, 2, 1 << 20) == [entry(1, 1), entry(2, 1)]
     disk.names[segment_name(1)].current[written.spans[1][0] + RECORD_HEADER_BYTES] ^= 4
     assert reader.entries(1, 1, 1 << 20) == [entry(1, 1)]
@@ -422,7 +422,7 @@ def test_reading_back_rotten_entries_is_refused() -> None:
 def test_reads_equal_the_twin_whatever_was_overwritten(seed: int, bytes_max: int) -> None:
     rng = random.Random(seed)
     disk = MemoryDisk()
-    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     twin = MemoryStorage()
     positions = LogPositions()
     for _ in range(12):
@@ -431,7 +431,7 @@ def test_reads_equal_the_twin_whatever_was_overwritten(seed: int, bytes_max: int
         for append in batch:
             twin.append(*append)
     assert positions.last_index == twin.last_index
-    reader = JournalReader(disk, IDENTITY, positions, KEYS)
+    reader = WalReader(disk, IDENTITY, positions, KEYS)
     for low in range(1, twin.last_index + 1):
         assert positions.term(low) == twin.term(Index(low))
         high = Index(rng.randint(low, twin.last_index))
@@ -444,7 +444,7 @@ def test_reads_equal_the_twin_whatever_was_overwritten(seed: int, bytes_max: int
 
 def test_an_encrypted_log_shows_no_payload_and_no_vote() -> None:
     disk = MemoryDisk()
-    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
+    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
     journal.write([(hard_state(1, "0001-002"), [entry(1, 1, b"a marked value")])])
     written = b"".join(bytes(disk.names[name].current) for name in disk.list())
     assert b"marked" not in written
@@ -454,7 +454,7 @@ def test_an_encrypted_log_shows_no_payload_and_no_vote() -> None:
 def test_a_record_that_was_changed_with_its_checksum_is_refused_if_the_log_is_encrypted() -> None:
     """A torn one it cannot be: its checksum is right."""
     disk = MemoryDisk()
-    journal = Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
+    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
     written = journal.write([(hard_state(1), [entry(1, 1)])])
     codec = journal._codec
     at = written.spans[0][0]
@@ -476,19 +476,19 @@ def test_a_record_that_was_changed_with_its_checksum_is_refused_if_the_log_is_en
         )
         altered.names[segment_name(1)].current[at : at + len(data)] = data
         with pytest.raises(WalCorrupt, match="altered"):
-            Journal.open(altered, IDENTITY, SEGMENT_BYTES, keys=file_keys())
+            WalWriter.open(altered, IDENTITY, SEGMENT_BYTES, keys=file_keys())
 
 
 def test_a_log_says_in_one_line_that_it_is_encrypted_or_is_not() -> None:
     plain, sealed = MemoryDisk(), MemoryDisk()
-    Journal.open(plain, IDENTITY, SEGMENT_BYTES)
-    Journal.open(sealed, IDENTITY, SEGMENT_BYTES, keys=file_keys())
+    WalWriter.open(plain, IDENTITY, SEGMENT_BYTES)
+    WalWriter.open(sealed, IDENTITY, SEGMENT_BYTES, keys=file_keys())
     with pytest.raises(ConfigError, match=r"^00000001.wal is encrypted, and no key was given"):
-        Journal.open(sealed.copy(), IDENTITY, SEGMENT_BYTES)
+        WalWriter.open(sealed.copy(), IDENTITY, SEGMENT_BYTES)
     with pytest.raises(ConfigError, match="is not encrypted"):
-        Journal.open(plain.copy(), IDENTITY, SEGMENT_BYTES, keys=file_keys())
+        WalWriter.open(plain.copy(), IDENTITY, SEGMENT_BYTES, keys=file_keys())
     with pytest.raises(WalCorrupt, match="another key than this node's"):
-        Journal.open(sealed.copy(), IDENTITY, SEGMENT_BYTES, keys=file_keys(2))
+        WalWriter.open(sealed.copy(), IDENTITY, SEGMENT_BYTES, keys=file_keys(2))
 
 
 def test_what_is_written_again_at_the_same_place_has_another_nonce() -> None:
@@ -505,7 +505,7 @@ def test_what_is_written_again_at_the_same_place_has_another_nonce() -> None:
 def test_a_borrower_that_is_lent_the_log_writes_no_zeros_over_it() -> None:
     """A batch that is larger than what was zeroed ahead may end in the segment's last page."""
     disk = MemoryDisk()
-    journal = Journal.open(disk, IDENTITY, 3 << 20, keys=KEYS)
+    journal = WalWriter.open(disk, IDENTITY, 3 << 20, keys=KEYS)
     while journal.idle():
         pass
     journal.write([(hard_state(1), [entry(1, 1, b"a" * ((3 << 20) - 1000))])])

@@ -46,7 +46,7 @@ from azimuth.cluster.wal.format import (
     decode_header,
 )
 from azimuth.cluster.wal.storage import DurableLog
-from azimuth.cluster.wal.writer import Journal
+from azimuth.cluster.wal.writer import WalWriter
 
 WAL_NAME, BAD_NAME = "wal", "wal.bad"
 NEW_WAL_NAME, UNENCRYPTED_WAL_NAME = "wal.new", "wal.plain"
@@ -176,7 +176,7 @@ class _Opening:
         sealed = RealDirectory(data / NEW_WAL_NAME)
         try:
             source = DurableLog(plain, self._identity, self._segment_bytes, 0)
-            target = Journal.open(sealed, self._identity, self._segment_bytes, keys=keys)
+            target = WalWriter.open(sealed, self._identity, self._segment_bytes, keys=keys)
             copy_log(source, target)
             source.close()
             target.close()

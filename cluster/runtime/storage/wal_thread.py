@@ -93,7 +93,7 @@ class Wal:
         self._directory = directory
         self._log = log
         self._durable = DurableLog(directory, identity, segment_bytes, cache_bytes, keys)
-        self._journal = self._durable.journal
+        self._writer = self._durable.journal
         self.reader = self._durable.reader
         self._queue: SimpleQueue[Item] = SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -111,7 +111,7 @@ class Wal:
             "write_us": 0,  # that batches took, their syncs included
             "segments_removed": 0,
         }
-        self._report(self._journal.recovered)
+        self._report(self._writer.recovered)
 
     @classmethod
     def open(
@@ -176,7 +176,7 @@ class Wal:
     @property
     def bytes_on_disk(self) -> int:
         """Size of all segments, reserved space included."""
-        return self._journal.sizes
+        return self._writer.sizes
 
     @property
     def memberships(self) -> Sequence[Index]:
@@ -232,7 +232,7 @@ class Wal:
     def seal(self) -> None:
         """Say on the disk that everything so far was synced. Cheap when nothing was written since; for idle
         moments."""
-        if self._closed or self._journal.sealed:
+        if self._closed or self._writer.sealed:
             return
         was_idle, self._seen_idle = self._seen_idle == self.last_index, self.last_index
         if was_idle or self.reclaim is None:
@@ -260,16 +260,16 @@ class Wal:
         at the end and whenever `reclaim` is called."""
         if self._closed or self._failed or self.reclaim or self._rests_after != self._given:
             return None
-        place = self._journal.hand_off()
+        place = self._writer.hand_off()
         if place is None:
             return None
         self.reclaim = reclaim
-        assert isinstance(self._journal.file, RealFile)
-        return place._replace(descriptor=self._journal.file.fileno())
+        assert isinstance(self._writer.file, RealFile)
+        return place._replace(descriptor=self._writer.file.fileno())
 
     def adopt(self, records: bytes, batches: int, write_us: int) -> Sequence[Entry]:
         """They are durable, behind what is known here; so many syncs were made, and took so long."""
-        written = self._journal.adopt(records)
+        written = self._writer.adopt(records)
         self._durable.on_written(written)
         counted = {"appends": batches, "batches": batches, "syncs": batches, "write_us": write_us}
         for name, count in {**counted, "bytes": len(records)}.items():
@@ -296,7 +296,7 @@ class Wal:
         try:
             while self._write_group():
                 pass
-            self._journal.seal()
+            self._writer.seal()
         except BaseException as error:
             self._fail(error)
 
@@ -308,7 +308,7 @@ class Wal:
     def _write_group(self) -> bool:
         """Make what is queued durable. False once `close` was asked for and everything before it is
         written."""
-        if self._queue.empty() and self._journal.idle():
+        if self._queue.empty() and self._writer.idle():
             return True
         self._rests_after = self._taken
         item = self._take()
@@ -324,26 +324,26 @@ class Wal:
         if group:
             self._write(group)
         if isinstance(item, _Resume):
-            self._journal.resume(item.let_go(), item.unfinished)
+            self._writer.resume(item.let_go(), item.unfinished)
         elif isinstance(item, _Mark):
             self._mark(item)
-        elif isinstance(item, _Compact) and self._journal.compact_step(item.up_to):
+        elif isinstance(item, _Compact) and self._writer.compact_step(item.up_to):
             self.counters["segments_removed"] += 1
             self._taken -= 1
             self._queue.put(item)  # what waits comes first
-        if isinstance(item, _SyncMarker) and self._queue.empty() and self._journal.seal():
+        if isinstance(item, _SyncMarker) and self._queue.empty() and self._writer.seal():
             self.counters["syncs"] += 1
         return not isinstance(item, _Stop)
 
     def _write(self, group: list[_Append]) -> None:
         begin = time.monotonic_ns()
-        written = self._journal.write([(append.hard_state, append.entries) for append in group])
+        written = self._writer.write([(append.hard_state, append.entries) for append in group])
         self.counters["write_us"] += (time.monotonic_ns() - begin) // 1000
         self.counters["appends"] += len(group)
         self._tell(written, [append.on_durable for append in group])
 
     def _mark(self, item: _Mark) -> None:
-        self._tell(self._journal.mark_snapshot(item.mark.index, item.mark.term), [item.on_durable])
+        self._tell(self._writer.mark_snapshot(item.mark.index, item.mark.term), [item.on_durable])
 
     def _tell(self, written: Written, callbacks: Sequence[Callable[[], None]]) -> None:
         counters = self.counters

@@ -23,7 +23,7 @@ from azimuth.cluster.live.faults.shim import Shim, ShimControl
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
 from azimuth.cluster.runtime.system.directory import RealDirectory
 from azimuth.cluster.types import Index, NodeId, Term
-from azimuth.cluster.wal.writer import Journal
+from azimuth.cluster.wal.writer import WalWriter
 from tests.live.faults.shim_processes import Lives, data_directory, listing, made, sync, write
 from tests.support.waiting import DEADLINE_S
 
@@ -422,7 +422,7 @@ def live_of_a_log(data: Path, turn: int, *, lie: bool = False) -> list[Entry]:
         shim.control.syncs_lie(lie)
         directory = RealDirectory(data / "wal")
         try:
-            journal = Journal.open(directory, "cluster/n", 8192)
+            journal = WalWriter.open(directory, "cluster/n", 8192)
             index = journal.recovered.positions.last_index
             for number in range(12):
                 index = Index(index + 1)
@@ -440,7 +440,7 @@ def live_of_a_log(data: Path, turn: int, *, lie: bool = False) -> list[Entry]:
 def entries_of_a_log(data: Path) -> list[tuple[int, int]]:
     directory = RealDirectory(data / "wal")
     try:
-        positions = Journal.open(directory, "cluster/n", 8192).recovered.positions
+        positions = WalWriter.open(directory, "cluster/n", 8192).recovered.positions
         return [(index, positions.term(index)) for index in range(1, positions.last_index + 1)]
     finally:
         directory.close()

@@ -190,7 +190,7 @@ def test_close_writes_what_was_appended_and_seals_it(tmp_path: Path) -> None:
     assert "wal" not in {thread.name for thread in threading.enumerate()}
     again = open_wal(tmp_path)
     assert again.last_index == 49
-    assert again._journal.recovered.sealed
+    assert again._writer.recovered.sealed
     again.close()
 
 
@@ -200,7 +200,7 @@ def test_a_seal_is_written_once_for_everything_before_it() -> None:
     wal = Wal(disk, IDENTITY, 64 << 10, NullLog(), 1 << 20)
     wal.start(loop.call_soon_threadsafe, never_fails)
     append_durably(wal, loop, HardState(Term(1), None), [entry(1)])
-    assert not Wal(disk.copy(), IDENTITY, 64 << 10, NullLog(), 0)._journal.recovered.sealed
+    assert not Wal(disk.copy(), IDENTITY, 64 << 10, NullLog(), 0)._writer.recovered.sealed
     for _ in range(3):
         wal.seal()
     deadline = time.monotonic() + 30
@@ -210,7 +210,7 @@ def test_a_seal_is_written_once_for_everything_before_it() -> None:
     wal.seal()
     append_durably(wal, loop, None, [])
     assert wal.counters["syncs"] == 2
-    assert Wal(disk.copy(), IDENTITY, 64 << 10, NullLog(), 0)._journal.recovered.sealed
+    assert Wal(disk.copy(), IDENTITY, 64 << 10, NullLog(), 0)._writer.recovered.sealed
     wal.close()
 
 

@@ -16,7 +16,7 @@ from azimuth.cluster.wal.format import (
     segment_name,
     segment_seed,
 )
-from azimuth.cluster.wal.writer import Journal
+from azimuth.cluster.wal.writer import WalWriter
 
 IDENTITY = "c/0001-001"
 
@@ -30,9 +30,9 @@ class Bench:
         self.segment_bytes = segment_bytes
         self.journal = self.open()
 
-    def open(self) -> Journal:
+    def open(self) -> WalWriter:
         self.disk.begin()
-        self.journal = Journal.open(self.disk, IDENTITY, self.segment_bytes)
+        self.journal = WalWriter.open(self.disk, IDENTITY, self.segment_bytes)
         self.wait()
         return self.journal
 

@@ -10,7 +10,7 @@ from azimuth.cluster.raft import Entry
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.wal.format import segment_name
-from azimuth.cluster.wal.writer import Journal
+from azimuth.cluster.wal.writer import WalWriter
 from tests.sim.regressions import compaction, snapshots
 from tests.sim.regressions.journals import entry, open_journal, state_of, voted
 from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
@@ -196,7 +196,7 @@ def _rot(segment_bytes: int) -> list[str]:
 
 def _is_refused(stage: Stage, machine: Machine) -> bool:
     try:
-        Journal.open(machine.disk, f"sim/{machine.id}", stage.sim.config.segment_bytes)
+        WalWriter.open(machine.disk, f"sim/{machine.id}", stage.sim.config.segment_bytes)
     except WalCorrupt:
         return True
     return False

@@ -2,8 +2,8 @@
 
 from azimuth.cluster.raft import Entry, EntryKind, HardState
 from azimuth.cluster.types import Index, NodeId, Term
-from azimuth.cluster.wal.reader import JournalReader
-from azimuth.cluster.wal.writer import Journal
+from azimuth.cluster.wal.reader import WalReader
+from azimuth.cluster.wal.writer import WalWriter
 from tests.support.memory_disk import MemoryDisk
 
 IDENTITY = "c/0001-001"
@@ -21,12 +21,12 @@ def voted(term: int, vote: str) -> HardState:
     return HardState(Term(term), NodeId(vote))
 
 
-def open_journal(disk: MemoryDisk) -> Journal:
-    return Journal.open(disk, IDENTITY, SEGMENT_BYTES)
+def open_journal(disk: MemoryDisk) -> WalWriter:
+    return WalWriter.open(disk, IDENTITY, SEGMENT_BYTES)
 
 
 def state_of(disk: MemoryDisk) -> State:
     """What a node would start with."""
     found = open_journal(disk).recovered
-    reader = JournalReader(disk, IDENTITY, found.positions)
+    reader = WalReader(disk, IDENTITY, found.positions)
     return found.hard_state, tuple(reader.entries(1, found.positions.last_index, 1 << 30))

@@ -6,15 +6,15 @@ from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.wal.copy import copy_log
 from azimuth.cluster.wal.format import decode_record, encode_record, segment_name
 from azimuth.cluster.wal.storage import DurableLog
-from azimuth.cluster.wal.writer import Journal
+from azimuth.cluster.wal.writer import WalWriter
 from tests.sim.regressions.journals import IDENTITY, SEGMENT_BYTES, entry, voted
 from tests.sim.regressions.table import Regression, attempt
 from tests.support.keys import file_keys
 from tests.support.memory_disk import MemoryDisk
 
 
-def open_sealed(disk: MemoryDisk) -> Journal:
-    return Journal.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
+def open_sealed(disk: MemoryDisk) -> WalWriter:
+    return WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
 
 
 def _one_place_twice() -> list[str]:
