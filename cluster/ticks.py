@@ -12,11 +12,11 @@ from typing import Protocol
 class Ticking(Protocol):
     """The part of a node that this is about."""
 
-    def on_tick(self, rested_us: int = 0) -> None:
-        """Time has passed; `rested_us`: so much more than usual was meant to."""
+    def on_tick(self, quiesced_us: int = 0) -> None:
+        """Time has passed; `quiesced_us`: so much more than usual was meant to."""
         ...
 
-    def rest_us(self) -> int:
+    def quiesce_us(self) -> int:
         """How long the next tick may wait, if nothing is heard and nothing persisted; 0: as long as usual."""
         ...
 
@@ -39,31 +39,31 @@ class Ticks:
         self._now_us = now_us
         self._call_later = call_later
         self._last_us = now_us()
-        self._rest_us = 0  # that was granted at the last tick
+        self._quiesce_us = 0  # that was granted at the last tick
         self._rests = False
         self._timer: Timer | None = None
 
     def tick(self) -> None:
         self._last_us = self._now_us()
-        self._node.on_tick(self._rest_us)
-        self._rest_us = self._node.rest_us()
-        self._wait(self._rest_us)
+        self._node.on_tick(self._quiesce_us)
+        self._quiesce_us = self._node.quiesce_us()
+        self._wait(self._quiesce_us)
 
     def before_message(self) -> None:
         """Call before a node hears something: what is said now was not known all the time before."""
         if self._rests and self._now_us() - self._last_us >= self._tick_us:
             self.tick()
 
-    def end_rest(self) -> None:
+    def end_quiescence(self) -> None:
         if self._rests:
-            self._rest_us = min(self._rest_us, self._now_us() - self._last_us)
+            self._quiesce_us = min(self._quiesce_us, self._now_us() - self._last_us)
             self._wait(0)
 
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _wait(self, rest_us: int) -> None:
+    def _wait(self, quiesce_us: int) -> None:
         self.stop()
-        self._rests = rest_us > self._tick_us
-        self._timer = self._call_later(max(self._tick_us, rest_us), self.tick)
+        self._rests = quiesce_us > self._tick_us
+        self._timer = self._call_later(max(self._tick_us, quiesce_us), self.tick)

@@ -50,7 +50,7 @@ class NodeContext(ABC):
         self.file_due_us = 0  # see `awaits_file`
         self._generation = 0  # how often one was: tells timers of what was before
         self.handoff_manager: HandoffManager | None = None
-        self.end_rest: Callable[[], None] = lambda: None  # ticks are needed again (cluster/ticks.py)
+        self.end_quiescence: Callable[[], None] = lambda: None  # ticks are needed again (cluster/ticks.py)
         self._use(topology)
 
     def refresh(self) -> None:

@@ -248,7 +248,7 @@ class LogHandoff:
             proposed = Offset(told.tapped - len(told.effects))
             end = StreamEnd(proposed, told.crc, handed_off.series, told.effects, Offset(told.boundary))
             self._node.replica.resume_stream(end)
-        self._node.end_rest()
+        self._node.end_quiescence()
         self._pass_on(told.passed, list(handed_off.links))
         self._node.touch()
 

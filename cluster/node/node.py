@@ -203,7 +203,7 @@ class Node(NodeContext):
             self.snapshots.stop()
         self.replica.stop()
 
-    def rest_us(self) -> int:
+    def quiesce_us(self) -> int:
         """How long no tick is needed, if nothing is heard and nothing has to be persisted meanwhile; 0: as
         long as usual (cluster/ticks.py)."""
         replica, moves, snapshots = self.replica, self.moves, self.snapshots
@@ -220,12 +220,12 @@ class Node(NodeContext):
         if is_busy:
             return 0
         if self.raft.reclaim is None:
-            return self.raft.rest_us()
+            return self.raft.quiesce_us()
         until_gossip_us = self._next_gossip_us - self.host.now_us() + TIMER_SLACK_US
         return max(0, until_gossip_us) if self._is_idle else HANDOFF_QUIESCE_US
 
-    def on_tick(self, rested_us: int = 0) -> None:
-        """Call about every `RaftConfig.tick_ms`, or after a rest as long as `rest_us` said."""
+    def on_tick(self, quiesced_us: int = 0) -> None:
+        """Call about every `RaftConfig.tick_ms`, or after a rest as long as `quiesce_us` said."""
         if self.installing:
             return
         now_us = self.host.now_us()
@@ -235,7 +235,7 @@ class Node(NodeContext):
             self.raft.commit_index,
         )
         self.grace.expect(self.replica.waiting_bytes)
-        self.raft.tick(now_us, rested_us)
+        self.raft.tick(now_us, quiesced_us)
         self.forming.on_tick(now_us)
         self.replica.on_tick()
         self._maybe_make_way(now_us)

@@ -25,29 +25,29 @@ class ElectionClock:
         self._config = config
         self._rng = rng
         self.tick_us = config.tick_ms * 1000
-        self.promise_us = config.election_timeout_min_ms * 1000
+        self.stickiness_us = config.election_timeout_min_ms * 1000
         self.patience_us = config.election_timeout_max_ms * 1000
         self.now_us = now_us
         self._last_tick_us = now_us
-        self._may_rest = True  # until the next tick
+        self._may_quiesce = True  # until the next tick
         self.ticked_us = 0
         self.ticked_before_us = 0  # likewise, without the last tick: that may have been a long rest
         self.elapsed_us = 0
         self.grace_until_us = 0
         self.heard_of_leader = False
         self.draw_timeout(is_new=is_new)
-        self.promise_until_us = now_us if is_new else now_us + self.promise_us
-        self.promise_ticked_us = 0 if is_new else self.promise_us
+        self.sticky_until_us = now_us if is_new else now_us + self.stickiness_us
+        self.stickiness_ticked_us = 0 if is_new else self.stickiness_us
 
     def see(self, now_us: int) -> None:
         if now_us > self.now_us:
             self.now_us = now_us
 
-    def tick(self, now_us: int, rested_us: int) -> int:
+    def tick(self, now_us: int, quiesced_us: int) -> int:
         """How much of the time since the last tick counts."""
         self.see(now_us)
-        ticked_us = min(self.now_us - self._last_tick_us, 2 * self.tick_us + rested_us * self._may_rest)
-        self._last_tick_us, self._may_rest = self.now_us, True
+        ticked_us = min(self.now_us - self._last_tick_us, 2 * self.tick_us + quiesced_us * self._may_quiesce)
+        self._last_tick_us, self._may_quiesce = self.now_us, True
         self.ticked_before_us = self.ticked_us
         self.ticked_us += ticked_us
         return ticked_us
@@ -73,21 +73,21 @@ class ElectionClock:
 
     def ask_again_soon(self) -> None:
         """After a pre-vote that was refused: that disturbs no member, for it promises nothing."""
-        self.timeout_us = self._rng.randint(self.promise_us // 2, self.promise_us)
+        self.timeout_us = self._rng.randint(self.stickiness_us // 2, self.stickiness_us)
 
     def skip_to_now(self) -> None:
         """The next tick counts from here, and no rest: the log's borrower has kept the time so far."""
-        self._last_tick_us, self._may_rest = self.now_us, False
+        self._last_tick_us, self._may_quiesce = self.now_us, False
 
     def hear_leader(self, heard_at_us: int, surely_ago_us: int) -> None:
         """The leader was last heard then. If that seems long ago, this process may have been paused, or the
         clock has jumped: some patience is left, and of the promise all that has not surely passed."""
         ago_us = self.now_us - heard_at_us
         self.elapsed_us = min(ago_us, _SILENCE_MAX * self._config.heartbeat_ms * 1000)
-        self.promise_until_us = max(self.promise_until_us, heard_at_us + self.promise_us)
-        left_us = self.promise_us - min(ago_us, surely_ago_us)
-        self.promise_ticked_us = max(self.promise_ticked_us, self.ticked_us + left_us)
+        self.sticky_until_us = max(self.sticky_until_us, heard_at_us + self.stickiness_us)
+        left_us = self.stickiness_us - min(ago_us, surely_ago_us)
+        self.stickiness_ticked_us = max(self.stickiness_ticked_us, self.ticked_us + left_us)
 
-    def has_promised(self) -> bool:
+    def is_leader_sticky(self) -> bool:
         """Votes are refused now, for the sake of a leader that may hold a lease."""
-        return self.now_us < self.promise_until_us or self.ticked_us < self.promise_ticked_us
+        return self.now_us < self.sticky_until_us or self.ticked_us < self.stickiness_ticked_us

@@ -11,7 +11,9 @@ from azimuth.cluster.raft.roles import Role, RoleEvent
 from azimuth.cluster.raft.state import RaftState
 from azimuth.cluster.types import NodeId, Term
 
-_MORE_PATIENCE_MAX = 3  # whole election timeouts that a candidate adds, one for each term without an answer
+_TIMEOUT_EXTENSIONS_MAX = (
+    3  # whole election timeouts that a candidate adds, one for each term without an answer
+)
 
 
 class Elections:
@@ -70,7 +72,7 @@ class Elections:
         node.clock.elapsed_us = 0
         # Votes that take longer to come back than our patience would be for a term that is over; and each
         # vote for us makes its voter wait.
-        node.clock.timeout_us += min(self._unanswered_terms, _MORE_PATIENCE_MAX) * node.clock.patience_us
+        node.clock.timeout_us += min(self._unanswered_terms, _TIMEOUT_EXTENSIONS_MAX) * node.clock.patience_us
         self._votes = {}  # our own vote counts once it is durable, see `persisted`
         self._in_vain = 0
         transfer = node.was_told_to_lead = event is RoleEvent.TIMEOUT_NOW
@@ -117,8 +119,8 @@ class Elections:
         node = self._node
         could_lead = node.log.is_up_to_date(message.last_index, message.last_term)
         may_vote = node.may_vote_for(from_node)
-        granted = message.term > node.term and may_vote and not node.has_promised() and could_lead
-        if node.config.reluctant and not could_lead and not node.has_promised():
+        granted = message.term > node.term and may_vote and not node.is_leader_sticky() and could_lead
+        if node.config.reluctant and not could_lead and not node.is_leader_sticky():
             # It needs our entries first, and only a leader sends them: no use in leaving it to others.
             node.clock.timeout_us = min(node.clock.timeout_us, node.clock.patience_us)
         term = message.term if granted else node.term
@@ -138,7 +140,7 @@ class Elections:
 
     def on_request_vote(self, from_node: NodeId, message: RequestVote) -> None:
         node = self._node
-        if message.term >= node.term and node.has_promised() and not message.transfer:
+        if message.term >= node.term and node.is_leader_sticky() and not message.transfer:
             # Not even the term is taken over: a node that cannot win must not depose a working leader
             # (4.2.3).
             node.events.debug("vote_withheld", term=node.term, candidate=from_node)

@@ -75,7 +75,7 @@ def hand_off(
     )
     if not is_calm:
         return None
-    heard_at_us = node.clock.promise_until_us - node.clock.promise_us
+    heard_at_us = node.clock.sticky_until_us - node.clock.stickiness_us
     heartbeat_us = node.config.heartbeat_ms * 1000
     if node.role is Role.LEADER:
         peers = _followers(node, present)

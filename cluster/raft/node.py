@@ -209,20 +209,20 @@ class RaftNode(RaftState):
 
     # ── what callers do ─────────────────────────────────────────────────────────────────────────────────────
 
-    def rest_us(self) -> int:
+    def quiesce_us(self) -> int:
         """How long no tick is needed, if nothing is heard and nothing proposed meanwhile; 0: as long as
         usual. A caller that then gets a message ticks before `step`."""
         if self._leadership is not None:
-            return self._leadership.rest_us()
+            return self._leadership.quiesce_us()
         if self.role is Role.FOLLOWER and self.leader is not None and self.recovery is None:
             beat_us = self.config.heartbeat_ms * 1000 + self.clock.tick_us  # its next heartbeat comes first
             return max(0, min(beat_us, self.clock.timeout_us - self.clock.elapsed_us))
         return 0
 
-    def tick(self, now_us: int, rested_us: int = 0) -> None:
-        """Time passes. Call about every `tick_ms`, or after a rest as long as `rest_us` said."""
+    def tick(self, now_us: int, quiesced_us: int = 0) -> None:
+        """Time passes. Call about every `tick_ms`, or after a rest as long as `quiesce_us` said."""
         clock = self.clock
-        ticked_us = clock.tick(now_us, rested_us)
+        ticked_us = clock.tick(now_us, quiesced_us)
         if self.reclaim is not None:
             return
         if self._leadership is not None:
@@ -236,7 +236,7 @@ class RaftNode(RaftState):
             if not self.bootstrap.may_campaign:
                 return
         clock.elapsed_us = 0 if clock.grace_us() else clock.elapsed_us + ticked_us
-        if clock.elapsed_us >= clock.timeout_us and not clock.has_promised():
+        if clock.elapsed_us >= clock.timeout_us and not clock.is_leader_sticky():
             self._elections.on_timeout()
         else:
             self._elections.tick()
@@ -331,7 +331,7 @@ class RaftNode(RaftState):
             raise ValueError(f"{self.node_id} is not the leader")
         return self._leadership.hand_over(to, avoid)
 
-    def be_patient(self, with_node: NodeId) -> None:
+    def extend_election_timeout(self, with_node: NodeId) -> None:
         """Something large is on its way from there. If that is our leader, it lives."""
         if with_node == self.leader:
             self.clock.elapsed_us = 0
@@ -545,7 +545,7 @@ class RaftNode(RaftState):
             self._stop_recovering(vote=self.leader)  # in this term we may have voted for any candidate
             self.events.info("recollected", term=self.term, index=held)
         elif self.clock.ticked_us >= self._next_recovery_request_ticked_us:
-            self._next_recovery_request_ticked_us = self.clock.ticked_us + self.clock.promise_us
+            self._next_recovery_request_ticked_us = self.clock.ticked_us + self.clock.stickiness_us
             request = RecoveryRequest(self.term, recovery.life)
             self.messages.extend((peer, request) for peer in recovery.others())
 

@@ -86,9 +86,9 @@ class RaftState:
     def may_vote_for(self, candidate: NodeId) -> bool:
         return self.recovery is None or self.recovery.may_vote_for(candidate)
 
-    def has_promised(self) -> bool:
+    def is_leader_sticky(self) -> bool:
         """Votes are refused now. A leader refuses them until check-quorum deposes it."""
-        return self.role is Role.LEADER or self.clock.has_promised()
+        return self.role is Role.LEADER or self.clock.is_leader_sticky()
 
     def move(self, event: RoleEvent) -> None:
         self.role = TRANSITIONS[self.role][event]

@@ -299,7 +299,7 @@ class NodeProcess:
             make_native_path=None if native.core is None else make_native_path,
             connect=self._fronts.connect if config.plain else None,
         )
-        self.node.end_rest = self._ticks.end_rest
+        self.node.end_quiescence = self._ticks.end_quiescence
         native_path = self.node.clients.native_path
         if isinstance(native_path, ThreadedNativePath):
             assert self.engine is not None
@@ -310,7 +310,7 @@ class NodeProcess:
             self.node.handoff_manager, native_path.on_woken = log_handoff, log_handoff.on_called
             native_path.expect = self.node.grace.expect
             self.transport.on_linked = log_handoff.on_linked
-        self.transport.on_part = lambda peer: self.node.raft.be_patient(peer)
+        self.transport.on_part = lambda peer: self.node.raft.extend_election_timeout(peer)
         self.transport.on_unlinked = lambda peer: self.node.raft.end_grace(peer)
         self.wal.reader.before_read = self.node.grace.expect
         self._tell_place()
@@ -349,7 +349,7 @@ class NodeProcess:
     def persist(
         self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]
     ) -> None:
-        self._ticks.end_rest()
+        self._ticks.end_quiescence()
         self.wal.append(hard_state, entries, on_durable)
 
     def on_topology(self, topology: Topology) -> None:
@@ -436,16 +436,16 @@ class NodeProcess:
 
     # -- time ------------------------------------------------------------------------------------------
 
-    def on_tick(self, rested_us: int = 0) -> None:
+    def on_tick(self, quiesced_us: int = 0) -> None:
         if self.stopped.is_set():
             return
         now = self.now_us()
-        late_us = now - self._last_tick_us - rested_us
+        late_us = now - self._last_tick_us - quiesced_us
         if late_us > TICK_LATE_WARNING_US:
             self._late_ticks += 1
             self.log.warning("tick_late", late_ms=late_us // 1000)
         self._last_tick_us = now
-        self.node.on_tick(rested_us)
+        self.node.on_tick(quiesced_us)
         if not self._serving_after_us and self.node.replica.serving in SERVES:
             self._note_serving(now)
         if now >= self._next_sync_marker_us:
@@ -458,8 +458,8 @@ class NodeProcess:
             if not self.history.is_synced:
                 self.loop.run_in_executor(None, self.history.sync)
 
-    def rest_us(self) -> int:
-        return self.node.rest_us()
+    def quiesce_us(self) -> int:
+        return self.node.quiesce_us()
 
     def _on_peer_messages(self, peer: NodeId, messages: Sequence[PeerMessage]) -> None:
         self._ticks.before_message()

@@ -33,7 +33,7 @@ def test_an_idle_one_can_hand_over_at_any_moment_but_not_to_the_dead() -> None:
     for step in range(2_000):
         stage.go(2 * MS)
         if step % 333 == 0:
-            primary.process.guarded(node.end_rest)
+            primary.process.guarded(node.end_quiescence)
         assert sorted(node.raft.successors()) == [first.id, second.id], step
     stage.kill(first)
     stage.go(2 * SECOND)

@@ -11,9 +11,9 @@ def counting(world: World) -> Counter[str]:
     def count(member: Member) -> None:
         on_tick = member.node.on_tick
 
-        def counted(rested_us: int = 0) -> None:
+        def counted(quiesced_us: int = 0) -> None:
             ticks[member.id] += 1
-            on_tick(rested_us)
+            on_tick(quiesced_us)
 
         member.node.on_tick = counted  # type: ignore[method-assign]
 

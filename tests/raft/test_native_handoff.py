@@ -49,7 +49,7 @@ def test_a_clock_that_jumps_while_the_log_is_lent_breaks_no_promise() -> None:
     kept = []
     for tick in range(1, 13):
         follower.tick(now_us + tick * 10_000, 500_000 if tick == 1 else 0)
-        kept.append(follower.clock.has_promised())
+        kept.append(follower.clock.is_leader_sticky())
     assert kept == [True] * 9 + [False] * 3
 
 
@@ -63,7 +63,7 @@ def test_a_clock_that_jumps_behind_a_loan_breaks_no_promise() -> None:
         now_us,
     )
     follower.tick(now_us + 3_600_000_000, 400_000)
-    assert follower.clock.has_promised()
+    assert follower.clock.is_leader_sticky()
 
 
 @pytest.mark.parametrize("rests", [0, 4])
@@ -102,7 +102,7 @@ def test_a_follower_does_not_rest_beyond_its_timeout() -> None:
     follower, now_us = group.node("2"), group.now_us + 7_000
     follower.tick(now_us)
     due_us = now_us - follower.clock.elapsed_us + follower.clock.timeout_us
-    while rest_us := follower.rest_us():
-        now_us += rest_us
-        follower.tick(now_us, rest_us)
+    while quiesce_us := follower.quiesce_us():
+        now_us += quiesce_us
+        follower.tick(now_us, quiesce_us)
     assert now_us == due_us

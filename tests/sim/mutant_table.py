@@ -405,7 +405,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         25,
         ELECTIONS,
-        " and not node.has_promised() and could_lead",
+        " and not node.is_leader_sticky() and could_lead",
         " and could_lead",
         "a pre-vote is granted although a leader is alive",
     ),

@@ -104,11 +104,11 @@ class MemberHost:
         self.generation = member.generation
         self.ticks = Ticks(self, 10_000, self.now_us, self.start_timer)
 
-    def on_tick(self, rested_us: int = 0) -> None:
-        self.member.node.on_tick(rested_us)
+    def on_tick(self, quiesced_us: int = 0) -> None:
+        self.member.node.on_tick(quiesced_us)
 
-    def rest_us(self) -> int:
-        return self.member.node.rest_us()
+    def quiesce_us(self) -> int:
+        return self.member.node.quiesce_us()
 
     def start_timer(self, delay_us: int, callback: Callable[[], None]) -> "Timer":
         timer = Timer(callback)
@@ -138,7 +138,7 @@ class MemberHost:
     def persist(
         self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]
     ) -> None:
-        self.ticks.end_rest()
+        self.ticks.end_quiescence()
         self.member.disk.append((hard_state, list(entries), on_durable))
         delay_us = self.world.rng.randint(50, 400)
         self.after(1_000_000 if self.member.id in self.world.slow_disks else delay_us, self._sync)
@@ -302,7 +302,7 @@ class World:
             make_native_path=native.native_path if self.native else None,
             connect=(lambda to, *heard: FrontLane(member, self.members[to], *heard)) if self.plain else None,
         )
-        member.node.end_rest = host.ticks.end_rest
+        member.node.end_quiescence = host.ticks.end_quiescence
         member.node.start()
 
         host.after(self.rng.randint(0, 10_000), host.ticks.tick)

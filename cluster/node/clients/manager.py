@@ -456,7 +456,7 @@ class Clients:
 
     def add_waiting(self, session: Client) -> None:
         self._waiting.add(session)
-        self._context.end_rest()
+        self._context.end_quiescence()
 
     def retry_soon(self) -> None:
         self._context.host.call_soon(self.retry_waiting)
@@ -492,7 +492,7 @@ class Clients:
 
     def renew_subscriptions(self, session: Client) -> None:
         self._unsubscribed[session.id] = session
-        self._context.end_rest()
+        self._context.end_quiescence()
 
     @property
     def _takes_subscriptions(self) -> bool:

@@ -69,7 +69,7 @@ class Replicas:
             return session.asked is asked and not session.closed
 
         self._context.refresh()
-        self._context.end_rest()
+        self._context.end_quiescence()
         index = self._context.raft.commit_index
         self._awaiting.append(_AwaitsReplicas(how_many, index, until_us, still_asks, on_done))
         self._context.host.call_soon(self.look)

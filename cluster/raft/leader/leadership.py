@@ -62,8 +62,8 @@ class Leadership:
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def rest_us(self) -> int:
-        """See `RaftNode.rest_us`."""
+    def quiesce_us(self) -> int:
+        """See `RaftNode.quiesce_us`."""
         if self.transfer is not None or self._log.commit_index < self._log.last_index:
             return 0
         sent_us = self._clock.now_us
@@ -328,8 +328,8 @@ class Leadership:
         progress, clock = self.progress.get(peer), self._clock
         if progress is None:
             return False
-        is_recent = self.lease.last_answer(peer)[1] + clock.promise_us >= clock.now_us
-        return is_recent or progress.heard_ticked_us + clock.promise_us >= clock.ticked_before_us
+        is_recent = self.lease.last_answer(peer)[1] + clock.stickiness_us >= clock.now_us
+        return is_recent or progress.heard_ticked_us + clock.stickiness_us >= clock.ticked_before_us
 
     def has_caught_up(self, peer: NodeId) -> bool:
         """It answers, and all that it lacks is on its way to it (4.2.1)."""

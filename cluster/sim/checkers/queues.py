@@ -100,10 +100,12 @@ def _seen_before_taken(one: Op, other: Op) -> Op | None:
 
 
 def _check_lost(
-    ops: Sequence[Op], pushes: dict[str, Op], items: dict[str, Item], rest_us: int, findings: Findings
+    ops: Sequence[Op], pushes: dict[str, Op], items: dict[str, Item], quiesce_us: int, findings: Findings
 ) -> None:
-    """Rule 3. `rest_us` is when the read of the remaining values began."""
-    ended = [(value, op) for value, op in pushes.items() if op.result is Result.OK and op.ended_us < rest_us]
+    """Rule 3. `quiesce_us` is when the read of the remaining values began."""
+    ended = [
+        (value, op) for value, op in pushes.items() if op.result is Result.OK and op.ended_us < quiesce_us
+    ]
     missing = [op for value, op in ended if value not in items]
     doubtful = [op for op in ops if op.command == "TAKE" and op.result is Result.DOUBT]
     for op in missing[len(doubtful) :]:

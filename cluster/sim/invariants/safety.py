@@ -273,7 +273,7 @@ class Safety(Watcher):
     def on_vote_sent(self, process: SimProcess, to: NodeId, message: VoteResponse) -> None:
         """The candidate counts this vote, whatever happens to the voter (1)."""
         if message.granted and message.pre_vote:
-            self._check_promise(process, to)
+            self._check_leader_stickiness(process, to)
         elif message.granted:
             known = self._disks[process.id].hard_state
             assert (known.term, known.vote) == (message.term, to) or known.term > message.term, (
@@ -281,12 +281,12 @@ class Safety(Watcher):
             )
             self.shards[process.spec.shard].votes.setdefault((process.id, message.term), to)
 
-    def _check_promise(self, process: SimProcess, to: NodeId) -> None:
+    def _check_leader_stickiness(self, process: SimProcess, to: NodeId) -> None:
         """A pre-vote was given a turn ago. A promise to a leader that is older than that is broken (7)."""
         raft = self._raft(process)
         clock = raft.clock
-        kept_us = clock.promise_us - (clock.promise_ticked_us - clock.ticked_us)
-        assert not 2 * clock.tick_us < kept_us < clock.promise_us, (
+        kept_us = clock.stickiness_us - (clock.stickiness_ticked_us - clock.ticked_us)
+        assert not 2 * clock.tick_us < kept_us < clock.stickiness_us, (
             f"{process.id} helps {to} to campaign {kept_us // 1000} ms after it heard from a leader"
         )
 

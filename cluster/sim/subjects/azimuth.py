@@ -75,16 +75,16 @@ class AzimuthNode:
         self.start = self.inner.start
         self.on_tick: Callable[[], None] = self.inner.on_tick
         if config.uses_native_path:
-            self._rest_between_ticks(process)
+            self._quiesce_between_ticks(process)
         if self.inner.clients.native_path is not None:
             self._hand_off_log(process)
         self._on_peer_messages = self.inner.on_peer_messages
 
-    def _rest_between_ticks(self, process: SimProcess) -> None:
+    def _quiesce_between_ticks(self, process: SimProcess) -> None:
         """As real nodes do. Of the process's own ticks only the first is taken."""
         node, tick_us = self.inner, self.inner.raft.clock.tick_us
         ticks = Ticks(node, tick_us, process.now_us, partial(_Timer, process))
-        node.end_rest = process.before_persist = ticks.end_rest
+        node.end_quiescence = process.before_persist = ticks.end_quiescence
         on_messages = node.on_peer_messages
 
         def begin() -> None:
