@@ -73,7 +73,7 @@ HANDOFF_QUIESCE_US = (
 HAND_OFF_AFTER_US = 2_000  # a tick comes with a heartbeat, which needs the log until it is answered
 MAKE_WAY_US = 500_000
 FAREWELL_US = 1_000_000
-ANEW_PAUSE_US = 50_000  # for the old engine process to be gone
+ENGINE_RESTART_DELAY_US = 50_000  # for the old engine process to be gone
 SWEEP_INTERVAL_US = 1_000_000
 UNWRITTEN_BYTES_MAX = 64 << 20  # of the log, by a primary's own disk: if that lasts, another had better lead
 UNWRITTEN_US_MAX = 2_000_000
@@ -362,7 +362,7 @@ class Node(NodeContext):
         self._shell.on_snapshot_installed()
         self.log.info("began_anew", index=snapshot.index, offset=snapshot.offset)
         self.snapshots.forget(before)
-        self.call_later(ANEW_PAUSE_US, self.replica.start)
+        self.call_later(ENGINE_RESTART_DELAY_US, self.replica.start)
         self.touch()
 
     # -- Raft ------------------------------------------------------------------------------------------

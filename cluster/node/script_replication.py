@@ -39,7 +39,7 @@ def decode_update(data: bytes) -> Update:
     try:
         match msgpack.unpackb(data):
             case [
-                int(life),
+                int(incarnation),
                 int(flushed),
                 int(after),
                 int(last),
@@ -51,7 +51,7 @@ def decode_update(data: bytes) -> Update:
             ]:
                 scripts = [Script(*row) for row in rows]
                 if all(tuple(map(type, script)) == (int, bool, bytes) for script in scripts):
-                    return Update(life, flushed, after, last, scripts, our, acked, bool(wants))
+                    return Update(incarnation, flushed, after, last, scripts, our, acked, bool(wants))
     except (TypeError, msgpack.UnpackException) as error:
         raise ValueError(f"not an update of scripts: {error}") from None
     raise ValueError("not an update of scripts")

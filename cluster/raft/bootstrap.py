@@ -52,13 +52,13 @@ class Bootstrap:
         self,
         node: RaftState,
         history: ShardHistory,
-        life: int,
+        incarnation: int,
         stop_recovering: Callable[[], None],
         raise_term: Callable[[Term], None],
     ) -> None:
         self._node = node
         self._history = history
-        self._life = life
+        self._incarnation = incarnation
         self._stop_recovering, self._raise_term = stop_recovering, raise_term
         self._answers: dict[NodeId, RecoveryResponse] = {}
         self._all_started = False
@@ -106,7 +106,7 @@ class Bootstrap:
 
     def on_answer(self, from_node: NodeId, answer: RecoveryResponse) -> None:
         """Take an answer into account, also from a voter that has joined since our description."""
-        if answer.life != self._life:
+        if answer.incarnation != self._incarnation:
             return
         self._answers[from_node] = answer
         if _phase_of(answer) is BootstrapPhase.NONE and answer.term and not answer.recovering:
@@ -129,7 +129,7 @@ class Bootstrap:
         self._advance()
         if node.clock.ticked_us >= self._next_question_ticked_us:
             self._next_question_ticked_us = node.clock.ticked_us + node.config.heartbeat_ms * 1000
-            question = RecoveryRequest(node.term, self._life, has_recovered=not node.recovering)
+            question = RecoveryRequest(node.term, self._incarnation, has_recovered=not node.recovering)
             node.messages.extend((voter, question) for voter in self._others())
             self._log_progress()
 

@@ -127,11 +127,11 @@ class TimeoutNow:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryRequest:
-    """A member that lost its memory asks what the others know (recovery.py). `life` is drawn anew each
+    """A member that lost its memory asks what the others know (recovery.py). `incarnation` is drawn anew each
     time it starts. `has_recovered`: the sender has lost nothing, and only asks for the `BootstrapPhase`."""
 
     term: Term
-    life: int
+    incarnation: int
     has_recovered: bool = False
 
 
@@ -143,7 +143,7 @@ class RecoveryResponse:
     bootstrap.py."""
 
     term: Term
-    life: int  # of the one that asked
+    incarnation: int  # of the one that asked
     leads_to: Index | None = None
     recovering: bool = False
     voters: frozenset[NodeId] = frozenset()

@@ -100,12 +100,12 @@ class RaftNode(RaftState):
         self._listens = not recovering  # False: a sender may have been replaced long ago
         self._recollected: HardState | None = None  # what ends recovering, once it is durable
         self.has_recovered = not recovering
-        life = rng.getrandbits(61) + 1 if recovering or history is not None else 0
+        incarnation = rng.getrandbits(61) + 1 if recovering or history is not None else 0
         if recovering:
-            self.recovery = DiskLossRecovery(node_id, life, self.membership)
+            self.recovery = DiskLossRecovery(node_id, incarnation, self.membership)
         self.bootstrap: Bootstrap | None = None
         if history is not None:
-            self.bootstrap = Bootstrap(self, history, life, self._become_founder, self._raise_term)
+            self.bootstrap = Bootstrap(self, history, incarnation, self._become_founder, self._raise_term)
 
     # ── what callers look at ────────────────────────────────────────────────────────────────────────────────
 
@@ -546,7 +546,7 @@ class RaftNode(RaftState):
             self.events.info("recollected", term=self.term, index=held)
         elif self.clock.ticked_us >= self._next_recovery_request_ticked_us:
             self._next_recovery_request_ticked_us = self.clock.ticked_us + self.clock.stickiness_us
-            request = RecoveryRequest(self.term, recovery.life)
+            request = RecoveryRequest(self.term, recovery.incarnation)
             self.messages.extend((peer, request) for peer in recovery.others())
 
     def _stop_recovering(self, vote: NodeId | None) -> None:
@@ -576,12 +576,12 @@ class RaftNode(RaftState):
 
     def _on_recovery_request(self, from_node: NodeId, message: RecoveryRequest) -> None:
         if self._leadership is not None and not message.has_recovered:
-            self._leadership.on_recovery_request(from_node, message.life)
+            self._leadership.on_recovery_request(from_node, message.incarnation)
         leads_to = self.log.last_index if self.role is Role.LEADER else None
         since = self.memberships.newest_index
         answer = RecoveryResponse(
             self.term,
-            message.life,
+            message.incarnation,
             leads_to,
             self.recovering,
             self.membership.voters,

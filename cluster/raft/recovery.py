@@ -53,11 +53,11 @@ VOTERS_MIN = 3  # of a shard in which a member sets a damaged log aside by itsel
 
 
 class DiskLossRecovery:
-    """What a recovering member has been told so far. `life`: a number that no other life of it has."""
+    """What a recovering member has been told so far. `incarnation`: a number that no other life of it has."""
 
-    def __init__(self, node_id: NodeId, life: int, membership: Membership) -> None:
+    def __init__(self, node_id: NodeId, incarnation: int, membership: Membership) -> None:
         """`membership`: what it knows of it without its log; it may be long over."""
-        self.life = life
+        self.incarnation = incarnation
         self._node_id = node_id
         self._membership = membership
         self._since = Index(0)
@@ -67,7 +67,7 @@ class DiskLossRecovery:
 
     def hear(self, from_node: NodeId, answer: RecoveryResponse) -> None:
         """The latest word of each counts."""
-        if answer.life == self.life and not answer.recovering:
+        if answer.incarnation == self.incarnation and not answer.recovering:
             self._answers[from_node] = answer
             self._never_voted |= self._joins and any(map(self._proves_learner, self._answers.values()))
 

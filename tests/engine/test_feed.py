@@ -11,7 +11,7 @@ import pytest
 from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.runtime.valkey.connections import Feed
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
-from azimuth.cluster.runtime.valkey.instance import Life
+from azimuth.cluster.runtime.valkey.instance import EngineInstance
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import Offset
 from tests.support.engine_driver import (
@@ -39,10 +39,10 @@ def break_feed(engine: Engine) -> None:
         feed.close()
 
 
-def life_of(engine: Engine) -> Life:
+def life_of(engine: Engine) -> EngineInstance:
     assert isinstance(engine, ValkeyEngine)
-    assert engine._life is not None
-    return engine._life
+    assert engine._incarnation is not None
+    return engine._incarnation
 
 
 def when_lost(recorder: Recorder, act: Callable[[], None]) -> None:
@@ -142,14 +142,14 @@ async def test_a_late_answer_is_not_taken_for_the_answer_to_a_request_that_was_n
 ) -> None:
     """The engine has asked on a new connection, and the node is about to be told."""
     engine, recorder, _ = await dirty_replica(make)
-    life = life_of(engine)
-    on_psync = life.on_psync
+    incarnation = life_of(engine)
+    on_psync = incarnation.on_psync
 
     def then_answer(feed: Feed, replication_id: bytes, position: bytes) -> None:
         on_psync(feed, replication_id, position)
-        del life.on_psync
+        del incarnation.on_psync
         engine.feed_full(Offset(0), None)
 
-    life.on_psync = then_answer  # type: ignore[method-assign]
+    incarnation.on_psync = then_answer  # type: ignore[method-assign]
     break_feed(engine)
     await wiped(engine, recorder)

@@ -16,7 +16,7 @@ MUTANTS = (
     Mutant(
         why="a delayed answer from the first start counts after a disk is lost",
         file=BOOTSTRAP,
-        old="if answer.life != self._life:",
+        old="if answer.incarnation != self._incarnation:",
         new="if False:",
         test=TESTS + "test_answers_from_the_first_start_do_not_count_after_a_disk_is_lost",
     ),

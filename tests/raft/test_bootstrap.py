@@ -226,7 +226,7 @@ def test_member_recovers_although_all_voters_of_its_description_were_replaced() 
     )  # fmt: skip
     voters = frozenset({A, D, E})
     node.learn_membership(Membership(voters), Index(9))
-    answer = RecoveryResponse(Term(6), node.recovery.life, voters=voters, since=Index(9), decided=True)
+    answer = RecoveryResponse(Term(6), node.recovery.incarnation, voters=voters, since=Index(9), decided=True)
     for peer in (D, E):
         node.step(peer, answer, 0)
     assert node.term == 6 and node.recovering

@@ -330,5 +330,5 @@ def test_lives_differ() -> None:
         cluster.start(C)
         cluster.tick(C)
         cluster.advance(200)
-        lives |= {p.message.life for p in cluster.packets if isinstance(p.message, RecoveryRequest)}
+        lives |= {p.message.incarnation for p in cluster.packets if isinstance(p.message, RecoveryRequest)}
     assert len(lives) == 3

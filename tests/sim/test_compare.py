@@ -98,7 +98,7 @@ def test_a_process_of_another_subject_that_ends_with_a_bug_is_started_again() ->
     machine.process.guarded(fail)
     assert not machine.alive
     sim.go(1_000_000)
-    assert machine.alive and machine.lives == 2
+    assert machine.alive and machine.incarnations == 2
     assert [violation.kind for violation in sim.violations] == [BUG]
 
 

@@ -163,7 +163,7 @@ class FrontLane:
         self, member: Member, to: Member, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
     ) -> None:
         self.closed = False
-        self._member, self._to, self._life = member, to, to.generation
+        self._member, self._to, self._incarnation = member, to, to.generation
         self._on_data, self._on_closed = on_data, on_closed
         self._session: Session | None = None
         member.host.after(10, self._look)
@@ -172,7 +172,7 @@ class FrontLane:
         """Whether the other side still lives."""
         if self.closed:
             return
-        if not self._to.alive or self._to.generation != self._life:
+        if not self._to.alive or self._to.generation != self._incarnation:
             self.closed = True
             self._on_closed()
         else:

@@ -238,12 +238,12 @@ class Leadership:
             self._events.warning("peer_forgot_entries", peer=peer, match_index=progress.match_index)
             progress.probe_sent = True
 
-    def on_recovery_request(self, from_node: NodeId, life: int) -> None:
+    def on_recovery_request(self, from_node: NodeId, incarnation: int) -> None:
         """The peer lost its memory, in that life of it."""
         progress = self.progress.get(from_node)
-        if progress is not None and progress.life != life:
+        if progress is not None and progress.incarnation != incarnation:
             self._events.warning("peer_lost_its_memory", peer=from_node, match_index=progress.match_index)
-            progress.forget(life, Index(self._log.last_index + 1), self.lease.round)
+            progress.forget(incarnation, Index(self._log.last_index + 1), self.lease.round)
 
     def maybe_commit(self) -> None:
         """Commit by counting, but only up to an entry of our own term (3.6.2)."""

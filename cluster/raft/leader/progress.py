@@ -33,10 +33,10 @@ class Progress:
     __slots__ = (
         "heard_ticked_us",
         "heartbeat_due",
+        "incarnation",
+        "incarnation_round",
         "inflight",
         "inflight_messages_max",
-        "life",
-        "life_round",
         "match_index",
         "next_index",
         "probe_sent",
@@ -58,8 +58,8 @@ class Progress:
         self.sent_at_us: int | None = None  # when the last AppendEntries left
         self.heartbeat_due = False
         self.told_commit = Index(0)  # the commit index in that message
-        self.life = 0  # of a peer that lost its memory: which life of it we know of
-        self.life_round = 0  # what it acknowledged up to this round, an earlier life did
+        self.incarnation = 0  # of a peer that lost its memory: which life of it we know of
+        self.incarnation_round = 0  # what it acknowledged up to this round, an earlier life did
 
     def can_send(self) -> bool:
         """Entries may go out to it now (not counting heartbeats)."""
@@ -77,7 +77,7 @@ class Progress:
 
     def maybe_match(self, match_index: Index, round_: int) -> bool:
         """A success. True if match_index rose. Old successes never lower anything."""
-        if round_ <= self.life_round:
+        if round_ <= self.incarnation_round:
             return False
         rose = match_index > self.match_index
         if rose:
@@ -109,9 +109,9 @@ class Progress:
         self.inflight.clear()
         self.reset_round = round_
 
-    def forget(self, life: int, next_index: Index, round_: int) -> None:
+    def forget(self, incarnation: int, next_index: Index, round_: int) -> None:
         """The peer lost its memory: what it acknowledged up to `round_` it holds no longer."""
-        self.life, self.life_round = life, round_
+        self.incarnation, self.incarnation_round = incarnation, round_
         self.match_index = Index(0)
         self.become_probe(next_index, round_)
 

@@ -131,7 +131,7 @@ def encode_message(message: PeerMessage) -> bytes:
             out.recovery_response.CopyFrom(
                 pb.RecoveryResponse(
                     term=message.term,
-                    life=message.life,
+                    incarnation=message.incarnation,
                     leads=message.leads_to is not None,
                     last_index=message.leads_to or 0,
                     recovering=message.recovering,
@@ -252,7 +252,7 @@ def _message(message: pb.Message) -> PeerMessage:
             leads_to = _index(answer.last_index) if answer.leads else None
             return RecoveryResponse(
                 _term(answer.term),
-                _number(answer.life, "life"),
+                _number(answer.incarnation, "life"),
                 leads_to,
                 answer.recovering,
                 frozenset(NodeId(_name(node, "node")) for node in answer.voters),

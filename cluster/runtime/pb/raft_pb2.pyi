@@ -83,19 +83,19 @@ class TimeoutNow(_message.Message):
     def __init__(self, term: _Optional[int] = ...) -> None: ...
 
 class RecoveryRequest(_message.Message):
-    __slots__ = ("term", "life", "has_recovered")
+    __slots__ = ("term", "incarnation", "has_recovered")
     TERM_FIELD_NUMBER: _ClassVar[int]
-    LIFE_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
     HAS_RECOVERED_FIELD_NUMBER: _ClassVar[int]
     term: int
-    life: int
+    incarnation: int
     has_recovered: bool
-    def __init__(self, term: _Optional[int] = ..., life: _Optional[int] = ..., has_recovered: _Optional[bool] = ...) -> None: ...
+    def __init__(self, term: _Optional[int] = ..., incarnation: _Optional[int] = ..., has_recovered: _Optional[bool] = ...) -> None: ...
 
 class RecoveryResponse(_message.Message):
-    __slots__ = ("term", "life", "leads", "last_index", "recovering", "voters", "outgoing", "since", "decided", "phase", "seeded")
+    __slots__ = ("term", "incarnation", "leads", "last_index", "recovering", "voters", "outgoing", "since", "decided", "phase", "seeded")
     TERM_FIELD_NUMBER: _ClassVar[int]
-    LIFE_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
     LEADS_FIELD_NUMBER: _ClassVar[int]
     LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
     RECOVERING_FIELD_NUMBER: _ClassVar[int]
@@ -106,7 +106,7 @@ class RecoveryResponse(_message.Message):
     PHASE_FIELD_NUMBER: _ClassVar[int]
     SEEDED_FIELD_NUMBER: _ClassVar[int]
     term: int
-    life: int
+    incarnation: int
     leads: bool
     last_index: int
     recovering: bool
@@ -116,7 +116,7 @@ class RecoveryResponse(_message.Message):
     decided: bool
     phase: int
     seeded: bool
-    def __init__(self, term: _Optional[int] = ..., life: _Optional[int] = ..., leads: _Optional[bool] = ..., last_index: _Optional[int] = ..., recovering: _Optional[bool] = ..., voters: _Optional[_Iterable[str]] = ..., outgoing: _Optional[_Iterable[str]] = ..., since: _Optional[int] = ..., decided: _Optional[bool] = ..., phase: _Optional[int] = ..., seeded: _Optional[bool] = ...) -> None: ...
+    def __init__(self, term: _Optional[int] = ..., incarnation: _Optional[int] = ..., leads: _Optional[bool] = ..., last_index: _Optional[int] = ..., recovering: _Optional[bool] = ..., voters: _Optional[_Iterable[str]] = ..., outgoing: _Optional[_Iterable[str]] = ..., since: _Optional[int] = ..., decided: _Optional[bool] = ..., phase: _Optional[int] = ..., seeded: _Optional[bool] = ...) -> None: ...
 
 class SnapshotOffer(_message.Message):
     __slots__ = ("term", "manifest")

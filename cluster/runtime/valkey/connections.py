@@ -1,8 +1,8 @@
 """The four kinds of connection between a node and its engine, as raw asyncio protocols.
 
-Each knows its own bytes and nothing of the engine's state: what it hears it tells its `Owner`, the `Life`
-in `engine.py`. asyncio's streams would cost a copy and a task switch per piece, and lanes carry all client
-traffic.
+Each knows its own bytes and nothing of the engine's state: what it hears it tells its `Owner`, the
+`EngineInstance` in `engine.py`. asyncio's streams would cost a copy and a task switch per piece, and lanes
+carry all client traffic.
 
 Feed and tap speak the replication protocol, once from the primary's side and once from the replica's:
 
@@ -178,8 +178,8 @@ class Feed(asyncio.Protocol):
     A snapshot goes through it past us (rdb_transfer.py), as fast as the engine takes it: between `hold`
     and `release` what is written waits behind it, and the feed is full up."""
 
-    def __init__(self, life: Owner) -> None:
-        self._life = life
+    def __init__(self, incarnation: Owner) -> None:
+        self._incarnation = incarnation
         self._transport: asyncio.Transport | None = None
         self._reader = hiredis.Reader()
         self._handshake_bytes = 0
@@ -196,7 +196,7 @@ class Feed(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=FEED_HIGH_BYTES, low=FEED_LOW_BYTES)
-        self._deadline = self._life.loop.call_later(HANDSHAKE_TIMEOUT_S, self.close)
+        self._deadline = self._incarnation.loop.call_later(HANDSHAKE_TIMEOUT_S, self.close)
 
     def data_received(self, data: bytes) -> None:
         if self._asked:
@@ -220,7 +220,7 @@ class Feed(asyncio.Protocol):
                 self.close()
                 return
         match name.upper(), rest:
-            case b"AUTH", [bytes(secret)] if hmac.compare_digest(secret, self._life.secret):
+            case b"AUTH", [bytes(secret)] if hmac.compare_digest(secret, self._incarnation.secret):
                 self._trusted = True
                 self.write(b"+OK\r\n")
             case b"PING", _:
@@ -230,9 +230,9 @@ class Feed(asyncio.Protocol):
             case b"PSYNC", [bytes(replication_id), bytes(position)] if self._trusted:
                 self._asked = True
                 self._cancel_deadline()
-                self._life.on_psync(self, replication_id, position)
+                self._incarnation.on_psync(self, replication_id, position)
             case _:
-                self._life.log.warning("feed_refused", command=name[:16].decode(errors="replace"))
+                self._incarnation.log.warning("feed_refused", command=name[:16].decode(errors="replace"))
                 self.close()
 
     @property
@@ -250,12 +250,12 @@ class Feed(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._paused = False
         if self._behind is None:
-            self._life.on_feed_drained(self)
+            self._incarnation.on_feed_drained(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         self._cancel_deadline()
-        self._life.on_feed_lost(self)
+        self._incarnation.on_feed_lost(self)
 
     @property
     def is_open(self) -> bool:
@@ -288,7 +288,7 @@ class Feed(asyncio.Protocol):
         for data in behind:
             self.write(data)
         if not self._paused:
-            self._life.on_feed_drained(self)
+            self._incarnation.on_feed_drained(self)
 
     def close(self) -> None:
         self._cancel_deadline()
@@ -304,8 +304,8 @@ class Feed(asyncio.Protocol):
 class Tap(asyncio.Protocol):
     """Plays replica of our own engine. `offset` is where we stand: everything before it was reported."""
 
-    def __init__(self, life: Owner, replication_id: str, offset: Offset) -> None:
-        self._life = life
+    def __init__(self, incarnation: Owner, replication_id: str, offset: Offset) -> None:
+        self._incarnation = incarnation
         self._replication_id = replication_id
         self._transport: asyncio.WriteTransport | None = None
         self._head: bytes = b""
@@ -330,7 +330,7 @@ class Tap(asyncio.Protocol):
             if not data:
                 return
         self.offset = Offset(self.offset + len(data))
-        self._life.events.on_effects(data)
+        self._incarnation.events.on_effects(data)
 
     def _take_head(self, data: bytes) -> bytes:
         """Consume the two answers of the handshake; returns the effects that came in the same piece.
@@ -348,17 +348,17 @@ class Tap(asyncio.Protocol):
             self._transport.write(command("PSYNC", self._replication_id, self.offset + 1))
             return self._take_head(rest)
         if not line.startswith(b"+CONTINUE"):
-            self._life.on_tap_refused(self, line[:80])
+            self._incarnation.on_tap_refused(self, line[:80])
             return b""
         self.open = True
-        self._life.on_tap_open(self)
+        self._incarnation.on_tap_open(self)
         return b"" if self._closed else rest
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         if not self._closed:
             self._closed = True
-            self._life.on_tap_lost(self)
+            self._incarnation.on_tap_lost(self)
 
     def hand_off(self) -> int | None:
         """As `Tap` of cluster/node/native_handoff.py."""

@@ -1,16 +1,16 @@
 """Drives one unmodified Valkey (or Redis) process: the real `Engine`.
 
-It is always one process (process.py), and one `Life` (instance.py) from its start to its end.
+It is always one process (process.py), and one `EngineInstance` (instance.py) from its start to its end.
 
 Rules
-1. One start of the engine is one `Life`. Every connection, timer and callback belongs to a life, and a
-   life that is over says nothing more: events of a killed engine cannot surface.
+1. One start of the engine is one `EngineInstance`. Every connection, timer and callback belongs to a life,
+   and a life that is over says nothing more: events of a killed engine cannot surface.
 2. The node chooses the replication id and offset, so Valkey's offset *is* the position in the shard's
    effect stream. An engine is believed to hold a prefix of that stream only if it names our replication id,
    or the id it gave itself when it was promoted *by this driver in this life*. Whether that prefix is the
    committed one is the node's to judge.
-3. Every doubt about the process ends in its death (`Life.doom`): SIGKILL first, then `on_died`. Nothing is
-   repaired.
+3. Every doubt about the process ends in its death (`EngineInstance.fail`): SIGKILL first, then `on_died`.
+   Nothing is repaired.
 4. A process that connects to the feed port must show a secret drawn for this life. The engine learns it over
    the unix socket and not on its command line, where the process list would show it.
 5. The loop that boots engines must run in the process's main thread: on Linux the engine is killed when the
@@ -34,7 +34,7 @@ from azimuth.cluster.errors import EngineError
 from azimuth.cluster.front.protocol.lua import PLACE_SETTING
 from azimuth.cluster.runtime.valkey.connections import LaneLink, Tap
 from azimuth.cluster.runtime.valkey.feed_pause import FeedPause
-from azimuth.cluster.runtime.valkey.instance import Life
+from azimuth.cluster.runtime.valkey.instance import EngineInstance
 from azimuth.cluster.runtime.valkey.state import EngineState
 from azimuth.cluster.types import Offset
 
@@ -42,44 +42,44 @@ from azimuth.cluster.types import Offset
 class ValkeyEngine(EngineState):
     """An `Engine` that is a real process. One loop, one thread; `boot` needs the main thread (rule 5)."""
 
-    _life: Life | None = None
-    _last_life: Life | None = None  # for wait_ended
+    _incarnation: EngineInstance | None = None
+    _last_instance: EngineInstance | None = None  # for wait_ended
     _fed = Offset(0)  # the end of what `feed` has been given
     _pause: FeedPause | None = None
 
     @property
     def pid(self) -> int | None:
         """Of the running process; None while there is none."""
-        return None if self._life is None else self._life.process.pid
+        return None if self._incarnation is None else self._incarnation.process.pid
 
     def boot(self) -> None:
-        assert self._life is None, "boot of an engine that is running"
+        assert self._incarnation is None, "boot of an engine that is running"
         self.busy_reply = b""
-        self._life = self._last_life = Life(self, self._on_life_over)
-        self._life.start()
+        self._incarnation = self._last_instance = EngineInstance(self, self._on_instance_ended)
+        self._incarnation.start()
 
     def set_parameters(self, parameters: Mapping[str, str]) -> None:
         """Those that differ are told to the engine, now or when it boots."""
         before, self.parameters = self.parameters, dict(parameters)
         for name, value in parameters.items():
-            if self._life is not None and value != before.get(name):
-                self._life.tell_setting(name)
+            if self._incarnation is not None and value != before.get(name):
+                self._incarnation.tell_setting(name)
 
     def set_place(self, place: str) -> None:
         self.place = place
-        if self._life is not None:
-            self._life.tell_setting(PLACE_SETTING)
+        if self._incarnation is not None:
+            self._incarnation.tell_setting(PLACE_SETTING)
 
     def feed_full(self, offset: Offset, snapshot: str | None) -> None:
         path = None if snapshot is None else self.snapshot_path(snapshot)
         self._restart_feed_at(offset)
-        if self._life is not None:
-            self._life.feed_full(offset, path)
+        if self._incarnation is not None:
+            self._incarnation.feed_full(offset, path)
 
     def feed_continue(self, offset: Offset) -> None:
         self._restart_feed_at(offset)
-        if self._life is not None:
-            self._life.feed_continue(offset)
+        if self._incarnation is not None:
+            self._incarnation.feed_continue(offset)
 
     def _restart_feed_at(self, offset: Offset) -> None:
         self._fed = offset
@@ -90,16 +90,18 @@ class ValkeyEngine(EngineState):
         self._fed = Offset(self._fed + len(data))
         if self._pause is not None and self._pause.is_active:
             self._pause.feed(data)
-        elif self._life is not None:
-            self._life.feed(data)
+        elif self._incarnation is not None:
+            self._incarnation.feed(data)
 
     @contextmanager
     def pause_feed(self, timeout_s: float) -> Iterator[FeedPause]:
         """Hold back what is fed until the block ends, another pause begins, or `timeout_s` has passed."""
         if self._pause is not None:
             self._pause.end()
-        life = self._life
-        pause = self._pause = FeedPause(self._fed, (lambda data: None) if life is None else life.feed)
+        incarnation = self._incarnation
+        pause = self._pause = FeedPause(
+            self._fed, (lambda data: None) if incarnation is None else incarnation.feed
+        )
         timer = self.loop.call_later(timeout_s, pause.end)
         try:
             yield pause
@@ -108,57 +110,57 @@ class ValkeyEngine(EngineState):
             pause.end()
 
     def feed_full_up(self) -> bool:
-        return self._life is not None and self._life.feed_full_up()
+        return self._incarnation is not None and self._incarnation.feed_full_up()
 
     def ask_offset(self) -> None:
-        if self._life is not None:
-            self._life.ask_offset()
+        if self._incarnation is not None:
+            self._incarnation.ask_offset()
 
     def promote(self) -> None:
-        if self._life is not None:
-            self._life.promote()
+        if self._incarnation is not None:
+            self._incarnation.promote()
 
     def demote(self) -> None:
-        if self._life is not None:
-            self._life.demote()
+        if self._incarnation is not None:
+            self._incarnation.demote()
 
     def open_lane(self, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
-        if self._life is not None:
-            return self._life.open_lane(on_data, on_closed)
+        if self._incarnation is not None:
+            return self._incarnation.open_lane(on_data, on_closed)
         lane = LaneLink(on_data, on_closed, {})
         self.loop.call_soon(lane.end)
         return lane
 
     def connect(self) -> socket.socket:
         """A client's socket without a lane. The caller closes it. OSError if there is no engine."""
-        if self._life is None:
+        if self._incarnation is None:
             raise ConnectionRefusedError("there is no engine")
-        return self._life.connect()
+        return self._incarnation.connect()
 
     @property
     def tap(self) -> Tap | None:
-        return None if self._life is None else self._life.tap
+        return None if self._incarnation is None else self._incarnation.tap
 
     def ask_info(self, on_info: Callable[[bytes], None]) -> None:
-        if self._life is not None:
-            self._life.ask_info(on_info)
+        if self._incarnation is not None:
+            self._incarnation.ask_info(on_info)
 
     def ask_slow_log(self, on_entries: Callable[[list[Any]], None]) -> None:
-        if self._life is not None:
-            self._life.ask_slow_log(on_entries)
+        if self._incarnation is not None:
+            self._incarnation.ask_slow_log(on_entries)
 
     def ask_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        if self._life is not None:
-            self._life.ask_digest(on_digest)
+        if self._incarnation is not None:
+            self._incarnation.ask_digest(on_digest)
 
     def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        if self._life is not None:
-            self._life.ask_last_digest(on_digest)
+        if self._incarnation is not None:
+            self._incarnation.ask_last_digest(on_digest)
 
     def dump(self, name: str, on_dumped: Callable[[str], None]) -> None:
         path = self.snapshot_path(name)
-        if self._life is not None:
-            self._life.dump(path, on_dumped)
+        if self._incarnation is not None:
+            self._incarnation.dump(path, on_dumped)
 
     def snapshot_path(self, name: str) -> Path:
         """Where that snapshot is. EngineError if it is no name, or this engine has no place for snapshots."""
@@ -167,19 +169,19 @@ class ValkeyEngine(EngineState):
         return self.snapshot_directory / checked_name(name)
 
     def kill(self) -> None:
-        life, self._life = self._life, None
-        if life is not None:
-            life.end()
+        incarnation, self._incarnation = self._incarnation, None
+        if incarnation is not None:
+            incarnation.end()
 
     async def wait_ended(self) -> None:
         """Until the process last booted is gone and reaped. For an orderly end: `kill`, then this."""
-        if self._last_life is not None:
-            await self._last_life.process.ended
+        if self._last_instance is not None:
+            await self._last_instance.process.ended
 
-    def _on_life_over(self, life: Life, reason: str) -> None:
+    def _on_instance_ended(self, incarnation: EngineInstance, reason: str) -> None:
         """From a life that ended by itself."""
-        if self._life is life:
-            self._life = None
+        if self._incarnation is incarnation:
+            self._incarnation = None
             self.trouble = self.last_death = reason
             self.deaths += 1
             self.deaths_in_a_row += 1

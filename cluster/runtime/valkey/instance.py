@@ -53,10 +53,10 @@ class State(Enum):
     OVER = "over"
 
 
-class Life:
+class EngineInstance:
     """From one start of the process to its end."""
 
-    def __init__(self, engine: EngineState, on_over: Callable[["Life", str], None]) -> None:
+    def __init__(self, engine: EngineState, on_over: Callable[["EngineInstance", str], None]) -> None:
         self._on_over = on_over
         self.engine = engine
         self.loop = engine.loop
@@ -107,9 +107,9 @@ class Life:
                 await self._connect_admin()
                 await self._introduce()
         except TimeoutError:
-            self.doom(f"did not answer within {self.engine.boot_timeout_s:g} s of its start")
+            self.fail(f"did not answer within {self.engine.boot_timeout_s:g} s of its start")
         except (OSError, EngineError) as error:
-            self.doom(str(error))
+            self.fail(str(error))
 
     async def _listen(self) -> None:
         self._feed_server = await self.loop.create_server(self._accept_feed, "127.0.0.1", 0)
@@ -196,7 +196,7 @@ class Life:
     def _end_under_pressure(self) -> None:
         """Ends this engine before the kernel has to choose a process, or to kill a whole container."""
         if shortage := self.process.memory_pressure():
-            self.doom(shortage)
+            self.fail(shortage)
         else:
             self._later(PRESSURE_CHECK_S, self._end_under_pressure)
 
@@ -252,7 +252,7 @@ class Life:
             if self.state is State.OVER:
                 return
             if isinstance(reply, hiredis.ReplyError) and not (words[0] == "ROLE" and says_busy(reply)):
-                self.doom(f"refused {words[0]!s}: {reply}")
+                self.fail(f"refused {words[0]!s}: {reply}")
             else:
                 on_reply(reply)
 
@@ -271,7 +271,7 @@ class Life:
         if self._admin.answered == self._answered_before:
             self._silent_ticks = 0 if self._has_excuse() else self._silent_ticks + 1
             if self._silent_ticks * self.engine.ping_interval_s >= self.engine.hung_after_s:
-                self.doom(f"hung: no answer for {self.engine.hung_after_s:g} s")
+                self.fail(f"hung: no answer for {self.engine.hung_after_s:g} s")
             return
         self._silent_ticks = 0
         self._worked_s = 0.0
@@ -287,7 +287,7 @@ class Life:
         self.engine.busy_reply = b"-%s\r\n" % str(reply).encode() if says_busy(reply) else b""
         self._busy_ticks = self._busy_ticks + 1 if self.engine.busy_reply else 0
         if self._busy_ticks * self.engine.ping_interval_s >= self.engine.busy_timeout_s:
-            self.doom(f"a script has kept the engine busy for {self.engine.busy_timeout_s:g} s")
+            self.fail(f"a script has kept the engine busy for {self.engine.busy_timeout_s:g} s")
 
     def _has_excuse(self) -> bool:
         """It says nothing because it waits for us, or because it works on what we asked: a digest, a dump and
@@ -306,11 +306,11 @@ class Life:
 
     def _on_admin_lost(self) -> None:
         if self.state is not State.OVER:
-            self._doom_later("closed the admin connection")
+            self._fail_later("closed the admin connection")
 
-    def _doom_later(self, reason: str) -> None:
+    def _fail_later(self, reason: str) -> None:
         """Mostly the process has just ended: let its exit code tell, but not for long."""
-        self._later(EXIT_GRACE_S, lambda: self.doom(reason))
+        self._later(EXIT_GRACE_S, lambda: self.fail(reason))
 
     # -- replica: the feed
 
@@ -349,7 +349,7 @@ class Life:
             return
         self._feed = None
         if self.state is State.PROMOTING:
-            self.doom("lost its feed while it was being promoted")
+            self.fail("lost its feed while it was being promoted")
         elif feed.reported and self.state is State.REPLICA:
             self.log.info("feed_lost")
             self.events.on_feed_lost()
@@ -376,7 +376,7 @@ class Life:
             if await send_snapshot(feed, head, snapshot, crc32c, self.engine.keys):
                 self.log.info("snapshot_sent", name=snapshot.name)
         except (OSError, EngineError) as error:
-            self.doom(f"snapshot {snapshot.name}: {error}")
+            self.fail(f"snapshot {snapshot.name}: {error}")
 
     def _on_load_broken_off(self) -> bool:
         """It asks for everything although it was given a snapshot. A connection may break; if it always does,
@@ -386,7 +386,7 @@ class Life:
         if self._loads_failed < LOADS_MAX:
             return False
         why = self.process.load_trouble()
-        self.doom(f"does not load snapshot {name}" + (why and f"; it said: {why}"))
+        self.fail(f"does not load snapshot {name}" + (why and f"; it said: {why}"))
         return True
 
     def _on_taken(self) -> None:
@@ -485,13 +485,13 @@ class Life:
             return
         lineage = info["master_replid2"]  # its own earlier id if it was not fed since its last promotion
         if lineage not in (self.engine.replication_id, before):
-            self.doom("promoted before it was fed")
+            self.fail("promoted before it was fed")
             return
         self._open_tap(Tap(self, lineage, Offset(int(info["second_repl_offset"]) - 1)))
 
     def _open_tap(self, tap: Tap) -> None:
         self._tap = tap
-        self._dial(tap, lambda: self._doom_later("does not accept the tap"))
+        self._dial(tap, lambda: self._fail_later("does not accept the tap"))
 
     def on_tap_open(self, tap: Tap) -> None:
         if self._tap is not tap:
@@ -524,7 +524,7 @@ class Life:
         tap.close()
         self._tap = None
         if not self._tap_resuming:
-            self.doom(f"tap {why}")
+            self.fail(f"tap {why}")
             return
         self._tap_resuming = False
         self.log.error("tap_lost", why=why, offset=tap.offset)
@@ -586,7 +586,7 @@ class Life:
             before, digest, after = replies
             offset = self._standing(after)
             if not isinstance(digest, bytes) and not says_busy(digest):
-                self.doom(f"answered DEBUG DIGEST with {digest!r}")
+                self.fail(f"answered DEBUG DIGEST with {digest!r}")
             elif not isinstance(digest, bytes) or offset is None or offset != self._standing(before):
                 self._later(STANDING_RETRY_S, lambda: self.ask_digest(on_digest))
             else:
@@ -622,7 +622,7 @@ class Life:
         def on_primaries(reply: object) -> None:
             found = re.search(rb" db=(\d+) ", reply) if isinstance(reply, bytes) else None
             if found is None:
-                self.doom(f"answered CLIENT LIST with {reply!r}")
+                self.fail(f"answered CLIENT LIST with {reply!r}")
             else:
                 self._stream_database = int(found[1])
 
@@ -696,9 +696,9 @@ class Life:
         if self._loading is not None and self.state is not State.OVER:
             why = self.process.load_trouble()
             how = f"while loading snapshot {self._loading}: {how}" + (why and f" ({why})")
-        self.doom(how)
+        self.fail(how)
 
-    def doom(self, reason: str) -> None:
+    def fail(self, reason: str) -> None:
         """End this life and report it."""
         if self.state is State.OVER:
             return
@@ -748,7 +748,7 @@ class Life:
     def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self.doom(f"driver error: {error!r}")
+            self.fail(f"driver error: {error!r}")
 
     def _later(self, seconds: float, act: Callable[[], None]) -> None:
         """Unless this life is over by then."""

@@ -44,7 +44,7 @@ class Environment:
         self.spare_specs = plan_spares(self.topology, config.spare_azs)
         all_nodes = self.all_specs = (*self.topology.nodes, *self.spare_specs)
         self.fault_rng: random.Random = random.Random(f"faults {config.seed}")
-        self.lives_rng: random.Random = random.Random(f"lives {config.seed}")
+        self.incarnations_rng: random.Random = random.Random(f"lives {config.seed}")
         self.split_rng = random.Random(f"splits {config.seed}")
         self.network = Network(
             self.world,

@@ -90,7 +90,7 @@ class Machine:
             chance = random.Random(f"keys {sim.config.seed} {spec.id}").randbytes
             self.keys = FileKeys(chance(KEY_BYTES), chance)
         self.process: SimProcess | None = None
-        self.lives = 0
+        self.incarnations = 0
         self.wanted = True  # a supervisor starts it again when it ends by itself
         self.gone = False  # for good, disk and all
         self.description: Topology | None = None  # what its processes start with, if not the present one
@@ -115,7 +115,7 @@ class Machine:
 
     def boot(self) -> None:
         if self.process is None and not self.corrupt and not self.gone:
-            self.lives += 1
+            self.incarnations += 1
             self.process = SimProcess(self)
             self.process.boot()
 
@@ -176,7 +176,7 @@ class SimProcess:
         self.world = self.sim.world
         self.clock = machine.clock
         self.wall = WallClock(machine.clock)
-        self.rng = random.Random(self.sim.lives_rng.getrandbits(64))
+        self.rng = random.Random(self.sim.incarnations_rng.getrandbits(64))
         self.log = self.sim.trace.of(machine.id)
         self.node: SubjectNode | None = None
         self.wal: SimWal | None = None
@@ -263,7 +263,7 @@ class SimProcess:
         self._observe = self.watcher.observer(self)
         self.node.start()
         self.after(self.rng.randrange(self._tick_us), self._tick)
-        self.sim.trace.event(self.id, "process_started", {"life": self.machine.lives})
+        self.sim.trace.event(self.id, "process_started", {"life": self.machine.incarnations})
 
     def _tick(self) -> None:
         node = self.node

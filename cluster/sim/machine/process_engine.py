@@ -103,14 +103,14 @@ class SimEngine(ModelEngine):
 
     def _apply(self, feed: Feed, data: bytes) -> None:
         if not self._in_pieces:
-            self._apply_piece(self._life, feed, data)
+            self._apply_piece(self._incarnation, feed, data)
             return
         if self._feed_pipe is None or self._feed_pipe[0] is not feed:
-            self._feed_pipe = feed, Pipe(self._process, partial(self._apply_piece, self._life, feed))
+            self._feed_pipe = feed, Pipe(self._process, partial(self._apply_piece, self._incarnation, feed))
         self._feed_pipe[1].write(data)
 
-    def _apply_piece(self, life: int, feed: Feed, piece: bytes) -> None:
-        if life == self._life:
+    def _apply_piece(self, incarnation: int, feed: Feed, piece: bytes) -> None:
+        if incarnation == self._incarnation:
             super()._apply(feed, piece)
             if self._feed is feed:
                 self._process.on_applied(self._offset)
@@ -121,9 +121,12 @@ class SimEngine(ModelEngine):
             return
         service = self._role_changes
         if self._tap_pipe is None or self._tap_pipe[0] != service:
-            self._tap_pipe = service, Pipe(self._process, partial(self._tell_effects, self._life, service))
+            self._tap_pipe = (
+                service,
+                Pipe(self._process, partial(self._tell_effects, self._incarnation, service)),
+            )
         self._tap_pipe[1].write(stream)
 
-    def _tell_effects(self, life: int, service: int, piece: bytes) -> None:
-        if (life, service) == (self._life, self._role_changes):
+    def _tell_effects(self, incarnation: int, service: int, piece: bytes) -> None:
+        if (incarnation, service) == (self._incarnation, self._role_changes):
             self.events.on_effects(piece)

@@ -102,7 +102,7 @@ class ModelEngine:
         self._defer = defer
         self._rng = rng
         self._files = files
-        self._life = 0  # boots so far; deferred work of an earlier life does nothing
+        self._incarnation = 0  # boots so far; deferred work of an earlier life does nothing
         self._state = _State.STOPPED
         self._role_changes = 0  # tells a promotion from one that a demotion overtook
         self._lanes: dict[int, ModelLane] = {}  # by client id
@@ -135,17 +135,17 @@ class ModelEngine:
 
     def later(self, act: Callable[[], None]) -> None:
         """`act` later, unless the engine was killed or died by then."""
-        self._defer(partial(self._unless_ended, self._life, act))
+        self._defer(partial(self._unless_ended, self._incarnation, act))
 
-    def _unless_ended(self, life: int, act: Callable[[], None]) -> None:
-        if self._life == life and self._state is not _State.STOPPED:
+    def _unless_ended(self, incarnation: int, act: Callable[[], None]) -> None:
+        if self._incarnation == incarnation and self._state is not _State.STOPPED:
             act()
 
     # -- life and death
 
     def boot(self) -> None:
         assert self._state is _State.STOPPED, f"boot in state {self._state.value}"
-        self._life += 1
+        self._incarnation += 1
         self._state = _State.BOOTING
         self._start_over()
         self.later(self._on_started)
@@ -156,7 +156,7 @@ class ModelEngine:
         self.events.on_booted(self._version, COMMAND_TABLE)
 
     def kill(self) -> None:
-        self._life += 1
+        self._incarnation += 1
         self._state = _State.STOPPED
         for lane in list(self._lanes.values()):
             lane.close()
@@ -164,8 +164,8 @@ class ModelEngine:
     def crash(self, reason: str) -> None:
         """The process ends by itself."""
         self.kill()
-        life = self._life
-        self._defer(lambda: self.events.on_died(reason) if self._life == life else None)
+        incarnation = self._incarnation
+        self._defer(lambda: self.events.on_died(reason) if self._incarnation == incarnation else None)
 
     # -- replica
 

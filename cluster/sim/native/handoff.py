@@ -28,10 +28,10 @@ TURN_US = 500  # at least, from one turn to the next that comes by itself
 class SimLink:
     """To a peer. There are no connections here: it lives as long as the peer's process."""
 
-    def __init__(self, process: SimProcess, peer: NodeId, life: int) -> None:
+    def __init__(self, process: SimProcess, peer: NodeId, incarnation: int) -> None:
         self._process = process
         self.peer = peer
-        self.life = life
+        self.incarnation = incarnation
         self.heard = 0  # frames, since it was lent
 
     def hand_off(self, reclaim: Callable[[], None], say: Callable[[bytes], None]) -> HandedOffLink | None:
@@ -88,8 +88,8 @@ class SimLogHandoff(LogHandoff):
         if machine.process is None or peer == self._process.id:
             return None
         link = self._sim_links.get(peer)
-        if link is None or link.life != machine.lives:
-            link = self._sim_links[peer] = SimLink(self._process, peer, machine.lives)
+        if link is None or link.incarnation != machine.incarnations:
+            link = self._sim_links[peer] = SimLink(self._process, peer, machine.incarnations)
         return link
 
     def count(self, sent: int, received: int) -> None: ...

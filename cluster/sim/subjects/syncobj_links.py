@@ -37,7 +37,7 @@ class Host(Protocol):
     """What links need of their process."""
 
     id: NodeId
-    life: int
+    incarnation: int
 
     def now_us(self) -> int: ...
     def send(self, to: NodeId, message: object) -> None: ...
@@ -191,7 +191,7 @@ class TcpLinks(Links):
         peer.last_attempt_us = now
         peer.attempts += 1
         peer.reset()
-        peer.connection = (self._host.id, self._host.life, peer.attempts)
+        peer.connection = (self._host.id, self._host.incarnation, peer.attempts)
         peer.state = State.CONNECTING
         peer.last_read_us = now
         self._send_syn(peer)

@@ -133,7 +133,7 @@ class PySyncObjNode:
         self._process = process
         self._subject = subject
         self.id = process.id
-        self.life = process.machine.lives
+        self.incarnation = process.machine.incarnations
         self.files = Files(process.machine.disk, self)
         self._ahead_us = 0  # how far the library's clock ran ahead within its last turns
         self._last_us = 0

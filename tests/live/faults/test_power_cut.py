@@ -394,8 +394,8 @@ with Shim(data):
 def test_a_process_killed_at_any_moment_keeps_what_it_was_told_is_durable(tmp_path: Path) -> None:
     rng = random.Random(4)
     lost = 0
-    for life in range(4):
-        data = tmp_path / str(life)
+    for incarnation in range(4):
+        data = tmp_path / str(incarnation)
         writer = subprocess.Popen([sys.executable, "-P", "-c", WRITER, str(data)], stdout=subprocess.PIPE)
         assert writer.stdout is not None
         acked = writer.stdout.read(8 * rng.randint(1, 350))

@@ -446,9 +446,9 @@ async def test_orders_to_an_engine_whose_life_is_already_over_are_harmless(
 ) -> None:
     """It is dead, and `on_died` is about to say so."""
     engine, recorder, _ = await new_primary(make_valkey)
-    life = valkey(engine)._life
-    assert life is not None
-    life.doom("the test")
+    incarnation = valkey(engine)._incarnation
+    assert incarnation is not None
+    incarnation.fail("the test")
     getattr(engine, order)()
     await recorder.until_event("died")
 

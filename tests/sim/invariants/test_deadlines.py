@@ -30,4 +30,4 @@ def test_fault_that_waits_for_its_moment_does_not_strike_in_the_liveness_phase()
     )
     sim = Simulation(config)
     assert sim.run().violations == []
-    assert [machine.lives for machine in sim.machines_in_order] == [1, 1, 1]
+    assert [machine.incarnations for machine in sim.machines_in_order] == [1, 1, 1]

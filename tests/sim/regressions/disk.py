@@ -218,11 +218,11 @@ def scenario_09_fsync_eio_once(stage: Stage) -> None:
     victim, away = stage.others(primary)
     stage.kill(away)
     victim.disk.fail_syncs = 1
-    lives = victim.lives
+    incarnations = victim.incarnations
     op = stage.rpush(primary)
     stage.until(lambda: victim.process is None, "the end of a process whose fsync failed")
     stage.expect(not stage.is_over(op), "acknowledged although one fsync of two failed")
-    stage.until(lambda: victim.lives > lives and victim.node is not None, "its restart")
+    stage.until(lambda: victim.incarnations > incarnations and victim.node is not None, "its restart")
     stage.acked(op)
     # All power goes, and the old primary does not come back: now only the victim's disk has it.
     stage.kill(primary, victim, power=True)

@@ -112,7 +112,7 @@ def _killed_at(point: str, *, power: bool) -> list[str]:
             stage.done(op)
 
         def died() -> bool:
-            return any(victim.lives > 1 or victim.process is None for victim in victims)
+            return any(victim.incarnations > 1 or victim.process is None for victim in victims)
 
         for _ in range(200 if point in SNAPSHOT_POINTS else 0):
             if died():
@@ -319,7 +319,7 @@ def _engine_killed(role: str) -> list[str]:
         for op in writes:
             stage.done(op)
         stage.settle()
-        stage.expect(victim.lives == 1, "the node died with its engine")
+        stage.expect(victim.incarnations == 1, "the node died with its engine")
 
     return [f"engine of a {role} killed: {line}" for line in stage.play(script)]
 

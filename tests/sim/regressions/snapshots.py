@@ -136,7 +136,7 @@ def rotten_snapshots(*, both: bool) -> list[str]:
         stage.sim.faults.kill_engine(victim)
         stage.go(SECOND)
         stage.settle()
-        stage.expect((victim.lives > 1) == both, f"it is in its life {victim.lives}")
+        stage.expect((victim.incarnations > 1) == both, f"it is in its life {victim.incarnations}")
         stage.until(lambda: not victim.recovering, "the end of its recovery")
 
     return [f"{'both' if both else 'newest'} rotten: {line}" for line in stage.play(script)]
@@ -180,8 +180,8 @@ def killed_at_each_step(stage: Stage, *, power: bool) -> None:
             victim.kill_at = "mark"  # the log is about to be told
         else:
             _die_at(victim.process, step)
-        lives = victim.lives
-        stage.until(lambda: victim.lives > lives, f"a death at step {step}")  # noqa: B023
+        incarnations = victim.incarnations
+        stage.until(lambda: victim.incarnations > incarnations, f"a death at step {step}")  # noqa: B023
 
 
 def _die_at(process: SimProcess, step: int) -> None:
@@ -216,12 +216,12 @@ def damaged_on_the_way(*, on_disk: bool) -> list[str]:
         else:
             _flip_pieces(stage)
         stage.start(victim)
-        lives = victim.lives
+        incarnations = victim.incarnations
         stage.go(SECOND)
         for _ in range(20):  # so that there will be another one
             stage.acked(stage.rpush())
         stage.settle()
-        stage.expect(victim.lives == lives, f"{victim.id} began from what was damaged")
+        stage.expect(victim.incarnations == incarnations, f"{victim.id} began from what was damaged")
 
     return [f"{'rotten' if on_disk else 'damaged'}: {line}" for line in stage.play(script)]
 
@@ -423,7 +423,7 @@ def no_room_for_a_snapshot() -> list[str]:
             failures = snapshots_of(stage, primary).failures
             primary.disk.capacity_bytes = 1 << 40
             stage.go(400 * MS)
-        stage.expect(primary.lives == 1, "a snapshot took what the log needed, and the node ended")
+        stage.expect(primary.incarnations == 1, "a snapshot took what the log needed, and the node ended")
         stage.expect(failures > 2, f"a weak story: {failures} snapshots were put off")
 
     return stage.play(script)

@@ -97,7 +97,7 @@ class Bench:
         process = SimpleNamespace(
             id=node_id,
             spec=self._topology.node(node_id),
-            machine=SimpleNamespace(disk=self.disks[member], lives=self._lives[member], kill_at=None),
+            machine=SimpleNamespace(disk=self.disks[member], incarnations=self._lives[member], kill_at=None),
             sim=SimpleNamespace(
                 topology=self._topology,
                 serving_nodes={},

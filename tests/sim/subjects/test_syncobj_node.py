@@ -170,16 +170,16 @@ class Pair:
         self.events: dict[str, list[object]] = {"A": [], "B": []}
         self._sent = 0
         self.ends: dict[str, TcpLinks] = {}
-        self.life(1)
+        self.incarnation(1)
 
-    def life(self, number: int) -> None:
+    def incarnation(self, number: int) -> None:
         for name in ("A", "B"):
             self.restart(name, number)
 
-    def restart(self, name: str, life: int) -> None:
+    def restart(self, name: str, incarnation: int) -> None:
         other = "B" if name == "A" else "A"
         host: Any = SimpleNamespace(
-            id=NodeId(name), life=life, now_us=lambda: self.now, spend=lambda us: None,
+            id=NodeId(name), incarnation=incarnation, now_us=lambda: self.now, spend=lambda us: None,
             send=lambda to, message: self._send(to, message),
         )  # fmt: skip
         conf = SimpleNamespace(connectionTimeout=3.5, connectionRetryTime=0.5)
