@@ -16,7 +16,7 @@
 | `host` | what the node asks of the shell around it |
 """
 
-from azimuth.cluster.node.host import Host, Keeping, NodeSettings, SnapshotShell
+from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell
 from azimuth.cluster.node.node import Node
 
-__all__ = ["Host", "Keeping", "Node", "NodeSettings", "SnapshotShell"]
+__all__ = ["Host", "Node", "NodeSettings", "SnapshotSetup", "SnapshotShell"]

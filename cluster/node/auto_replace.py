@@ -11,7 +11,7 @@ from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.types import NodeId
 
 
-class Caretaking:
+class AutoReplace:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._away: NodeId | None = None

@@ -18,7 +18,7 @@ WITNESS_TIMEOUT_US = 2_000_000  # other shards may not run yet, or may not know 
 WITNESS_RETRY_US = 100_000
 
 
-class Forming:
+class ShardBootstrap:
     def __init__(self, context: NodeContext, gossip: Gossiping, store: HistoryStore | None) -> None:
         self._context = context
         self._gossip = gossip

@@ -90,7 +90,7 @@ class HistoryStore(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Keeping:
+class SnapshotSetup:
     """A node that keeps snapshots: with what, when, and what it found when it started."""
 
     shell: SnapshotShell

@@ -26,14 +26,14 @@ from azimuth.cluster.front.engine.forwarding import Connect
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.users import EngineUsers
 from azimuth.cluster.front.protocol.command_table import CommandTable
-from azimuth.cluster.node.auto_replace import Caretaking
+from azimuth.cluster.node.auto_replace import AutoReplace
 from azimuth.cluster.node.balancing import Balancing
-from azimuth.cluster.node.bootstrap import Forming
+from azimuth.cluster.node.bootstrap import ShardBootstrap
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.grace import Grace
-from azimuth.cluster.node.host import Host, Keeping, NodeSettings, SnapshotShell
+from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell
 from azimuth.cluster.node.shard_host import ShardHost
 from azimuth.cluster.node.users import Admission
 from azimuth.cluster.raft import LogStorage, RaftNode, Ready, Role
@@ -91,17 +91,17 @@ class Node(NodeContext):
         host: Host,
         rng: random.Random,
         log: Log,
-        keeping: Keeping | None = None,
+        snapshot_setup: SnapshotSetup | None = None,
         make_native_path: Callable[[NativePathHost], NativePath] | None = None,
         connect: Connect | None = None,
     ) -> None:
-        """Without `keeping` the log is kept from its beginning. Without `make_native_path` all commands are
-        Python's. With `connect` the cluster is a plain one (front/engine/forwarding.py)."""
+        """Without `snapshot_setup` the log is kept from its beginning. Without `make_native_path` all
+        commands are Python's. With `connect` the cluster is a plain one (front/engine/forwarding.py)."""
         super().__init__(node_id, topology, settings, host, log)
         self._rng = rng
         self._storage = storage
-        self._keeping = keeping
-        self._recovering = keeping is not None and keeping.recovering
+        self._snapshot_setup = snapshot_setup
+        self._recovering = snapshot_setup is not None and snapshot_setup.recovering
         self._unwritten_since_us = 0
         self._spread = rng.random()
         self._access_proposed = (Term(0), 0)  # the term in which we last did, and the record's version
@@ -109,19 +109,21 @@ class Node(NodeContext):
         engine_users = None if engine is None else EngineUsers(engine, log, self._on_users_told)
         self.users = Admission(engine_users, log, needs_users=settings.needs_users)
         self.clients = Clients(self, connect)
-        if keeping is not None:
-            self.clients.wall_ms = keeping.shell.wall_ms
+        if snapshot_setup is not None:
+            self.clients.wall_ms = snapshot_setup.shell.wall_ms
         self._gossip = Gossiping(self, self.clients.parameters)
-        self.forming = Forming(self, self._gossip, None if keeping is None else keeping.history_store)
+        self.bootstrap = ShardBootstrap(
+            self, self._gossip, None if snapshot_setup is None else snapshot_setup.history_store
+        )
         self.grace = Grace(host.now_us, self._gossip.ask_for_grace)
         self.clients.turns.expect = self.grace.expect
         self._balancing = Balancing(self, rng, self.transfer)
-        self.caretaking = Caretaking(self)
+        self.auto_replace = AutoReplace(self)
         self._shard_host = ShardHost(self, self.clients)
         shards = [shard.id for shard in topology.shards]
         self.functions = ClusterFunctions(self._shard_host, shards, self.shard.id, first_number=host.now_us())
         self.moves = SlotMoves(self._shard_host, self.shard_map, self.shard.id, log)
-        self._build(engine, [] if keeping is None else keeping.found.snapshots)
+        self._build(engine, [] if snapshot_setup is None else snapshot_setup.found.snapshots)
         if make_native_path is not None and engine is not None and settings.use_lease:
             self.clients.native_path = make_native_path(self.clients)
         self._drive_scheduled = False
@@ -157,7 +159,7 @@ class Node(NodeContext):
             log=log,
             applied=Index(0 if start is None else start.index),
             recovering=self._recovering,
-            history=self.forming.history,
+            history=self.bootstrap.history,
         )
         self._relearn_members()
         self.replica = ShardReplica(
@@ -173,12 +175,12 @@ class Node(NodeContext):
             has_databases=not self.clients.cluster_enabled,
         )
         self.snapshots: ShardSnapshots | None = None
-        if self._keeping is not None:
+        if self._snapshot_setup is not None:
             self.snapshots = ShardSnapshots(
                 host=self,
-                files=self._keeping.shell.files,
+                files=self._snapshot_setup.shell.files,
                 origin=self._origin(),
-                policy=self._keeping.policy,
+                policy=self._snapshot_setup.policy,
                 found=found,
                 raft=self.raft,
                 replica=self.replica,
@@ -236,7 +238,7 @@ class Node(NodeContext):
         )
         self.grace.expect(self.replica.waiting_bytes)
         self.raft.tick(now_us, quiesced_us)
-        self.forming.on_tick(now_us)
+        self.bootstrap.on_tick(now_us)
         self.replica.on_tick()
         self._maybe_make_way(now_us)
         if self.snapshots is not None:
@@ -253,7 +255,7 @@ class Node(NodeContext):
             self._next_gossip_us = now_us + GOSSIP_INTERVAL_US
             self._gossip.look_after_health(now_us)
             self._balancing.look(now_us)
-            self.caretaking.look(now_us)
+            self.auto_replace.look(now_us)
             if self.peers:
                 self._gossip.tell(self._rng.choice(self.peers))
             self.functions.on_tick()
@@ -312,8 +314,8 @@ class Node(NodeContext):
 
     @property
     def _shell(self) -> SnapshotShell:
-        assert self._keeping is not None
-        return self._keeping.shell
+        assert self._snapshot_setup is not None
+        return self._snapshot_setup.shell
 
     def install_snapshot(self, snapshot: Snapshot) -> None:
         """A received snapshot takes the place of log and data. That is a restart in place: once the log says
@@ -374,7 +376,7 @@ class Node(NodeContext):
         for message in messages:
             if isinstance(message, Gossip):
                 self._gossip.hear(sender, message)
-                self.forming.on_gossip(sender, message)
+                self.bootstrap.on_gossip(sender, message)
             elif isinstance(message, Publication):
                 self.clients.cross_shard.on_publication(message)
             elif isinstance(message, (FunctionsRequest, FunctionsReply, FunctionsChange, FunctionsChanged)):
@@ -489,7 +491,7 @@ class Node(NodeContext):
         if leader is None:
             self.shard_map.lose(self.shard.id)
             return
-        self.forming.on_leader_known()
+        self.bootstrap.on_leader_known()
         if self.shard_map.learn(self.shard.id, raft.term, leader):
             if leader == self.node_id:
                 self._gossip.tell_all()

@@ -416,7 +416,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self, request: admin_pb2.AcceptLossRequest, context: Context
     ) -> admin_pb2.AcceptLossReply:
         await self._admit(context)
-        self._process.node.forming.accept_loss()
+        self._process.node.bootstrap.accept_loss()
         return admin_pb2.AcceptLossReply()
 
     async def _change_access(self, action: str, fields: dict[str, Any]) -> users.Access:

@@ -116,10 +116,10 @@ class AsyncNode:
         """Until `stop`. Raises ConfigError, EngineError."""
         server = self._bind()
         await server.start()
-        keeping = asyncio.ensure_future(self._keep_engine())
+        snapshot_setup = asyncio.ensure_future(self._keep_engine())
         stopping = asyncio.ensure_future(self.stopped.wait())
         watching = asyncio.ensure_future(self._watch())
-        tasks: list[asyncio.Future[Any]] = [keeping, stopping, watching]
+        tasks: list[asyncio.Future[Any]] = [snapshot_setup, stopping, watching]
         self.log.info("node_started", port=self.spec.port, peer_port=self.spec.peer_port, pid=os.getpid())
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

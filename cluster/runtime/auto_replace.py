@@ -23,7 +23,7 @@ RETRY_S: Final = 60.0  # after one that failed
 LAUNCHED_NAME: Final = "state.json"  # beside cluster.toml, where `azimuth` starts the nodes
 
 
-class Caretaker:
+class AutoReplacer:
     def __init__(self, directory: Path, lost: Callable[[], NodeId | None], log: Log) -> None:
         """`directory` has cluster.toml."""
         self._directory = directory

@@ -3,7 +3,7 @@
 Loading takes most of a second of processor time: nine nodes on two cores would need four before any began.
 Linux only (`is_possible`); elsewhere each node loads for itself.
 
-    python -P -m azimuth.cluster.runtime.fork_server ROOM        its input: a line of JSON a node, `Birth`
+    python -P -m azimuth.cluster.runtime.fork_server ROOM        its input: a line of JSON a node, `SpawnRequest`
                                                              its output: a line a node, its pid
 
 A copy is a node like any other, with its own session and command line, by which `ps` and the launcher know
@@ -29,7 +29,7 @@ PYTHON: Final = (sys.executable, "-P", "-m")  # then the module whose `main` run
 
 
 @dataclass(frozen=True)
-class Birth:
+class SpawnRequest:
     argv: list[str]
     directory: str
     log: int  # descriptor of its standard error, which the nursery has, too
@@ -42,14 +42,14 @@ def is_possible(commands: Sequence[Sequence[str]]) -> bool:
 # -- the caller -------------------------------------------------------------------------------------------
 
 
-class Nursery:
+class ForkServer:
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
 
-    def bear(self, birth: Birth) -> int:
+    def spawn(self, request: SpawnRequest) -> int:
         """The new node's pid. Raises OSError."""
         assert self._process.stdin is not None and self._process.stdout is not None
-        self._process.stdin.write(json.dumps(asdict(birth)).encode() + b"\n")
+        self._process.stdin.write(json.dumps(asdict(request)).encode() + b"\n")
         self._process.stdin.flush()
         answer = self._process.stdout.readline()
         if not answer:
@@ -58,7 +58,7 @@ class Nursery:
 
 
 @contextmanager
-def nursery(commands: Sequence[Sequence[str]], logs: Sequence[int]) -> Iterator[Nursery]:
+def forker(commands: Sequence[Sequence[str]], logs: Sequence[int]) -> Iterator[ForkServer]:
     """For nodes with these command lines and descriptors for their standard error."""
     room = "-" * max(len(_line(argv)) for argv in commands)
     process = subprocess.Popen(
@@ -70,7 +70,7 @@ def nursery(commands: Sequence[Sequence[str]], logs: Sequence[int]) -> Iterator[
         pass_fds=logs,
     )
     with process:  # its input ends, then it does
-        yield Nursery(process)
+        yield ForkServer(process)
 
 
 # -- the process itself -----------------------------------------------------------------------------------
@@ -83,26 +83,26 @@ def main() -> int:
     gc.freeze()  # or the copies' collectors touch every object, and so every page
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # no process waits for a copy that ends at once
     for line in iter(sys.stdin.buffer.readline, b""):
-        birth = Birth(**json.loads(line))
+        request = SpawnRequest(**json.loads(line))
         pid = os.fork()
         if pid == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            _leave_home(birth)
-            module, *arguments = birth.argv[len(PYTHON) :]
+            _leave_home(request)
+            module, *arguments = request.argv[len(PYTHON) :]
             status: int = importlib.import_module(module).main(arguments)
             return status
-        os.close(birth.log)
+        os.close(request.log)
         os.write(sys.stdout.fileno(), b"%d\n" % pid)
     return 0
 
 
-def _leave_home(birth: Birth) -> None:
+def _leave_home(request: SpawnRequest) -> None:
     """Become what `subprocess.Popen` would have made."""
     os.setsid()
-    os.chdir(birth.directory)
-    _rename(birth.argv)
+    os.chdir(request.directory)
+    _rename(request.argv)
     nothing = os.open(os.devnull, os.O_RDWR)
-    for old, new in ((nothing, 0), (nothing, 1), (birth.log, 2)):
+    for old, new in ((nothing, 0), (nothing, 1), (request.log, 2)):
         os.dup2(old, new)
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
 

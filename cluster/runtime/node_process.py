@@ -37,11 +37,11 @@ from azimuth.cluster.errors import (
 from azimuth.cluster.front.commands.key_guard import slots_text
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.lua import place_text
-from azimuth.cluster.node import Keeping, Node, NodeSettings
+from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup
 from azimuth.cluster.node.native_handoff import LogHandoff
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.storage import SnapshotMark
-from azimuth.cluster.runtime.auto_replace import Caretaker
+from azimuth.cluster.runtime.auto_replace import AutoReplacer
 from azimuth.cluster.runtime.config import (
     ClusterConfig,
     SnapshotSettings,
@@ -56,7 +56,7 @@ from azimuth.cluster.runtime.memory.node import NodeMemory
 from azimuth.cluster.runtime.net.admin_proxy import AdminPort
 from azimuth.cluster.runtime.net.client_connection import ClientConnection
 from azimuth.cluster.runtime.net.forwarding import FrontLinks
-from azimuth.cluster.runtime.net.listener import Door, bind, listen
+from azimuth.cluster.runtime.net.listener import Listener, bind, listen
 from azimuth.cluster.runtime.net.native_clients import ThreadedNativePath
 from azimuth.cluster.runtime.net.peer_transport import CONNECTIONS_A_PEER, PeerTransport
 from azimuth.cluster.runtime.security.allowlist import Admitted
@@ -143,7 +143,7 @@ class NodeProcess:
         self._next_sync_marker_us = 0
         self._identity = caller(config, config_path.parent, node_id)
         self._binary = find_engine(config.engine_path)  # a journal-only node needs it too, for its snapshots
-        self._door: Door | None = None
+        self._listener: Listener | None = None
         self._config_path = config_path.absolute()
         self._fronts = FrontLinks(lambda: self.topology, self._identity, self.loop, self.log)
         self._admitted = Admitted(config.network_allow)
@@ -164,7 +164,7 @@ class NodeProcess:
         self._leaving: asyncio.Task[None] | None = None
         self._commands = self._commands_before = 0  # of clients, a moment ago and a moment before
         self._replaces = config.auto_replace_after_s > 0
-        self._care: asyncio.Task[None] | None = None
+        self._auto_replace_task: asyncio.Task[None] | None = None
         self.transport = PeerTransport(
             node_id=node_id,
             cluster_id=self.topology.cluster_id,
@@ -289,7 +289,7 @@ class NodeProcess:
             host=self,
             rng=random.Random(f"{node_id}{os.getpid()}{self.started_us}{time.time_ns()}"),
             log=self.log,
-            keeping=Keeping(
+            snapshot_setup=SnapshotSetup(
                 self.snapshots,
                 snapshot_policy(config.snapshots),
                 opened.found,
@@ -375,7 +375,7 @@ class NodeProcess:
             self.transport.bind()
             await self._open()
             if clients is not None:
-                self._door = self._listen(clients)
+                self._listener = self._listen(clients)
         except BaseException:
             if clients is not None:
                 clients.close()
@@ -392,9 +392,9 @@ class NodeProcess:
             self._checking = self.loop.create_task(self.checker.run_in_background())
             self._checking.add_done_callback(self._on_task_ended)
         if self._replaces:
-            caretaker = Caretaker(self._config_path.parent, lambda: self.node.caretaking.lost, self.log)
-            self._care = self.loop.create_task(caretaker.run())
-            self._care.add_done_callback(self._on_task_ended)
+            replacer = AutoReplacer(self._config_path.parent, lambda: self.node.auto_replace.lost, self.log)
+            self._auto_replace_task = self.loop.create_task(replacer.run())
+            self._auto_replace_task.add_done_callback(self._on_task_ended)
         self.log.info(
             "node_started",
             port=self.spec.port,
@@ -411,7 +411,7 @@ class NodeProcess:
         if not run.cancelled() and (error := run.exception()) is not None:
             raise error  # rule 1
 
-    def _listen(self, bound: socket.socket) -> Door:
+    def _listen(self, bound: socket.socket) -> Listener:
         own = self._identity
         context = None if own is None else Reloaded(own, own.client_port, self.log)
         listen(bound)
@@ -419,7 +419,7 @@ class NodeProcess:
         clients.info.of_process = lambda: process_facts(self.node, self._config_path, context)
         adopt = self._adopt if isinstance(clients.native_path, ThreadedNativePath) else None
         make = lambda: ClientConnection(clients)  # noqa: E731
-        return Door(bound, make, clients.crowded, context, self.log, adopt, self._admits)
+        return Listener(bound, make, clients.crowded, context, self.log, adopt, self._admits)
 
     def _admits(self, host: str) -> bool:
         is_admitted = host in self._admitted
@@ -518,7 +518,7 @@ class NodeProcess:
         self._leaving = self.loop.create_task(
             leave(
                 self.node,
-                self._door,
+                self._listener,
                 is_asked=self.node.clients.commands_seen() != self._commands_before,
             )
         )
@@ -531,9 +531,13 @@ class NodeProcess:
 
     async def close(self) -> None:
         self._end_engines()
-        if self._door is not None:
-            self._door.close()
-        tasks = [task for task in (self._daily_run, self._care, self._keys_watched, self._checking) if task]
+        if self._listener is not None:
+            self._listener.close()
+        tasks = [
+            task
+            for task in (self._daily_run, self._auto_replace_task, self._keys_watched, self._checking)
+            if task
+        ]
         for task in tasks:
             task.cancel()
         if tasks:
@@ -600,7 +604,7 @@ class NodeProcess:
             **self.snapshots.counters(),
             **({} if self.engine is None else {"engine_deaths": self.engine.deaths}),
             **({} if self.checker is None else self.checker.counters()),
-            **self.node.forming.counters(),
+            **self.node.bootstrap.counters(),
             **self._history_files.counters(),
         }
 

@@ -18,7 +18,7 @@ from typing import Final
 
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.clients.manager import Clients
-from azimuth.cluster.runtime.net.listener import Door
+from azimuth.cluster.runtime.net.listener import Listener
 
 HAND_OVER_S: Final = 5.0
 BLOCKED_CLIENTS_S: Final = 60.0  # to recall thousands of blocked clients, and again to send them on
@@ -28,7 +28,7 @@ GOODBYE_S: Final = 1.0  # until the last connections have ended
 POLL_S: Final = 0.01
 
 
-async def leave(node: Node, door: Door | None, *, is_asked: bool) -> None:
+async def leave(node: Node, listener: Listener | None, *, is_asked: bool) -> None:
     """`is_asked`: clients have sent commands just now."""
     clients = node.clients
     if node.is_primary:
@@ -40,8 +40,8 @@ async def leave(node: Node, door: Door | None, *, is_asked: bool) -> None:
     if is_asked:
         await _until_quiet(clients)
     opened = clients.totals.sessions_opened
-    if door is not None:
-        await door.close_gently()
+    if listener is not None:
+        await listener.close_gently()
     if is_asked or clients.totals.sessions_opened != opened:
         await _until_quiet(clients)
     for _ in range(round(GOODBYE_S / POLL_S)):

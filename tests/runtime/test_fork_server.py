@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from azimuth.cluster.control.local.processes import command_line
-from azimuth.cluster.runtime.fork_server import PYTHON, Birth, is_possible, nursery
+from azimuth.cluster.runtime.fork_server import PYTHON, SpawnRequest, forker, is_possible
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(not is_possible([PYTHON]), reason="only Linux lets a process rename itself")
@@ -26,9 +26,9 @@ def opened(*paths: Path) -> Iterator[list[int]]:
 
 def test_a_copy_has_a_session_a_directory_a_log_and_a_command_line_of_its_own(tmp_path: Path) -> None:
     with opened(tmp_path / "a.log", tmp_path / "b.log") as logs:
-        with nursery([SLEEP, FAIL], logs) as home:
-            slow = home.bear(Birth(SLEEP, str(tmp_path), logs[0]))
-            home.bear(Birth(FAIL, str(tmp_path), logs[1]))
+        with forker([SLEEP, FAIL], logs) as home:
+            slow = home.spawn(SpawnRequest(SLEEP, str(tmp_path), logs[0]))
+            home.spawn(SpawnRequest(FAIL, str(tmp_path), logs[1]))
         process = psutil.Process(slow)
         try:
             assert command_line(process) == SLEEP

@@ -35,29 +35,29 @@ def try_engine(path: Path, timeout_s: float = TRIAL_TIMEOUT_S) -> None:
     """
     with tempfile.TemporaryDirectory(prefix="azimuth-try-") as name:
         directory = Path(name)
-        door = directory / "engine.sock"
-        if len(os.fsencode(door)) > SOCKET_PATH_BYTES_MAX:
+        listener = directory / "engine.sock"
+        if len(os.fsencode(listener)) > SOCKET_PATH_BYTES_MAX:
             return
         log = directory / "engine.log"
         with open(log, "wb") as output:
             process = subprocess.Popen(
-                guarded(command_line(path, directory, door, MAXCLIENTS, BACKLOG)),
+                guarded(command_line(path, directory, listener, MAXCLIENTS, BACKLOG)),
                 stdin=subprocess.PIPE if GUARD == "pipe" else subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
             )
         try:
-            trouble = _trouble(process, door, log, timeout_s)
+            trouble = _trouble(process, listener, log, timeout_s)
         finally:
             _end(process)
     if trouble:
         raise EngineError(f"engine {str(path)!r}: {trouble}")
 
 
-def _trouble(process: "subprocess.Popen[bytes]", door: Path, log: Path, timeout_s: float) -> str:
+def _trouble(process: "subprocess.Popen[bytes]", listener: Path, log: Path, timeout_s: float) -> str:
     """Wait for an answer; "" if one came."""
     deadline = time.monotonic() + timeout_s
-    while not _answers(door):
+    while not _answers(listener):
         if process.poll() is not None:
             return describe_exit(process.returncode, log)
         if time.monotonic() > deadline:
@@ -67,12 +67,12 @@ def _trouble(process: "subprocess.Popen[bytes]", door: Path, log: Path, timeout_
     return ""
 
 
-def _answers(door: Path) -> bool:
+def _answers(listener: Path) -> bool:
     """Whether it takes an order. An error is an answer too: at least it speaks."""
     with socket.socket(socket.AF_UNIX) as link:
         link.settimeout(0.5)
         try:
-            link.connect(str(door))
+            link.connect(str(listener))
             link.sendall(b"PING\r\n")
             return link.recv(1) in (b"+", b"-")
         except OSError:

@@ -193,9 +193,11 @@ class Launcher(ClusterDirectory):
         with ExitStack() as opened:
             logs = {node: opened.enter_context(self._opened_log(node)) for node in nodes}
             if len(nodes) > 1 and fork_server.is_possible(list(commands.values())):
-                home = opened.enter_context(fork_server.nursery(list(commands.values()), list(logs.values())))
+                home = opened.enter_context(fork_server.forker(list(commands.values()), list(logs.values())))
                 for node, argv in commands.items():
-                    pid = home.bear(fork_server.Birth(argv, str(self.node_directory(node)), logs[node]))
+                    pid = home.spawn(
+                        fork_server.SpawnRequest(argv, str(self.node_directory(node)), logs[node])
+                    )
                     yield node, identify(pid) or ProcessRef(pid, ENDED_AT_ONCE)
                 return
             for node, argv in commands.items():

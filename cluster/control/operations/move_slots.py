@@ -158,17 +158,17 @@ def plan_rebalance(owners: ShardMap, without: Collection[ShardId] = ()) -> list[
     unknown = sorted(set(without) - set(shards))
     if unknown:
         raise ConfigError(f"there is no shard {unknown[0]}; there are {', '.join(shards)}")
-    keeping = [shard for shard in shards if shard not in without]
-    if not keeping:
+    snapshot_setup = [shard for shard in shards if shard not in without]
+    if not snapshot_setup:
         raise ConfigError("--without names every shard, but one must own the slots")
-    share, more = divmod(SLOT_COUNT, len(keeping))
+    share, more = divmod(SLOT_COUNT, len(snapshot_setup))
     owned = {shard: [slot for run in owners.slots_of(shard) for slot in _all(run)] for shard in shards}
     # The shard that has most keeps one more, where there is something left over.
-    ranked = sorted(keeping, key=lambda shard: (-len(owned[shard]), shard))
+    ranked = sorted(snapshot_setup, key=lambda shard: (-len(owned[shard]), shard))
     due = {shard: share + (place < more) for place, shard in enumerate(ranked)}
     spare = {shard: owned[shard][due.get(shard, 0) :] for shard in shards}
     planned = []
-    for to in keeping:
+    for to in snapshot_setup:
         lacks = due[to] - len(owned[to])
         for source in shards:
             if lacks > 0 and spare[source]:

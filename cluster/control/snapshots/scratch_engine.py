@@ -51,9 +51,9 @@ _make_client: Any = partial(redis.Redis, socket_timeout=None, retry=Retry(NoBack
 class Scratch:
     """What an engine has loaded. Errors of the connection are EngineErrors."""
 
-    def __init__(self, door: Path) -> None:
-        self._door = str(door)
-        self.client: Any = _make_client(unix_socket_path=self._door)
+    def __init__(self, listener: Path) -> None:
+        self._listener = str(listener)
+        self.client: Any = _make_client(unix_socket_path=self._listener)
         self._raw: Any = None
         self._database = 0
 
@@ -79,8 +79,8 @@ class Scratch:
     def _raw_client(self) -> Any:
         """For one thread."""
         if self._raw is None:
-            door, database = self._door, self._database
-            self._raw = _make_client(unix_socket_path=door, db=database, single_connection_client=True)
+            listener, database = self._listener, self._database
+            self._raw = _make_client(unix_socket_path=listener, db=database, single_connection_client=True)
         return self._raw
 
     def digest(self) -> str:
@@ -104,7 +104,7 @@ class Scratch:
     @contextmanager
     def _importer(self) -> Iterator[Any]:
         """A client that sees what has expired, if the engine has such clients."""
-        with _make_client(unix_socket_path=self._door, single_connection_client=True) as importer:
+        with _make_client(unix_socket_path=self._listener, single_connection_client=True) as importer:
             if not importer.config_get("import-mode"):
                 yield importer
                 return
@@ -118,7 +118,7 @@ class Scratch:
     def select(self, database: int) -> None:
         """The one that `client` and `key_count` are about; at first it is 0."""
         self._database = database
-        self.client = _make_client(unix_socket_path=self._door, db=database)
+        self.client = _make_client(unix_socket_path=self._listener, db=database)
         self._raw = None
 
     def key_count(self) -> int:
@@ -174,7 +174,7 @@ class Scratch:
         commands += [normalize_database(FREE_DATABASE)]
         commands += [("DEBUG", "DIGEST-VALUE", *names), ("DEL", *names), ("EXEC",)]
         with _make_client(
-            unix_socket_path=self._door, db=FREE_DATABASE, single_connection_client=True
+            unix_socket_path=self._listener, db=FREE_DATABASE, single_connection_client=True
         ) as free:
             return list(_checked(_checked(ask_raw(free, commands))[-1])[-2])
 
@@ -197,8 +197,8 @@ def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) 
     """
     with tempfile.TemporaryDirectory(prefix="azimuth-load-") as name:
         directory = Path(name)
-        door = directory / "engine.sock"
-        if len(os.fsencode(door)) > SOCKET_PATH_BYTES_MAX:
+        listener = directory / "engine.sock"
+        if len(os.fsencode(listener)) > SOCKET_PATH_BYTES_MAX:
             raise EngineError(f"the temporary directory {directory.parent} has too long a name: set TMPDIR")
         file = directory / "data.rdb"
         if rdb.keys is None:
@@ -208,7 +208,7 @@ def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) 
         log = directory / "engine.log"
         with open(log, "wb") as output:
             process = subprocess.Popen(
-                guarded(_command_line(binary, directory, door)),
+                guarded(_command_line(binary, directory, listener)),
                 stdin=subprocess.PIPE if GUARD == "pipe" else subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -216,7 +216,7 @@ def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) 
         try:
             if rdb.keys is not None:
                 threading.Thread(target=_pour, args=(rdb, file, process), daemon=True).start()
-            scratch = Scratch(door)
+            scratch = Scratch(listener)
             _wait_loaded(process, scratch, log, label, report)
             yield scratch
         except (redis.exceptions.ConnectionError, ConnectionResetError) as error:
@@ -277,10 +277,10 @@ def _why(log: Path) -> str:
     return last_words(log) or "it said nothing"
 
 
-def _command_line(binary: Path, directory: Path, door: Path) -> Sequence[str]:
+def _command_line(binary: Path, directory: Path, listener: Path) -> Sequence[str]:
     options: list[tuple[str, ...]] = [
         ("port", "0"),
-        ("unixsocket", str(door)),
+        ("unixsocket", str(listener)),
         ("unixsocketperm", "700"),
         ("dir", str(directory)),
         ("dbfilename", "data.rdb"),

@@ -24,7 +24,7 @@ POLL_S = 0.5
 DISMISS_TIMEOUT_S = 10.0
 
 
-class Keeper:
+class Reaper:
     """The keeper of `directory` as its parent sees it. `dismiss` is due when the directory is gone."""
 
     def __init__(self, directory: Path) -> None:

@@ -26,7 +26,7 @@ from azimuth.cluster.control.local.up import (
     plan,
 )
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.live.harness.reaper import Keeper, clear
+from azimuth.cluster.live.harness.reaper import Reaper, clear
 from azimuth.cluster.runtime.config import ClusterConfig
 
 PREFIX: Final = "azlive-"  # short: engines have sockets there
@@ -38,7 +38,7 @@ class TemporaryClusters:
 
     def __init__(self) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix=PREFIX))
-        self._keeper = Keeper(self.directory)
+        self._reaper = Reaper(self.directory)
 
     def launcher(self, name: str = "c") -> Launcher:
         """Of a cluster in here, which need not be there yet."""
@@ -47,7 +47,7 @@ class TemporaryClusters:
     def close(self) -> None:
         """An interrupt waits until it is done."""
         with uninterrupted(), ExitStack() as undo:  # last one first, each whatever becomes of the others
-            undo.callback(self._keeper.dismiss)
+            undo.callback(self._reaper.dismiss)
             undo.callback(clear, self.directory)
 
     def __enter__(self) -> "TemporaryClusters":

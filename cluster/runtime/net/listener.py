@@ -44,7 +44,7 @@ def cork(descriptor: int, corked: bool) -> None:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, corked)
 
 
-class Door:
+class Listener:
     """Accepts on `listening` until it is closed."""
 
     def __init__(

@@ -54,7 +54,7 @@ from azimuth.cluster.runtime.net.codec import (
 )
 from azimuth.cluster.runtime.net.grpc_connection import CallEnded, Wire
 from azimuth.cluster.runtime.net.grpc_stream import FAILED_PRECONDITION, MessageStream, StreamState
-from azimuth.cluster.runtime.net.listener import Door, bind, listen
+from azimuth.cluster.runtime.net.listener import Listener, bind, listen
 from azimuth.cluster.runtime.security.tls import ADMIN, Identity, Reloaded, identity, names_of
 from azimuth.cluster.runtime.security.tls_layer import Tls, TlsLayer
 from azimuth.cluster.shard.messages import PeerMessage
@@ -218,7 +218,7 @@ class PeerTransport:
         self._links: dict[NodeId, Link] = {}
         self._blocked: frozenset[NodeId] = frozenset()
         self._bound: socket.socket | None = None
-        self._door: Door | None = None
+        self._listener: Listener | None = None
         self._administration: AdminPort | None = None
         self._arrived: set[asyncio.Task[None]] = set()  # connections that others opened
         self._dialers: dict[NodeId, asyncio.Task[None]] = {}
@@ -264,7 +264,7 @@ class PeerTransport:
             self._administration = administration
         own = self._identity
         context = None if own is None else Reloaded(own, own.peer_port, self._log)
-        self._door = Door(self._bound, self._make_wire, self._crowded, context, self._log)
+        self._listener = Listener(self._bound, self._make_wire, self._crowded, context, self._log)
         self._started = True
         self._dial_peers()
 
@@ -272,8 +272,8 @@ class PeerTransport:
         """End all streams and stop listening. Nothing is delivered afterwards, no task remains.
         Idempotent."""
         self._closing = True
-        if self._door is not None:
-            self._door.close()
+        if self._listener is not None:
+            self._listener.close()
         elif self._bound is not None:
             self._bound.close()
         tasks = [*self._dialers.values(), *self._arrived, *self._dismissed]

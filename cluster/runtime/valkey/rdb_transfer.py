@@ -117,17 +117,17 @@ def pour(file: DataFile, size: int, connection: int, feed: Feed, crc32c: int | N
     return feed.is_open
 
 
-def receive_dump(door: Path, version: str, path: Path, keys: FileKeys) -> None:
-    """In a thread: all that the engine behind `door` holds, as an encrypted file, in place of what is there.
-    `version`: of the engine, if what it writes is to be in its newest format. OSError, EngineError; then
-    there is no file."""
+def receive_dump(listener: Path, version: str, path: Path, keys: FileKeys) -> None:
+    """In a thread: all that the engine behind `listener` holds, as an encrypted file, in place of what is
+    there. `version`: of the engine, if what it writes is to be in its newest format. OSError, EngineError;
+    then there is no file."""
     path.unlink(missing_ok=True)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     file = EncryptedFile(RealFile(descriptor), keys)
     try:
         file.begin()
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(str(door))
+            connection.connect(str(listener))
             _receive(connection, version, file)
     except BaseException:
         path.unlink(missing_ok=True)

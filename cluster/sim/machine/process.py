@@ -18,7 +18,7 @@ from typing import Protocol
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import AzimuthError, WalCorrupt, WalFailed
-from azimuth.cluster.node import Keeping
+from azimuth.cluster.node import SnapshotSetup
 from azimuth.cluster.node.host import HistoryStore
 from azimuth.cluster.raft.messages import Entry, HardState, TimeoutNow, VoteResponse
 from azimuth.cluster.raft.recovery import VOTERS_MIN
@@ -198,7 +198,7 @@ class SimProcess:
         self.files = ProcessFiles(
             machine.disk, machine.keys, self.sim.config.chunk_bytes, self.point, self.when_disk_done
         )
-        self.keeping: Keeping | None = None
+        self.snapshot_setup: SnapshotSetup | None = None
         self._observe: Callback | None = None  # looks at the node after every event
         # Asked for so often that they are made once.
         self._next_tick = partial(self.guarded, self._tick)
@@ -250,7 +250,9 @@ class SimProcess:
             note_bytes=3 * config.chunk_bytes,
             reserve_bytes=2 * config.segment_bytes,
         )
-        self.keeping = Keeping(self, policy, found, self.machine.recovering, self.machine.history_store)
+        self.snapshot_setup = SnapshotSetup(
+            self, policy, found, self.machine.recovering, self.machine.history_store
+        )
         if found.install:
             assert found.start is not None
             mark = SnapshotMark(Index(found.start.index), Term(found.start.term))

@@ -67,7 +67,7 @@ class AzimuthNode:
             host=process,
             rng=process.rng,
             log=process.log,
-            keeping=process.keeping,
+            snapshot_setup=process.snapshot_setup,
             make_native_path=partial(_native_path, command_bytes_max) if config.uses_native_path else None,
             connect=partial(FrontLink, process) if config.plain else None,
         )

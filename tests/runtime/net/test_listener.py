@@ -4,14 +4,14 @@ import asyncio
 import socket
 import ssl
 
-from azimuth.cluster.runtime.net.listener import Door
+from azimuth.cluster.runtime.net.listener import Listener
 from azimuth.cluster.types import NullLog
 
 
 async def test_silent_connections_take_no_more_than_their_share() -> None:
     listening = socket.create_server(("127.0.0.1", 0))
     address = listening.getsockname()
-    door = Door(
+    listener = Listener(
         listening,
         asyncio.Protocol,
         lambda host, arriving, from_there: "full" if arriving >= 3 else "",
@@ -34,7 +34,7 @@ async def test_silent_connections_take_no_more_than_their_share() -> None:
             for _, each in [*silent, (reader, writer)]:
                 each.close()
     finally:
-        door.close()
+        listener.close()
 
 
 async def test_a_client_that_is_not_admitted_is_not_listened_to() -> None:
@@ -45,7 +45,9 @@ async def test_a_client_that_is_not_admitted_is_not_listened_to() -> None:
         made.append(asyncio.Protocol())
         return made[-1]
 
-    door = Door(listening, make, lambda host, arriving, there: "", None, NullLog(), admits=lambda host: False)
+    listener = Listener(
+        listening, make, lambda host, arriving, there: "", None, NullLog(), admits=lambda host: False
+    )
     try:
         reader, writer = await asyncio.open_connection(*listening.getsockname())
         async with asyncio.timeout(30):
@@ -53,7 +55,7 @@ async def test_a_client_that_is_not_admitted_is_not_listened_to() -> None:
         writer.close()
         assert made == []
     finally:
-        door.close()
+        listener.close()
 
 
 def test_clients_that_the_kernel_has_let_in_are_heard_when_the_door_closes() -> None:
@@ -66,10 +68,10 @@ def test_clients_that_the_kernel_has_let_in_are_heard_when_the_door_closes() -> 
                 connection.settimeout(30)
                 heard.append(connection.recv(4))
 
-        door = Door(listening, asyncio.Protocol, lambda *_: "", None, NullLog(), adopt)
+        listener = Listener(listening, asyncio.Protocol, lambda *_: "", None, NullLog(), adopt)
         with socket.create_connection(address) as early, socket.socket() as late:
             early.sendall(b"PING")
-            await door.close_gently()
+            await listener.close_gently()
             assert heard == [b"PING"] and late.connect_ex(address) != 0
 
     asyncio.run(test())

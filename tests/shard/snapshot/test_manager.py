@@ -12,7 +12,7 @@ import pytest
 from azimuth.cluster.az.topology import Topology, plan_topology
 from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import WalCorrupt
-from azimuth.cluster.node import Keeping, Node, NodeSettings
+from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.messages import AppendEntries, Entry, HardState
 from azimuth.cluster.raft.storage import MemoryStorage, SnapshotMark
@@ -75,7 +75,7 @@ class Follower:
             host=self,
             rng=random.Random(1),
             log=self.log,
-            keeping=Keeping(
+            snapshot_setup=SnapshotSetup(
                 self,
                 SnapshotPolicy(
                     log_bytes=LOG_BYTES, size_fraction=0, retry_us=100_000, reserve_bytes=RESERVE_BYTES

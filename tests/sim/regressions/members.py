@@ -150,7 +150,7 @@ def scenario_39_node_that_stays_away(stage: Stage) -> None:
     )
 
     def lost() -> NodeId | None:
-        return stage.node(primary).inner.caretaking.lost
+        return stage.node(primary).inner.auto_replace.lost
 
     def stay_away(*away: Machine) -> None:
         for machine in away:
