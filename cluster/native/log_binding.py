@@ -52,7 +52,7 @@ class HandoffLog(Guarded):
         log.leads, log.term, log.last, log.committed, log.round = terms[:5]
         log.heard_us, log.heartbeat_us, log.lease_us = terms[5:8]
         log.seed, log.position, zeroed, log.segment_end, file = terms[8:13]
-        peers, tap, log.proposed, log.crc, log.series, effects, boundary = terms[13:]
+        peers, tap, log.proposed, log.crc, log.major_minor, effects, boundary = terms[13:]
         for number, (socket, tls, *numbers) in enumerate(peers):
             peer = log.peers[number]
             peer.wire = as_wire(socket, tls)

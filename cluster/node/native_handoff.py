@@ -121,7 +121,7 @@ class _Handoff(NamedTuple):
     place: Place  # in the journal
     links: dict[NodeId, tuple[Link, HandedOffLink] | None]  # None: it is away
     tap: Tap | None
-    series: bytes
+    major_minor: bytes
 
 
 class LogHandoff:
@@ -225,7 +225,7 @@ class LogHandoff:
             stream = end
         peers = [_for_core(handed_off[peer], standing) for peer, standing in terms.peers.items()]
         self._core.hand_off_log(*terms[:-1], *place[:-1], peers, effects, *stream)
-        return _Handoff(self._now_us(), place, handed_off, tap, stream.series)
+        return _Handoff(self._now_us(), place, handed_off, tap, stream.major_minor)
 
     def reclaim(self) -> None:
         """From now on all of it is the node's."""
@@ -246,7 +246,7 @@ class LogHandoff:
         if handed_off.tap is not None:
             handed_off.tap.resume(Offset(told.tapped))
             proposed = Offset(told.tapped - len(told.effects))
-            end = StreamEnd(proposed, told.crc, handed_off.series, told.effects, Offset(told.boundary))
+            end = StreamEnd(proposed, told.crc, handed_off.major_minor, told.effects, Offset(told.boundary))
             self._node.replica.resume_stream(end)
         self._node.end_quiescence()
         self._pass_on(told.passed, list(handed_off.links))

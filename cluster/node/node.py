@@ -45,7 +45,7 @@ from azimuth.cluster.shard.acl import decode as decode_access
 from azimuth.cluster.shard.functions import ClusterFunctions
 from azimuth.cluster.shard.messages import PeerMessage, SnapshotChunk, SnapshotFetch, SnapshotOffer
 from azimuth.cluster.shard.migration.manager import SlotMoves
-from azimuth.cluster.shard.migration.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotNews
+from azimuth.cluster.shard.migration.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import (
@@ -213,7 +213,7 @@ class Node(NodeContext):
             self.installing
             or replica.serving not in (Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL)
             or replica.awaits_progress
-            or replica.cutter.wants_boundary
+            or replica.batcher.wants_boundary
             or self.clients.awaits_tick
             or moves.export is not None
             or moves.record.incoming is not None
@@ -381,7 +381,7 @@ class Node(NodeContext):
                 self.clients.cross_shard.on_publication(message)
             elif isinstance(message, (FunctionsRequest, FunctionsReply, FunctionsChange, FunctionsChanged)):
                 self._shard_host.on_functions(sender, message)
-            elif isinstance(message, (MoveRequest, MoveAnswer, MoveQuestion, SlotNews)):
+            elif isinstance(message, (MoveRequest, MoveAnswer, MoveQuestion, SlotUpdate)):
                 self.moves.on_message(sender, message)
             elif isinstance(message, AccessRecord):
                 self._take_over_access(message)
@@ -535,7 +535,7 @@ class Node(NodeContext):
             return
         self._use(self.roster.topology)
         journals = frozenset(node.id for node in self.shard.nodes if node.journal_only)
-        self.replica.succession.journals = journals
+        self.replica.leader_transfer.journals = journals
         self.functions.set_shards([shard.id for shard in self.topology.shards])
         self.moves.update_held()
         self.host.on_topology(self.topology)
@@ -581,7 +581,7 @@ class Node(NodeContext):
                 if self.is_primary:
                     self.transfer(None)
                 else:
-                    self.raft.transfer(None, now_us, self.replica.succession.journals)
+                    self.raft.transfer(None, now_us, self.replica.leader_transfer.journals)
 
     def transfer(self, to: NodeId | None) -> NodeId:
         """Planned failover to `to`, or to the most caught-up member with an engine. ValueError says why

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from azimuth.cluster.front.commands.config import TIMEOUT
 from azimuth.cluster.node.shard_memory import ShardMemory
-from azimuth.cluster.shard.routing.gossip import Said
+from azimuth.cluster.shard.routing.gossip import ParameterChange
 
 OnChange = Callable[[Mapping[str, str], bool], None]
 
@@ -18,7 +18,7 @@ class Parameters:
     def __init__(self) -> None:
         self.on_change: OnChange = lambda values, engine_knows: None
         self.on_said: Callable[[], None] = lambda: None  # the others should hear of it
-        self.said: tuple[Said, ...] = ()  # at most one a name, sorted
+        self.said: tuple[ParameterChange, ...] = ()  # at most one a name, sorted
         self.values: Mapping[str, str] = {}
         self.memory = ShardMemory()  # for `maxmemory` "auto"
         self._written: Mapping[str, str] = {}
@@ -39,18 +39,18 @@ class Parameters:
     def say(self, values: Mapping[str, str]) -> None:
         """A client, and our engine has taken them."""
         version = 1 + max((one.version for one in self.said), default=0)
-        self._merge(Said(name, version, False, value) for name, value in values.items())
+        self._merge(ParameterChange(name, version, False, value) for name, value in values.items())
         self._apply(engine_knows=True)
         self.on_said()
 
-    def hear(self, said: Iterable[Said]) -> None:
+    def hear(self, said: Iterable[ParameterChange]) -> None:
         before = self.said
         self._merge(one for one in said if one.name in self._written)
         if self.said != before:
             self._apply(engine_knows=False)
 
-    def _merge(self, said: Iterable[Said]) -> None:
-        newest: dict[str, Said] = {}
+    def _merge(self, said: Iterable[ParameterChange]) -> None:
+        newest: dict[str, ParameterChange] = {}
         for one in (*self.said, *said):
             newest[one.name] = max(one, newest.get(one.name, one))
         self.said = tuple(newest[name] for name in sorted(newest))

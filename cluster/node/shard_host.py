@@ -7,7 +7,7 @@ from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.messages import FunctionsMessage
-from azimuth.cluster.shard.migration.messages import SlotMessage, SlotNews
+from azimuth.cluster.shard.migration.messages import SlotMessage, SlotUpdate
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import (
     FunctionsChange,
@@ -52,7 +52,7 @@ class ShardHost:
     def send_slots(self, to: NodeId, message: SlotMessage) -> None:
         self._context.host.send(to, message)
 
-    def broadcast(self, news: SlotNews) -> None:
+    def broadcast(self, news: SlotUpdate) -> None:
         for peer in self._context.peers:
             self._context.host.send(peer, news)
 

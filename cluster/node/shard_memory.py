@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from azimuth.cluster.front.protocol.resp import strict_integer
-from azimuth.cluster.shard.routing.gossip import Said
+from azimuth.cluster.shard.routing.gossip import ParameterChange
 from azimuth.cluster.types import NodeId
 
 GOSSIP_NAME: Final = "member-maxmemory"
@@ -28,10 +28,12 @@ class ShardMemory:
         self.own_bytes = size
         self.send_to_members()
 
-    def for_gossip(self) -> tuple[Said, ...]:
-        return () if self.own_bytes is None else (Said(GOSSIP_NAME, 0, False, str(self.own_bytes)),)
+    def for_gossip(self) -> tuple[ParameterChange, ...]:
+        return (
+            () if self.own_bytes is None else (ParameterChange(GOSSIP_NAME, 0, False, str(self.own_bytes)),)
+        )
 
-    def on_gossip(self, sender: NodeId, parameters: Iterable[Said]) -> None:
+    def on_gossip(self, sender: NodeId, parameters: Iterable[ParameterChange]) -> None:
         for parameter in parameters:
             if parameter.name == GOSSIP_NAME and (size := strict_integer(parameter.value.encode()) or 0) > 0:
                 self._reported[sender] = size

@@ -36,12 +36,12 @@ class StreamEnd(NamedTuple):
 
     proposed: Offset
     crc: int  # of all before
-    series: bytes
+    major_minor: bytes
     effects: bytes  # that are not proposed
     boundary: Offset  # the newest that is known; it may be in front of `proposed`
 
 
-class EffectCutter:
+class EffectBatcher:
     """Owns the uncommitted end of the stream: proposed-but-uncommitted entries and bytes not proposed yet.
 
     Invariants: committed ≤ proposed ≤ tapped; boundaries are strictly increasing and beyond `proposed`.
@@ -72,7 +72,7 @@ class EffectCutter:
         self._holding = self._flushing = False
         self._usual_bytes = 0  # the most that was on its way or gathered at a recent commit; fades
         self._committed = Offset(0)
-        self.series = UNKNOWN  # of the engine whose effects these are
+        self.major_minor = UNKNOWN  # of the engine whose effects these are
         self._entry_bytes_target = min(entry_bytes_target, entry_bytes_max)
         self._entry_bytes_max = entry_bytes_max
         self.oversized = False  # one unit is too large for an entry: nothing more is proposed
@@ -162,7 +162,7 @@ class EffectCutter:
             self._request_scan()
             return False
         data = self._take(end - self.proposed)
-        index = self._propose(encode_effects(self.proposed, self.crc, data, self.series))
+        index = self._propose(encode_effects(self.proposed, self.crc, data, self.major_minor))
         if index is None:
             self._boundaries.appendleft(end)
             self._chunks.appendleft(data)
@@ -193,7 +193,7 @@ class EffectCutter:
         """Until `resume` nothing is known here of what is executed and what is proposed."""
         assert not self.inflight
         boundary = self._boundaries[-1] if self._boundaries else Offset(0)
-        end = StreamEnd(self.proposed, self.crc, self.series, b"".join(self._chunks), boundary)
+        end = StreamEnd(self.proposed, self.crc, self.major_minor, b"".join(self._chunks), boundary)
         self.reset(self.tapped, self.crc)
         self.is_handed_off = True
         return end

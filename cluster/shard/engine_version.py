@@ -15,15 +15,15 @@ would write everything into that. So such a stream names a series that these nod
 import re
 from typing import Final
 
-SERIES_BYTES: Final = 3
-UNKNOWN: Final = bytes(SERIES_BYTES)  # of entries older than this rule
+ENGINE_VERSION_BYTES: Final = 3
+UNKNOWN: Final = bytes(ENGINE_VERSION_BYTES)  # of entries older than this rule
 PRODUCTS: Final = ("", "Redis", "Valkey", "model")
 _COMMON: Final = bytes([PRODUCTS.index("Redis"), 7, 2])  # the last that Valkey has in common with Redis
 _DATABASES: Final = 0x80  # in the major version: the stream may select other databases than 0
 _VERSION: Final = re.compile(r"(\w+) (\d{1,2})\.(\d{1,2})\b")
 
 
-def series_of(version: str) -> bytes:
+def major_minor_of(version: str) -> bytes:
     """Of "Valkey 9.1.2": Valkey 9.1. UNKNOWN if it cannot be told."""
     found = _VERSION.match(version)
     if found is None or found[1] not in PRODUCTS:
@@ -31,18 +31,26 @@ def series_of(version: str) -> bytes:
     return bytes([PRODUCTS.index(found[1]), int(found[2]), int(found[3])])
 
 
-def selecting(series: bytes) -> bytes:
+def selecting(major_minor: bytes) -> bytes:
     """For a stream of several databases."""
-    return series if series == UNKNOWN else bytes([series[0], series[1] | _DATABASES, series[2]])
+    return (
+        major_minor
+        if major_minor == UNKNOWN
+        else bytes([major_minor[0], major_minor[1] | _DATABASES, major_minor[2]])
+    )
 
 
-def _plain(series: bytes) -> bytes:
-    return bytes([series[0], series[1] & ~_DATABASES, series[2]])
+def _plain(major_minor: bytes) -> bytes:
+    return bytes([major_minor[0], major_minor[1] & ~_DATABASES, major_minor[2]])
 
 
-def series_text(series: bytes) -> str:
-    series = _plain(series)
-    return f"{PRODUCTS[series[0]] or 'unknown'} {series[1]}.{series[2]}" if series[0] < len(PRODUCTS) else "?"
+def major_minor_text(major_minor: bytes) -> str:
+    major_minor = _plain(major_minor)
+    return (
+        f"{PRODUCTS[major_minor[0]] or 'unknown'} {major_minor[1]}.{major_minor[2]}"
+        if major_minor[0] < len(PRODUCTS)
+        else "?"
+    )
 
 
 def can_apply(engine: bytes, stream: bytes) -> bool:

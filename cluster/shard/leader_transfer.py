@@ -18,7 +18,7 @@ LOADING_TURN_US = 30_000_000
 TURN_US = 2_000_000
 
 
-class Succession:
+class LeaderTransfer:
     """`is_loading`: a peer says of itself that its engine is being filled."""
 
     def __init__(

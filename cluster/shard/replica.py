@@ -39,10 +39,16 @@ from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX, EffectCutter, StreamEnd
-from azimuth.cluster.shard.engine_version import UNKNOWN, can_apply, selecting, series_of, series_text
+from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX, EffectBatcher, StreamEnd
+from azimuth.cluster.shard.engine_version import (
+    UNKNOWN,
+    can_apply,
+    major_minor_of,
+    major_minor_text,
+    selecting,
+)
 from azimuth.cluster.shard.gate import ReplyGate
-from azimuth.cluster.shard.leader_transfer import RETRY_US, Succession
+from azimuth.cluster.shard.leader_transfer import RETRY_US, LeaderTransfer
 from azimuth.cluster.shard.replica_host import TRANSITIONS, ReplicaHost, Serving
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
 from azimuth.cluster.shard.stream import (
@@ -50,7 +56,7 @@ from azimuth.cluster.shard.stream import (
     CommittedStream,
     check_passable,
     decode_header,
-    series_in,
+    major_minor_in,
 )
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Clock, Index, Log, NodeId, Offset, Term
@@ -88,9 +94,9 @@ class ShardReplica:
         self.stream = CommittedStream(None if start is None else start.point)
         self._snapshot = start
         self.filled_from: Snapshot | None = None  # what the engine was given, until it serves
-        self.succession = Succession(raft, journals, host.is_loading, clock, log)
+        self.leader_transfer = LeaderTransfer(raft, journals, host.is_loading, clock, log)
         self.gate = ReplyGate(clock, raft, keys_of, use_lease=use_lease)
-        self.cutter = EffectCutter(
+        self.batcher = EffectBatcher(
             self._propose,
             hold=self._hold_entry,
             hand_off=lambda: host.maybe_hand_off(),
@@ -106,7 +112,7 @@ class ShardReplica:
         self.applied_offset = Offset(0)  # what the engine is known to hold
         self.draining_to: NodeId | None = None  # the node that is to serve next; it may be this one
         self._when_drained: Callable[[], bool] = lambda: False
-        self._series = UNKNOWN  # of the engine
+        self._major_minor = UNKNOWN  # of the engine
         self._has_databases = has_databases
         self._host = host
         self._clock = clock
@@ -185,7 +191,7 @@ class ShardReplica:
         if self.serving is Serving.PRIMARY:
             self.applied_offset = self.stream.offset
             if self._leader_term is not None:
-                self.cutter.on_committed(self.stream.offset, self._leader_term)
+                self.batcher.on_committed(self.stream.offset, self._leader_term)
         elif self._demoted_at is not None:
             self._decide_demotion()
         else:
@@ -195,14 +201,14 @@ class ShardReplica:
         self._maybe_finish_drain()
         if self._leader_term is not None and (self.engine is None or self.outdated):
             # It is known which member answers, and no engine will come.
-            self.succession.next_us = self._clock.now_us()
+            self.leader_transfer.next_us = self._clock.now_us()
 
     @property
     def waiting_bytes(self) -> int:
         """Of replies that wait for a commit, and of effects that have none yet."""
         if self.serving is not Serving.PRIMARY:
             return 0
-        return self.gate.parked_bytes + self.cutter.tapped - self.stream.offset
+        return self.gate.parked_bytes + self.batcher.tapped - self.stream.offset
 
     @property
     def awaits_progress(self) -> bool:
@@ -222,7 +228,9 @@ class ShardReplica:
         if self._leader_term is not None:
             self._maybe_promote()
             if self.serving is Serving.PRIMARY:
-                self.cutter.maybe_propose(self._leader_term)  # refused during a transfer that came to nothing
+                self.batcher.maybe_propose(
+                    self._leader_term
+                )  # refused during a transfer that came to nothing
                 self._check_oversized()
             else:
                 self._maybe_hand_over()
@@ -237,7 +245,7 @@ class ShardReplica:
         self._leader_term = term
         self._left_index = Index(0)
         self._moved_us = self._clock.now_us()
-        self.succession.on_elected()
+        self.leader_transfer.on_elected()
         if self.serving is Serving.REPLICA:
             self._enter(Serving.PROMOTING)
         self._maybe_promote()
@@ -286,9 +294,9 @@ class ShardReplica:
         assert offset == self.stream.offset, f"promoted at {offset}, committed {self.stream.offset}"
         assert self._leader_term is not None
         self._feeding = False
-        self.succession.on_served()
+        self.leader_transfer.on_served()
         self._own_tail.clear()
-        self.cutter.reset(offset, self.stream.crc)
+        self.batcher.reset(offset, self.stream.crc)
         self.gate.reset(offset)
         self._enter(Serving.PRIMARY)
 
@@ -296,9 +304,9 @@ class ShardReplica:
         """Leading without an engine that can serve: let a member lead that can, if there is one."""
         now_us = self._clock.now_us()
         may_yet_serve = self.serving is Serving.PROMOTING and not self._is_stuck(now_us)
-        if may_yet_serve or now_us < self.succession.next_us:
+        if may_yet_serve or now_us < self.leader_transfer.next_us:
             return
-        self.succession.next_us = now_us + RETRY_US
+        self.leader_transfer.next_us = now_us + RETRY_US
         if self.raft.term_at(self.raft.commit_index) == self._leader_term:
             self._hand_over(None)  # else disks are slow; they would be for others, too
 
@@ -310,7 +318,7 @@ class ShardReplica:
 
     def _hand_over(self, to: NodeId | None) -> bool:
         will_serve = self.engine is not None and not self.outdated
-        if not self.succession.hand_over(to, will_serve=will_serve, loads=self.loads):
+        if not self.leader_transfer.hand_over(to, will_serve=will_serve, loads=self.loads):
             return False
         self._host.touch()
         return True
@@ -349,7 +357,7 @@ class ShardReplica:
             self._host.call_later(DRAIN_POLL_US, self._follow_drain)
 
     def _maybe_finish_drain(self) -> None:
-        if self.draining_to is None or len(self.gate) or not self.cutter.idle or self._host.lanes_busy():
+        if self.draining_to is None or len(self.gate) or not self.batcher.idle or self._host.lanes_busy():
             return
         if self.raft.commit_index != self.raft.last_index or self._transferring:
             return
@@ -368,7 +376,7 @@ class ShardReplica:
         assert self.engine is not None
         self._transferring = False
         # Before on_promoted nothing was executed for anyone, and the cutter still holds an older service.
-        self._own_tail = list(self.cutter.inflight) if self.serving is Serving.PRIMARY else []
+        self._own_tail = list(self.batcher.inflight) if self.serving is Serving.PRIMARY else []
         self._stepped_down_at = self.stream.offset
         self._promote_sent = False
         self._feeding = False
@@ -430,7 +438,7 @@ class ShardReplica:
     def _restart_feed(self) -> None:
         assert self.engine is not None
         snapshot = self.filled_from = self._snapshot
-        if snapshot is not None and not self._understands(series_of(snapshot.engine_version)):
+        if snapshot is not None and not self._understands(major_minor_of(snapshot.engine_version)):
             return
         if snapshot is None:
             self.engine.feed_full(Offset(0), None)
@@ -482,8 +490,8 @@ class ShardReplica:
             for entry in entries:
                 check_passable(entry)
                 if entry.kind is EntryKind.EFFECTS:
-                    series = series_in(entry.payload)
-                    if series != self._series and not self._understands(series):
+                    major_minor = major_minor_in(entry.payload)
+                    if major_minor != self._major_minor and not self._understands(major_minor):
                         return
                     effects.append(self._next_effects(entry.payload))
                 self._fed_index = entry.index
@@ -540,29 +548,29 @@ class ShardReplica:
     def on_booted(self, version: str, command_table: object) -> None:
         self.engine_version = version
         self.command_table = command_table
-        self._series = series_of(version)
-        self.cutter.series = selecting(self._series) if self._has_databases else self._series
+        self._major_minor = major_minor_of(version)
+        self.batcher.major_minor = selecting(self._major_minor) if self._has_databases else self._major_minor
 
     def on_effects(self, data: bytes) -> None:
         if self.serving is Serving.PRIMARY and self._leader_term is not None:
             self.gate.on_effects(data)
-            self.cutter.on_effects(data, self._leader_term)
+            self.batcher.on_effects(data, self._leader_term)
 
     def hand_off_stream(self, is_clean: Callable[[bytes, Offset], bool]) -> StreamEnd | None:
         """Of a primary that nothing special is asked of; until `resume_stream`. `is_clean`: the borrower that
         has the effects tells, as `UncommittedKeys` does."""
         if self.serving is not Serving.PRIMARY or self.draining_to is not None or len(self.gate):
             return None
-        if not self.cutter.can_hand_off:
+        if not self.batcher.can_hand_off:
             return None
         self.gate.is_clean = is_clean
-        return self.cutter.hand_off()
+        return self.batcher.hand_off()
 
     def resume_stream(self, end: StreamEnd) -> None:
         raft = self.raft
         uncommitted = raft.entries(Index(self.stream.index + 1), raft.last_index, 1 << 62)
         ends = [(entry.index, entry.term, decode_header(entry.payload)[2]) for entry in uncommitted]
-        self.cutter.resume(end, ends)
+        self.batcher.resume(end, ends)
         self.gate.forget_effects()
         for entry in uncommitted:
             self.gate.on_effects(entry.payload[HEADER_BYTES:])
@@ -572,15 +580,15 @@ class ShardReplica:
         """A lane learned that whole commands end at `offset`. `is_awaited`: replies wait for them. The part
         that has borrowed the log knows the offset, but not that."""
         if self.serving is Serving.PRIMARY and self._leader_term is not None:
-            if self.cutter.is_handed_off:
+            if self.batcher.is_handed_off:
                 if is_awaited and offset > self.gate.committed:
                     self._host.on_native_boundary(offset)
                 return
-            self.cutter.on_boundary(offset, self._leader_term)
+            self.batcher.on_boundary(offset, self._leader_term)
 
     def _scan_effects(self) -> None:
         if self.serving is Serving.PRIMARY and self._leader_term is not None:
-            self.cutter.scan(self._leader_term)
+            self.batcher.scan(self._leader_term)
             self._check_oversized()
 
     def _check_oversized(self) -> None:
@@ -588,14 +596,14 @@ class ShardReplica:
 
         That is the only way to undo it. Earlier entries commit first, so that their clients get replies.
         """
-        if self.cutter.oversized and not self.cutter.inflight:
-            self._log.error("effects_too_large", bytes=self.cutter.tapped - self.cutter.proposed)
+        if self.batcher.oversized and not self.batcher.inflight:
+            self._log.error("effects_too_large", bytes=self.batcher.tapped - self.batcher.proposed)
             megabytes = ENTRY_BYTES_MAX >> 20
             self.lost_because = (
                 f"A script or transaction changed more than {megabytes} MB at once, more than the log can "
                 "carry: it was undone, and so may this write have been"
             )
-            self.undone_from = self.cutter.proposed
+            self.undone_from = self.batcher.proposed
             self._replace_engine()
             self.undone_from = None
 
@@ -616,7 +624,7 @@ class ShardReplica:
 
     def _end_hold(self) -> None:
         if self.serving is Serving.PRIMARY and self._leader_term is not None:
-            self.cutter.flush(self._leader_term)
+            self.batcher.flush(self._leader_term)
 
     def on_tap_lost(self) -> None:
         """Effects may be missing: this engine is not primary any more, and dirty."""
@@ -627,12 +635,14 @@ class ShardReplica:
         self._log.warning("engine_died", reason=reason)
         self._replace_engine()
 
-    def _understands(self, series: bytes) -> bool:
+    def _understands(self, major_minor: bytes) -> bool:
         """Rule 5. If not, the engine is gone afterwards."""
-        if can_apply(self._series, series):
+        if can_apply(self._major_minor, major_minor):
             return True
-        self._log.error("engine_too_old", engine=self.engine_version, stream=series_text(series))
-        self.outdated = f"is too old: it is {self.engine_version}, and {series_text(series)} wrote the log"
+        self._log.error("engine_too_old", engine=self.engine_version, stream=major_minor_text(major_minor))
+        self.outdated = (
+            f"is too old: it is {self.engine_version}, and {major_minor_text(major_minor)} wrote the log"
+        )
         self._end_engine()
         return False
 
@@ -659,4 +669,4 @@ class ShardReplica:
         self._own_tail.clear()
         self.gate.abandon()
         self._enter(Serving.BOOTING)
-        self.succession.next_us = self._clock.now_us() + RETRY_US
+        self.leader_transfer.next_us = self._clock.now_us() + RETRY_US

@@ -57,7 +57,7 @@ class ReplicaHost(Protocol):
         ...
 
     def maybe_hand_off(self) -> bool:
-        """As `hand_off` of `EffectCutter`."""
+        """As `hand_off` of `EffectBatcher`."""
         ...
 
     def on_native_boundary(self, offset: Offset) -> None:

@@ -21,7 +21,7 @@ import google_crc32c
 
 from azimuth.cluster.errors import WalFailed
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.shard.engine_version import SERIES_BYTES, UNKNOWN
+from azimuth.cluster.shard.engine_version import ENGINE_VERSION_BYTES, UNKNOWN
 from azimuth.cluster.shard.snapshot.manifest import StreamPoint
 from azimuth.cluster.types import Index, Offset
 
@@ -39,13 +39,13 @@ def extend_crc(crc: int, data: bytes) -> int:
     return int(google_crc32c.extend(crc, data))
 
 
-def encode_effects(start: Offset, crc: int, data: bytes, series: bytes = UNKNOWN) -> bytes:
-    return _HEADER.pack(FORMAT_VERSION, series, crc, start) + data
+def encode_effects(start: Offset, crc: int, data: bytes, major_minor: bytes = UNKNOWN) -> bytes:
+    return _HEADER.pack(FORMAT_VERSION, major_minor, crc, start) + data
 
 
-def series_in(payload: bytes) -> bytes:
+def major_minor_in(payload: bytes) -> bytes:
     """Of the engine that wrote an EFFECTS entry."""
-    return payload[1 : 1 + SERIES_BYTES]
+    return payload[1 : 1 + ENGINE_VERSION_BYTES]
 
 
 def decode_header(payload: bytes) -> tuple[Offset, int, Offset]:

@@ -13,8 +13,8 @@ ENTRY_BYTES_MAX = 1000
 def world_with_small_entries(seed: int) -> World:
     world = World(seed)
     for member in world.members.values():
-        cutter = member.node.replica.cutter
-        cutter._entry_bytes_max = cutter._entry_bytes_target = ENTRY_BYTES_MAX
+        batcher = member.node.replica.batcher
+        batcher._entry_bytes_max = batcher._entry_bytes_target = ENTRY_BYTES_MAX
     world.primary()
     world.converge()
     return world

@@ -85,7 +85,7 @@ def test_effects_too_large_for_an_entry_cost_an_engine_and_not_the_shard() -> No
     client = world.client(primary)
     client.call("SET", "{t}k", "old")
     for member in world.members.values():
-        member.node.replica.cutter._entry_bytes_max = 1000
+        member.node.replica.batcher._entry_bytes_max = 1000
     client.send("MULTI")
     for number in range(10):
         client.send("SET", f"{{t}}{number}", "x" * 200)
@@ -245,7 +245,7 @@ def test_an_entry_that_a_newer_leader_has_cut_off_makes_its_engine_dirty() -> No
     for number in range(3):
         client.send("SET", "k", f"{number}" * 40_000)
         world.run(5_000)
-    assert len(primary.node.replica.cutter.inflight) == 3
+    assert len(primary.node.replica.batcher.inflight) == 3
     world.primary(but=primary.id)
     world.run(1_000_000)
     world.heal()
@@ -263,7 +263,7 @@ def test_commits_of_a_newer_leader_do_not_vouch_for_what_an_old_primary_executed
     world.converge()
     world.drop_percent = 100
     client.send("SET", "k", "lost")
-    world.run_until(lambda: len(primary.node.replica.cutter.inflight) == 1)
+    world.run_until(lambda: len(primary.node.replica.batcher.inflight) == 1)
     world.run(3_000)
     world.pause(primary.id)
     world.drop_percent = 0

@@ -397,7 +397,7 @@ def test_what_a_transfer_that_came_to_nothing_held_back_is_proposed_after_it() -
     world.run_until(lambda: primary.node.raft.transferring_to is not None)
     offset = primary.node.replica.commit_offset
     world.run(200_000)  # the key expires meanwhile
-    assert primary.node.replica.cutter.tapped > offset == primary.node.replica.commit_offset
+    assert primary.node.replica.batcher.tapped > offset == primary.node.replica.commit_offset
     world.run(3_000_000)
     assert primary.node.raft.is_leader
     assert client.call("GET", "other") is None
@@ -562,7 +562,7 @@ def test_a_slot_of_a_shard_that_is_not_known_yet_waits_until_it_is() -> None:
     client = world.client(member)
     slot = key_slot(b"k")
     news = Ownership([Run(slot, slot, Since(1, ShardId("0003")))])
-    member.node.moves.learn_news(news)
+    member.node.moves.learn_update(news)
     client.send("GET", "k")
     world.run(20_000)
     assert client.replies == []

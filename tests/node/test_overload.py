@@ -58,7 +58,7 @@ def test_what_the_engine_did_and_the_log_has_not_is_limited() -> None:
         if number % 10 == 0:
             world.run(1_000)
     replica = primary.node.replica
-    assert replica.cutter.tapped - replica.stream.offset < PARKED_BYTES_MAX + (8 << 20)
+    assert replica.batcher.tapped - replica.stream.offset < PARKED_BYTES_MAX + (8 << 20)
 
 
 def test_users_change_while_another_shard_hands_over() -> None:

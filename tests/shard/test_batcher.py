@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from azimuth.cluster.shard.batcher import EffectCutter
+from azimuth.cluster.shard.batcher import EffectBatcher
 from azimuth.cluster.shard.stream import HEADER_BYTES, CommittedStream, decode_header
 from azimuth.cluster.types import Index, Offset, Term
 
@@ -24,46 +24,46 @@ class Proposals:
 
 def test_nothing_is_cut_before_a_boundary_is_known() -> None:
     log = Proposals()
-    cutter = EffectCutter(log)
-    cutter.on_effects(b"set a 1", T)
+    batcher = EffectBatcher(log)
+    batcher.on_effects(b"set a 1", T)
     assert log.payloads == []
-    assert cutter.wants_boundary
-    cutter.on_boundary(Offset(7), T)
+    assert batcher.wants_boundary
+    batcher.on_boundary(Offset(7), T)
     assert [payload[HEADER_BYTES:] for payload in log.payloads] == [b"set a 1"]
-    assert not cutter.wants_boundary
+    assert not batcher.wants_boundary
 
 
 def test_a_boundary_waits_for_its_bytes() -> None:
     log = Proposals()
-    cutter = EffectCutter(log)
-    cutter.on_boundary(Offset(4), T)
-    cutter.on_effects(b"ab", T)
+    batcher = EffectBatcher(log)
+    batcher.on_boundary(Offset(4), T)
+    batcher.on_effects(b"ab", T)
     assert log.payloads == []
-    cutter.on_effects(b"cdef", T)
+    batcher.on_effects(b"cdef", T)
     assert log.payloads[0][HEADER_BYTES:] == b"abcd"
-    assert not cutter.idle
+    assert not batcher.idle
 
 
 def test_while_the_window_is_full_everything_gathers() -> None:
     log = Proposals()
-    cutter = EffectCutter(log, inflight_max=1)
+    batcher = EffectBatcher(log, inflight_max=1)
     for number in range(1, 5):
-        cutter.on_effects(b"x", T)
-        cutter.on_boundary(Offset(number), T)
+        batcher.on_effects(b"x", T)
+        batcher.on_boundary(Offset(number), T)
     assert [payload[HEADER_BYTES:] for payload in log.payloads] == [b"x"]
-    cutter.on_committed(Offset(1), T)
+    batcher.on_committed(Offset(1), T)
     assert [payload[HEADER_BYTES:] for payload in log.payloads] == [b"x", b"xxx"]
 
 
 def test_a_refused_proposal_loses_nothing() -> None:
     log = Proposals()
     log.accept = False
-    cutter = EffectCutter(log)
-    cutter.on_effects(b"abc", T)
-    cutter.on_boundary(Offset(2), T)
-    assert cutter.proposed == 0
+    batcher = EffectBatcher(log)
+    batcher.on_effects(b"abc", T)
+    batcher.on_boundary(Offset(2), T)
+    assert batcher.proposed == 0
     log.accept = True
-    assert cutter.maybe_propose(T)
+    assert batcher.maybe_propose(T)
     assert log.payloads[0][HEADER_BYTES:] == b"ab"
 
 
@@ -75,7 +75,7 @@ def test_entries_join_to_the_stream_and_end_at_command_boundaries(
     commands: list[bytes], data: st.DataObject
 ) -> None:
     log = Proposals()
-    cutter = EffectCutter(log, inflight_max=2, gather_bytes=8, entry_bytes_target=64)
+    batcher = EffectBatcher(log, inflight_max=2, gather_bytes=8, entry_bytes_target=64)
     stream = b"".join(commands)
     ends: list[int] = []
     for command in commands:
@@ -94,17 +94,17 @@ def test_entries_join_to_the_stream_and_end_at_command_boundaries(
         choice = data.draw(st.sampled_from(choices))
         if choice == "tap":
             size = data.draw(st.integers(1, len(stream) - sent))
-            cutter.on_effects(stream[sent : sent + size], T)
+            batcher.on_effects(stream[sent : sent + size], T)
             sent += size
         elif choice == "boundary":
             told = data.draw(st.integers(told + 1, len(ends)))
-            cutter.on_boundary(Offset(ends[told - 1]), T)
+            batcher.on_boundary(Offset(ends[told - 1]), T)
         else:
-            cutter.on_committed(decode_header(log.payloads[committed])[2], T)
+            batcher.on_committed(decode_header(log.payloads[committed])[2], T)
             committed += 1
-    assert cutter.idle
+    assert batcher.idle
     assert b"".join(payload[HEADER_BYTES:] for payload in log.payloads) == stream
     replica = CommittedStream()
     for index, payload in enumerate(log.payloads, 1):
         assert replica.extend(Index(index), payload) in ends
-    assert replica.crc == cutter.crc
+    assert replica.crc == batcher.crc

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from azimuth.cluster.front.protocol.resp import encode_command
-from azimuth.cluster.shard.batcher import EffectCutter
+from azimuth.cluster.shard.batcher import EffectBatcher
 from azimuth.cluster.shard.effect_scanner import STEP_BYTES, EffectScanner
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.types import Offset
@@ -27,17 +27,17 @@ def random_unit(rng: random.Random) -> bytes:
 def cut(stream: bytes, rng: random.Random) -> tuple[list[bytes], bool]:
     """Cut a stream of which only the end is a known boundary. Returns the entries, and `oversized`."""
     log, requests = Proposals(), []
-    cutter = EffectCutter(log, entry_bytes_max=ENTRY_BYTES_MAX, request_scan=lambda: requests.append(1))
-    cutter.on_boundary(Offset(len(stream)), T)
+    batcher = EffectBatcher(log, entry_bytes_max=ENTRY_BYTES_MAX, request_scan=lambda: requests.append(1))
+    batcher.on_boundary(Offset(len(stream)), T)
     for read in random_reads(stream + MULTI, rng):
-        cutter.on_effects(read, T)
-    while requests or cutter.inflight:
+        batcher.on_effects(read, T)
+    while requests or batcher.inflight:
         if requests:
             requests.pop()
-            cutter.scan(T)
+            batcher.scan(T)
         else:
-            cutter.on_committed(cutter.inflight[0][2], T)
-    return [payload[HEADER_BYTES:] for payload in log.payloads], cutter.oversized
+            batcher.on_committed(batcher.inflight[0][2], T)
+    return [payload[HEADER_BYTES:] for payload in log.payloads], batcher.oversized
 
 
 @pytest.mark.parametrize("seed", seeds(5, 50))

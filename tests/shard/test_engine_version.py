@@ -2,7 +2,13 @@
 
 import pytest
 
-from azimuth.cluster.shard.engine_version import UNKNOWN, can_apply, selecting, series_of, series_text
+from azimuth.cluster.shard.engine_version import (
+    UNKNOWN,
+    can_apply,
+    major_minor_of,
+    major_minor_text,
+    selecting,
+)
 
 
 @pytest.mark.parametrize(
@@ -23,20 +29,22 @@ from azimuth.cluster.shard.engine_version import UNKNOWN, can_apply, selecting, 
 def test_an_engine_applies_what_its_own_series_wrote_and_older_ones(
     engine: str, stream: str, may: bool
 ) -> None:
-    assert can_apply(series_of(engine), series_of(stream)) is may
+    assert can_apply(major_minor_of(engine), major_minor_of(stream)) is may
 
 
 def test_nodes_that_know_one_database_only_stop_at_a_stream_of_several() -> None:
     """They compare the bytes as they are. Others see which engine it is."""
     for engine in ("Valkey 9.1.2", "Redis 7.2.0"):
-        series = series_of(engine)
-        assert selecting(series) > series and selecting(series)[0] == series[0]
-        assert can_apply(series, selecting(series)) and can_apply(selecting(series), series)
-        assert series_text(selecting(series)) == series_text(series)
-    assert not can_apply(series_of("Valkey 9.0.4"), selecting(series_of("Valkey 9.1.0")))
+        major_minor = major_minor_of(engine)
+        assert selecting(major_minor) > major_minor and selecting(major_minor)[0] == major_minor[0]
+        assert can_apply(major_minor, selecting(major_minor)) and can_apply(
+            selecting(major_minor), major_minor
+        )
+        assert major_minor_text(selecting(major_minor)) == major_minor_text(major_minor)
+    assert not can_apply(major_minor_of("Valkey 9.0.4"), selecting(major_minor_of("Valkey 9.1.0")))
     assert selecting(UNKNOWN) == UNKNOWN
 
 
 def test_an_unknown_series_is_applied() -> None:
-    assert can_apply(series_of("Valkey 8.0.0"), UNKNOWN)
-    assert series_text(series_of("Valkey 9.1.2")) == "Valkey 9.1"
+    assert can_apply(major_minor_of("Valkey 8.0.0"), UNKNOWN)
+    assert major_minor_text(major_minor_of("Valkey 9.1.2")) == "Valkey 9.1"

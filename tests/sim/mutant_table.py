@@ -428,14 +428,14 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         28,
         LANES,
-        "        if self._context.replica.cutter.wants_boundary:",
+        "        if self._context.replica.batcher.wants_boundary:",
         "        if False:",
         "an expiry without a client never gets into the log",
     ),
     Mutant(
         28,
         REPLICA,
-        "        if can_apply(self._series, series):",
+        "        if can_apply(self._major_minor, major_minor):",
         "        if True:",
         "an engine goes on with what a newer one wrote, and leaves out what it does not know",
     ),
@@ -504,7 +504,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         33,
         REPLICA,
-        "        if self.draining_to is None or len(self.gate) or not self.cutter.idle or self._host.lanes_busy():",
+        "        if self.draining_to is None or len(self.gate) or not self.batcher.idle or self._host.lanes_busy():",
         "        if self.draining_to is None:",
         "leadership is handed over while commands are under way",
     ),
@@ -519,7 +519,7 @@ MUTANTS: tuple[Mutant, ...] = (
         35,
         SLOT_LEDGER,
         "        return self.change(ownership=given, leftovers=self.record.leftovers | slots)",
-        "        self.host.broadcast(SlotNews(given.encode()))\n"
+        "        self.host.broadcast(SlotUpdate(given.encode()))\n"
         "        return self.change(ownership=given, leftovers=self.record.leftovers | slots)",
         "the target serves before the source has committed that it gives the slot away",
     ),
@@ -680,7 +680,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         41,
         REPLICA,
-        "        if can_apply(self._series, series):",
+        "        if can_apply(self._major_minor, major_minor):",
         "        if True:",
         "an older engine is fed what a newer one wrote",
     ),

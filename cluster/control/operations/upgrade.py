@@ -37,7 +37,7 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
-from azimuth.cluster.shard.engine_version import can_apply, series_of
+from azimuth.cluster.shard.engine_version import can_apply, major_minor_of
 from azimuth.cluster.types import NodeId
 
 COMMAND = "upgrade"
@@ -182,7 +182,7 @@ def check_no_step_back(answers: Iterable[admin_pb2.StatusReply], version: str, e
                 f"{answer.node} runs version {answer.version}, and {version} is installed here: an older "
                 "version may not read its log (restore a snapshot into a new cluster instead)"
             )
-        if not can_apply(series_of(engine), series_of(answer.engine_version)):
+        if not can_apply(major_minor_of(engine), major_minor_of(answer.engine_version)):
             raise ConfigError(
                 f"{answer.node} runs {answer.engine_version}, and {engine} could not apply what that has "
                 "written (restore a snapshot into a new cluster instead)"

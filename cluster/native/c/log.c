@@ -200,7 +200,7 @@ static void propose(Log *log, uint64_t end, int64_t now_us) {
         return;
     }
     payload[0] = EFFECTS_FORMAT;
-    memcpy(payload + 1, log->series, sizeof log->series);
+    memcpy(payload + 1, log->major_minor, sizeof log->major_minor);
     write_number(payload + 4, 4, log->crc);
     write_number(payload + 8, 8, log->proposed);
     memcpy(payload + EFFECTS_HEAD_BYTES, buffer_start(&log->effects), size);

@@ -81,7 +81,7 @@ typedef struct {
     uint64_t boundaries[BOUNDARIES_MAX];
     int boundaries_count;
     uint32_t crc; /* of the stream before `proposed` */
-    char series[3];
+    char major_minor[3];
     Proposal inflight[INFLIGHT_MAX_ENTRIES];
     int inflight_count;
     uint64_t usual_bytes;

@@ -154,7 +154,7 @@ class Lanes:
 
     def ask_boundaries(self) -> None:
         """Effects without a client (an expiry): learn where they end, so that they can be cut."""
-        if self._context.replica.cutter.wants_boundary:
+        if self._context.replica.batcher.wants_boundary:
             lane = self.shared(Route.PRIMARY, 2, None)
             if not lane.asking:
                 lane.ask_role()

@@ -34,7 +34,7 @@ from azimuth.cluster.runtime.net import slots_codec
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
 from azimuth.cluster.shard.acl import decode as decode_access
 from azimuth.cluster.shard.messages import PeerMessage, SnapshotChunk, SnapshotFetch, SnapshotOffer
-from azimuth.cluster.shard.migration.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotNews
+from azimuth.cluster.shard.migration.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
 from azimuth.cluster.shard.routing.gossip import (
     AccessRecord,
     FunctionsChange,
@@ -43,8 +43,8 @@ from azimuth.cluster.shard.routing.gossip import (
     FunctionsRequest,
     Gossip,
     MembersRecord,
+    ParameterChange,
     Publication,
-    Said,
 )
 from azimuth.cluster.shard.routing.members import decode_nodes
 from azimuth.cluster.types import Index, NodeId, ShardId, Term
@@ -170,12 +170,12 @@ def encode_message(message: PeerMessage) -> bytes:
                     grace_us=message.grace_us,
                     scripts=message.scripts,
                     parameters=[
-                        pb.Said(name=name, version=version, is_over=is_over, value=value)
+                        pb.ParameterChange(name=name, version=version, is_over=is_over, value=value)
                         for name, version, is_over, value in message.parameters
                     ],
                 )
             )
-        case MoveRequest() | MoveAnswer() | MoveQuestion() | SlotNews():
+        case MoveRequest() | MoveAnswer() | MoveQuestion() | SlotUpdate():
             slots_codec.encode(message, out)
         case _:
             name = _BODY_OF[type(message)]
@@ -272,7 +272,7 @@ def _message(message: pb.Message) -> PeerMessage:
             return _access_record(message.access_record.data)
         case "members_record":
             return _members_record(message.members_record)
-        case "move_request" | "move_answer" | "move_question" | "slot_news":
+        case "move_request" | "move_answer" | "move_question" | "slot_update":
             try:
                 return slots_codec.decode(message)
             except ValueError as error:
@@ -354,7 +354,9 @@ def _gossip(body: pb.Gossip) -> Gossip:
         body.loading,
         tuple(NodeId(_name(node, "node")) for node in body.silent[:GOSSIP_MAX]),
         tuple(
-            Said(_name(one.name, "parameter"), _number(one.version, "version"), one.is_over, one.value)
+            ParameterChange(
+                _name(one.name, "parameter"), _number(one.version, "version"), one.is_over, one.value
+            )
             for one in body.parameters[:GOSSIP_MAX]
         ),
         _number(body.grace_us, "grace_us"),

@@ -16,7 +16,7 @@ from azimuth.cluster.shard.migration.messages import (
     MoveQuestion,
     MoveRequest,
     SlotMessage,
-    SlotNews,
+    SlotUpdate,
 )
 from azimuth.cluster.shard.routing.slot_ownership import MoveId, decode_ownership
 from azimuth.cluster.shard.routing.slots import ranges_of
@@ -34,8 +34,8 @@ def encode(message: SlotMessage, out: pb.Message) -> None:
             out.move_answer.CopyFrom(pb.MoveAnswer(move=_move(move), number=number, error=error[:TEXT_MAX]))
         case MoveQuestion(move):
             out.move_question.CopyFrom(pb.MoveQuestion(move=_move(move)))
-        case SlotNews(ownership):
-            out.slot_news.CopyFrom(pb.SlotNews(ownership=ownership))
+        case SlotUpdate(ownership):
+            out.slot_update.CopyFrom(pb.SlotUpdate(ownership=ownership))
         case _:
             assert_never(message)
 
@@ -74,7 +74,7 @@ def decode(message: pb.Message) -> SlotMessage:
         case "move_question":
             return MoveQuestion(_move_id(message.move_question.move))
         case _:
-            return SlotNews(_ownership(message.slot_news.ownership))
+            return SlotUpdate(_ownership(message.slot_update.ownership))
 
 
 def _body(request: pb.MoveRequest) -> MoveOffer | MovePiece | MoveGiven | MoveOver:

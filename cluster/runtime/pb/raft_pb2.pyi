@@ -179,12 +179,12 @@ class Gossip(_message.Message):
     slots_digest: int
     loading: bool
     silent: _containers.RepeatedScalarFieldContainer[str]
-    parameters: _containers.RepeatedCompositeFieldContainer[Said]
+    parameters: _containers.RepeatedCompositeFieldContainer[ParameterChange]
     grace_us: int
     scripts: bytes
-    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., parameters: _Optional[_Iterable[_Union[Said, _Mapping]]] = ..., grace_us: _Optional[int] = ..., scripts: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., parameters: _Optional[_Iterable[_Union[ParameterChange, _Mapping]]] = ..., grace_us: _Optional[int] = ..., scripts: _Optional[bytes] = ...) -> None: ...
 
-class Said(_message.Message):
+class ParameterChange(_message.Message):
     __slots__ = ("name", "version", "is_over", "value")
     NAME_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -265,7 +265,7 @@ class FunctionsChanged(_message.Message):
     def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., error: _Optional[bytes] = ...) -> None: ...
 
 class Message(_message.Message):
-    __slots__ = ("request_vote", "vote_response", "append_entries", "append_response", "timeout_now", "gossip", "recovery_request", "recovery_response", "snapshot_offer", "snapshot_fetch", "snapshot_chunk", "access_record", "publication", "functions_change", "functions_changed", "functions_request", "functions_reply", "members_record", "move_request", "move_answer", "move_question", "slot_news")
+    __slots__ = ("request_vote", "vote_response", "append_entries", "append_response", "timeout_now", "gossip", "recovery_request", "recovery_response", "snapshot_offer", "snapshot_fetch", "snapshot_chunk", "access_record", "publication", "functions_change", "functions_changed", "functions_request", "functions_reply", "members_record", "move_request", "move_answer", "move_question", "slot_update")
     REQUEST_VOTE_FIELD_NUMBER: _ClassVar[int]
     VOTE_RESPONSE_FIELD_NUMBER: _ClassVar[int]
     APPEND_ENTRIES_FIELD_NUMBER: _ClassVar[int]
@@ -287,7 +287,7 @@ class Message(_message.Message):
     MOVE_REQUEST_FIELD_NUMBER: _ClassVar[int]
     MOVE_ANSWER_FIELD_NUMBER: _ClassVar[int]
     MOVE_QUESTION_FIELD_NUMBER: _ClassVar[int]
-    SLOT_NEWS_FIELD_NUMBER: _ClassVar[int]
+    SLOT_UPDATE_FIELD_NUMBER: _ClassVar[int]
     request_vote: RequestVote
     vote_response: VoteResponse
     append_entries: AppendEntries
@@ -309,8 +309,8 @@ class Message(_message.Message):
     move_request: MoveRequest
     move_answer: MoveAnswer
     move_question: MoveQuestion
-    slot_news: SlotNews
-    def __init__(self, request_vote: _Optional[_Union[RequestVote, _Mapping]] = ..., vote_response: _Optional[_Union[VoteResponse, _Mapping]] = ..., append_entries: _Optional[_Union[AppendEntries, _Mapping]] = ..., append_response: _Optional[_Union[AppendResponse, _Mapping]] = ..., timeout_now: _Optional[_Union[TimeoutNow, _Mapping]] = ..., gossip: _Optional[_Union[Gossip, _Mapping]] = ..., recovery_request: _Optional[_Union[RecoveryRequest, _Mapping]] = ..., recovery_response: _Optional[_Union[RecoveryResponse, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., snapshot_fetch: _Optional[_Union[SnapshotFetch, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., access_record: _Optional[_Union[AccessRecord, _Mapping]] = ..., publication: _Optional[_Union[Publication, _Mapping]] = ..., functions_change: _Optional[_Union[FunctionsChange, _Mapping]] = ..., functions_changed: _Optional[_Union[FunctionsChanged, _Mapping]] = ..., functions_request: _Optional[_Union[FunctionsRequest, _Mapping]] = ..., functions_reply: _Optional[_Union[FunctionsReply, _Mapping]] = ..., members_record: _Optional[_Union[MembersRecord, _Mapping]] = ..., move_request: _Optional[_Union[MoveRequest, _Mapping]] = ..., move_answer: _Optional[_Union[MoveAnswer, _Mapping]] = ..., move_question: _Optional[_Union[MoveQuestion, _Mapping]] = ..., slot_news: _Optional[_Union[SlotNews, _Mapping]] = ...) -> None: ...
+    slot_update: SlotUpdate
+    def __init__(self, request_vote: _Optional[_Union[RequestVote, _Mapping]] = ..., vote_response: _Optional[_Union[VoteResponse, _Mapping]] = ..., append_entries: _Optional[_Union[AppendEntries, _Mapping]] = ..., append_response: _Optional[_Union[AppendResponse, _Mapping]] = ..., timeout_now: _Optional[_Union[TimeoutNow, _Mapping]] = ..., gossip: _Optional[_Union[Gossip, _Mapping]] = ..., recovery_request: _Optional[_Union[RecoveryRequest, _Mapping]] = ..., recovery_response: _Optional[_Union[RecoveryResponse, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., snapshot_fetch: _Optional[_Union[SnapshotFetch, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., access_record: _Optional[_Union[AccessRecord, _Mapping]] = ..., publication: _Optional[_Union[Publication, _Mapping]] = ..., functions_change: _Optional[_Union[FunctionsChange, _Mapping]] = ..., functions_changed: _Optional[_Union[FunctionsChanged, _Mapping]] = ..., functions_request: _Optional[_Union[FunctionsRequest, _Mapping]] = ..., functions_reply: _Optional[_Union[FunctionsReply, _Mapping]] = ..., members_record: _Optional[_Union[MembersRecord, _Mapping]] = ..., move_request: _Optional[_Union[MoveRequest, _Mapping]] = ..., move_answer: _Optional[_Union[MoveAnswer, _Mapping]] = ..., move_question: _Optional[_Union[MoveQuestion, _Mapping]] = ..., slot_update: _Optional[_Union[SlotUpdate, _Mapping]] = ...) -> None: ...
 
 class MoveId(_message.Message):
     __slots__ = ("source", "term", "number")
@@ -384,7 +384,7 @@ class MoveQuestion(_message.Message):
     move: MoveId
     def __init__(self, move: _Optional[_Union[MoveId, _Mapping]] = ...) -> None: ...
 
-class SlotNews(_message.Message):
+class SlotUpdate(_message.Message):
     __slots__ = ("ownership",)
     OWNERSHIP_FIELD_NUMBER: _ClassVar[int]
     ownership: bytes

@@ -167,8 +167,8 @@ class Watch:
     def join(self) -> Viewer:
         viewer = Viewer()
         with self._lock:
-            series = {"looks": self._looks, "writes": self._writes, "events": self._events}
-            viewer.give(encoded({**self._now, **{name: list(it) for name, it in series.items()}}))
+            major_minor = {"looks": self._looks, "writes": self._writes, "events": self._events}
+            viewer.give(encoded({**self._now, **{name: list(it) for name, it in major_minor.items()}}))
             if self._ended:
                 viewer.give(None)
                 return viewer
@@ -203,11 +203,11 @@ class Watch:
     def _publish(self, **update: Any) -> None:
         """Only what is new: a value that is what it was is left out."""
         with self._lock:
-            series = {"looks": self._looks, "writes": self._writes, "events": self._events}
+            major_minor = {"looks": self._looks, "writes": self._writes, "events": self._events}
             news = {}
             for key, value in update.items():
-                if key in series:
-                    series[key].extend(value)
+                if key in major_minor:
+                    major_minor[key].extend(value)
                     if value:
                         news[key] = value
                 elif self._now.get(key) != value:

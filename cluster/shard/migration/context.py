@@ -10,7 +10,7 @@ from typing import Any, Protocol
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.shard.migration.messages import (
     SlotMessage,
-    SlotNews,
+    SlotUpdate,
 )
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import (
@@ -40,7 +40,7 @@ class SlotsHost(Protocol):
         """It may get lost."""
         ...
 
-    def broadcast(self, news: SlotNews) -> None: ...
+    def broadcast(self, news: SlotUpdate) -> None: ...
 
     def served_term(self) -> Term | None:
         """The term in which we are our shard's primary; None if we aren't, or hand over."""

@@ -21,7 +21,7 @@ from azimuth.cluster.shard.migration.messages import (
     MoveQuestion,
     MoveRequest,
     SlotMessage,
-    SlotNews,
+    SlotUpdate,
 )
 from azimuth.cluster.shard.migration.source import SCAN_KEYS, Export, parsed
 from azimuth.cluster.shard.migration.target import Import
@@ -53,7 +53,7 @@ class SlotMoves(SlotLedger):
             None  # new ones, when our engine is there
         )
         self._sweeping: object = None
-        self.incoming = Import(self, self.learn_news)
+        self.incoming = Import(self, self.learn_update)
 
     # -- the record ------------------------------------------------------------------------------------
 
@@ -94,14 +94,14 @@ class SlotMoves(SlotLedger):
         if self._behind is not None:
             self._catch_up()
         if leads:
-            self.host.broadcast(SlotNews(self.shard_map.ownership.encode()))
+            self.host.broadcast(SlotUpdate(self.shard_map.ownership.encode()))
             if self.export is not None:
                 self.export.on_record()
             self.incoming.on_record()
 
     # -- slot owners -- ---------------------------------------------------------------------------------
 
-    def learn_news(self, ownership: Ownership) -> None:
+    def learn_update(self, ownership: Ownership) -> None:
         """From any peer: committed facts."""
         if self.shard_map.learn_slots(ownership):
             held = self.held
@@ -214,15 +214,15 @@ class SlotMoves(SlotLedger):
                     self.export.on_answer(message)
             case MoveQuestion():
                 self._on_question(sender, message.move)
-            case SlotNews():
+            case SlotUpdate():
                 theirs = decode_ownership(message.ownership)
-                self.learn_news(theirs)
+                self.learn_update(theirs)
                 if theirs.digest != self.shard_map.ownership.digest:
-                    self.host.send_slots(sender, SlotNews(self.shard_map.ownership.encode()))
+                    self.host.send_slots(sender, SlotUpdate(self.shard_map.ownership.encode()))
 
     def on_gossip(self, sender: NodeId, digest: int) -> None:
         if digest != self.shard_map.ownership.digest:
-            self.host.send_slots(sender, SlotNews(self.shard_map.ownership.encode()))
+            self.host.send_slots(sender, SlotUpdate(self.shard_map.ownership.encode()))
 
     def _on_question(self, sender: NodeId, move: MoveId) -> None:
         """Rule 4 of target.py."""

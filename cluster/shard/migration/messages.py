@@ -70,10 +70,10 @@ class MoveQuestion:
 
 
 @dataclass(frozen=True, slots=True)
-class SlotNews:
+class SlotUpdate:
     """Where the slots are that have moved, as the sender knows it: committed facts only."""
 
     ownership: bytes
 
 
-SlotMessage = MoveRequest | MoveAnswer | MoveQuestion | SlotNews
+SlotMessage = MoveRequest | MoveAnswer | MoveQuestion | SlotUpdate

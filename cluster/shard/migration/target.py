@@ -39,8 +39,8 @@ ASK_AGAIN_US: Final = 300_000
 class Import:
     """Of the primary: what a log need not remember. Another one begins with nothing."""
 
-    def __init__(self, ledger: SlotLedger, learn_news: Callable[[Ownership], None]) -> None:
-        self._learn_news = learn_news
+    def __init__(self, ledger: SlotLedger, learn_update: Callable[[Ownership], None]) -> None:
+        self._learn_update = learn_update
         self._ledger = ledger
         self._host = ledger.host
         self.forget()
@@ -75,7 +75,7 @@ class Import:
             case MovePiece():
                 self._on_piece(sender, request, request.body)
             case MoveGiven():
-                self._learn_news(decode_ownership(request.body.ownership))
+                self._learn_update(decode_ownership(request.body.ownership))
                 if not self._ledger.unclaimed:
                     self._has_keys = self._has_keys and not self._is_newest(request)
                     self._answer("")
@@ -157,7 +157,7 @@ class Import:
 
     def _on_over(self, request: MoveRequest, over: MoveOver) -> None:
         ledger = self._ledger
-        self._learn_news(decode_ownership(over.ownership))
+        self._learn_update(decode_ownership(over.ownership))
         incoming = ledger.record.incoming
         if incoming is None or incoming.move != request.move:
             self._answer("")

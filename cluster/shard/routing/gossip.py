@@ -14,7 +14,7 @@ from typing import NamedTuple
 from azimuth.cluster.types import NodeId, ShardId, Term
 
 
-class Said(NamedTuple):
+class ParameterChange(NamedTuple):
     """A parameter that a client has set (node/parameters.py). Of one name the greatest counts."""
 
     name: str
@@ -43,7 +43,7 @@ class Gossip:
     members: tuple[tuple[ShardId, int], ...] = ()
     loading: bool = False
     silent: tuple[NodeId, ...] = ()
-    parameters: tuple[Said, ...] = ()
+    parameters: tuple[ParameterChange, ...] = ()
     grace_us: int = 0
     scripts: bytes = b""
 

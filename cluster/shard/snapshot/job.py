@@ -24,7 +24,7 @@ from enum import Enum
 from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.shard.engine_version import UNKNOWN, can_apply, series_of, series_text
+from azimuth.cluster.shard.engine_version import UNKNOWN, can_apply, major_minor_of, major_minor_text
 from azimuth.cluster.shard.snapshot import store
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot, StreamPoint
 from azimuth.cluster.shard.snapshot.store import SnapshotFiles
@@ -33,7 +33,7 @@ from azimuth.cluster.shard.stream import (
     CommittedStream,
     StreamDiverged,
     check_passable,
-    series_in,
+    major_minor_in,
 )
 from azimuth.cluster.types import Index, Log, Offset
 from azimuth.cluster.wal.format import Directory
@@ -112,7 +112,7 @@ class SnapshotJob(EngineEvents):
         self._stream = CommittedStream(None if base is None else base.point)
         self._digest = ""
         self._version = ""
-        self._series = UNKNOWN
+        self._major_minor = UNKNOWN
         self._temporary = store.temporary_name(target.index)
         self._snapshot: Snapshot | None = None  # once it is known what will be published
         self._feeding = False
@@ -187,7 +187,7 @@ class SnapshotJob(EngineEvents):
 
     def on_booted(self, version: str, command_table: object) -> None:
         self._version = version
-        self._series = series_of(version)
+        self._major_minor = major_minor_of(version)
 
     def on_feed_requested(self, offset: Offset | None) -> None:
         if self.over:
@@ -229,9 +229,11 @@ class SnapshotJob(EngineEvents):
             for entry in self._read(low, high, SLICE_BYTES):
                 check_passable(entry)
                 if entry.kind is EntryKind.EFFECTS:
-                    series = series_in(entry.payload)
-                    if not can_apply(self._series, series):
-                        self._fail(f"the engine is {self._version}, and {series_text(series)} wrote the log")
+                    major_minor = major_minor_in(entry.payload)
+                    if not can_apply(self._major_minor, major_minor):
+                        self._fail(
+                            f"the engine is {self._version}, and {major_minor_text(major_minor)} wrote the log"
+                        )
                         return
                     self._stream.extend(entry.index, entry.payload)
                     self._engine.feed(entry.payload[HEADER_BYTES:])

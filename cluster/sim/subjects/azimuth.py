@@ -121,7 +121,7 @@ class AzimuthNode:
         """It has begun anew."""
         self.raft = self.inner.raft
         self.replica = self.inner.replica
-        self.replica.cutter.gather_bytes = self._gather_bytes
+        self.replica.batcher.gather_bytes = self._gather_bytes
 
     def on_message(self, sender: NodeId, message: object) -> None:
         self._on_peer_messages(sender, (message,))  # type: ignore[arg-type]  # only nodes of one kind meet

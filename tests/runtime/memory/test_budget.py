@@ -9,7 +9,7 @@ from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.shard_memory import GOSSIP_NAME, ShardMemory
 from azimuth.cluster.runtime.memory.limits import MemoryPool, exhausted_pool, memory_pools
 from azimuth.cluster.runtime.memory.node import COMMAND_BYTES, MB, NODE_PROCESS_BYTES, memory_budget
-from azimuth.cluster.shard.routing.gossip import Said
+from azimuth.cluster.shard.routing.gossip import ParameterChange
 from tests.support.topologies import make_topology
 
 GB = 1 << 30
@@ -123,7 +123,9 @@ def test_only_a_process_that_matters_is_ended_when_memory_is_low() -> None:
 def test_the_smallest_present_member_counts() -> None:
     memory = ShardMemory()
     for member, value in (("0001-002", "500"), ("0001-003", "100"), ("0001-004", "junk"), ("0001-005", "0")):
-        memory.on_gossip(member, [Said(GOSSIP_NAME, 0, False, value), Said("hz", 1, False, "10")])
+        memory.on_gossip(
+            member, [ParameterChange(GOSSIP_NAME, 0, False, value), ParameterChange("hz", 1, False, "10")]
+        )
     assert memory.smallest_reported([f"0001-00{number}" for number in range(1, 6)]) == (100, "0001-003")
     assert memory.smallest_reported(["0001-001", "0001-002"]) == (500, "0001-002")
     assert memory.smallest_reported(["0001-001"]) is None

@@ -14,7 +14,7 @@ from azimuth.cluster.shard.migration.messages import (
     MoveQuestion,
     MoveRequest,
     SlotMessage,
-    SlotNews,
+    SlotUpdate,
 )
 from azimuth.cluster.shard.routing.slot_ownership import MoveId, Ownership
 from azimuth.cluster.types import ShardId, Slot, Term
@@ -29,7 +29,7 @@ MESSAGES: tuple[SlotMessage, ...] = (
     MoveRequest(MOVE, 0, MoveOver(Ownership().encode())),
     MoveAnswer(MOVE, 9, "why"),
     MoveQuestion(MOVE),
-    SlotNews(MOVED.encode()),
+    SlotUpdate(MOVED.encode()),
 )
 
 
@@ -49,7 +49,7 @@ def test_messages_cross_the_wire(message: SlotMessage) -> None:
                 move=pb.MoveId(source="0001"), offer=pb.MoveOffer(slots=[pb.SlotSpan(first=5, last=99999)])
             )
         ),
-        pb.Message(slot_news=pb.SlotNews(ownership=b"\x91\x01")),
+        pb.Message(slot_update=pb.SlotUpdate(ownership=b"\x91\x01")),
         pb.Message(move_question=pb.MoveQuestion(move=pb.MoveId(source="a\nb"))),
     ],
 )

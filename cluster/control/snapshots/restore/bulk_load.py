@@ -40,7 +40,7 @@ from azimuth.cluster.control.snapshots.restore.new_cluster import (
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
-from azimuth.cluster.shard.engine_version import can_apply, series_of
+from azimuth.cluster.shard.engine_version import can_apply, major_minor_of
 from azimuth.cluster.shard.snapshot.bulk_load import patience_us
 from azimuth.cluster.types import NodeId, ShardId
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
@@ -56,7 +56,7 @@ def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
     cluster is empty afterwards."""
     if size < LOAD_BYTES_MIN or not can_seed(launcher) or not _has_room(launcher, size):
         return {}
-    ours, nodes = series_of(check_engine(find_engine(launcher.config.engine_path))), launcher.node_ids()
+    ours, nodes = major_minor_of(check_engine(find_engine(launcher.config.engine_path))), launcher.node_ids()
     with launcher.admin() as admin:
         answers = admin.statuses(nodes, STATUS_TIMEOUT_S)
     primaries = {ShardId(status.shard): status for status in answers.values() if status.confirmed}
@@ -64,7 +64,8 @@ def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
     able = {
         node
         for node, status in answers.items()
-        if status.counters["load_bytes_max"] >= size and can_apply(series_of(status.engine_version), ours)
+        if status.counters["load_bytes_max"] >= size
+        and can_apply(major_minor_of(status.engine_version), ours)
     }
     return primaries if members <= able and len(primaries) == len(launcher.topology.shards) else {}
 
