@@ -34,7 +34,7 @@ from azimuth.cluster.native.log_binding import LAST_US, HandoffLog
 
 __all__ = ["HAS_OPENSSL", "HAS_TLS", "Front", "create_tls", "ffi", "inject_faults", "lib"]
 
-NEWS_MAX = 64  # clients at a time: the event loop has others to serve
+EVENTS_MAX = 64  # clients at a time: the event loop has others to serve
 PLACE_BITS = 32  # of a client's id
 
 
@@ -55,7 +55,7 @@ class Front(HandoffLog):
         self._front.command_bytes_max, self._front.slow_us = command_bytes_max, LAST_US
         self._thread.engine = -1
         self._descriptors: list[int] = []  # of the threads
-        self._hangups = 0  # of which `take_news` has told
+        self._hangups = 0  # of which `take_events` has told
         self._clients: dict[int, Pointer] = {}  # their memory is ours …
         self._departed: deque[Pointer] = deque()  # … and kept while a reply points to it
         self._client_tls: dict[int, object] = {}  # keeps alive what their wires point to
@@ -72,7 +72,7 @@ class Front(HandoffLog):
             self.close(number)
         self._end_handoff()
         begin_encryption(self._disk.encryptor, b"")
-        free(self._thread.noted, self._front.with_news, self._uncommitted.unread, self._disk.batch)
+        free(self._thread.noted, self._front.with_events, self._uncommitted.unread, self._disk.batch)
         for descriptor in self._descriptors:
             lib.close(descriptor)
 
@@ -236,7 +236,7 @@ class Front(HandoffLog):
 
     def _read_on(self, client: Pointer, may_block: bool = False) -> None:
         client.told, client.may_block = False, may_block
-        lib.client_has_news(self._front, client)
+        lib.client_has_events(self._front, client)
         lib.thread_wake(self._thread)
 
     @locked
@@ -263,10 +263,10 @@ class Front(HandoffLog):
 
     # -- without a thread, and so without its lock: bytes in, bytes out ----------------------------------
 
-    def choke(self, number: int, choked: bool) -> None:
+    def set_backpressure(self, number: int, backpressured: bool) -> None:
         client = self._clients[number]
-        client.choked = bool(choked)
-        lib.client_has_news(self._front, client)
+        client.backpressured = bool(backpressured)
+        lib.client_has_events(self._front, client)
 
     def end(self, number: int) -> None:
         client = self._clients[number]
@@ -283,7 +283,7 @@ class Front(HandoffLog):
         """Bytes for the engine, and for each client its replies and, if it is lent, its unread bytes."""
         front, for_engine, news = self._front, self._thread.for_engine, []
         lib.front_release(front, now_us)
-        while client := lib.front_next_news(front):
+        while client := lib.front_next_event(front):
             lib.front_take_commands(front, client)
             replies, unread = take(client.out), _take_unread(client)
             if replies or unread is not None:
@@ -335,20 +335,20 @@ class Front(HandoffLog):
         lib.thread_finish(self._thread, self._clients[number], at_once)
 
     @locked
-    def take_news(self) -> list[tuple[int, bytes | None, bool, bool, bool]]:
+    def take_events(self) -> list[tuple[int, bytes | None, bool, bool, bool]]:
         news: list[tuple[int, bytes | None, bool, bool, bool]] = []
         noted = ffi.addressof(self._thread.noted)
-        while len(news) < NEWS_MAX and (client := lib.client_next(self._front, noted)):
+        while len(news) < EVENTS_MAX and (client := lib.client_next(self._front, noted)):
             client.noted = False
-            news.append((client.id, _take_unread(client), client.choked, client.ended, client.lost))
+            news.append((client.id, _take_unread(client), client.backpressured, client.ended, client.lost))
         if not size_of(self._thread.noted):  # else we stay woken
             self._hangups = self._thread.hangups
             if lib.read(self._thread.wakes_python, ffi.new("uint64_t *"), 8) > 0:
                 self._thread.python_is_woken = False
         return news
 
-    def end_news(self) -> None:
-        """All that `take_news` gave has been acted on."""
+    def end_events(self) -> None:
+        """All that `take_events` gave has been acted on."""
         if self._thread.hangups_told != self._hangups:  # only we write them
             self._tell_hangups()
 

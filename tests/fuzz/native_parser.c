@@ -40,7 +40,7 @@ static Outcome run_client(Slice stream, const uint8_t *sizes) {
     }
     Outcome outcome = {front.gathered, client.input, client.holder};
     buffer_free(&front.replies.queue);
-    buffer_free(&front.with_news);
+    buffer_free(&front.with_events);
     front.gathered = (Buffer){0};
     front.replies = (Replies){0};
     front.commands_gathered = 0;

@@ -127,7 +127,7 @@ class Middle:
         """The next news."""
         end = time.monotonic() + DEADLINE_S
         while time.monotonic() < end:
-            if select.select([self.news], [], [], 0.1)[0] and (news := self.core.take_news()):
+            if select.select([self.news], [], [], 0.1)[0] and (news := self.core.take_events()):
                 return news
         raise AssertionError("no news")
 
@@ -179,8 +179,8 @@ def test_a_client_is_lent_in_its_turn_and_comes_back(middle: Middle) -> None:
     number, client = middle.connect()
     with closing(client):
         client.sendall(GET + PING + GET)
-        [(handed_off, unread, choked, ended, lost)] = middle.hear()
-        assert (handed_off, unread, choked, ended, lost) == (number, PING + GET, False, False, False)
+        [(handed_off, unread, backpressured, ended, lost)] = middle.hear()
+        assert (handed_off, unread, backpressured, ended, lost) == (number, PING + GET, False, False, False)
         middle.core.write(number, bytearray(b"+PONG\r\n"))  # as huge replies come
         middle.core.receive(number, GET)
         assert exactly(client, 15) == b":0\r\n+PONG\r\n:0\r\n"
@@ -250,10 +250,10 @@ def test_the_engine_gets_no_command_until_it_knows_that_a_blocked_client_has_gon
     with closing(other):
         other.sendall(GET)
         wait_until(lambda: middle.core.standing()[1], "it is taken")
-        middle.core.end_news()  # of earlier news
+        middle.core.end_events()  # of earlier news
         middle.hear()
         assert middle.core.standing()[1] == 1, "a batch that leaves ends with ROLE"
-        middle.core.end_news()
+        middle.core.end_events()
         assert exactly(other, 4) == b":0\r\n"
 
 
@@ -273,7 +273,7 @@ def test_what_a_client_takes_slowly_arrives_whole_and_then_it_ends(middle: Middl
 
 def answer_lent(middle: Middle) -> None:
     """PING, by Python; the thread has all behind it again."""
-    for number, unread, _, ended, lost in middle.core.take_news():
+    for number, unread, _, ended, lost in middle.core.take_events():
         if lost or ended:
             middle.core.close(number)
         elif unread is not None:

@@ -23,12 +23,12 @@ def test_no_more_sessions_than_allowed_and_closed_ones_are_forgotten() -> None:
 def test_a_client_that_takes_no_replies_has_no_more_commands_executed() -> None:
     world = World(seed=3)
     client = world.client(world.primary())
-    client.session.choke(True)  # what the shell says when its write buffer is full
+    client.session.set_backpressure(True)  # what the shell says when its write buffer is full
     for _ in range(50):
         client.send("INCR", "n")
     world.run(100_000)
     assert world.client(world.primary()).call("GET", "n") is None
-    client.session.choke(False)
+    client.session.set_backpressure(False)
     world.run_until(lambda: client.replies == list(range(1, 51)))
 
 

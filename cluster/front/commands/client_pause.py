@@ -18,7 +18,7 @@ class Pause:
     holds_reads: bool = False
 
 
-class Standstill:
+class ClientPause:
     def __init__(self, engine: EngineUsers | None) -> None:
         self._engine = engine
         self._is_stopped = False  # until the engine confirms that active expiry runs again

@@ -119,7 +119,7 @@ class Connection(Client):
         self._held: Command | None = None  # the command that the stall holds back
         self._wait_until_us: int | None = None
         self._paused = False
-        self._choked = False
+        self._backpressured = False
         self.unread_bytes = 0  # since the client stopped reading
         self._unread_push_bytes = 0  # the part of them that are messages
         self._unread_replies: UnreadReplies | None = None  # while it is choked
@@ -267,15 +267,17 @@ class Connection(Client):
             self._pump()
         return True
 
-    def choke(self, choked: bool) -> None:
+    def set_backpressure(self, backpressured: bool) -> None:
         """The client doesn't take its replies, or takes them again. Meanwhile no further command is executed,
         also not of those that were read already: their replies would have to be kept for it."""
-        self._choked = choked
+        self._backpressured = backpressured
         self.unread_bytes = self._unread_push_bytes = 0
-        self._unread_replies = UnreadReplies(self.send_progress(), self._host.now_us()) if choked else None
+        self._unread_replies = (
+            UnreadReplies(self.send_progress(), self._host.now_us()) if backpressured else None
+        )
         if self._native_path is not None:
-            self._native_path.choke(self.native_id, choked)
-        if not choked and self._stall is None:
+            self._native_path.set_backpressure(self.native_id, backpressured)
+        if not backpressured and self._stall is None:
             self._pump()
 
     def sweep(self) -> None:
@@ -290,7 +292,7 @@ class Connection(Client):
             return
         heard, self._heard = self._heard, False
         self.seconds_idle = 0 if heard else self.seconds_idle + 1
-        awaits_rest = self._parser.buffered > 0 and self._stall is None and not self._choked
+        awaits_rest = self._parser.buffered > 0 and self._stall is None and not self._backpressured
         self._seconds_quiet = self._seconds_quiet + 1 if awaits_rest and not heard else 0
         same_command = awaits_rest and self.commands == self._commands_swept
         self._seconds_begun = self._seconds_begun + 1 if same_command else 0
@@ -317,7 +319,7 @@ class Connection(Client):
         """Replies to its commands there, in their turn."""
         self._transport.write(data)
         self.bytes_out += len(data)
-        if self._choked:
+        if self._backpressured:
             self.unread_bytes += len(data)
             self.check_unread()
 
@@ -340,7 +342,7 @@ class Connection(Client):
         if data and not (count and (self._silent or self._skipping)):  # what comes unasked is always heard
             self._transport.write(data)
             self.bytes_out += len(data)
-            if self._choked:
+            if self._backpressured:
                 self.unread_bytes += len(data)
                 self.check_unread()
         if count == 1:
@@ -385,7 +387,7 @@ class Connection(Client):
     def push(self, data: bytes) -> None:
         if self.closed:
             return
-        if self._choked:
+        if self._backpressured:
             self.unread_bytes += len(data)
             self._unread_push_bytes += len(data)
             if self._unread_push_bytes > PUSHED_BYTES_MAX:
@@ -465,7 +467,7 @@ class Connection(Client):
         turns.expect(self._parser.buffered)
         if self._dismissed and not self.closed:
             self.cork(True)
-        while self._stall is None and not self.closed and not self._choked:
+        while self._stall is None and not self.closed and not self._backpressured:
             command = self._held
             if command is None and self._again:
                 command = self._again.popleft()

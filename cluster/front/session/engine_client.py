@@ -31,7 +31,7 @@ from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import Command, encode_bulk, encode_command, strict_integer
 from azimuth.cluster.front.session.connection import INFLIGHT_MAX, OK, Connection, Mark, Stall, lost_reply
 from azimuth.cluster.front.session.effect_limits import pop_refusal, pop_size_check
-from azimuth.cluster.front.session.host import HostAnswer, Likeness, Route, SessionHost, Transport
+from azimuth.cluster.front.session.host import HostAnswer, Route, SessionHost, SharedServerState, Transport
 from azimuth.cluster.front.session.translation import at_this_port, translated
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import Slot
@@ -54,7 +54,7 @@ class EngineClient(Connection):
         self, session_id: int, host: SessionHost, transport: Transport, address: str, command_bytes_max: int
     ) -> None:
         super().__init__(session_id, host, transport, address, command_bytes_max)
-        self.likeness = Likeness()
+        self.server_state = SharedServerState()
         self.capabilities = ""  # CLIENT CAPA
         self.knows_doubt = False  # … the error INDOUBT, also in a plain cluster
         self.no_evict = False  # only shown: no client is ended for the memory that it takes in the engine
@@ -232,10 +232,10 @@ class EngineClient(Connection):
 
     def _maybe_queue_for_lane(self, command: Command, route: Route) -> bool:
         """Holds a blocking command until it may open a lane. Returns False if it need not wait."""
-        if self.likeness.is_unblocking():
+        if self.server_state.is_unblocking():
             self._wait(command)
             return True
-        own, queue = self._own, self.likeness.lane_queue
+        own, queue = self._own, self.server_state.lane_queue
         if own is not None and self._own_route is route:
             if own.client_id or own.busy or route is Route.LEADER or not self.is_ordinary:
                 return False
@@ -543,7 +543,7 @@ class EngineClient(Connection):
     def _to_engine(self, command: Command, spec: CommandSpec, *, own: bool) -> bool:
         """Route it and send it. False if it has to wait."""
         slot = spec.slot(command.args)
-        write = self.likeness.scripts.may_write(command, spec)
+        write = self.server_state.scripts.may_write(command, spec)
         write = write and not (self.readonly and spec.name in command_sets.MAY_ONLY_READ)
         if slot is None and spec.name in command_sets.CHANGES_ANY and self._host.holds_whole:
             self._wait(command)
@@ -599,7 +599,7 @@ class EngineClient(Connection):
     def _load_scripts(self, command: Command, digests: list[bytes]) -> bool:
         """Makes sure that the engine has the cached scripts with these digests. Returns False if the command
         has to wait for that. Raises Busy if a script blocks the engine."""
-        loader = self.likeness.script_loader
+        loader = self.server_state.script_loader
         if loader is None:
             return True
         refused, self._load_refused = self._load_refused, None
@@ -624,7 +624,7 @@ class EngineClient(Connection):
 
     def _cache_script(self, command: Command, spec: CommandSpec, *, is_forwarded: bool) -> None:
         """Adds the script that a command sends to the node's cache, if the user may run that command."""
-        loader, text = self.likeness.script_loader, text_in(command, spec)
+        loader, text = self.server_state.script_loader, text_in(command, spec)
         if loader is not None and text is not None and self._host.may(self.user, spec):
             add = loader.cache.add_forwarded if is_forwarded else loader.cache.add
             add(text, is_loaded=spec.name == "script")
@@ -632,7 +632,7 @@ class EngineClient(Connection):
     def _maybe_check_pop(self, command: Command) -> bool:
         """Hold an SPOP until the size of its effects is known. Returns False if it may run now."""
         check = None if command is self._checked_pop else pop_size_check(command.args)
-        execute_in = self.likeness.execute_in
+        execute_in = self.server_state.execute_in
         if check is None or execute_in is None:
             return False
 
@@ -679,7 +679,7 @@ class EngineClient(Connection):
         if self._host.may_be_busy and len(command.args) <= 2:
             pong = encode_bulk(command.args[1]) if command.args[1:] else b"+PONG\r\n"
             self._ask_host(command, self._host.ping_engine, on_reply=lambda it: it if is_busy(it) else pong)
-        elif self.likeness.logs_all() or (self._hears_changes and self.is_at_primary):
+        elif self.server_state.logs_all() or (self._hears_changes and self.is_at_primary):
             self._to_engine(command, spec, own=bool(self._remembered))
         else:
             return False
@@ -701,11 +701,11 @@ class EngineClient(Connection):
             return self._relay.for_engine(command.args), None
         if spec.full_name in ("client|getredir", "client|trackinginfo"):
             return command.raw, self._as_heard
-        if spec.full_name == "script|flush" and (loader := self.likeness.script_loader) is not None:
+        if spec.full_name == "script|flush" and (loader := self.server_state.script_loader) is not None:
             return command.raw, partial(_flush_cache, loader.cache, loader.cache.begin_flush())
         if spec.full_name in ABOUT_SCRIPTS:
             self._cache_script(command, spec, is_forwarded=False)
-        raw, rewrite = translated(command, spec, self._host, self.likeness, self.protocol)
+        raw, rewrite = translated(command, spec, self._host, self.server_state, self.protocol)
         if rewrite is not None and spec.full_name == "config|set":
             return raw, lambda reply: self._audited(command.args, rewrite(reply))
         return raw, rewrite

@@ -222,7 +222,7 @@ HostAnswer = Callable[[Client, list[bytes], Callable[[bytes], None]], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Likeness:
+class SharedServerState:
     """What sessions share, so that node and engine look like one Valkey. A host may do without."""
 
     scripts: Scripts = field(default_factory=lambda: Scripts(dict))

@@ -147,7 +147,7 @@ class Session(EngineClient):
             and self.subscriptions is None
             and not (self.database or self.readonly or self._watching or self._silent or self._skips_next)
             and not self.knows_doubt  # the common path says nothing of it in a plain cluster
-            and not (self._choked or self._ended or self.closed or self._parser.buffered)
+            and not (self._backpressured or self._ended or self.closed or self._parser.buffered)
             and self.user != ""
             and not self._failed_change
         )
@@ -176,7 +176,7 @@ class Session(EngineClient):
         self.rejected += 1
         table = self._host.table
         if command is not None and table is not None and (name := table.name_of(command.args)):
-            self.likeness.answered.rejected[name] += 1
+            self.server_state.answered.rejected[name] += 1
         self._reply(error.resp())
 
     def _give_up(self, command: Command) -> None:
@@ -460,9 +460,9 @@ class Session(EngineClient):
         if slot is not None:
             # Only to learn whether it belongs here: a serving engine is needed at EXEC.
             self._host.route(slot, write=spec.is_write, readonly=self.readonly)
-        writes = self.likeness.scripts.may_write(command, spec)
+        writes = self.server_state.scripts.may_write(command, spec)
         # A pipeline goes on whatever it hears: it is not held up for what EXEC will say as well.
-        check = self.likeness.memory_check() if "denyoom" in spec.flags and not self.buffered else None
+        check = self.server_state.memory_check() if "denyoom" in spec.flags and not self.buffered else None
         if check or (self._host.may_be_busy and "allow_busy" not in spec.flags):
             on_reply = partial(transaction.hear, transaction.failed)
             if not self._inflight:

@@ -11,17 +11,17 @@ from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTab
 from azimuth.cluster.front.protocol.resp import Command, encode_command, strict_integer
 from azimuth.cluster.front.session import slow_log
 from azimuth.cluster.front.session.connection import OK
-from azimuth.cluster.front.session.host import Likeness, SessionHost
+from azimuth.cluster.front.session.host import SessionHost, SharedServerState
 
 
 def translated(
-    command: Command, spec: CommandSpec, host: SessionHost, likeness: Likeness, protocol: int
+    command: Command, spec: CommandSpec, host: SessionHost, server_state: SharedServerState, protocol: int
 ) -> tuple[bytes, Rewrite | None]:
     """Of any command. None: the reply stays as it is."""
     name, args, raw = spec.full_name, command.args, command.raw
     rewrite: Rewrite | None = None
     if name in ABOUT_SCRIPTS:
-        raw, rewrite = likeness.scripts.for_engine(command, spec, host.engine_mark)
+        raw, rewrite = server_state.scripts.for_engine(command, spec, host.engine_mark)
     elif name == "function|list":
         rewrite = libraries_as_written
     elif name in cursors.CURSOR_AT:
@@ -32,11 +32,11 @@ def translated(
     elif name == "ping":
         raw = encode_command([b"ping", *args[1:]])  # in capitals, slow_log.py takes it for the node's own
     elif name == "info":
-        rewrite = partial(_info, host, likeness)
+        rewrite = partial(_info, host, server_state)
     elif name == "lastsave":
         rewrite = partial(_last_save, host)
     elif name == "latency|histogram":
-        rewrite = partial(info.of_clients, answered=likeness.answered.histograms(args[2:], protocol))
+        rewrite = partial(info.of_clients, answered=server_state.answered.histograms(args[2:], protocol))
     elif name == "config|get":
         rewrite = partial(config.shown, parameters=host.parameters)
     elif name == "config|set":
@@ -66,8 +66,8 @@ def add_probes(
             commands.append(probe)
 
 
-def _info(host: SessionHost, likeness: Likeness, reply: bytes) -> bytes:
-    return info.as_node(reply, host.replication(), host.facts(), host.errors, likeness.answered)
+def _info(host: SessionHost, server_state: SharedServerState, reply: bytes) -> bytes:
+    return info.as_node(reply, host.replication(), host.facts(), host.errors, server_state.answered)
 
 
 def _last_save(host: SessionHost, reply: bytes) -> bytes:

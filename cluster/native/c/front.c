@@ -27,9 +27,9 @@ Client *client_find(const Front *front, uint64_t id) {
     return client != NULL && client->id == id ? client : NULL;
 }
 
-void client_has_news(Front *front, Client *client) {
+void client_has_events(Front *front, Client *client) {
     if (!client->has_news && !client->gone)
-        client->has_news = buffer_append(&front->with_news, &client->id, sizeof client->id);
+        client->has_news = buffer_append(&front->with_events, &client->id, sizeof client->id);
 }
 
 Client *client_next(const Front *front, Buffer *ids) {
@@ -39,8 +39,8 @@ Client *client_next(const Front *front, Buffer *ids) {
     return client;
 }
 
-Client *front_next_news(Front *front) {
-    Client *client = client_next(front, &front->with_news);
+Client *front_next_event(Front *front) {
+    Client *client = client_next(front, &front->with_events);
     if (client != NULL)
         client->has_news = false;
     return client;
@@ -50,7 +50,7 @@ void client_hand_off(Front *front, Client *client) {
     client->last_command = NULL; /* the next one is the session's */
     client->holder = client->inflight == 0 ? HANDED_OFF : LEAVING;
     if (client->holder == HANDED_OFF)
-        client_has_news(front, client);
+        client_has_events(front, client);
 }
 
 /* A reply for a client, its next one in order. */
@@ -59,7 +59,7 @@ static void answer(Front *front, Client *client, const char *data, size_t size) 
     if (client->gone)
         return;
     buffer_append(&client->out, data, size);
-    client_has_news(front, client);
+    client_has_events(front, client);
     if (client->holder == LEAVING && client->inflight == 0)
         client->holder = HANDED_OFF;
 }
@@ -149,7 +149,7 @@ void front_take_commands(Front *front, Client *client) {
     int count = 0;
     if (client->input.failed)
         return; /* bytes are missing, so data could be taken for commands */
-    while (client->holder == HERE && client->inflight < INFLIGHT_MAX && !client->choked) {
+    while (client->holder == HERE && client->inflight < INFLIGHT_MAX && !client->backpressured) {
         const char *data = buffer_start(&client->input);
         size_t size = buffer_size(&client->input);
         long length = command_length(data, size, args, ARGS_SEEN, &count);

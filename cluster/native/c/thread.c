@@ -12,7 +12,7 @@ enum {
     ENGINE_READ_BYTES_MAX = 256 << 10,
     LARGE_BYTES = 2 << 20, /* of replies and effects here: then Python asks for a grace (node/grace.py) */
     UNTAKEN_BYTES_MAX = 128 << 10, /* of commands that wait: then nothing more of that client is read */
-    CHOKED_BYTES = 1 << 20,        /* of replies that it does not take: then no more commands of it are taken */
+    BACKPRESSURE_BYTES = 1 << 20,        /* of replies that it does not take: then no more commands of it are taken */
     UNREAD_BYTES_MAX = 256 << 20,  /* beyond it Python checks that the client reads (front/session/unread_replies.py) */
 };
 
@@ -91,10 +91,10 @@ static void send_replies(DataThread *thread, Client *client) {
         lose_client(thread, client);
     size_t left = buffer_size(&client->out);
     client->bytes_out += before - left;
-    if (client->choked != (left > CHOKED_BYTES)) {
-        client->choked = left > CHOKED_BYTES;
+    if (client->backpressured != (left > BACKPRESSURE_BYTES)) {
+        client->backpressured = left > BACKPRESSURE_BYTES;
         note(thread, client);
-        client_has_news(&thread->front, client); /* its commands may go on */
+        client_has_events(&thread->front, client); /* its commands may go on */
     }
     if (left > UNREAD_BYTES_MAX)
         note(thread, client);
@@ -125,7 +125,7 @@ static void on_client(DataThread *thread, Client *client, uint32_t events) {
         wake_python(thread);
     }
     front_take_commands(&thread->front, client); /* before the log's turn: its next entry waits for them */
-    client_has_news(&thread->front, client);
+    client_has_events(&thread->front, client);
 }
 
 static void serve_client(DataThread *thread, Client *client) {
@@ -272,7 +272,7 @@ static void end_turn(DataThread *thread) {
     else if (has_log)
         wake_python(thread); /* it stopped while it heard: a vote or a takeover may wait for that */
     front_release(front, now_us()); /* the clock is read after the engine: gate.py, rule 2 */
-    for (Client *client; (client = front_next_news(front)) != NULL;)
+    for (Client *client; (client = front_next_event(front)) != NULL;)
         serve_client(thread, client);
     tell_engine(thread);
     if ((front->boundary > thread->boundary_told && !has_log) || front->role_refused || front->broken ||

@@ -34,7 +34,7 @@ typedef struct {
     uint32_t inflight; /* commands of its that have not been answered */
     uint64_t commands; /* taken so far */
     const CommandSpec *last_command;
-    bool choked;       /* it does not take its replies: no more of its commands are taken */
+    bool backpressured;       /* it does not take its replies: no more of its commands are taken */
     bool ended;        /* it has said that it will send no more */
     bool gone;         /* it has no buffers any more, and is kept only while something is in flight */
     bool has_news;     /* in the list of those with replies to send, or to be lent */
@@ -108,14 +108,14 @@ typedef struct {
     uint64_t commands, waited, waited_us; /* ever */
     Client **clients; /* by the lower half of their ids; the upper half differs for each client of a place */
     uint32_t clients_capacity;
-    Buffer with_news; /* a queue of ids: the client that has waited longest is served first */
+    Buffer with_events; /* a queue of ids: the client that has waited longest is served first */
 } Front;
 
 Client *client_find(const Front *front, uint64_t id); /* NULL: it has gone */
 void client_hand_off(Front *front, Client *client);
-void client_has_news(Front *front, Client *client);
+void client_has_events(Front *front, Client *client);
 Client *client_next(const Front *front, Buffer *ids); /* takes the first one that has not gone; or NULL */
-Client *front_next_news(Front *front); /* away from the list; NULL: there is no more */
+Client *front_next_event(Front *front); /* away from the list; NULL: there is no more */
 void front_take_commands(Front *front, Client *client); /* from its `input` */
 
 /* A batch for the engine is moved to `out`; nothing while it has not answered the one before. */

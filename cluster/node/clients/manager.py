@@ -9,7 +9,7 @@ from itertools import zip_longest
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import ClusterDown, Err, Loading, Moved, ReadOnly, ReplyError
 from azimuth.cluster.front.commands.acl_log import RefusedLogins
-from azimuth.cluster.front.commands.client_pause import Pause, Standstill
+from azimuth.cluster.front.commands.client_pause import ClientPause, Pause
 from azimuth.cluster.front.commands.config import TIMEOUT
 from azimuth.cluster.front.commands.monitor import Monitors
 from azimuth.cluster.front.commands.scripts import Scripts
@@ -23,7 +23,7 @@ from azimuth.cluster.front.engine.reply_rewriting import Rewrite
 from azimuth.cluster.front.engine.work_budget import COMMAND_WORK, Turns
 from azimuth.cluster.front.protocol.command_table import PLAIN_DATABASES, CommandSpec, CommandTable
 from azimuth.cluster.front.session.client_command import ask_leader_too, describe
-from azimuth.cluster.front.session.host import HostAnswer, Likeness, Route, Transport
+from azimuth.cluster.front.session.host import HostAnswer, Route, SharedServerState, Transport
 from azimuth.cluster.front.session.local_commands import ANSWERS
 from azimuth.cluster.front.session.script_loader import ScriptLoader
 from azimuth.cluster.front.session.session import Session
@@ -110,12 +110,12 @@ class Clients:
         self._unsubscribed: dict[int, Client] = {}  # the engine has forgotten their subscriptions
         scripts = Scripts(self.info.place, lambda: self.table, self.info.slots, plain=connect is not None)
         self.library_editor = scripts.library_editor
-        self.standstill = Standstill(users.engine)
+        self.client_pause = ClientPause(users.engine)
         context.script_cache.wall_us = lambda: self.wall_ms() * 1000
         loader = None
         if users.engine is not None:
             loader = ScriptLoader(context.script_cache, scripts, users.engine, self.call_soon)
-        self._likeness = Likeness(
+        self._server_state = SharedServerState(
             scripts,
             self.answered,
             self._logs_all,
@@ -139,7 +139,7 @@ class Clients:
         self.totals.sessions_opened += 1
         limit = self._context.settings.command_bytes_max
         session = Session(self._first_number + self.totals.sessions_opened, self, transport, address, limit)
-        session.likeness = self._likeness
+        session.server_state = self._server_state
         self.sessions[session.id] = session
         if self._dismisses:
             session.dismiss()
@@ -176,7 +176,7 @@ class Clients:
         self._sweep_sessions(list(self.sessions.values()))
         self._follow_scripts()
         if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
-            self.standstill.tell(paused=self.is_paused)
+            self.client_pause.tell(paused=self.is_paused)
         if self.native_path is not None:
             self.native_path.sweep()
 
@@ -434,13 +434,13 @@ class Clients:
         self._pause.holds_reads = self.holds_all or not writes_only
         self._pause.until_us = max(self._pause.until_us, self.now_us() + pause_us)
         if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
-            self.standstill.tell(paused=self.is_paused)
+            self.client_pause.tell(paused=self.is_paused)
         self.update_native_path()
 
     def _end_pause(self) -> None:
         self._pause.until_us = 0
         if self.is_primary:
-            self.standstill.tell(paused=False)
+            self.client_pause.tell(paused=False)
 
     def unpause_clients(self) -> None:
         self._end_pause()
@@ -521,8 +521,8 @@ class Clients:
         context.functions.forget()
         context.moves.forget(is_primary=self.is_primary)
         self.cross_shard.forget()
-        if self._likeness.script_loader is not None:
-            self._likeness.script_loader.forget()
+        if self._server_state.script_loader is not None:
+            self._server_state.script_loader.forget()
         for session_id in sorted(self.sessions):
             session = self.sessions[session_id]
             # Else its lanes are another node's: but one that listens there may still wait for our engine.

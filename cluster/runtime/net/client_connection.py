@@ -22,7 +22,7 @@ class ClientConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._session: Session | None = None
         self._reading = True
-        self._choked = False
+        self._backpressured = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
@@ -81,22 +81,22 @@ class ClientConnection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         """The client doesn't take its replies: take no more commands from it until it does."""
-        self._choke(True)
+        self._set_backpressure(True)
 
     def resume_writing(self) -> None:
-        self._choke(False)
+        self._set_backpressure(False)
 
-    def _choke(self, choked: bool) -> None:
-        self._choked = choked
+    def _set_backpressure(self, backpressured: bool) -> None:
+        self._backpressured = backpressured
         self._apply_reading()
         if self._session is not None:
-            self._session.choke(choked)
+            self._session.set_backpressure(backpressured)
 
     def _apply_reading(self) -> None:
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        if self._reading and not self._choked:
+        if self._reading and not self._backpressured:
             transport.resume_reading()
         else:
             transport.pause_reading()

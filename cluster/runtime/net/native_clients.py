@@ -60,14 +60,14 @@ class ThreadedNativePath(NativePath):
             self._clients[client].close()
 
     def _pass_bytes(self) -> None:
-        news = self.core.take_news()  # first: what happens from now on wakes us again
+        news = self.core.take_events()  # first: what happens from now on wakes us again
         self.expect(self.core.held_bytes())
         self.on_woken()
-        for number, unread, choked, ended, lost in news:
+        for number, unread, backpressured, ended, lost in news:
             client = self._clients.get(number)
             if client is not None:  # an earlier one may have ended it
-                client.on_news(unread, choked=choked, ended=ended, lost=lost)
-        self.core.end_news()
+                client.on_news(unread, backpressured=backpressured, ended=ended, lost=lost)
+        self.core.end_events()
 
     def adopt(
         self,
@@ -106,7 +106,7 @@ class ThreadClient:
         self._close_session = close_session
         self.session: Session | None = None
         self._is_handed_off = False  # since before the bytes that come now
-        self._choked = False
+        self._backpressured = False
         self._reads = True
         self._waits = False  # the thread, for our word whether to read on
         self._gone = False
@@ -127,7 +127,7 @@ class ThreadClient:
             self.session.receive(first)
         self._go_on()
 
-    def on_news(self, unread: bytes | None, *, choked: bool, ended: bool, lost: bool) -> None:
+    def on_news(self, unread: bytes | None, *, backpressured: bool, ended: bool, lost: bool) -> None:
         session = self.session
         if lost or session is None:
             self._gone = self._gone or lost
@@ -136,9 +136,9 @@ class ThreadClient:
                     self._close_session(session)
                 self._native_path.forget(self._number)
             return
-        if choked != self._choked:
-            self._choked = choked
-            session.choke(choked)
+        if backpressured != self._backpressured:
+            self._backpressured = backpressured
+            session.set_backpressure(backpressured)
         session.check_unread()
         if unread is None:
             return
