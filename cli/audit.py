@@ -41,14 +41,14 @@ def leaves(name: str, command: click.Command) -> Iterator[tuple[str, click.Comma
         yield name, command
 
 
-def is_act(full_name: str) -> bool:
+def is_audited(full_name: str) -> bool:
     words = full_name.split()
     return not {" ".join(words[:count]) for count in range(1, len(words) + 1)} & CHANGE_NOTHING
 
 
-def note_acts(name: str, command: click.Command) -> None:
+def audit_commands(name: str, command: click.Command) -> None:
     for full_name, leaf in leaves(name, command):
-        if is_act(full_name) and leaf.callback is not None:
+        if is_audited(full_name) and leaf.callback is not None:
             leaf.callback = _noted(full_name, leaf.callback)
 
 

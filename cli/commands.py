@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from azimuth import __version__
-from azimuth.cli.audit import note_acts
+from azimuth.cli.audit import audit_commands
 
 PLACES: Final = {  # module and name there; the last module that adds something to a group
     "acl": "security.users:acl_group",
@@ -53,7 +53,7 @@ class Commands(Mapping[str, click.Command]):
         if name not in self._loaded:
             module, _, what = PLACES[name].partition(":")
             command: click.Command = getattr(importlib.import_module(f"azimuth.cli.{module}"), what)
-            note_acts(name, command)
+            audit_commands(name, command)
             self._loaded[name] = command
         return self._loaded[name]
 

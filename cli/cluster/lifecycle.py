@@ -208,7 +208,7 @@ def status(watch: bool, wait_s: float | None, directory: Path, as_json: bool) ->
     launcher, console = Launcher(directory), make_console()
     if wait_s is not None and watch:
         raise click.UsageError("--wait cannot be used with --watch")
-    with launcher.admin(even_in_vain=True) as admin:
+    with launcher.admin(allow_expired_certificate=True) as admin:
         if wait_s is not None:
             found, well = wait_until_healthy(lambda: collect(launcher, admin), wait_s)
             print_json(found) if as_json else console.print(status_view(found, console))

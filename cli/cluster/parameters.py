@@ -66,7 +66,7 @@ def parameters_list(directory: Path, as_json: bool) -> None:
 def _maxmemory_by_shard(launcher: Launcher) -> dict[str, int]:
     """Returns the `maxmemory` of each shard's primary. Shards whose primary does not answer are left out."""
     found: dict[str, int] = {}
-    with suppress(AzimuthError), launcher.admin(even_in_vain=True) as admin:
+    with suppress(AzimuthError), launcher.admin(allow_expired_certificate=True) as admin:
         statuses = admin.statuses(launcher.node_ids())
         primaries = [node for node, status in statuses.items() if status.serving == "primary"]
         for node, report in sorted(admin.engine_reports(primaries).items()):

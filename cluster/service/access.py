@@ -27,12 +27,12 @@ def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[s
         if not known.is_open:
             change_access(launcher, "acl apply", {"name": acl})
     else:
-        listed = registry.records.thing("acl", acl)
+        listed = registry.records.resource("acl", acl)
         if listed is None:
             raise ConfigError(f"there is no ACL {acl}")
         _let_tokens_in(registry, launcher)
         for name in sorted(listed["users"]):
-            user = registry.records.thing("user", name)
+            user = registry.records.resource("user", name)
             if user is not None:
                 action = "user update" if name in known.users else "user create"
                 fields = {"name": name, "rules": user["access"], "passwords": user["passwords"]}

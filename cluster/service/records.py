@@ -218,19 +218,19 @@ class Records:
 
     # -- things: users, ACLs, groups, tags -----------------------------------------------------------------
 
-    def things(self, kind: str) -> dict[str, dict[str, Any]]:
+    def resources(self, kind: str) -> dict[str, dict[str, Any]]:
         """By name."""
         rows = self._read("SELECT name, body FROM things WHERE kind = ? ORDER BY name", kind)
         return {name: json.loads(body) for name, body in rows}
 
-    def thing(self, kind: str, name: str) -> dict[str, Any] | None:
+    def resource(self, kind: str, name: str) -> dict[str, Any] | None:
         rows = self._read("SELECT body FROM things WHERE kind = ? AND name = ?", kind, name)
         return json.loads(rows[0][0]) if rows else None
 
-    def put_thing(self, kind: str, name: str, body: Mapping[str, Any]) -> None:
+    def put_resource(self, kind: str, name: str, body: Mapping[str, Any]) -> None:
         self._write("INSERT OR REPLACE INTO things VALUES (?, ?, ?)", kind, name, json.dumps(body))
 
-    def drop_thing(self, kind: str, name: str) -> None:
+    def remove_resource(self, kind: str, name: str) -> None:
         self._write("DELETE FROM things WHERE kind = ? AND name = ?", kind, name)
 
     # -- events --------------------------------------------------------------------------------------------

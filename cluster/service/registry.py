@@ -43,7 +43,7 @@ from azimuth.cluster.runtime.config import TLS_NAME
 from azimuth.cluster.runtime.security.tls import AUTHORITY
 from azimuth.cluster.runtime.system.directory import make_directories
 from azimuth.cluster.service.records import ClusterRecord, Records
-from azimuth.cluster.service.status_cache import Look
+from azimuth.cluster.service.status_cache import CachedStatus
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ class Cluster:
     """One cluster as it was at the time of the request."""
 
     record: ClusterRecord
-    look: Look
+    look: CachedStatus
 
     @property
     def name(self) -> str:
@@ -107,7 +107,7 @@ class Registry:
         except OSError as error:
             raise ConfigError(f"--root {root}: {error.strerror}") from None
         self.records = Records(self.root / RECORDS_NAME)
-        self._looks: dict[Path, Look] = {}
+        self._looks: dict[Path, CachedStatus] = {}
         self._ports: dict[str, range] = {}  # by name: given to one that may not be described yet
         self._port_lock = threading.Lock()
         self.take_in(config.parent for config in (self.root / "clusters").glob(f"*/{CONFIG_NAME}"))
@@ -146,7 +146,7 @@ class Registry:
     def _cluster(self, record: ClusterRecord) -> Cluster:
         look = self._looks.get(record.directory)
         if look is None:  # of two that come at once, one Look stays
-            look = self._looks.setdefault(record.directory, Look(record.directory))
+            look = self._looks.setdefault(record.directory, CachedStatus(record.directory))
         return Cluster(record, look)
 
     def take_in(self, directories: Iterable[Path]) -> None:
@@ -192,7 +192,7 @@ class Registry:
             look.close()
         with self.records.changing():
             self.records.drop_cluster(cluster.name)
-            self.records.drop_thing("tags", f"cluster/{cluster.name}")
+            self.records.remove_resource("tags", f"cluster/{cluster.name}")
 
     # -- room for a new one --------------------------------------------------------------------------------
 

@@ -96,7 +96,7 @@ class Service(Registry):
         title = WORK[job.work].title
         message = f"{title} failed: {trouble}" if trouble else f"{title} completed"
         if job.cluster == SNAPSHOTS:  # the API knows no events of snapshots, only of their clusters
-            source = self.records.thing("snapshot", job.arguments["source"]) or {}
+            source = self.records.resource("snapshot", job.arguments["source"]) or {}
             name = source.get("configuration", {}).get("Name", job.arguments["source"])
             self.records.add_event("cluster", name, message)
             return

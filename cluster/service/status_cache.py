@@ -42,7 +42,7 @@ class _Kept(Generic[Value]):
         self._value = None
 
 
-class Look:
+class CachedStatus:
     """At one cluster, for all threads."""
 
     def __init__(self, directory: Path) -> None:

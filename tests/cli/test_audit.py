@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
-from azimuth.cli.audit import is_act, leaves
+from azimuth.cli.audit import is_audited, leaves
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.up import UpOptions, plan
@@ -59,10 +59,10 @@ def test_a_password_that_a_user_puts_where_it_does_not_belong_is_not_noted(direc
 
 
 def test_what_is_not_known_to_be_harmless_is_an_act() -> None:
-    names = {name for name, _ in leaves("", cli) if is_act(name)}
+    names = {name for name, _ in leaves("", cli) if is_audited(name)}
     assert {"up", "down", "user create", "keys rotate", "snapshot delete", "az kill", "certs"} <= names
     assert not names & {"status", "logs", "keys status", "user list", "snapshot list", "sim run", "node run"}
-    assert is_act("something new")
+    assert is_audited("something new")
 
 
 class Answering(admin_pb2_grpc.AdminServicer):

@@ -19,7 +19,7 @@ from azimuth.cluster.control.local.launcher import ASYNC_NODE_COMMAND, Launcher,
 from azimuth.cluster.control.local.processes import family, identify, is_alive, send_signal
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, down, free_base_port, plan, up
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.live.faults.links import HopLinks
+from azimuth.cluster.live.faults.links import ProxyLinks
 from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.runtime.config import bus_port
 from azimuth.cluster.types import NodeId
@@ -168,7 +168,7 @@ class Between:
     """Every node is reached at 127.2.0.N and comes from 127.1.0.N."""
 
     launcher: Launcher
-    links: HopLinks
+    links: ProxyLinks
 
 
 @contextmanager
@@ -198,7 +198,7 @@ def hop_between(directory: Path) -> Iterator[Between]:
         return [*ASYNC_NODE_COMMAND, *own, "--links", str(path)]
 
     launcher = Launcher(directory, argv_of=argv)
-    links = HopLinks(config.topology, listeners)
+    links = ProxyLinks(config.topology, listeners)
     launcher.create(config)
     links.start()
     try:

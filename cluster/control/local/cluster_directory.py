@@ -151,10 +151,10 @@ class ClusterDirectory:
     def topology(self) -> Topology:
         return self.config.topology
 
-    def admin(self, *, even_in_vain: bool = False) -> AdminClient:
+    def admin(self, *, allow_expired_certificate: bool = False) -> AdminClient:
         """To be closed. ConfigError if our certificate has ended, for then no node answers, unless one asks
-        `even_in_vain` to show that."""
-        if not even_in_vain and (ended := self.ended_certificates([ADMIN])):
+        `allow_expired_certificate` to show that."""
+        if not allow_expired_certificate and (ended := self.ended_certificates([ADMIN])):
             raise ConfigError(ended)
         return AdminClient(self.topology.nodes, caller(self.config, self.directory))
 

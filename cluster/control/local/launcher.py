@@ -122,7 +122,7 @@ class Launcher(ClusterDirectory):
         others = [node for node in (self.node_ids() if nodes is None else nodes) if node not in running]
         if not others:
             return []
-        with self.admin(even_in_vain=True) as admin:
+        with self.admin(allow_expired_certificate=True) as admin:
             answers = admin.statuses(others)
         return sorted(node for node, it in answers.items() if (it.cluster_id, it.node) == (ours, node))
 

@@ -44,7 +44,7 @@ SERVING_ROLES = ("primary", "replica", "journal")
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class PolledStatus:
     """What one look at a cluster has found."""
 
     topology: Topology
@@ -58,7 +58,7 @@ def collect(launcher: Launcher, admin: AdminClient) -> dict[str, Any]:
     return describe(launcher, look(launcher, admin))
 
 
-def look(launcher: Launcher, admin: AdminClient) -> Seen:
+def look(launcher: Launcher, admin: AdminClient) -> PolledStatus:
     topology = launcher.topology
     running = launcher.running()
     held = {node for node, ref in running.items() if is_stopped(ref)}
@@ -71,10 +71,10 @@ def look(launcher: Launcher, admin: AdminClient) -> Seen:
         time.sleep(OFFSET_ANSWER_S)
     if lag or any(node in running and node not in answers for node in asked):
         answers = ask(topology, admin, [node for node in asked if node in answers or node in running])
-    return Seen(topology, running, held, answers)
+    return PolledStatus(topology, running, held, answers)
 
 
-def describe(launcher: Launcher, seen: Seen) -> dict[str, Any]:
+def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
     """As it stands above."""
     topology = seen.topology
     shards = [describe_shard(shard, seen.running, seen.held, seen.answers) for shard in topology.shards]

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from azimuth.cluster.control.aws import aws_client, told
 from azimuth.cluster.control.monitoring.memorydb_metrics import Datum, measure
-from azimuth.cluster.control.monitoring.poller import Sight
+from azimuth.cluster.control.monitoring.poller import ClusterSample
 
 NAMESPACE: Final = "MemoryDB"
 BATCH: Final = 500  # of at most 1,000 and 1 MB in a request
@@ -21,11 +21,11 @@ class CloudWatch:
         self._client = aws_client("cloudwatch", endpoint_url)
         self._namespace = namespace
 
-    def send(self, sight: Sight) -> int:
+    def send(self, sample: ClusterSample) -> int:
         """What the period between two looks was like. Returns how many figures that were. Raises NotSent."""
         at = datetime.now(UTC)
-        measured = measure(sight.topology, sight.before, sight.now)
-        data = [_described(datum, sight.topology.name, at) for datum in measured]
+        measured = measure(sample.topology, sample.before, sample.now)
+        data = [_described(datum, sample.topology.name, at) for datum in measured]
         for first in range(0, len(data), BATCH):
             with told(self._client):
                 self._client.put_metric_data(

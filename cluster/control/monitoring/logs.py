@@ -56,7 +56,7 @@ class ClusterLogs:
         if log == "audit" and self._nodes is None:
             yield from _pieces(launcher.directory / AUDIT_NAME, positions, HERE)
         left = list(nodes)
-        with launcher.admin(even_in_vain=True) as admin:
+        with launcher.admin(allow_expired_certificate=True) as admin:
             while left:  # a node gives a piece at a time
                 told = admin.logs(log, {node: positions.get(node, "") for node in left})
                 for node in left:

@@ -1,8 +1,8 @@
 """MemoryDB's metrics, under the names that CloudWatch has for them, of each node and of the whole cluster.
 
-A `Look` is what one node said at one moment. Most of MemoryDB's metrics are about a period, so they need two:
-what grew between them, or how two things grew that are divided. Before the first look there was nothing, so
-that one tells of the time since the start. What a node does not say it has no metric of.
+A `NodeSample` is what one node said at one moment. Most of MemoryDB's metrics are about a period, so they
+need two: what grew between them, or how two things grew that are divided. Before the first look there was
+nothing, so that one tells of the time since the start. What a node does not say it has no metric of.
 
 Of the whole cluster:
 
@@ -33,7 +33,7 @@ class Calls(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class NodeSample:
     """`counters`, `info` and `host` as the node gives them (proto/admin.proto)."""
 
     at_s: float = 0.0  # monotonic
@@ -47,7 +47,7 @@ class Look:
     host: Mapping[str, float] = field(default_factory=dict)
     calls: tuple[Calls, ...] = ()
 
-    def asked(self, *, is_replica: bool) -> "Look":
+    def asked(self, *, is_replica: bool) -> "NodeSample":
         """Only what clients wanted: not the writes that a replica repeats."""
         if not is_replica:
             return self
@@ -55,7 +55,7 @@ class Look:
         return replace(self, calls=calls, counters={**self.counters, "replies_waited_us": 0})
 
 
-Value = Callable[[Look], float]  # KeyError: this node does not say
+Value = Callable[[NodeSample], float]  # KeyError: this node does not say
 Unit = Literal["Bytes", "Count", "Percent", "Seconds", "Milliseconds", "Microseconds", "Bytes/Second", "None"]
 
 
@@ -89,12 +89,12 @@ def _host(name: str) -> Value:
     return lambda look: look.host[name]
 
 
-def _keys(look: Look) -> float:
+def _keys(look: NodeSample) -> float:
     look.info["used_memory"]  # an engine that answers
     return in_databases(look.info, "keys")
 
 
-def _average_ttl(look: Look) -> float:
+def _average_ttl(look: NodeSample) -> float:
     look.info["used_memory"]
     return float(fields_of(look.info.get("db0", "")).get("avg_ttl", 0))
 
@@ -107,7 +107,7 @@ def _us(*categories: str) -> Value:
     return lambda look: sum(each.us for each in _among(look, categories))
 
 
-def _among(look: Look, categories: Sequence[str]) -> Iterator[Calls]:
+def _among(look: NodeSample, categories: Sequence[str]) -> Iterator[Calls]:
     if not look.calls:
         raise KeyError("commandstats")
     calls = (
@@ -116,29 +116,29 @@ def _among(look: Look, categories: Sequence[str]) -> Iterator[Calls]:
     return (each for each in calls if not each.categories.isdisjoint(categories))
 
 
-def _scripts(look: Look) -> float:
+def _scripts(look: NodeSample) -> float:
     return sum(
         each.number for each in _among(look, ["@scripting"]) if each.command.startswith(("eval", "fcall"))
     )
 
 
-def _memory_limit(look: Look) -> float:
+def _memory_limit(look: NodeSample) -> float:
     return float(look.info["maxmemory"]) or float(look.info["total_system_memory"])
 
 
-def _is_in_sync(look: Look) -> float:
+def _is_in_sync(look: NodeSample) -> float:
     if look.serving == "journal":
         raise KeyError("it has no engine")
     return look.confirmed if look.serving == "primary" else look.serving == "replica"
 
 
-def _lag(look: Look) -> float:
+def _lag(look: NodeSample) -> float:
     if look.serving in ("primary", "journal"):
         raise KeyError("only replicas have one")
     return look.lag_s
 
 
-def _written_us(look: Look) -> float:
+def _written_us(look: NodeSample) -> float:
     """With the time for which replies waited for their commit. Hardly any read does."""
     return _us("@write")(look) + look.counters["replies_waited_us"]
 
@@ -244,7 +244,9 @@ def calls_in(info: Mapping[str, str], categories: Mapping[str, str]) -> tuple[Ca
     return tuple(found)
 
 
-def measure(topology: Topology, before: Mapping[NodeId, Look], now: Mapping[NodeId, Look]) -> Iterator[Datum]:
+def measure(
+    topology: Topology, before: Mapping[NodeId, NodeSample], now: Mapping[NodeId, NodeSample]
+) -> Iterator[Datum]:
     """Every metric of every node that has it, and of the cluster. `before`: the looks at the beginning of the
     period; of a node without one it begins with the node."""
     pairs = {node.id: (before.get(node.id), now[node.id]) for node in topology.nodes if node.id in now}
@@ -259,12 +261,12 @@ def measure(topology: Topology, before: Mapping[NodeId, Look], now: Mapping[Node
         yield from _of_cluster(metric, topology, asked)
 
 
-def _asked(before: Look | None, now: Look) -> tuple[Look | None, Look]:
+def _asked(before: NodeSample | None, now: NodeSample) -> tuple[NodeSample | None, NodeSample]:
     is_replica = now.serving != "primary"
     return before and before.asked(is_replica=is_replica), now.asked(is_replica=is_replica)
 
 
-def _part(metric: MemoryDbMetric, before: Look | None, now: Look) -> _Part | None:
+def _part(metric: MemoryDbMetric, before: NodeSample | None, now: NodeSample) -> _Part | None:
     try:
         total = metric.value(now)
         per = 0.0 if metric.per is None else metric.per(now)
@@ -285,7 +287,7 @@ def _growth(before: float, now: float) -> float:
 
 
 def _of_cluster(
-    metric: MemoryDbMetric, topology: Topology, pairs: Mapping[NodeId, tuple[Look | None, Look]]
+    metric: MemoryDbMetric, topology: Topology, pairs: Mapping[NodeId, tuple[NodeSample | None, NodeSample]]
 ) -> Iterator[Datum]:
     parts: dict[str, _Part] = {}
     for node in topology.nodes:

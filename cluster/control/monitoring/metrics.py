@@ -16,7 +16,7 @@ from prometheus_client.registry import Collector
 
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.monitoring.memorydb_metrics import fields_of, in_databases, measure
-from azimuth.cluster.control.monitoring.poller import Answers, Sight, Watcher, committed_in
+from azimuth.cluster.control.monitoring.poller import Answers, ClusterSample, Watcher, committed_in
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey.binary import parse_info
@@ -102,15 +102,15 @@ class _Families:
         add(prefix + figure.name, figure.help, labels, value * figure.unit)
 
 
-def families(sight: Sight) -> Iterator[Metric]:
+def families(sample: ClusterSample) -> Iterator[Metric]:
     """Of every node of the cluster."""
     found = _Families()
-    for shard in sight.topology.shards:
-        committed = committed_in(shard, sight.answers)
-        voters = _voters(shard, sight.answers)
+    for shard in sample.topology.shards:
+        committed = committed_in(shard, sample.answers)
+        voters = _voters(shard, sample.answers)
         for node in shard.nodes:
             labels = (node.id, shard.id, node.az)
-            answer, report = sight.answers.get(node.id), sight.reports.get(node.id)
+            answer, report = sample.answers.get(node.id), sample.reports.get(node.id)
             found.gauge("node_up", "Whether the node answers.", labels, answer is not None)
             found.gauge("voter", "Whether the shard needs it for a majority.", labels, node.id in voters)
             if answer is not None:
@@ -120,7 +120,7 @@ def families(sight: Sight) -> Iterator[Metric]:
                 if report.info:
                     _add_engine(found, labels, report.info)
     yield from found.found.values()
-    yield from _memorydb(sight)
+    yield from _memorydb(sample)
 
 
 def _voters(shard: ShardSpec, answers: Answers) -> Collection[str]:
@@ -131,16 +131,16 @@ def _voters(shard: ShardSpec, answers: Answers) -> Collection[str]:
     return [node.id for node in shard.nodes if not node.joining]
 
 
-def _memorydb(sight: Sight) -> Iterator[Metric]:
+def _memorydb(sample: ClusterSample) -> Iterator[Metric]:
     """Under MemoryDB's names. What grows is given since the start, for `rate`."""
     found: dict[str, Metric] = {}
-    for metric, value, total, node in measure(sight.topology, sight.before, sight.now):
+    for metric, value, total, node in measure(sample.topology, sample.before, sample.now):
         name = f"memorydb_{metric.name}" if node else f"memorydb_cluster_{metric.name}"
         is_total = metric.grows and metric.per is None
         family_of = CounterMetricFamily if is_total else GaugeMetricFamily
         text = f"{metric.name} of {'a node' if node else 'the cluster'}, {metric.unit}."
         family = found.setdefault(name, family_of(name, text, labels=LABELS if node else ["cluster"]))
-        labels = [node.id, node.shard, node.az] if node else [sight.topology.name]
+        labels = [node.id, node.shard, node.az] if node else [sample.topology.name]
         family.add_metric(labels, total if is_total else value)  # type: ignore[attr-defined]  # both have it
     yield from found.values()
 

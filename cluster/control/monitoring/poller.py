@@ -17,7 +17,7 @@ from azimuth.cluster.az.topology import ShardSpec, Topology
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import OFFSET_ANSWER_S, ask
-from azimuth.cluster.control.monitoring.memorydb_metrics import Look, calls_in
+from azimuth.cluster.control.monitoring.memorydb_metrics import NodeSample, calls_in
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.types import NodeId, ShardId
@@ -28,14 +28,14 @@ Reports = Mapping[NodeId, admin_pb2.EngineInfoReply]
 
 
 @dataclass(frozen=True, slots=True)
-class Sight:
+class ClusterSample:
     """What one look has found, of the nodes that answer. `before`: what the one before had found."""
 
     topology: Topology
     answers: Answers
     reports: Reports
-    before: Mapping[NodeId, Look]
-    now: Mapping[NodeId, Look]
+    before: Mapping[NodeId, NodeSample]
+    now: Mapping[NodeId, NodeSample]
 
 
 def committed_in(shard: ShardSpec, answers: Answers) -> int | None:
@@ -54,7 +54,7 @@ class Watcher:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._lock = threading.Lock()
-        self._before: dict[NodeId, Look] = {}
+        self._before: dict[NodeId, NodeSample] = {}
         # When a shard had committed how much. A replica is behind since the first of them that it lacks.
         self._marks: defaultdict[ShardId, deque[tuple[float, int]]] = defaultdict(
             partial(deque, maxlen=MARKS_KEPT)
@@ -62,12 +62,12 @@ class Watcher:
 
         self._reached: dict[NodeId, int] = {}  # the highest offset that its engine ever had
 
-    def look(self) -> Sight:
+    def look(self) -> ClusterSample:
         """ConfigError if there is no cluster any more."""
         with self._lock:
             launcher = Launcher(self._directory)  # anew: members and shards come and go
             topology = launcher.topology
-            with launcher.admin(even_in_vain=True) as admin:
+            with launcher.admin(allow_expired_certificate=True) as admin:
                 answers = self._ask(topology, admin)
                 reports = admin.engine_reports(list(answers))
             now = {
@@ -77,7 +77,7 @@ class Watcher:
                 if node.id in answers
             }
             before, self._before = self._before, now
-            return Sight(topology, answers, reports, before, now)
+            return ClusterSample(topology, answers, reports, before, now)
 
     def _ask(self, topology: Topology, admin: AdminClient) -> Answers:
         """Twice if a replica seems to be behind: a node answers with what its engine told before."""
@@ -97,13 +97,13 @@ class Watcher:
 
     def _look_at(
         self, shard: ShardId, answer: admin_pb2.StatusReply, report: admin_pb2.EngineInfoReply | None
-    ) -> Look:
+    ) -> NodeSample:
         at_s, node = time.monotonic(), NodeId(answer.node)
         # An engine that is filled again begins at 0. It is behind since its node stopped getting on.
         self._reached[node] = reached = max(self._reached.get(node, 0), answer.applied_offset)
         info = {} if report is None else parse_info(report.info)
         since = (at for at, committed in self._marks[shard] if committed > reached)
-        return Look(
+        return NodeSample(
             at_s=at_s,
             serving=answer.serving,
             confirmed=answer.confirmed,

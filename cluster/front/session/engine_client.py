@@ -714,7 +714,7 @@ class EngineClient(Connection):
         """What is refused is not noted: it may be a password."""
         if reply == OK:
             given = [word.decode(errors="replace") for word in args[2:]]
-            self._host.note_act("CONFIG SET", given, self.user or "default", self.address)
+            self._host.record_audit_event("CONFIG SET", given, self.user or "default", self.address)
         return reply
 
     def _ask_host(

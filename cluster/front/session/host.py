@@ -178,7 +178,7 @@ class SessionHost(Protocol):
         """With clients, where the engine names its node."""
         ...
 
-    def note_act(self, what: str, given: list[str], user: str, address: str) -> None:
+    def record_audit_event(self, what: str, given: list[str], user: str, address: str) -> None:
         """For the audit log: a client has changed the whole cluster."""
         ...
 

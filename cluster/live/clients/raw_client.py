@@ -247,8 +247,8 @@ class RawClient:
             return self._pipeline(request)
         deadline = time.monotonic() + self._timeout_s
         asked: Address | None = None  # by ASK: for this once
-        for hop in range(REDIRECTS_MAX + 1):
-            if hop > 2:
+        for proxy in range(REDIRECTS_MAX + 1):
+            if proxy > 2:
                 time.sleep(RETRY_US / 1_000_000)
             left = deadline - time.monotonic()
             if left <= 0:

@@ -1,6 +1,6 @@
 """Injects faults into the links between real nodes.
 
-    links = HopLinks(config.topology)
+    links = ProxyLinks(config.topology)
     links.start()
     files = links.write_configs(config, directory)     # node id to the file that it must be started with
     undo = links.cut([(a, b), (b, a)])                 # a directed pair: what a sends to b
@@ -14,8 +14,8 @@ Rules, for all kinds of `Links`:
 3. `heal` ends all faults of all links that begin or end at the given nodes.
 4. A `LinksError` says in one line that the links cannot be trusted any more.
 
-`HopLinks` leads all links through one process (`cluster/live/faults/proxy.py`); it needs no privileges and no
-support by the kernel. `cluster/live/faults/netns.py` has the other kind.
+`ProxyLinks` leads all links through one process (`cluster/live/faults/proxy.py`); it needs no privileges and
+no support by the kernel. `cluster/live/faults/netns.py` has the other kind.
 
 **Addresses.** Each node gets its own configuration, in which the `peer_port` of every other node is the hop's
 listener for what this node dials to that one. Hosts and client ports stay as they are, so clients are sent to
@@ -42,7 +42,7 @@ from azimuth.cluster.live.faults.proxy import Address, Listener
 from azimuth.cluster.runtime.config import ClusterConfig, save
 from azimuth.cluster.types import NodeId
 
-HOP_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.faults.proxy")
+PROXY_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.faults.proxy")
 ANSWER_TIMEOUT_S = 30.0
 CLOSE_TIMEOUT_S = 10.0
 
@@ -65,7 +65,7 @@ class Links(Protocol):
     def heal(self, nodes: Collection[NodeId] | None = None) -> None: ...
 
 
-class HopProcess:
+class ProxyProcess:
     """The hop as a child process: a line to it, a line from it. For several threads."""
 
     def __init__(self) -> None:
@@ -84,7 +84,7 @@ class HopProcess:
         self._stderr = tempfile.TemporaryFile()  # noqa: SIM115  # closed by close()
         try:
             self._child = subprocess.Popen(
-                HOP_COMMAND,
+                PROXY_COMMAND,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=self._stderr,
@@ -154,7 +154,7 @@ class HopProcess:
                 self._stderr = None
 
 
-class HopLinks:
+class ProxyLinks:
     """`Links` through one hop.
 
     By default there is a listener for each directed pair of the topology's nodes. Give `listeners` where
@@ -171,7 +171,7 @@ class HopLinks:
             listeners = [self._between(dialer, to) for dialer, to in self._pairs]
         self._listeners = list(listeners)
         self._seed = seed
-        self._process = HopProcess()
+        self._process = ProxyProcess()
         self._fault = 0
         self._counting = threading.Lock()
         self.listening: list[Address] = []  # in the order of the listeners; empty before the start

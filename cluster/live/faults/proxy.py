@@ -93,7 +93,7 @@ class Fault:
     amount: float
 
 
-class Hop:
+class Proxy:
     """All listeners, links and faults of this process. What is being established is a task of `tasks`."""
 
     def __init__(self, listeners: Iterable[Listener], rng: random.Random, tasks: asyncio.TaskGroup) -> None:
@@ -279,16 +279,16 @@ async def _serve_commands(readline: Callable[[], Awaitable[bytes]], stdout: Text
     config = json.loads(await readline())
     listeners = [Listener.from_json(raw) for raw in config["listeners"]]
     async with asyncio.TaskGroup() as tasks:
-        hop = Hop(listeners, random.Random(config.get("seed", 0)), tasks)
+        proxy = Proxy(listeners, random.Random(config.get("seed", 0)), tasks)
         try:
-            listening = await hop.listen(set(config.get("avoid", ())))
+            listening = await proxy.listen(set(config.get("avoid", ())))
         except OSError as error:
             _answer(stdout, {"ok": False, "error": f"cannot listen: {error.strerror or error}"})
             return
         _answer(stdout, {"ok": True, "listening": listening})
         while line := await readline():
             try:
-                answer = hop.do(json.loads(line))
+                answer = proxy.do(json.loads(line))
             except (BadCommand, ValueError, KeyError, TypeError) as error:
                 answer = {"ok": False, "error": f"{type(error).__name__}: {error}"}
             _answer(stdout, answer)

@@ -32,7 +32,7 @@ from azimuth.cluster.control.local.processes import ProcessRef, identify, kill_f
 from azimuth.cluster.control.local.up import BASE_PORTS, HOST, free_base_port, without_journals
 from azimuth.cluster.control.slowness import patient, slowness
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.live.faults.links import HopLinks, Links
+from azimuth.cluster.live.faults.links import Links, ProxyLinks
 from azimuth.cluster.live.faults.netns import CLIENTS, NetnsLinks, NetnsNetwork, remove_leftovers
 from azimuth.cluster.live.faults.power_cut import lose_unsynced as lose_unsynced_of
 from azimuth.cluster.live.faults.proxy import Listener
@@ -70,7 +70,7 @@ def nothing() -> None:
 class FaultTools:
     """What has to stand between the nodes and the world, so that a scenario's faults can be made."""
 
-    hop: bool = False  # links go through a process that can cut and delay them
+    proxy: bool = False  # links go through a process that can cut and delay them
     namespaces: bool = False  # every AZ in a network namespace; links are cut for real
     shim: bool = False  # file and clock calls of the nodes go through ours
     small_disks: bool = False  # node directories on file systems that can be filled
@@ -80,7 +80,7 @@ class FaultTools:
         found = []
         if self.namespaces:
             found.append("each AZ in a network namespace of its own; links are cut for real")
-        if self.hop:
+        if self.proxy:
             found.append("links between nodes go through a proxy that can cut them, and delay or drop data")
         if self.small_disks:
             found.append(f"node directories are tmpfs of {DISK_MB} MB, to be filled for real")
@@ -99,7 +99,7 @@ def fault_tools_for(scenario: Scenario, *, durability: Durability, netns: bool) 
     loses = any(step.action == "kill" and step.options.lose_unsynced for step in scenario.steps)
     journal = durability == "journal"
     return FaultTools(
-        hop=bool(actions & LINK_ACTIONS) and not netns,
+        proxy=bool(actions & LINK_ACTIONS) and not netns,
         namespaces=netns,
         shim=journal and (bool(actions & SHIM_ACTIONS) or loses or full),
         small_disks=journal and full and can_mount(),
@@ -236,12 +236,12 @@ class LiveCluster:
         if self._network is not None:
             self._links = NetnsLinks(self._network, self.topology)
             self._links.start()
-        elif self.tools.hop:
+        elif self.tools.proxy:
             listeners = None if self.durability == "journal" else async_listeners(self.topology)
-            self._links = hop = HopLinks(self.topology, listeners, seed=self.seed)
-            hop.start()
+            self._links = proxy = ProxyLinks(self.topology, listeners, seed=self.seed)
+            proxy.start()
             if self.durability == "journal":
-                self._configs = hop.write_configs(config, self.launcher.directory / "nodes" / "seen")
+                self._configs = proxy.write_configs(config, self.launcher.directory / "nodes" / "seen")
             else:
                 path = self.launcher.directory / "nodes" / "links.json"
                 path.write_text(json.dumps(async_links(self.topology)))
@@ -538,7 +538,7 @@ def async_links(topology: Topology) -> dict[str, object]:
     it by the address from which it calls. Both are loopback addresses, which Linux has without asking."""
     nodes = {
         node.id: {
-            "announce_host": hop_address(number),
+            "announce_host": proxy_address(number),
             "bind_source": source_address(number),
             "announce_client_host": node.host,
         }
@@ -552,14 +552,17 @@ def async_listeners(topology: Topology) -> list[Listener]:
     sources = {source_address(number): str(node.id) for number, node in enumerate(topology.nodes, 1)}
     return [
         Listener(
-            listen=(hop_address(number), port), to=(node.host, port), to_node=node.id, from_by_source=sources
+            listen=(proxy_address(number), port),
+            to=(node.host, port),
+            to_node=node.id,
+            from_by_source=sources,
         )
         for number, node in enumerate(topology.nodes, 1)
         for port in (node.port, bus_port(node))
     ]
 
 
-def hop_address(number: int) -> str:
+def proxy_address(number: int) -> str:
     return f"127.2.{number // 250}.{number % 250 + 1}"
 
 

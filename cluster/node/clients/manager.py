@@ -623,7 +623,7 @@ class Clients:
         self._context.log.warning("login_refused", user=name[:NAME_CHARS_MAX], address=session.address)
         self._refused_logins.add(name, describe(session, self), self.now_us(), self.wall_ms())
 
-    def note_act(self, what: str, given: list[str], user: str, address: str) -> None:
+    def record_audit_event(self, what: str, given: list[str], user: str, address: str) -> None:
         self._context.log.info("administered", what=what, by=user, address=address, **{"with": given})
 
     def rewrite_acl_log(self, reply: bytes, args: list[bytes], protocol: int) -> bytes:

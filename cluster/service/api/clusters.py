@@ -229,7 +229,7 @@ def create_cluster(call: Call) -> Answer:
                 days=options.retention_days,
                 daily_at=call.get("SnapshotWindow", SNAPSHOT_WINDOW)[:5],
             )
-            call.service.records.put_thing("tags", f"cluster/{cluster.name}", tags)
+            call.service.records.put_resource("tags", f"cluster/{cluster.name}", tags)
     except NameTaken:
         raise Fault("ClusterAlreadyExistsFault", f"Cluster {call['ClusterName']} already exists.") from None
     return {"Cluster": described(call, cluster)}
@@ -295,7 +295,7 @@ def found_acl(call: Call, *, tls: bool | None = None, host: str | None = None) -
                 "name an ACL with users."
             )
         return acl
-    listed = call.service.records.thing("acl", acl)
+    listed = call.service.records.resource("acl", acl)
     if listed is None:
         raise Fault("ACLNotFoundFault", f"ACL {acl} not found.")
     if not (call.get("TLSEnabled", True) if tls is None else tls):

@@ -99,8 +99,8 @@ def perform(service: Service, wire: Wire, name: str, body: bytes, signed: Signed
     model = operation_model(name)
     parameters = checked_request(model, wire.read(body))
     call = Call(service, parameters, signed.region)
-    is_act = not name.startswith(READS)
-    with act(service.root, name, without_passwords(parameters)) if is_act else nullcontext():
+    is_audited = not name.startswith(READS)
+    with act(service.root, name, without_passwords(parameters)) if is_audited else nullcontext():
         told = OPERATIONS[name].answer(call)
     result = pages().get(name)
     if result is not None:

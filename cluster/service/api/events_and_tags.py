@@ -94,9 +94,9 @@ def _tagged(call: Call) -> str:
         case "user" if name == "default":
             found = name
         case "acl" | "user":
-            found = records.thing(kind, name)
+            found = records.resource(kind, name)
         case "subnetgroup":
-            found = records.thing("subnet-group", name)
+            found = records.resource("subnet-group", name)
         case _:
             found = None
     if found is None:
@@ -110,15 +110,17 @@ def _tag_list(tags: dict[str, str]) -> Answer:
 
 @operation("ListTags", "recorded")
 def list_tags(call: Call) -> Answer:
-    return _tag_list(call.service.records.thing("tags", _tagged(call)) or {})
+    return _tag_list(call.service.records.resource("tags", _tagged(call)) or {})
 
 
 @operation("TagResource", "recorded")
 def tag_resource(call: Call) -> Answer:
     with call.service.records.changing():
         key = _tagged(call)
-        tags = checked_tags({**(call.service.records.thing("tags", key) or {}), **tags_of(call.parameters)})
-        call.service.records.put_thing("tags", key, tags)
+        tags = checked_tags(
+            {**(call.service.records.resource("tags", key) or {}), **tags_of(call.parameters)}
+        )
+        call.service.records.put_resource("tags", key, tags)
     return _tag_list(tags)
 
 
@@ -126,11 +128,11 @@ def tag_resource(call: Call) -> Answer:
 def untag_resource(call: Call) -> Answer:
     with call.service.records.changing():
         key = _tagged(call)
-        tags = call.service.records.thing("tags", key) or {}
+        tags = call.service.records.resource("tags", key) or {}
         for name in call["TagKeys"]:
             if tags.pop(name, None) is None:
                 raise Fault("TagNotFoundFault", f"There is no tag {name[:128]!r}.")
-        call.service.records.put_thing("tags", key, tags)
+        call.service.records.put_resource("tags", key, tags)
     return _tag_list(tags)
 
 

@@ -15,7 +15,7 @@ from azimuth.cluster.runtime.valkey.parameters import PARAMETERS, checked
 from azimuth.cluster.service.api.call import Answer, Call, operation
 from azimuth.cluster.service.api.engines import ENGINES, FAMILIES
 from azimuth.cluster.service.api.faults import Fault, bad_combination, bad_value
-from azimuth.cluster.service.api.resources import add_thing, drop_thing
+from azimuth.cluster.service.api.resources import add_resource, remove_resource
 
 VPC: Final = "vpc-azimuth"
 _GROUP_NAME: Final = re.compile(r"[a-z](-?[a-z0-9]){0,254}")
@@ -43,7 +43,7 @@ _DEFAULTS: Final = {
 
 
 def parameter_groups(call: Call) -> dict[str, Any]:
-    return {**_DEFAULTS, **call.service.records.things("parameter-group")}
+    return {**_DEFAULTS, **call.service.records.resources("parameter-group")}
 
 
 def found_parameter_group(call: Call, name: str) -> dict[str, Any]:
@@ -94,7 +94,7 @@ def create_parameter_group(call: Call) -> Answer:
     with call.service.records.changing():
         if name in parameter_groups(call):
             raise Fault("ParameterGroupAlreadyExistsFault", f"Parameter group {name} already exists.")
-        add_thing(call, "parameter-group", name, group)
+        add_resource(call, "parameter-group", name, group)
     return {"ParameterGroup": _group_answer(call, name, group)}
 
 
@@ -130,7 +130,7 @@ def _changed(call: Call, name: str, change: Any) -> Answer:
     with call.service.records.changing():
         group = found_parameter_group(call, name)
         group["values"] = change(group["values"])
-        call.service.records.put_thing("parameter-group", name, group)
+        call.service.records.put_resource("parameter-group", name, group)
         for cluster in _users_of_group(call, name):
             call.service.begin(cluster, "parameters", {"parameters": group["values"]})
     return {"ParameterGroup": _group_answer(call, name, group)}
@@ -142,7 +142,7 @@ def delete_parameter_group(call: Call) -> Answer:
     with call.service.records.changing():
         if users := _users_of_group(call, name):
             raise Fault("InvalidParameterGroupStateFault", f"{name} is in use by {', '.join(users)}.")
-        drop_thing(call, "parameter-group", name)
+        remove_resource(call, "parameter-group", name)
     return {"ParameterGroup": _group_answer(call, name, group)}
 
 
@@ -198,7 +198,7 @@ def zones_of(call: Call) -> tuple[str, ...]:
 
 
 def _found_subnet_group(call: Call, name: str) -> dict[str, Any]:
-    found = call.service.records.thing("subnet-group", name.lower())
+    found = call.service.records.resource("subnet-group", name.lower())
     if found is None:
         raise Fault("SubnetGroupNotFoundFault", f"Subnet group {name[:80]} not found.")
     return found
@@ -230,9 +230,9 @@ def create_subnet_group(call: Call) -> Answer:
     zones_within(call["SubnetIds"])
     group = {"description": call.get("Description", ""), "subnets": call["SubnetIds"]}
     with call.service.records.changing():
-        if call.service.records.thing("subnet-group", name) is not None:
+        if call.service.records.resource("subnet-group", name) is not None:
             raise Fault("SubnetGroupAlreadyExistsFault", f"Subnet group {name} already exists.")
-        add_thing(call, "subnet-group", name, group)
+        add_resource(call, "subnet-group", name, group)
     return {"SubnetGroup": _subnet_answer(call, name, group)}
 
 
@@ -247,7 +247,7 @@ def update_subnet_group(call: Call) -> Answer:
         if _users_of_subnets(call, name) and not set(old.values()) <= set(new.values()):
             raise Fault("SubnetInUse", f"Clusters of {name} lie in a zone that would be gone.")
         group["subnets"] = subnets
-        call.service.records.put_thing("subnet-group", name, group)
+        call.service.records.put_resource("subnet-group", name, group)
     return {"SubnetGroup": _subnet_answer(call, name, group)}
 
 
@@ -266,7 +266,7 @@ def delete_subnet_group(call: Call) -> Answer:
         group = _found_subnet_group(call, name)
         if users := _users_of_subnets(call, name):
             raise Fault("SubnetGroupInUseFault", f"{name} is in use by {', '.join(users)}.")
-        drop_thing(call, "subnet-group", name)
+        remove_resource(call, "subnet-group", name)
     return {"SubnetGroup": _subnet_answer(call, name, group)}
 
 
@@ -276,6 +276,6 @@ def describe_subnet_groups(call: Call) -> Answer:
     groups = (
         {name.lower(): _found_subnet_group(call, name)}
         if name
-        else call.service.records.things("subnet-group")
+        else call.service.records.resources("subnet-group")
     )
     return {"SubnetGroups": [_subnet_answer(call, each, group) for each, group in groups.items()]}

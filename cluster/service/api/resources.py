@@ -14,18 +14,18 @@ TITLES: Final = {
 }
 
 
-def add_thing(call: Call, kind: str, name: str, thing: Mapping[str, Any]) -> None:
+def add_resource(call: Call, kind: str, name: str, resource: Mapping[str, Any]) -> None:
     """With the tags of the request."""
     records = call.service.records
-    records.put_thing(kind, name, thing)
-    records.put_thing("tags", _tagged(kind, name), tags_of(call.parameters))
+    records.put_resource(kind, name, resource)
+    records.put_resource("tags", _tagged(kind, name), tags_of(call.parameters))
     records.add_event(kind, name, f"{TITLES[kind]} created")
 
 
-def drop_thing(call: Call, kind: str, name: str) -> None:
+def remove_resource(call: Call, kind: str, name: str) -> None:
     records = call.service.records
-    records.drop_thing(kind, name)
-    records.drop_thing("tags", _tagged(kind, name))
+    records.remove_resource(kind, name)
+    records.remove_resource("tags", _tagged(kind, name))
     records.add_event(kind, name, f"{TITLES[kind]} deleted")
 
 

@@ -33,7 +33,7 @@ def _under_way(call: Call) -> set[str]:
 def snapshots(call: Call, *, detail: bool = False) -> list[Answer]:
     """By name. One that failed is gone, and an event says why."""
     under_way = _under_way(call)  # first, or one that is completed just now would be in neither
-    stored, recorded = _stored(call), call.service.records.things("snapshot")
+    stored, recorded = _stored(call), call.service.records.resources("snapshot")
     return [
         # A client that has waited for it goes on with its cluster, which is available only when the work is
         # over.
@@ -119,8 +119,8 @@ def remember(call: Call, cluster: Cluster, name: str) -> None:
         "replicas": replica_count(launcher, launcher.topology.shards[0].id),
         "KmsKeyId": call.get("KmsKeyId") or key_of(launcher.config.encryption),
     }
-    call.service.records.put_thing("snapshot", name, record)
-    call.service.records.put_thing("tags", f"snapshot/{name}", tags_of(call.parameters))
+    call.service.records.put_resource("snapshot", name, record)
+    call.service.records.put_resource("tags", f"snapshot/{name}", tags_of(call.parameters))
 
 
 @operation("CreateSnapshot", "real")
@@ -143,11 +143,11 @@ def copy_snapshot(call: Call) -> Answer:
         if find(call, source)["Status"] != "available":
             raise Fault("InvalidSnapshotStateFault", f"Snapshot {source} is not available.")
         check_free(call, name, is_here=not bucket)
-        record = call.service.records.thing("snapshot", source) or {}
+        record = call.service.records.resource("snapshot", source) or {}
         record["KmsKeyId"] = call.get("KmsKeyId") or record.get("KmsKeyId")
         if not bucket:
-            call.service.records.put_thing("snapshot", name, record)
-            call.service.records.put_thing("tags", f"snapshot/{name}", tags_of(call.parameters))
+            call.service.records.put_resource("snapshot", name, record)
+            call.service.records.put_resource("tags", f"snapshot/{name}", tags_of(call.parameters))
         to = f"s3://{bucket}" if bucket else None
         wanted = {"source": source, "snapshot": name, "to": to, "encryption": encryption}
         call.service.begin(SNAPSHOTS, "copy", wanted)
@@ -162,8 +162,8 @@ def delete_snapshot(call: Call) -> Answer:
         raise Fault("InvalidSnapshotStateFault", f"Snapshot {name} is not available.")
     delete_set(open_repository(str(call.service.snapshots)), name)
     with call.service.records.changing():
-        call.service.records.drop_thing("snapshot", name)
-        call.service.records.drop_thing("tags", f"snapshot/{name}")
+        call.service.records.remove_resource("snapshot", name)
+        call.service.records.remove_resource("tags", f"snapshot/{name}")
     return {"Snapshot": {**found, "Status": "deleting"}}
 
 

@@ -15,7 +15,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.service.api.call import Answer, Call, operation
 from azimuth.cluster.service.api.faults import Fault, bad_combination, bad_value
-from azimuth.cluster.service.api.resources import add_thing, drop_thing
+from azimuth.cluster.service.api.resources import add_resource, remove_resource
 from azimuth.cluster.shard.acl import ALL_USERS, BY_TOKEN, OPEN_ACCESS, PASSWORDS_MAX, checked_access
 
 DEFAULT_USER: Final = "default"
@@ -51,14 +51,14 @@ def _tell_clusters(call: Call, acls: Iterable[str], gone: Iterable[str] = ()) ->
 
 
 def found_user(call: Call, name: str) -> dict[str, Any]:
-    found = call.service.records.thing("user", name.lower())
+    found = call.service.records.resource("user", name.lower())
     if found is None:
         raise Fault("UserNotFoundFault", f"User {name[:80]} not found.")
     return found
 
 
 def _acls_of(call: Call, user: str) -> list[str]:
-    return [name for name, acl in call.service.records.things("acl").items() if user in acl["users"]]
+    return [name for name, acl in call.service.records.resources("acl").items() if user in acl["users"]]
 
 
 def _user_answer(call: Call, name: str, user: dict[str, Any], status: str = "") -> Answer:
@@ -135,9 +135,9 @@ def create_user(call: Call) -> Answer:
         "passwords": _passwords(call["AuthenticationMode"]),
     }
     with call.service.records.changing():
-        if name == DEFAULT_USER or call.service.records.thing("user", name) is not None:
+        if name == DEFAULT_USER or call.service.records.resource("user", name) is not None:
             raise Fault("UserAlreadyExistsFault", f"User {name} already exists.")
-        add_thing(call, "user", name, user)
+        add_resource(call, "user", name, user)
     return {"User": _user_answer(call, name, user)}
 
 
@@ -150,7 +150,7 @@ def update_user(call: Call) -> Answer:
         user = found_user(call, name) | rights
         if "AuthenticationMode" in call.parameters:
             user["passwords"] = _passwords(call["AuthenticationMode"])
-        call.service.records.put_thing("user", name, user)
+        call.service.records.put_resource("user", name, user)
         _tell_clusters(call, _acls_of(call, name))
     return {"User": _user_answer(call, name, user)}
 
@@ -163,12 +163,12 @@ def delete_user(call: Call) -> Answer:
         user, acls = found_user(call, name), _acls_of(call, name)
         answer = _user_answer(call, name, user, "deleting")
         for acl in acls:
-            listed = call.service.records.thing("acl", acl) or {"users": []}
+            listed = call.service.records.resource("acl", acl) or {"users": []}
             listed["users"].remove(name)
             if not listed["users"] and clusters_of(call, acl):
                 raise Fault("InvalidUserStateFault", f"{name} is the last user of {acl}, which is in use.")
-            call.service.records.put_thing("acl", acl, listed)
-        drop_thing(call, "user", name)
+            call.service.records.put_resource("acl", acl, listed)
+        remove_resource(call, "user", name)
         _tell_clusters(call, acls, [name])
     return {"User": answer}
 
@@ -180,7 +180,7 @@ def describe_users(call: Call) -> Answer:
         return {"Users": [_user_answer(call, name.lower(), found_user(call, name))]}
     if name is not None:
         return {"Users": [_default_user(call)]}
-    users = [_user_answer(call, each, user) for each, user in call.service.records.things("user").items()]
+    users = [_user_answer(call, each, user) for each, user in call.service.records.resources("user").items()]
     users = sorted([*users, _default_user(call)], key=lambda user: str(user["Name"]))
     for told in call.get("Filters", []):
         if told["Name"].lower() not in ("user-name", "username", "name"):
@@ -193,7 +193,7 @@ def describe_users(call: Call) -> Answer:
 
 
 def _found_acl(call: Call, name: str) -> dict[str, Any]:
-    found = call.service.records.thing("acl", name.lower())
+    found = call.service.records.resource("acl", name.lower())
     if found is None:
         raise Fault("ACLNotFoundFault", f"ACL {name[:80]} not found.")
     return found
@@ -230,10 +230,10 @@ def _refuse_open_access(name: str) -> None:
 def create_acl(call: Call) -> Answer:
     name = _checked_name(call["ACLName"], "ACLName")
     with call.service.records.changing():
-        if name in (OPEN_ACCESS, ALL_USERS) or call.service.records.thing("acl", name) is not None:
+        if name in (OPEN_ACCESS, ALL_USERS) or call.service.records.resource("acl", name) is not None:
             raise Fault("ACLAlreadyExistsFault", f"ACL {name} already exists.")
         users = _checked_users(call, call.get("UserNames", []))
-        add_thing(call, "acl", name, {"users": users})
+        add_resource(call, "acl", name, {"users": users})
     return {"ACL": _acl_answer(call, name, users)}
 
 
@@ -254,7 +254,7 @@ def update_acl(call: Call) -> Answer:
         users = [user for user in (*users, *comes) if user not in goes]
         if not users and clusters_of(call, name):
             raise Fault("InvalidACLStateFault", f"{name} is in use: then no client could log in.")
-        call.service.records.put_thing("acl", name, {"users": users})
+        call.service.records.put_resource("acl", name, {"users": users})
         _tell_clusters(call, [name])
     return {"ACL": _acl_answer(call, name, users)}
 
@@ -267,7 +267,7 @@ def delete_acl(call: Call) -> Answer:
         users = _found_acl(call, name)["users"]
         if clusters := clusters_of(call, name):
             raise Fault("InvalidACLStateFault", f"ACL {name} is in use by {', '.join(clusters)}.")
-        drop_thing(call, "acl", name)
+        remove_resource(call, "acl", name)
     return {"ACL": _acl_answer(call, name, users, "deleting")}
 
 
@@ -278,5 +278,5 @@ def describe_acls(call: Call) -> Answer:
         return {"ACLs": [_acl_answer(call, name.lower(), _found_acl(call, name)["users"])]}
     listed = {OPEN_ACCESS: {"users": [DEFAULT_USER]}}
     if name is None:
-        listed |= call.service.records.things("acl")
+        listed |= call.service.records.resources("acl")
     return {"ACLs": [_acl_answer(call, each, acl["users"]) for each, acl in sorted(listed.items())]}

@@ -30,7 +30,7 @@ from typing import Any, Final
 
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.status import SERVING_ROLES, Seen, describe, look
+from azimuth.cluster.control.local.status import SERVING_ROLES, PolledStatus, describe, look
 from azimuth.cluster.control.monitoring.events import Event, parsed, read_history, tell
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.logs.events import read_events
@@ -303,7 +303,7 @@ class Watch:
             self._admin.close()
             self._admin = None
 
-    def _add_figures(self, cluster: Update, seen: Seen, now: float) -> None:
+    def _add_figures(self, cluster: Update, seen: PolledStatus, now: float) -> None:
         assert self._admin is not None
         self._looks_made += 1
         if self._looks_made % MEMORY_LOOKS == 2:  # the first look is what a page waits for

@@ -12,7 +12,8 @@
 5. A job that fails removes what it wrote. What one that was aborted left behind, the next one removes before
    it begins.
 6. An engine that says nothing for `STALL_US` has failed: a job that never ends would be the last one.
-7. From the first byte on a timer checks whether the log has room (`has_room`); if not, the job has failed.
+7. From the first byte on a timer checks whether the log has room (`has_free_space`); if not, the job has
+   failed.
 
 Left out: going on with a job after a restart of the node (it begins again).
 """
@@ -68,9 +69,9 @@ class Origin:
 
 
 class SnapshotJob(EngineEvents):
-    """`read` is `RaftNode.entries`; `members` and `access` as a manifest has them; `has_room`: is there room
-    on the disk for so many bytes besides the log? `on_done` gets the snapshot, or None and the reason in one
-    line."""
+    """`read` is `RaftNode.entries`; `members` and `access` as a manifest has them; `has_free_space`: is there
+    room on the disk for so many bytes besides the log? `on_done` gets the snapshot, or None and the reason in
+    one line."""
 
     def __init__(
         self,
@@ -85,7 +86,7 @@ class SnapshotJob(EngineEvents):
         wall_ms: Callable[[], int],
         access: Callable[[], str],
         members: tuple[str, int],
-        has_room: Callable[[int], bool],
+        has_free_space: Callable[[int], bool],
         log: Log,
         on_done: Callable[[Snapshot | None, str], None],
     ) -> None:
@@ -94,8 +95,8 @@ class SnapshotJob(EngineEvents):
         self.target = target
         self.base = base
         self.failed_in: Phase | None = None
-        self.lacked_room = False  # from the start …
-        self.outgrew_room = False  # … or when it took more than the one before
+        self.lacked_space = False  # from the start …
+        self.outgrew_space = False  # … or when it took more than the one before
         self.done_bytes = 0  # of the effect stream, fed so far
         self.total_bytes = target.offset - (0 if base is None else base.offset)
         self._origin = origin
@@ -105,7 +106,7 @@ class SnapshotJob(EngineEvents):
         self._wall_ms = wall_ms
         self._access = access
         self._members = members
-        self._has_room = has_room
+        self._has_free_space = has_free_space
         self._log = log
         self._on_done = on_done
         self._engine = make_engine(self)
@@ -151,10 +152,10 @@ class SnapshotJob(EngineEvents):
         """Rule 7."""
         if self.over:
             return
-        if self._has_room(0):
+        if self._has_free_space(0):
             self._call_later(ROOM_POLL_US, self._watch_room)
         else:
-            self.outgrew_room = True
+            self.outgrew_space = True
             self._fail("it took the disk space that the log needs")
 
     @property
@@ -201,8 +202,8 @@ class SnapshotJob(EngineEvents):
             self._ask_offset()
             return
         # Not earlier: what dead engines left has just been removed.
-        if not self._has_room(0 if self.base is None else self.base.size):
-            self.lacked_room = True
+        if not self._has_free_space(0 if self.base is None else self.base.size):
+            self.lacked_space = True
             self._fail("the disk has no room for it beside the log")
             return
         self.phase = Phase.FILL

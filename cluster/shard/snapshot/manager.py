@@ -194,7 +194,7 @@ class ShardSnapshots:
         return not self._lacked_room or self._has_room_for_next()
 
     def _has_room_for_next(self) -> bool:
-        return self.has_room(0 if self.newest is None else self._next_takes * self.newest.size)
+        return self.has_free_space(0 if self.newest is None else self._next_takes * self.newest.size)
 
     def _is_due(self, now_us: int) -> bool:
         if self._replica.outdated:
@@ -205,7 +205,7 @@ class ShardSnapshots:
         if self.failures_in_a_row and self._policy.retries_failed:
             return True
         wanted = int(self._log_bytes_wanted * spread)
-        if self._replica.loads and self.has_room(wanted + (0 if newest is None else newest.size)):
+        if self._replica.loads and self.has_free_space(wanted + (0 if newest is None else newest.size)):
             wanted *= 2
         if self._behind(newest) >= wanted:
             return True
@@ -270,7 +270,7 @@ class ShardSnapshots:
             wall_ms=self._host.wall_ms,
             access=lambda: self._host.access_record,
             members=self._members_at(index),
-            has_room=self.has_room,
+            has_free_space=self.has_free_space,
             log=self._log,
             on_done=self._on_made,
         )
@@ -293,7 +293,7 @@ class ShardSnapshots:
         since, membership = self._raft.membership_at(index)
         return (encode_membership(membership).hex(), since) if since else ("", 0)
 
-    def has_room(self, size: int = 0) -> bool:
+    def has_free_space(self, size: int = 0) -> bool:
         """Rule 8: for so many bytes more."""
         return self._host.free_bytes() - size >= self._policy.reserve_bytes
 
@@ -314,8 +314,8 @@ class ShardSnapshots:
         assert job is not None
         now_us = self._host.now_us()
         # Without one to measure by it would be begun again and again.
-        self._lacked_room = job.lacked_room or (job.outgrew_room and self.newest is not None)
-        self._next_takes = 2 if job.outgrew_room else 1
+        self._lacked_room = job.lacked_space or (job.outgrew_space and self.newest is not None)
+        self._next_takes = 2 if job.outgrew_space else 1
         if snapshot is None:
             self._count_failure(reason)
             self._not_before_us = now_us + (ROOM_RETRY_US if self._lacked_room else self._policy.retry_us)

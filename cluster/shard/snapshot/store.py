@@ -244,7 +244,7 @@ def read_chunk(directory: Directory, snapshot: Snapshot, position: int, size: in
 # -- data that comes from a peer ---------------------------------------------------------------------------
 
 
-def begin_part(directory: Directory, snapshot: Snapshot, *, has_room: bool = True) -> int:
+def begin_part(directory: Directory, snapshot: Snapshot, *, has_free_space: bool = True) -> int:
     """Where to go on: how much of its data file is here, from an earlier life perhaps. Of any other snapshot
     that was under way nothing is kept. OSError if it has to be begun and there is no room for it."""
     part, note = snapshot.name + PART_SUFFIX, snapshot.name + NOTE_SUFFIX
@@ -259,7 +259,7 @@ def begin_part(directory: Directory, snapshot: Snapshot, *, has_room: bool = Tru
     for name in (note, part):
         if name in names:
             directory.unlink(name)
-    if not has_room:
+    if not has_free_space:
         raise OSError(errno.ENOSPC, "none beside the log")
     try:
         directory.create(part, snapshot.size).close()

@@ -51,7 +51,7 @@ class InstallHost(Protocol):
     def now_us(self) -> int: ...
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
     def send(self, to: NodeId, message: SnapshotMessage) -> None: ...
-    def has_room(self, size: int = 0) -> bool:
+    def has_free_space(self, size: int = 0) -> bool:
         """Is enough of the disk free for the log, and so many bytes more?"""
         ...
 
@@ -154,8 +154,11 @@ class SnapshotReceiver:
         self._waiting.clear()
         self._log.info("snapshot_transfer_began", leader=leader, index=snapshot.index, bytes=snapshot.size)
         # Asked first: other nodes may live on this disk, and a log that finds it full ends its node.
-        has_room = self._host.has_room(snapshot.size)
-        self._run(lambda directory: store.begin_part(directory, snapshot, has_room=has_room), self._on_opened)
+        has_free_space = self._host.has_free_space(snapshot.size)
+        self._run(
+            lambda directory: store.begin_part(directory, snapshot, has_free_space=has_free_space),
+            self._on_opened,
+        )
 
     def _run(self, work: Callable[[Directory], object], on_done: Callable[[object], None]) -> None:
         """Work on the disk for this transfer; if another has begun meanwhile, no callback runs."""
@@ -171,7 +174,7 @@ class SnapshotReceiver:
         if not isinstance(result, int):
             self._give_up(f"no room for it: {result}", pause_us=PAUSE_US)
             return
-        if not self._host.has_room():  # all of it is reserved by now
+        if not self._host.has_free_space():  # all of it is reserved by now
             self._drop_part()
             self._give_up("no room for it beside the log", pause_us=PAUSE_US)
             return

@@ -1,10 +1,10 @@
 """Plots: themes that steer some random runs towards rare combinations of faults.
 
 A conjunction of three rare things does not happen by chance within a few hundred runs: three leaders in a row
-that are cut off in time, or a disk that rots while its engine dies. So in every other run one of `PLOTS`
-bends what was drawn towards such a conjunction. It changes limits and adds faults; targets, times and all the
-rest stay as random as before. Mutants of the product that no plain run finds turn red by these
-(`tests/sim/mutants.py`).
+that are cut off in time, or a disk that rots while its engine dies. So in every other run one of
+`FAULT_PROFILES` bends what was drawn towards such a conjunction. It changes limits and adds faults; targets,
+times and all the rest stay as random as before. Mutants of the product that no plain run finds turn red by
+these (`tests/sim/mutants.py`).
 """
 
 import random
@@ -18,10 +18,10 @@ SHARE = 0.5
 LOADING_SHARE = 0.06  # of all runs; drawn apart, so that no seed of another plot changes
 PIPELINES_SHARE = 0.16  # likewise
 BOTH_WAYS, DEAF = 0.5, 0.500001  # amounts of an `isolate` that leaves clients alone
-Plot = Callable[[random.Random, SimConfig], SimConfig]
+FaultProfile = Callable[[random.Random, SimConfig], SimConfig]
 
 
-def thicken(config: SimConfig) -> SimConfig:
+def apply_profile(config: SimConfig) -> SimConfig:
     """The run with its plot, if its seed has one."""
     rng = random.Random(f"plot {config.seed}")
     chance = rng.random()
@@ -31,8 +31,8 @@ def thicken(config: SimConfig) -> SimConfig:
         return replace(add_pipelines(rng, config), plot="pipelines")
     if chance >= SHARE:
         return config
-    name = rng.choice(sorted(PLOTS))
-    return replace(PLOTS[name](rng, config), plot=name)
+    name = rng.choice(sorted(FAULT_PROFILES))
+    return replace(FAULT_PROFILES[name](rng, config), plot=name)
 
 
 def _with(config: SimConfig, faults: Sequence[PlannedFault]) -> SimConfig:
@@ -299,7 +299,7 @@ def add_pipelines(rng: random.Random, config: SimConfig) -> SimConfig:
     return _with(config, faults)
 
 
-PLOTS: dict[str, Plot] = {
+FAULT_PROFILES: dict[str, FaultProfile] = {
     "broken feeds": _broken_feeds,
     "crowded disks": _crowd_disks,
     "deaf leaders": _deaf_leaders,

@@ -28,7 +28,7 @@ KINDS = ("register", "list", "counter", "chain", "set", "transaction", "small", 
 
 def draw_config(seed: int) -> SimConfig:
     """The run of this seed."""
-    return draw_first_start(profiles.thicken(_draw_mix(seed)))
+    return draw_first_start(profiles.apply_profile(_draw_mix(seed)))
 
 
 def _draw_mix(seed: int) -> SimConfig:

@@ -206,7 +206,7 @@ class AsyncFront:
     def rewrite_slow_log(self, reply: bytes, args: list[bytes]) -> bytes:
         return reply
 
-    def note_act(self, what: str, given: list[str], user: str, address: str) -> None: ...
+    def record_audit_event(self, what: str, given: list[str], user: str, address: str) -> None: ...
 
     def rewrite_acl_log(self, reply: bytes, args: list[bytes], protocol: int) -> bytes:
         return reply

@@ -16,9 +16,9 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.control.local.up import plan as plan_cluster
 from azimuth.cluster.control.monitoring import poller
-from azimuth.cluster.control.monitoring.memorydb_metrics import METRICS, Look, calls_in, measure
+from azimuth.cluster.control.monitoring.memorydb_metrics import METRICS, NodeSample, calls_in, measure
 from azimuth.cluster.control.monitoring.metrics import ENGINE, HOST, NODE, families
-from azimuth.cluster.control.monitoring.poller import Sight, Watcher
+from azimuth.cluster.control.monitoring.poller import ClusterSample, Watcher
 from azimuth.cluster.runtime.config import save
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import NodeId
@@ -50,7 +50,7 @@ def told(
             reports = {
                 node: admin_pb2.EngineInfoReply(info=info, host=HOST_SAID) for node, info in infos.items()
             }
-            yield from families(Sight(TOPOLOGY, answers, reports, {}, {}))
+            yield from families(ClusterSample(TOPOLOGY, answers, reports, {}, {}))
 
     registry = CollectorRegistry()
     registry.register(Once())
@@ -126,17 +126,17 @@ def test_each_figure_is_explained() -> None:
 CATEGORIES = {"get": "@read @string", "set": "@write @string", "eval": "@scripting", "ping": "@connection"}
 
 
-def look(*, role: str = "primary", gets: int = 0, sets: int = 0, **more: Any) -> Look:
+def look(*, role: str = "primary", gets: int = 0, sets: int = 0, **more: Any) -> NodeSample:
     info = {
         "cmdstat_get": f"calls={gets},usec={gets * 5},usec_per_call=5.00",
         "cmdstat_set": f"calls={sets},usec={sets * 10},usec_per_call=10.00",
         "cmdstat_ping": "calls=1000,usec=1000,usec_per_call=1.00",
         **more.pop("info", {}),
     }
-    return Look(serving=role, info=info, calls=calls_in(info, CATEGORIES), **more)
+    return NodeSample(serving=role, info=info, calls=calls_in(info, CATEGORIES), **more)
 
 
-def measured(before: dict[NodeId, Look], now: dict[NodeId, Look]) -> dict[tuple[str, str], float]:
+def measured(before: dict[NodeId, NodeSample], now: dict[NodeId, NodeSample]) -> dict[tuple[str, str], float]:
     """By name and node; of the cluster the node is ""."""
     return {
         (metric.name, "" if node is None else node.id): value
@@ -194,7 +194,7 @@ def test_a_member_that_lags_is_a_replica_and_the_slowest_counts() -> None:
 
 
 def test_a_node_without_an_engine_has_no_figures_of_one() -> None:
-    assert not {name for name, node in measured({}, {FIRST: Look(serving="journal")}) if node} - {
+    assert not {name for name, node in measured({}, {FIRST: NodeSample(serving="journal")}) if node} - {
         "IsPrimary",
         "ReplicationBytes",
     }
@@ -202,7 +202,7 @@ def test_a_node_without_an_engine_has_no_figures_of_one() -> None:
 
 def test_an_older_node_has_no_figures_of_commands_rather_than_zeros() -> None:
     info = {"cmdstat_get": "calls=3,usec=9,usec_per_call=3.00"}
-    values = measured({}, {FIRST: Look(serving="primary", info=info, calls=calls_in(info, {}))})
+    values = measured({}, {FIRST: NodeSample(serving="primary", info=info, calls=calls_in(info, {}))})
     assert ("GetTypeCmds", FIRST) not in values
 
 

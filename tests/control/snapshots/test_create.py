@@ -18,7 +18,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots import create
 from azimuth.cluster.control.snapshots.catalog import delete_set, list_sets, load_set, no_report
 from azimuth.cluster.control.snapshots.create import OnReply, create_automatic, create_set, preferred
-from azimuth.cluster.control.snapshots.restore.disk_space import Room
+from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace
 from azimuth.cluster.control.snapshots.store import DirectoryRepository, SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig, SnapshotSettings, save
@@ -449,7 +449,7 @@ def test_what_cannot_fit_is_refused_before_anything_is_written(
     launcher = make_launcher(tmp_path / "cluster")
     for node in launcher.node_ids()[::2]:
         launcher.node_directory(node).mkdir(parents=True)
-    room = Room(launcher)
+    room = DiskSpace(launcher)
     monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=460_000_000))
     room.check(60_000_000)
     with pytest.raises(ConfigError, match=r"too full: .* MB are needed at least, and 460 MB are free"):

@@ -26,7 +26,7 @@ from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import NODE_COMMAND, Launcher
 from azimuth.cluster.control.local.processes import identify, is_alive
 from azimuth.cluster.control.local.up import UpOptions, free_base_port, plan
-from azimuth.cluster.live.faults.links import HopLinks, LinksError, Pair
+from azimuth.cluster.live.faults.links import LinksError, Pair, ProxyLinks
 from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.live.faults.proxy_stream import BUFFER_BYTES_MAX, RETRANSMIT_S, Chunk, Flow, Link, Side
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
@@ -54,7 +54,7 @@ class Peers:
         self.server.settimeout(SOCKET_TIMEOUT_S)
         names = {"from_by_source": by_source} if by_source is not None else {"from_node": A}
         listener = Listener(("127.0.0.1", 0), self.server.getsockname(), B, **names)
-        self.links = HopLinks(a_topology(), [listener, *more], seed=7)
+        self.links = ProxyLinks(a_topology(), [listener, *more], seed=7)
         self.links.start()
         self.sockets: list[socket.socket] = [self.server]
 
@@ -122,10 +122,10 @@ def is_silent(side: socket.socket) -> bool:
 
 
 def test_bytes_pass_both_ways_and_so_does_the_end_of_one_way(peers: Peers) -> None:
-    hop = psutil.Process(peers.links.pid)
-    files = hop.num_fds()
+    proxy = psutil.Process(peers.links.pid)
+    files = proxy.num_fds()
     a, b = peers.pair()
-    assert hop.num_fds() == files + 2
+    assert proxy.num_fds() == files + 2
     a.sendall(b"question")
     a.shutdown(socket.SHUT_WR)
     assert receive(b, 8) == b"question"
@@ -134,7 +134,7 @@ def test_bytes_pass_both_ways_and_so_does_the_end_of_one_way(peers: Peers) -> No
     assert receive(a, 6) == b"answer"
     b.shutdown(socket.SHUT_WR)
     assert a.recv(1) == b""
-    wait_until(lambda: hop.num_fds() == files, "the hop has closed both sockets")
+    wait_until(lambda: proxy.num_fds() == files, "the hop has closed both sockets")
     assert peers.links.figures() == {(A, B): (8, 0), (B, A): (6, 0)}
 
 
@@ -430,7 +430,7 @@ def test_wrong_orders_are_one_clear_line_and_change_nothing(peers: Peers) -> Non
 
 def test_a_port_in_use_is_said_and_no_hop_is_left() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        links = HopLinks(a_topology(), [Listener(taken.getsockname(), ("127.0.0.1", 1), B, A)])
+        links = ProxyLinks(a_topology(), [Listener(taken.getsockname(), ("127.0.0.1", 1), B, A)])
         with pytest.raises(LinksError, match="address already in use"):
             links.start()
     assert links.pid is None
@@ -469,12 +469,12 @@ def test_the_hop_ends_with_its_parent() -> None:
     parent = subprocess.Popen([sys.executable, "-c", PARENT], stdout=subprocess.PIPE)
     try:
         assert parent.stdout is not None
-        hop = identify(int(parent.stdout.readline()))
-        assert hop is not None
+        proxy = identify(int(parent.stdout.readline()))
+        assert proxy is not None
     finally:
         parent.kill()
         parent.communicate()
-    wait_until(lambda: not is_alive(hop), "the hop has ended")
+    wait_until(lambda: not is_alive(proxy), "the hop has ended")
 
 
 # -- what nodes are told -----------------------------------------------------------------------------------
@@ -482,7 +482,7 @@ def test_the_hop_ends_with_its_parent() -> None:
 
 def test_each_node_is_told_its_own_listeners_and_nothing_else_differs(tmp_path: Path) -> None:
     config = ClusterConfig(a_topology())
-    links = HopLinks(config.topology)
+    links = ProxyLinks(config.topology)
     links.start()
     try:
         paths = links.write_configs(config, tmp_path / "configs")
@@ -508,11 +508,11 @@ def test_each_node_is_told_its_own_listeners_and_nothing_else_differs(tmp_path: 
 
 
 @pytest.fixture
-def cluster_through_hop() -> Iterator[tuple[RunningCluster, HopLinks]]:
+def cluster_through_hop() -> Iterator[tuple[RunningCluster, ProxyLinks]]:
     temporary = TemporaryClusters()
     azs = ("az-a", "az-b", "az-c")
     config = plan(UpOptions(shards=1, azs=azs, port=free_base_port(1, 2, azs)))
-    links = HopLinks(config.topology)
+    links = ProxyLinks(config.topology)
     paths: dict[NodeId, Path] = {}
 
     def argv_of(node: NodeId) -> list[str]:
@@ -542,7 +542,7 @@ def links_of(node: NodeId, nodes: Sequence[NodeId], direction: str) -> list[Pair
 
 @pytest.mark.e2e
 def test_a_primary_without_links_is_replaced_and_follows_when_they_are_mended(
-    cluster_through_hop: tuple[RunningCluster, HopLinks],
+    cluster_through_hop: tuple[RunningCluster, ProxyLinks],
 ) -> None:
     cluster, links = cluster_through_hop
     nodes = cluster.launcher.node_ids()

@@ -88,7 +88,7 @@ class Bench:
             wall_ms=lambda: 1_700_000_000_000,
             access=lambda: "",
             members=("", 0),
-            has_room=lambda size: True,
+            has_free_space=lambda size: True,
             log=self.log,
             on_done=lambda snapshot, reason: self.done.append((snapshot, reason)),
         )
@@ -177,7 +177,7 @@ def job_arguments(bench: Bench, base: Snapshot | None) -> dict[str, Any]:
         "wall_ms": lambda: 0,
         "access": lambda: "",
         "members": ("", 0),
-        "has_room": lambda size: True,
+        "has_free_space": lambda size: True,
         "log": bench.log,
         "on_done": lambda snapshot, reason: bench.done.append((snapshot, reason)),
     }

@@ -335,7 +335,7 @@ def test_a_snapshot_under_way_gives_back_the_room_that_the_log_needs() -> None:
     follower.until(lambda: any(name.endswith(".tmp") for name in follower.disk.list()))
     follower.disk.capacity_bytes = follower.disk.bytes_used + RESERVE_BYTES - 1
     follower.run_for(90_000)
-    assert follower.snapshots.has_room()
+    assert follower.snapshots.has_free_space()
     assert follower.disk.list() == files_of(newest)
 
 

@@ -99,7 +99,7 @@ class Host:
     def send(self, to: NodeId, message: SnapshotMessage) -> None:
         self.network.send(self.node, to, message)
 
-    def has_room(self, size: int = 0) -> bool:
+    def has_free_space(self, size: int = 0) -> bool:
         return self.free_bytes() >= self.reserve_bytes
 
     def on_received(self, snapshot: Snapshot) -> None:

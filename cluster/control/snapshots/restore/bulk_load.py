@@ -27,7 +27,7 @@ from azimuth.cluster.control.operations.move_slots import known_owners
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.catalog import Report, no_report
 from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.restore.disk_space import Room, memory_bytes
+from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace, memory_bytes
 from azimuth.cluster.control.snapshots.restore.key_writer import STATUS_TIMEOUT_S, RestoreFailed, Target
 from azimuth.cluster.control.snapshots.restore.new_cluster import (
     Inspect,
@@ -72,7 +72,7 @@ def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
 
 def _has_room(launcher: Launcher, size: int) -> bool:
     try:
-        Room(launcher).check(DISK_FACTOR * size)
+        DiskSpace(launcher).check(DISK_FACTOR * size)
     except ConfigError:
         return False
     for_files = shutil.disk_usage(tempfile.gettempdir()).free

@@ -27,7 +27,7 @@ def memory_bytes() -> int:
     return free
 
 
-class Room:
+class DiskSpace:
     """On this machine. Of disks elsewhere nothing is known."""
 
     def __init__(self, launcher: Launcher) -> None:

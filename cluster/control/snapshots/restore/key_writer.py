@@ -23,7 +23,7 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.restore import undo
 from azimuth.cluster.control.snapshots.restore.batches import Batch
-from azimuth.cluster.control.snapshots.restore.disk_space import Room
+from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace
 from azimuth.cluster.control.snapshots.restore.large_values import parts
 from azimuth.cluster.control.snapshots.restore.shard_link import (
     IN_DOUBT,
@@ -84,7 +84,7 @@ class Target:
     def __init__(self, launcher: Launcher, login: Login | None = None, *, undoes: bool = True) -> None:
         """`undoes`: after an error it is taken back, for which there must be room."""
         config = self.config = launcher.config
-        self.room = Room(launcher)
+        self.room = DiskSpace(launcher)
         self.shard_of = shards_of_slots(ShardMap(config.topology))
         self.undoes = undoes
         self._stopped = threading.Event()

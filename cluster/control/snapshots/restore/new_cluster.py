@@ -34,7 +34,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots.catalog import Report, check_digest
 from azimuth.cluster.control.snapshots.data_files import PIECE_BYTES, DataFile, writer
 from azimuth.cluster.control.snapshots.rdb_records import Reader, Records, Unknown
-from azimuth.cluster.control.snapshots.restore.disk_space import Room
+from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed, shards_of_slots
 from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
 from azimuth.cluster.control.snapshots.store import open_new
@@ -139,7 +139,7 @@ class Seeding:
         return dict(sorted(self._made.items()))
 
     def _make(self, sources: Sequence[Source], report: Report) -> None:
-        Room(self._launcher).check(sum(source.size for source in sources))
+        DiskSpace(self._launcher).check(sum(source.size for source in sources))
         left = list(self._places)
         jobs: list[Callable[[Report], None]] = []
         for number, source in enumerate(sources):
@@ -228,7 +228,7 @@ class Seeding:
             self._head = reader.head
         if reader.functions:
             libraries = self._beside(next(iter(self._places)), f"functions-{number}")
-            _write([reader.head, *reader.functions, _END], [libraries], Room(self._launcher))
+            _write([reader.head, *reader.functions, _END], [libraries], DiskSpace(self._launcher))
             with loaded(self._binary, libraries, source.label) as scratch, self._lock:
                 self._inspect(scratch, source.label, self.functions)
             libraries.path.unlink()
@@ -255,7 +255,7 @@ class Seeding:
 
     def _deal(self, batches: Iterable[Records], number: int) -> None:
         """A source's records to their shards, in place of what an earlier try has left."""
-        room, shard_of = Room(self._launcher), self._shard_of
+        room, shard_of = DiskSpace(self._launcher), self._shard_of
         writers, shares = dict[ShardId, Callable[[bytes], None]](), defaultdict[ShardId, _Share](_Share)
         for shard in self._places:
             self._beside(shard, number).path.unlink(missing_ok=True)
@@ -304,7 +304,7 @@ class Seeding:
     ) -> ShardFile:
         """This is its file. An engine loads it, and takes its digest unless there is one."""
         files = self._places[shard]
-        size, sha256, crc = _write(pieces, files, Room(self._launcher))
+        size, sha256, crc = _write(pieces, files, DiskSpace(self._launcher))
         with loaded(self._binary, files[0], label, _part(report, 10, 50)) as scratch:
             counts, expired, memory = scratch.key_counts(), scratch.expired_count(), scratch.memory_bytes()
             with self._lock:
@@ -348,7 +348,7 @@ def _place_of(launcher: Launcher, node: NodeId) -> DataFile:
     return DataFile(data / SNAPSHOTS_NAME / temporary_name(1), None if keys is None else keys.files)
 
 
-def _write(pieces: Iterable[bytes], files: Sequence[DataFile], room: Room) -> tuple[int, str, int]:
+def _write(pieces: Iterable[bytes], files: Sequence[DataFile], room: DiskSpace) -> tuple[int, str, int]:
     """To each of them, durably. Returns size, SHA-256 and CRC-32C."""
     size, sha256, crc = 0, hashlib.sha256(), 0
     with ExitStack() as opened:
