@@ -3,7 +3,7 @@
 Loading takes most of a second of processor time: nine nodes on two cores would need four before any began.
 Linux only (`is_possible`); elsewhere each node loads for itself.
 
-    python -P -m azimuth.cluster.runtime.fork_server ROOM        its input: a line of JSON a node, `SpawnRequest`
+    python -P -m azimuth.cluster.runtime.fork_server DIR    stdin: one line of JSON per `SpawnRequest`
                                                              its output: a line a node, its pid
 
 A copy is a node like any other, with its own session and command line, by which `ps` and the launcher know

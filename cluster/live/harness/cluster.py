@@ -4,7 +4,7 @@
 |---|---|
 | kill, pause, resume, restart, start, engine_kill, engine_hang | signals, through the launcher |
 | isolate, cut, slow, lossy | a hop between the nodes (`faults/links.py`), or real links (`faults/netns.py`) |
-| power_cut, disk_full, disk_stall, clock_jump, clock_drift | a shim under the node's calls (`faults/shim.py`) |
+| power_cut, disk_full, disk_stall, clock_jump, clock_drift | a shim in the node (`faults/shim.py`) |
 | disk_full, where we may mount | also a small file system that is filled (`live/faults/tmpfs.py`) |
 | transfer, empty, drain | the admin service |
 

@@ -233,7 +233,8 @@ class SnapshotJob(EngineEvents):
                     major_minor = major_minor_in(entry.payload)
                     if not can_apply(self._major_minor, major_minor):
                         self._fail(
-                            f"the engine is {self._version}, and {major_minor_text(major_minor)} wrote the log"
+                            f"the engine is {self._version}, "
+                            f"and {major_minor_text(major_minor)} wrote the log"
                         )
                         return
                     self._stream.extend(entry.index, entry.payload)
