@@ -307,8 +307,8 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         19,
         SNAPSHOT_STORE,
-        "    if seal(directory, part) != (snapshot.size, snapshot.sha256, snapshot.crc32c):",
-        "    if seal(directory, part)[0] != snapshot.size:",
+        "    if checksum_and_sync(directory, part) != (snapshot.size, snapshot.sha256, snapshot.crc32c):",
+        "    if checksum_and_sync(directory, part)[0] != snapshot.size:",
         "what was received is believed without its checksum",
     ),
     Mutant(
@@ -744,7 +744,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         42,
         "cluster/node/node.py",
-        "        for to, message in self.raft.last_words():",
+        "        for to, message in self.raft.final_heartbeats():",
         "        for to, message in ():",
         "followers hear of a committed file only from the next leader",
         sweep=False,
