@@ -94,10 +94,10 @@ def commands() -> str:
 
 
 PARTS: dict[str, tuple[str, Callable[[], str]]] = {
-    "roles": ("docs/protocol.md", roles),
-    "serving": ("docs/protocol.md", serving),
-    "move": ("docs/protocol.md", move),
-    "commands": ("docs/cli.md", commands),
+    "roles": ("docs/reference/protocol.md", roles),
+    "serving": ("docs/reference/protocol.md", serving),
+    "move": ("docs/reference/protocol.md", move),
+    "commands": ("docs/reference/cli.md", commands),
 }
 
 

@@ -1,8 +1,8 @@
-"""Makes the table of live runs in docs/scenarios.md from the JSON files of their reports.
+"""Makes the table of live runs in docs/internals/scenarios.md from the JSON files of their reports.
 
     azimuth scenario run --all --times 20 --jobs 2 --report out/
     python docs/live_runs.py out/*.json            print the table
-    python docs/live_runs.py out/*.json --write    put it into docs/scenarios.md
+    python docs/live_runs.py out/*.json --write    put it into docs/internals/scenarios.md
 
 What `scenario run --json` prints will do as well. The table stands between the markers `live runs` and
 `end of live runs`; the rows of scenarios that are in none of the files stay.
@@ -21,7 +21,7 @@ if __name__ == "__main__":
 from azimuth.cluster.live.report.text import number_text  # noqa: E402  # after the path, for a plain checkout
 from azimuth.cluster.live.report.totals import totals  # noqa: E402
 
-SCENARIOS = ROOT / "docs" / "scenarios.md"
+SCENARIOS = ROOT / "docs" / "internals" / "scenarios.md"
 BEGIN, END = "<!-- live runs -->", "<!-- end of live runs -->"
 HEAD = """| scenario | runs | held | acknowledged | lost | write gaps | p50 ms | p99 ms | longest ms |
 |---|---|---|---|---|---|---|---|---|"""

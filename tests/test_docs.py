@@ -73,7 +73,7 @@ def load_script(name: str) -> ModuleType:
 # -- diagrams and links ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("document", ["docs/protocol.md", "docs/cli.md"])
+@pytest.mark.parametrize("document", ["docs/reference/protocol.md", "docs/reference/cli.md"])
 def test_generated_parts_are_what_the_code_says(document: str) -> None:
     text = text_of(document)
     assert load_script("generated").with_parts(document, text) == text, (
@@ -82,7 +82,7 @@ def test_generated_parts_are_what_the_code_says(document: str) -> None:
 
 
 def test_the_table_of_live_runs_has_every_scenario_and_is_made_by_the_script() -> None:
-    text = text_of("docs/scenarios.md")
+    text = text_of("docs/internals/scenarios.md")
     rows = table_rows(text, "What live runs showed")
     assert [row[0] for row in rows] == sorted(path.stem for path in (ROOT / "scenarios").glob("*.toml"))
     script = load_script("live_runs")
@@ -101,7 +101,7 @@ def test_the_table_of_live_runs_has_every_scenario_and_is_made_by_the_script() -
 def test_every_state_is_explained() -> None:
     from azimuth.cluster.shard.replica_host import Serving
 
-    rows = table_rows(text_of("docs/protocol.md"), "What a node does for clients")
+    rows = table_rows(text_of("docs/reference/protocol.md"), "What a node does for clients")
     assert [row[0] for row in rows] == [serving.value for serving in Serving]
 
 
@@ -125,8 +125,8 @@ def test_every_page_is_found_from_the_entry() -> None:
 
 
 def test_every_decision_has_its_parts_and_is_listed() -> None:
-    listed = text_of("docs/decisions/README.md")
-    records = sorted(ROOT.glob("docs/decisions/[0-9]*.md"))
+    listed = text_of("docs/internals/decisions/README.md")
+    records = sorted(ROOT.glob("docs/internals/decisions/[0-9]*.md"))
     assert records
     for record in records:
         text = record.read_text(encoding="utf-8")
@@ -173,7 +173,7 @@ def test_files_named_in_the_documents_exist() -> None:
 
 
 def test_every_message_and_call_of_the_proto_files_is_in_the_protocol() -> None:
-    protocol = text_of("docs/protocol.md")
+    protocol = text_of("docs/reference/protocol.md")
     body = re.search(r"oneof body \{(.*?)\}", text_of("proto/raft.proto"), re.S)
     assert body is not None
     messages = re.findall(r"^\s*(\w+) \w+ = \d+;", body[1], re.M)
@@ -191,7 +191,7 @@ def reply_errors() -> dict[str, Outcome]:
 
 
 def test_every_error_is_listed_with_its_outcome() -> None:
-    rows = table_rows(text_of("docs/errors.md"), "Replies")
+    rows = table_rows(text_of("docs/use/errors.md"), "Replies")
     said = {re.findall(r"`(\w+)", row[0])[0]: row[1] for row in rows if "`" in row[0]}
     words = {Outcome.DEFINITE: "definite", Outcome.INDEFINITE: "in doubt"}
     for code, outcome in reply_errors().items():
@@ -199,7 +199,7 @@ def test_every_error_is_listed_with_its_outcome() -> None:
 
 
 def test_the_described_configuration_is_valid_and_has_every_key(tmp_path: Path) -> None:
-    text = text_of("docs/configuration.md")
+    text = text_of("docs/reference/configuration.md")
     example = text.split("<!-- every key -->\n```toml\n")[1].split("```\n<!-- end")[0]
     (tmp_path / "cluster.toml").write_text(example)
     config = load(tmp_path / "cluster.toml")
@@ -214,13 +214,13 @@ def test_the_described_configuration_is_valid_and_has_every_key(tmp_path: Path) 
 def test_exit_codes_are_those_of_the_node() -> None:
     source = text_of("cluster/runtime/system/process_setup.py")
     constants = {int(value) for value in re.findall(r"^EXIT_\w+ = (\d+)$", source, re.M)}
-    said = {int(row[0]) for row in table_rows(text_of("docs/recovery.md"), "Exit codes of a node")}
+    said = {int(row[0]) for row in table_rows(text_of("docs/operate/recovery.md"), "Exit codes of a node")}
     assert said == constants | {0}
 
 
 def test_default_times_are_those_of_the_core() -> None:
     times = RaftConfig()
-    rows = table_rows(text_of("docs/operations.md"), "Slow networks")
+    rows = table_rows(text_of("docs/operate/lifecycle.md"), "Slow networks")
     default = [
         f"{times.election_timeout_min_ms}, {times.election_timeout_max_ms}",
         f"{times.heartbeat_ms}",
@@ -240,7 +240,7 @@ def test_default_times_are_those_of_the_core() -> None:
 def test_the_layer_table_names_every_layer() -> None:
     from tests.test_layers import LAYERS
 
-    rows = " ".join(row[0] for row in table_rows(text_of("docs/architecture.md"), "Layers"))
+    rows = " ".join(row[0] for row in table_rows(text_of("docs/internals/architecture.md"), "Layers"))
     for layer in LAYERS:
         path = layer.replace(".", "/")
         if layer != "cluster" and ((ROOT / path).exists() or (ROOT / f"{path}.py").exists()):

@@ -1,4 +1,4 @@
-"""docs/commands.md, made from the command table of the bundled engine and what the front does with it.
+"""docs/use/commands.md, made from the command table of the bundled engine and what the front does with it.
 
 python -m tests.front.command_docs             print it
 python -m tests.front.command_docs --write     write it
@@ -11,11 +11,11 @@ from pathlib import Path
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 from tests.support.stock_engine import StockEngine, stock_engine, valkey_binary
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "commands.md"
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "use" / "commands.md"
 HEAD = """# Redis commands
 
 What happens to each command of {engine}. Some differ from a single server: see
-[limits](limits.md#features) and [protocols](protocol.md#client-to-node).
+[limits](limits.md#features) and [protocols](../reference/protocol.md#client-to-node).
 
 Azimuth is tested with redis-py, valkey-glide, ioredis and `redis-cli -c` (`make compat`). Of redis-py 8.2.1's
 own tests for clusters 781 pass and none fails. 36 do not apply; most of them configure the server. Replies

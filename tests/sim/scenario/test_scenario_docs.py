@@ -1,4 +1,4 @@
-"""docs/scenarios.md and scenarios/README.md say what the tables of `azimuth.cluster.sim.scenario.schema` say.
+"""docs/internals/scenarios.md and scenarios/README.md say what the tables of `azimuth.cluster.sim.scenario.schema` say.
 
 Whatever can be printed from the tables is: `pytest tests/sim/scenario/test_scenario_docs.py --rewrite` writes
 it.
@@ -30,7 +30,7 @@ from azimuth.cluster.sim.scenario.schema import (
 )
 
 ROOT = Path(__file__).resolve().parents[3]
-REFERENCE = ROOT / "docs" / "scenarios.md"
+REFERENCE = ROOT / "docs" / "internals" / "scenarios.md"
 FOLDER = ROOT / "scenarios"
 
 
