@@ -34,7 +34,7 @@ class Balancing:
         if term is None or not after_us or not self._is_whole():
             self._whole_since_us = now_us
             return
-        if context.raft.was_told_to_lead or term == self._settled_term:
+        if context.raft.campaigned_by_transfer or term == self._settled_term:
             return
         if now_us - self._whole_since_us < after_us:
             return

@@ -99,7 +99,7 @@ class _Told(NamedTuple):
     stops: str | None  # why
     committed: int
     round: int
-    heard_at_us: int
+    leader_contact_us: int
     quiet_us: int
     position: int
     records: bytes
@@ -275,7 +275,7 @@ class LogHandoff:
         committed = Index(told.committed)
         entries = self._log.adopt(told.records, told.batches, told.write_us)
         news = native_handoff.HandoffProgress(
-            entries, others, committed, told.round, told.heard_at_us, peers, is_over, told.quiet_us
+            entries, others, committed, told.round, told.leader_contact_us, peers, is_over, told.quiet_us
         )
         native_handoff.merge_progress(self._node.raft, news, self._now_us())
         return told

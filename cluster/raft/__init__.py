@@ -1,17 +1,17 @@
-"""Raft as a library that does no I/O. Knows nothing of Redis, AZs, gRPC, files or clocks.
+"""Raft as a library that does no I/O. It knows nothing of Redis, AZs, gRPC, files or clocks.
 
-The loop that a caller writes, in full::
+The caller's complete loop::
 
     node = RaftNode(node_id=…, membership=…, config=RaftConfig(), storage=wal, rng=rng,
                     now_us=clock.now_us(), log=log)
 
-    # whatever happens:
+    # on each event:
     node.tick(now_us)                              # about every tick_ms
-    node.step(from_node, message, now_us)          # a message came in
-    node.propose(EntryKind.EFFECTS, payload)       # a client wants something decided
+    node.step(from_node, message, now_us)          # a message arrived
+    node.propose(EntryKind.EFFECTS, payload)       # a client wrote something
     node.persisted(token, now_us)                  # a write finished
 
-    # after each of them, or after a handful:
+    # after each event, or after a few:
     while node.has_ready():
         ready = node.ready()
         if ready.persist is not None:
@@ -23,30 +23,31 @@ The loop that a caller writes, in full::
         send(ready.messages_after_persist)
         node.persisted(ready.persist, clock.now_us())
 
-`Ready` numbers the obligations. Reads: `lease_valid(now_us)` after executing the read; if it is False,
-`read_round()` and wait for `read_confirmed`.
+`Ready` lists the caller's obligations. For a read, check `lease_valid(now_us)` after executing it; if that is
+False, call `read_round()` and wait for `read_confirmed`.
 
-Messages (from → to, when)
+Messages:
 
-**RequestVote** (candidate → voters). With `pre_vote`: would you vote for me in this term? No member's term
-changes. Without: after the candidate's own vote is durable. With `transfer`: the leader asked for it,
-promises do not hold it back.
+**RequestVote** (candidate → voters). With `pre_vote`, asks whether the voter would grant a vote in that term,
+and changes no member's term. A real request is sent after the candidate's own vote is durable. With
+`transfer`, the leader asked for the election, so leader stickiness does not apply.
 
-**VoteResponse** (voter → candidate). A granted pre-vote carries the asked term, everything else the voter's
-own. A vote leaves after it is durable. A voter that has promised patience to a leader refuses a pre-vote, and
-does not answer a vote at all.
+**VoteResponse** (voter → candidate). A granted pre-vote carries the requested term; any other response
+carries the voter's term. A vote is sent after it is durable. During leader stickiness a voter rejects
+pre-votes and ignores vote requests.
 
-**AppendEntries** (leader → all). Entries after (prev_index, prev_term), or none: a heartbeat. Carries the
-commit index; the follower believes it only as far as this very message verified its log.
+**AppendEntries** (leader → all). Carries the entries after (prev_index, prev_term), or none as a heartbeat,
+and the commit index. The follower commits only as far as this message verified its log.
 
-**AppendResponse** (follower → leader). Success: durable and equal up to match_index, whose entry has
-match_term. Otherwise a hint where the logs may agree. Echoes the round, unless that was of an older term; of
-a higher term it deposes the leader.
+**AppendResponse** (follower → leader). On success, the follower's log is durable and matches up to
+match_index, whose entry has match_term. A rejection carries a hint where the logs may match. The response
+echoes the round, unless the request was from an older term. A response with a higher term deposes the leader.
 
-**TimeoutNow** (leader → its successor). Everything you need you have: campaign now.
+**TimeoutNow** (leader → transfer target). The target has the whole log and should campaign now.
 
-**RecoveryRequest, RecoveryResponse** (a member that lost its memory → all voters, and back). What have I
-forgotten? See recovery.py. The same messages form a new group: see bootstrap.py.
+**RecoveryRequest, RecoveryResponse** (a member that lost its disk → all voters, and back). Collect the terms
+and the log position that the member needs before it may vote again; see recovery.py. The same messages
+bootstrap a new group; see bootstrap.py.
 """
 
 from azimuth.cluster.raft.config import RaftConfig

@@ -36,7 +36,8 @@ _NO_TERM = Term(0)
 
 @dataclass(slots=True)
 class ShardHistory:
-    """What is known about a group's past from outside its logs. The caller may add to it at any time."""
+    """Evidence about a group's past that comes from outside its logs. The caller may update it at any
+    time."""
 
     formed_before: bool = False  # the group has had a leader
     needs_seed: bool = False  # the group was restored from a snapshot, so it must not start empty
@@ -46,7 +47,7 @@ class ShardHistory:
 
 
 class Bootstrap:
-    """One member's part in forming its group. It does nothing once the member has a log entry."""
+    """One member's part in forming a new group. Inactive once the member has a log entry."""
 
     def __init__(
         self,
@@ -105,7 +106,8 @@ class Bootstrap:
         return [voter for voter in self._others() if voter not in self._answers]
 
     def on_answer(self, from_node: NodeId, answer: RecoveryResponse) -> None:
-        """Take an answer into account, also from a voter that has joined since our description."""
+        """Record a voter's answer and advance the bootstrap. The voter may have joined after this member's
+        configuration was written."""
         if answer.incarnation != self._incarnation:
             return
         self._answers[from_node] = answer

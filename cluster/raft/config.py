@@ -1,11 +1,11 @@
-"""The Raft core's numbers, and the rules between them.
+"""Raft settings and their validation.
 
-The one rule with safety in it: a leader trusts its lease for `lease_ms` after the *send* time of a round, a
-follower keeps its promise for `election_timeout_min_ms` after the *receipt* of it, each on its own monotonic
-clock (6.4.1). So the lease must be shorter than the promise by more than two clocks can drift apart in that
-time. `DRIFT_PERCENT_MAX` is that margin; real quartz differs by 0.02 %, so a fifth leaves room for a bad
-hypervisor. The others are about liveness only. For links with long round trips, raise the three times
-together.
+Only one constraint affects safety. A leader trusts its lease for `lease_ms` after it *sent* a round, and a
+follower refuses votes for `election_timeout_min_ms` after it *received* that round, each on its own monotonic
+clock (6.4.1). So the lease must be shorter than that timeout by more than two clocks can drift apart in that
+time. `DRIFT_PERCENT_MAX` is this margin: real quartz differs by 0.02 %, so a fifth allows for a bad
+hypervisor. The other constraints affect only liveness. For links with long round trips, raise the heartbeat,
+lease and election timeouts together.
 """
 
 from dataclasses import dataclass
@@ -17,25 +17,23 @@ DRIFT_PERCENT_MAX = 20  # how much faster one node's clock may run than another'
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """All of a node's Raft settings. `ConfigError` if they contradict each other."""
+    """A node's Raft settings. Raises ConfigError if they contradict each other."""
 
-    election_timeout_min_ms: int = 150  # also the length of a follower's promise to its leader
-    election_timeout_max_ms: int = 300  # also how long a leader goes on without hearing from a quorum
+    election_timeout_min_ms: int = 150  # also how long leader stickiness lasts
+    election_timeout_max_ms: int = 300  # also the leader's check-quorum timeout
     heartbeat_ms: int = 40
     lease_ms: int = 110
-    tick_ms: int = 10  # how often the caller means to call `tick`
+    tick_ms: int = 10  # how often the caller intends to call `tick`
     inflight_messages_max: int = 8  # unanswered AppendEntries with entries, per peer
-    message_bytes_max: int = 1 << 20  # payload bytes of one AppendEntries; a larger single entry still goes
+    message_bytes_max: int = 1 << 20  # payload bytes per AppendEntries; one larger entry is still sent
     cache_bytes_max: int = 8 << 20  # recent durable entries kept in memory
     apply_bytes_max: int = (
         4 << 20
-    )  # payload bytes of one Ready's `committed`; a larger single entry still goes
-    preferred: bool = False  # until it has heard of a leader it campaigns at the bottom of the range
-    yield_ms: int = (
-        0  # in a brand-new group: how much longer it leaves the first election to the preferred one
-    )
-    # A journal-only member: it adds a whole maximum timeout before it campaigns, unless the candidate that
-    # asks for its vote lacks entries that it has.
+    )  # payload bytes of one Ready's `committed`; one larger entry is still delivered
+    preferred: bool = False  # use the shortest election timeouts until a first leader is known
+    yield_ms: int = 0  # in a new group: extra delay that leaves the first election to the preferred member
+    # For journal-only members: wait an extra maximum election timeout before campaigning, unless a candidate
+    # that asks for a pre-vote lacks entries that this member has.
     reluctant: bool = False
 
     def __post_init__(self) -> None:

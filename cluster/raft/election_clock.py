@@ -1,12 +1,14 @@
 """One member's timers: when it starts an election, and until when it refuses to vote.
 
-* **Promise.** A node that heard from a leader refuses votes and pre-votes for `election_timeout_min`, both in
-  absolute time and on the tick clock (so a clock that jumps ahead breaks no promise), unless the leader
-  itself asked for the election. After a restart it cannot remember which leader it promised, so it refuses
-  for the same time from its start. Leases rest on this.
-* **Patience.** The election timer counts ticks, each capped at two tick lengths more than the caller meant to
-  rest: a process that was itself stopped does not blame the leader on waking.
-* **Grace.** While a leader works on something large that it has announced, the election timer stands still.
+* **Leader stickiness.** After a message from a leader, a node refuses votes and pre-votes for
+  `election_timeout_min`, unless the leader itself asked for the election. That time must pass both in
+  absolute time and on the tick clock, so a clock that jumps ahead does not shorten it. A restarted node does
+  not know when it last had a leader, so it refuses for the same time from its start. Leases depend on this.
+* **Election timeout.** The election timer counts ticks. Each tick is capped at two tick lengths plus the time
+  for which the caller meant to quiesce, so a process that was paused does not suspect the leader when it
+  resumes.
+* **Grace period.** The election timer does not run while the leader handles a large command that it has
+  announced.
 """
 
 import random
@@ -14,38 +16,43 @@ import random
 from azimuth.cluster.raft.config import RaftConfig
 
 GRACE_US_MAX = 4_000_000
-_SILENCE_MAX = 3  # heartbeats that did not come before the log's borrower calls us (native_handoff.py)
+_MISSED_HEARTBEATS_MAX = (
+    3  # missed heartbeats after which the native path returns the log (native_handoff.py)
+)
 
 
 class ElectionClock:
-    """All in microseconds. The tick clock is the sum of capped ticks."""
+    """The election and leader stickiness timers, in microseconds. The tick clock (`ticked_us`) is the sum of
+    all capped ticks."""
 
     def __init__(self, config: RaftConfig, rng: random.Random, now_us: int, *, is_new: bool) -> None:
-        """`is_new`: the member has neither a term nor a log, so it has promised nothing."""
+        """Start the timers. `is_new` means that the member has no term and no log, so it starts without
+        leader stickiness."""
         self._config = config
         self._rng = rng
         self.tick_us = config.tick_ms * 1000
         self.stickiness_us = config.election_timeout_min_ms * 1000
-        self.patience_us = config.election_timeout_max_ms * 1000
+        self.timeout_max_us = config.election_timeout_max_ms * 1000
         self.now_us = now_us
         self._last_tick_us = now_us
         self._may_quiesce = True  # until the next tick
         self.ticked_us = 0
-        self.ticked_before_us = 0  # likewise, without the last tick: that may have been a long rest
+        self.ticked_before_us = 0  # `ticked_us` before the last tick, which may have covered a long idle time
         self.elapsed_us = 0
         self.grace_until_us = 0
-        self.heard_of_leader = False
+        self.has_known_leader = False
         self.draw_timeout(is_new=is_new)
         self.sticky_until_us = now_us if is_new else now_us + self.stickiness_us
         self.stickiness_ticked_us = 0 if is_new else self.stickiness_us
 
-    def see(self, now_us: int) -> None:
+    def advance_to(self, now_us: int) -> None:
+        """Advance the current time to `now_us`. Time never moves backwards."""
         if now_us > self.now_us:
             self.now_us = now_us
 
     def tick(self, now_us: int, quiesced_us: int) -> int:
-        """How much of the time since the last tick counts."""
-        self.see(now_us)
+        """Advance the tick clock by the capped time since the last tick, and return that amount."""
+        self.advance_to(now_us)
         ticked_us = min(self.now_us - self._last_tick_us, 2 * self.tick_us + quiesced_us * self._may_quiesce)
         self._last_tick_us, self._may_quiesce = self.now_us, True
         self.ticked_before_us = self.ticked_us
@@ -53,41 +60,48 @@ class ElectionClock:
         return ticked_us
 
     def grace_us(self) -> int:
-        """How much of it is left."""
+        """Return the time left in the grace period."""
         return max(0, self.grace_until_us - self.now_us)
 
     def restart(self, *, is_new: bool = False) -> None:
-        """Be patient again, for a time drawn anew."""
+        """Restart the election timer with a new random timeout, and end any grace period."""
         self.elapsed_us = self.grace_until_us = 0
         self.draw_timeout(is_new=is_new)
 
     def draw_timeout(self, *, is_new: bool = False) -> None:
         config = self._config
         low, high = config.election_timeout_min_ms, config.election_timeout_max_ms
-        if config.preferred and not self.heard_of_leader:
+        if config.preferred and not self.has_known_leader:
             high = low + (high - low) // 8
         drawn = self._rng.randint(low * 1000, high * 1000)
-        if is_new and not self.heard_of_leader:
+        if is_new and not self.has_known_leader:
             drawn += config.yield_ms * 1000
-        self.timeout_us = drawn + self.patience_us if config.reluctant else drawn
+        self.timeout_us = drawn + self.timeout_max_us if config.reluctant else drawn
 
-    def ask_again_soon(self) -> None:
-        """After a pre-vote that was refused: that disturbs no member, for it promises nothing."""
+    def shorten_timeout(self) -> None:
+        """Shorten the election timeout after a rejected pre-vote. An early retry is harmless, because
+        pre-votes change no state."""
         self.timeout_us = self._rng.randint(self.stickiness_us // 2, self.stickiness_us)
 
     def skip_to_now(self) -> None:
-        """The next tick counts from here, and no rest: the log's borrower has kept the time so far."""
+        """Make the next tick count from now, with no allowance for quiescing. Used after a handoff, during
+        which the native path kept the time."""
         self._last_tick_us, self._may_quiesce = self.now_us, False
 
-    def hear_leader(self, heard_at_us: int, surely_ago_us: int) -> None:
-        """The leader was last heard then. If that seems long ago, this process may have been paused, or the
-        clock has jumped: some patience is left, and of the promise all that has not surely passed."""
-        ago_us = self.now_us - heard_at_us
-        self.elapsed_us = min(ago_us, _SILENCE_MAX * self._config.heartbeat_ms * 1000)
-        self.sticky_until_us = max(self.sticky_until_us, heard_at_us + self.stickiness_us)
-        left_us = self.stickiness_us - min(ago_us, surely_ago_us)
+    def on_leader_contact(self, leader_contact_us: int, min_elapsed_us: int) -> None:
+        """Reset the election timer and extend leader stickiness for a leader's message received at
+        `leader_contact_us`.
+
+        If that seems long ago, this process may have been paused or the clock may have jumped. So the
+        election timer is charged at most `_MISSED_HEARTBEATS_MAX` heartbeats, and stickiness on the tick
+        clock at most `min_elapsed_us`, the time that has certainly passed.
+        """
+        ago_us = self.now_us - leader_contact_us
+        self.elapsed_us = min(ago_us, _MISSED_HEARTBEATS_MAX * self._config.heartbeat_ms * 1000)
+        self.sticky_until_us = max(self.sticky_until_us, leader_contact_us + self.stickiness_us)
+        left_us = self.stickiness_us - min(ago_us, min_elapsed_us)
         self.stickiness_ticked_us = max(self.stickiness_ticked_us, self.ticked_us + left_us)
 
     def is_leader_sticky(self) -> bool:
-        """Votes are refused now, for the sake of a leader that may hold a lease."""
+        """Return whether votes must be refused now because a leader may still hold a lease."""
         return self.now_us < self.sticky_until_us or self.ticked_us < self.stickiness_ticked_us

@@ -1,6 +1,6 @@
-"""How a member comes to lead: elections (3.4) with pre-votes (9.6), and how it votes for others.
+"""Elections (3.4) with pre-votes (9.6): requesting, granting and counting votes.
 
-All that asks, grants or counts a vote is here; term, vote and role are in state.py.
+The term, the vote and the role are stored in state.py.
 """
 
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from azimuth.cluster.raft.state import RaftState
 from azimuth.cluster.types import NodeId, Term
 
 _TIMEOUT_EXTENSIONS_MAX = (
-    3  # whole election timeouts that a candidate adds, one for each term without an answer
+    3  # most election timeouts that a candidate adds to its timer, one per undecided term
 )
 
 
@@ -25,23 +25,23 @@ class Elections:
     ) -> None:
         self._become_leader, self._become_follower = become_leader, become_follower
         self._node = node
-        self._request: RequestVote | None = None  # what the campaign under way asks
+        self._request: RequestVote | None = None  # the request of the current campaign
         self._next_request_ticked_us = 0
-        self._votes: dict[NodeId, bool] = {}  # of the campaign under way
-        self._in_vain = 0  # campaigns in a row: only the first is told at info
-        self._has_yielded = False  # since we last heard a leader
-        self._unanswered_terms = 0  # in a row: we asked for votes, and neither won nor lost
+        self._votes: dict[NodeId, bool] = {}  # responses in the current campaign
+        self._failed_campaigns = 0  # consecutive failed campaigns; only the first is logged at info
+        self._has_yielded = False  # since the last message from a leader
+        self._unanswered_terms = 0  # consecutive terms in which this candidate neither won nor lost
 
     @property
-    def repeats_itself(self) -> bool:
-        return self._in_vain > 1
+    def is_retrying(self) -> bool:
+        return self._failed_campaigns > 1
 
     def on_leader_heard(self) -> None:
-        self._in_vain = self._unanswered_terms = 0
+        self._failed_campaigns = self._unanswered_terms = 0
         self._has_yielded = False
 
     def end(self) -> None:
-        """The campaign under way is over."""
+        """Discard the state of the current campaign."""
         self._votes, self._request = {}, None
 
     def on_timeout(self) -> None:
@@ -51,17 +51,17 @@ class Elections:
         if node.is_learner or node.recovering:
             return
         if node.durable_term != node.term:
-            # The disk has not even taken our last term. We can win nothing with it; but each further term
-            # that we made up would depose the candidates whose disks work.
+            # The current term is not durable yet. A member with a stalled disk cannot win, and each further
+            # term that it started would depose candidates whose disks work.
             node.events.debug("campaign_withheld", term=node.term, durable_term=node.durable_term)
             return
         if node.role is Role.CANDIDATE:
             self._unanswered_terms += 1
         node.move(RoleEvent.ELECTION_TIMEOUT)
         self._votes = {}
-        self._in_vain += 1
-        tell = node.events.info if self._in_vain == 1 else node.events.debug
-        tell("became_pre_candidate", term=node.term)
+        self._failed_campaigns += 1
+        log_event = node.events.info if self._failed_campaigns == 1 else node.events.debug
+        log_event("became_pre_candidate", term=node.term)
         self._ask(Term(node.term + 1), pre_vote=True, transfer=False)
         self.record_vote(node.node_id, granted=True)
 
@@ -70,27 +70,28 @@ class Elections:
         node.move(event)
         node.set_term(Term(node.term + 1), node.node_id)
         node.clock.elapsed_us = 0
-        # Votes that take longer to come back than our patience would be for a term that is over; and each
-        # vote for us makes its voter wait.
-        node.clock.timeout_us += min(self._unanswered_terms, _TIMEOUT_EXTENSIONS_MAX) * node.clock.patience_us
-        self._votes = {}  # our own vote counts once it is durable, see `persisted`
-        self._in_vain = 0
-        transfer = node.was_told_to_lead = event is RoleEvent.TIMEOUT_NOW
+        # Extend the timeout after undecided terms. Otherwise votes that take longer than the timeout would
+        # always arrive too late, while each of them resets its voter's election timer.
+        node.clock.timeout_us += (
+            min(self._unanswered_terms, _TIMEOUT_EXTENSIONS_MAX) * node.clock.timeout_max_us
+        )
+        self._votes = {}  # the candidate's own vote counts once it is durable; see `RaftNode.persisted`
+        self._failed_campaigns = 0
+        transfer = node.campaigned_by_transfer = event is RoleEvent.TIMEOUT_NOW
         node.events.info("became_candidate", term=node.term, transfer=transfer)
         self._ask(node.term, pre_vote=False, transfer=transfer)
 
     def _ask(self, term: Term, *, pre_vote: bool, transfer: bool) -> None:
         node = self._node
         request = RequestVote(term, node.log.last_index, node.log.last_term, pre_vote, transfer)
-        # A real request waits until our own vote, and the log it boasts of, are durable.
+        # A real request waits until the candidate's own vote, and the log that it advertises, are durable.
         queue = node.messages if pre_vote else node.after_persist
         queue.extend((peer, request) for peer in node.peers if peer in node.quorum.voters)
         self._request = request
         self._next_request_ticked_us = node.clock.ticked_us + node.config.heartbeat_ms * 1000
 
     def tick(self) -> None:
-        """Requests and votes get lost: ask again, as often as a leader would speak (3.4: until there is an
-        answer)."""
+        """Resend the vote request, once per heartbeat interval, to voters that have not responded (3.4)."""
         node, request = self._node, self._request
         if request is None or node.clock.ticked_us < self._next_request_ticked_us:
             return
@@ -101,7 +102,8 @@ class Elections:
             node.messages.extend((peer, request) for peer in silent)
 
     def record_vote(self, voter: NodeId, *, granted: bool) -> None:
-        """Count each voter once, its first word, in the campaign under way."""
+        """Count a vote in the current campaign, and change role if it decides the election. Only a voter's
+        first response counts."""
         node = self._node
         self._votes.setdefault(voter, granted)
         result = node.quorum.vote(self._votes)
@@ -121,8 +123,9 @@ class Elections:
         may_vote = node.may_vote_for(from_node)
         granted = message.term > node.term and may_vote and not node.is_leader_sticky() and could_lead
         if node.config.reluctant and not could_lead and not node.is_leader_sticky():
-            # It needs our entries first, and only a leader sends them: no use in leaving it to others.
-            node.clock.timeout_us = min(node.clock.timeout_us, node.clock.patience_us)
+            # The candidate needs this member's entries, and only a leader can send them. So drop the extra
+            # delay.
+            node.clock.timeout_us = min(node.clock.timeout_us, node.clock.timeout_max_us)
         term = message.term if granted else node.term
         node.messages.append((from_node, VoteResponse(term, granted, pre_vote=True)))
         if granted and node.role is Role.PRE_CANDIDATE and not self._has_yielded:
@@ -131,8 +134,9 @@ class Elections:
                 self._yield_once()
 
     def _yield_once(self) -> None:
-        """Two ask at the same time. Each would get the other's word, then keep its own vote, and the term
-        would be lost. Once only: the member that goes first may be unable to receive."""
+        """Abandon this pre-vote in favor of a concurrent one. Otherwise both members would win their
+        pre-votes, vote for themselves and split the term. Yield only once, because the other member may be
+        unable to receive messages."""
         node = self._node
         self._has_yielded = True
         self._become_follower(RoleEvent.VOTE_GRANTED, node.term, None)
@@ -141,8 +145,7 @@ class Elections:
     def on_request_vote(self, from_node: NodeId, message: RequestVote) -> None:
         node = self._node
         if message.term >= node.term and node.is_leader_sticky() and not message.transfer:
-            # Not even the term is taken over: a node that cannot win must not depose a working leader
-            # (4.2.3).
+            # Do not adopt the term either: a node that cannot win must not depose a working leader (4.2.3).
             node.events.debug("vote_withheld", term=node.term, candidate=from_node)
             return
         if message.term > node.term:
@@ -154,7 +157,8 @@ class Elections:
             and node.log.is_up_to_date(message.last_index, message.last_term)
         )
         if granted and node.vote is None:
-            # Not when it asks again, or one that cannot hear us would hold us up.
+            # Only for the first request: a candidate that cannot receive responses would otherwise keep
+            # resetting the election timer.
             self._become_follower(RoleEvent.VOTE_GRANTED, node.term, None)
             node.vote = from_node
             node.clock.elapsed_us = 0
@@ -166,8 +170,8 @@ class Elections:
         if not message.granted and message.term > node.term:
             asked = node.role is Role.PRE_CANDIDATE
             self._become_follower(RoleEvent.HIGHER_TERM, message.term, None)
-            if asked:  # it may win, now that it knows the term; a reluctant one has waited already
-                node.clock.ask_again_soon()
+            if asked:  # a retry in the new term may win, and a reluctant member has already waited
+                node.clock.shorten_timeout()
         elif node.role is Role.PRE_CANDIDATE and (not message.granted or message.term == node.term + 1):
             self.record_vote(from_node, granted=message.granted)
 

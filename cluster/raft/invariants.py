@@ -1,16 +1,17 @@
-"""What must hold of one node between any two calls. Tests and the simulator check it after every step.
+"""Invariants that hold for one node between any two calls. Tests and the simulator check them after every
+step.
 
-1. offset ≤ stable ≤ handed ≤ last, and commit ≤ last: nothing is durable that was not handed out, nothing
-   committed that is not there.
+1. offset ≤ stable ≤ handed ≤ last, and commit ≤ last: only entries handed out for writing are durable, and
+   only existing entries are committed.
 2. delivered ≤ commit: only committed entries are applied.
-3. The window is gapless, its terms never fall, and no entry is newer than our term.
-4. Only a leader has a `Leadership`; it leads itself, voted for itself, and its term is durable.
-5. A leader's view of a peer: match ≤ last, match < next ≤ last + 1, the in-flight window is bounded and in
-   order.
+3. The window has no gaps, its terms never decrease, and no entry is newer than the node's term.
+4. Only a leader has a `Leadership`. It is its own `leader`, it voted for itself, and its term is durable.
+5. In a leader's view of a peer, match ≤ last, match < next ≤ last + 1, and the in-flight window is bounded
+   and ordered.
 6. A candidate voted for itself and knows no leader.
 7. A learner is a follower.
-8. Our term never falls behind the one handed out to be written, and the durable one never runs ahead.
-9. An uncommitted entry of our own term exists only after the no-op of that term.
+8. durable term ≤ term handed out for writing ≤ current term.
+9. An uncommitted entry of the leader's own term exists only after the no-op of that term.
 """
 
 from azimuth.cluster.raft.leader.leadership import Leadership
@@ -20,13 +21,14 @@ from azimuth.cluster.raft.state import RaftState
 
 
 def check(node: RaftState, leadership: Leadership | None) -> None:
-    """AssertionError at the first broken one."""
+    """Check all invariants. Raises AssertionError at the first violation."""
     check_roles(node, leadership)
     _check_log(node)
 
 
 def check_roles(node: RaftState, leadership: Leadership | None) -> None:
-    """All but the entries themselves (3), in constant time: for a check after every step."""
+    """Check all invariants except those that scan the log entries. Takes constant time, so it can run after
+    every step."""
     _check_indexes(node)
     assert (leadership is not None) == (node.role is Role.LEADER), "4: leadership without its role"
     _check_role(node)

@@ -1,19 +1,17 @@
-"""The Raft log as the core sees it: storage below, a window of recent entries in memory above.
+"""The Raft log: durable storage plus an in-memory window of recent entries.
 
     1 … offset            only in storage
-    offset + 1 … last     in the window (`_window[i - offset - 1]` is entry i), the durable ones among them as
-    a cache
+    offset + 1 … last     in the window (`_window[i - offset - 1]` is entry i); durable ones are a cache
 
     offset ≤ stable ≤ handed ≤ last          commit ≤ last          delivered ≤ commit
-    └ durable  └ given out to be written
+    stable: durable.  handed: handed out for writing.  delivered: handed out for applying.
 
-Truncation happens only for a real conflict (3.5): an entry of another term at the same index. Cutting at or
-below commit_index would undo what clients were told, so it is an assertion. Terms never fall along the log,
-so the newest entry of at most a given term is found by bisection, without reading the log.
+The log is truncated only for a real conflict (3.5): an entry of another term at the same index. Truncating at
+or below commit_index would lose acknowledged writes, so it fails an assertion. Terms never decrease along the
+log, so binary search finds the newest entry of at most a given term.
 
-Storage may still hold overwritten entries above `offset` until the write that replaces them is done; it is
-never asked for them. Left out: compaction. `LogStorage.first_index` is honoured on reading (`first_index`),
-nothing here moves it.
+Storage may still hold overwritten entries above `offset` until the write that replaces them is done; they are
+never read. This module does not compact the log. It only respects `LogStorage.first_index` when reading.
 """
 
 from collections.abc import Sequence
@@ -22,13 +20,13 @@ from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.raft.storage import LogStorage
 from azimuth.cluster.types import Index, Term
 
-SLICE_ENTRIES_MAX = 256  # encoding costs by the entry: a megabyte of tiny ones would stop the leader
+SLICE_ENTRIES_MAX = 256  # encoding cost is per entry: a megabyte of tiny entries would stall the leader
 _NO_INDEX = Index(0)
-_ENTRY_OVERHEAD_BYTES = 128  # an Entry object besides its payload, roughly
+_ENTRY_OVERHEAD_BYTES = 128  # approximate size of an Entry object without its payload
 
 
 class RaftLog:
-    """All indexes are Raft log indexes from 1; 0 stands before the log."""
+    """One member's Raft log. Indexes start at 1; index 0 is the position before the first entry."""
 
     def __init__(self, storage: LogStorage, cache_bytes_max: int, applied: Index = _NO_INDEX) -> None:
         self._storage = storage
@@ -56,7 +54,8 @@ class RaftLog:
         return self._storage.first_index
 
     def term(self, index: Index) -> Term:
-        """Term of the entry at `index`; 0 for 0. KeyError if it was compacted away or never existed."""
+        """Return the term of the entry at `index`, or 0 for index 0. Raises KeyError if the entry was
+        compacted or never existed."""
         place = index - self._offset - 1
         if place >= 0:
             if index > self.last_index:
@@ -65,7 +64,8 @@ class RaftLog:
         return self._storage.term(index)
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
-        """Entries low … high inclusive, cut after `bytes_max` payload bytes but never empty if low exists."""
+        """Return entries `low` to `high` inclusive, limited to `bytes_max` payload bytes. Entry `low` is
+        always included if it exists."""
         high = min(high, self.last_index)
         if low > high:
             return ()
@@ -79,7 +79,8 @@ class RaftLog:
         return found
 
     def slice_to_send(self, low: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries from `low` on, for one message. Peers at the same place share one tuple."""
+        """Return the entries from `low` on that fit into one message. Peers at the same position share a
+        cached tuple."""
         key = (low, self.last_index, self._offset)
         if key != self._slice_key:
             self._slice = tuple(self.entries(low, Index(low + SLICE_ENTRIES_MAX - 1), bytes_max))
@@ -87,7 +88,7 @@ class RaftLog:
         return self._slice
 
     def append(self, entry: Entry) -> None:
-        """Add one entry at the end."""
+        """Append an entry to the in-memory window. It is not durable yet."""
         assert entry.index == self.last_index + 1, "entries must leave no gap"
         assert entry.term >= self.last_term, "terms never fall along the log"
         self._window.append(entry)
@@ -96,16 +97,16 @@ class RaftLog:
         self.last_term = entry.term
 
     def adopt(self, entries: Sequence[Entry]) -> None:
-        """Add entries that are durable already."""
-        assert self.stable_index == self.last_index, "others are on their way to the disk"
+        """Append entries that the native path has already made durable."""
+        assert self.stable_index == self.last_index, "earlier entries are not durable yet"
         for entry in entries:
             self.append(entry)
         self.handed_index = self.last_index
         self.stable_to(self.last_index)
 
     def matches(self, index: Index, term: Term) -> bool:
-        """Have we the leader's entry (index, term)? Entries up to commit_index every later leader has
-        (3.6.3)."""
+        """Return whether the log has the leader's entry (index, term). Compacted entries always match,
+        because every later leader has all committed entries (3.6.3)."""
         if index > self.last_index:
             return False
         if index < self.first_index - 1:
@@ -115,9 +116,11 @@ class RaftLog:
         return matched
 
     def append_matching(self, entries: Sequence[Entry]) -> Index | None:
-        """Entries of the leader that follow one we have: add what is missing. Entries we already have stay as
-        they are, and so does all behind them: a late message tells nothing about what came after it. The
-        index of the first entry that was cut, else None."""
+        """Append the leader's entries that this log lacks, truncating at the first conflict.
+
+        The entry before `entries` must match. Without a conflict nothing is removed, because a delayed
+        message says nothing about later entries. Returns the index of the first truncated entry, or None.
+        """
         truncated: Index | None = None
         for place, entry in enumerate(entries):
             if entry.index <= self.last_index:
@@ -131,14 +134,15 @@ class RaftLog:
         return truncated
 
     def hint(self, prev_index: Index, prev_term: Term) -> tuple[Index, Term]:
-        """Where our log may still agree with one that has (prev_index, prev_term) and ours does not (3.5,
-        fast back-up)."""
+        """Return the last (index, term) at which this log may still match a leader whose entry (prev_index,
+        prev_term) it lacks (3.5, fast log backtracking)."""
         index = self.newest_of_term(min(Index(prev_index - 1), self.last_index), prev_term)
         return index, self.term(index)
 
     def newest_of_term(self, high: Index, term: Term) -> Index:
-        """The highest index ≤ high whose term is at most `term`; not below first_index - 1."""
-        low = Index(self.first_index - 1)  # known to do; the answer is in low … high
+        """Return the highest index ≤ `high` whose term is at most `term`, but no less than first_index -
+        1."""
+        low = Index(self.first_index - 1)  # always acceptable; the result is in low … high
         while low < high:
             middle = Index((low + high + 1) // 2)
             if self.term(middle) <= term:
@@ -148,11 +152,12 @@ class RaftLog:
         return low
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
-        """Is a log that ends so at least as complete as ours (3.6.1)?"""
+        """Return whether a log ending at (last_index, last_term) is at least as up to date as this one
+        (3.6.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def hand_out(self) -> Sequence[Entry]:
-        """The entries that were not yet handed out for writing."""
+        """Return the entries that have not been handed out for writing yet, and mark them as handed out."""
         if self.handed_index == self.last_index:
             return ()
         new = self._window[self.handed_index - self._offset :]
@@ -160,7 +165,7 @@ class RaftLog:
         return new
 
     def stable_to(self, index: Index) -> None:
-        """Everything up to `index` of the present log is durable."""
+        """Record that the current log is durable up to `index`, and trim the cache if it is too large."""
         assert index <= self.handed_index, "durable before it was handed out"
         if index > self.stable_index:
             self.stable_index = index
@@ -168,7 +173,7 @@ class RaftLog:
                 self._trim()
 
     def maybe_commit(self, index: Index) -> bool:
-        """Raise commit_index to `index`; True if that moved it."""
+        """Raise commit_index to `index`. Return whether it advanced."""
         assert index <= self.last_index, "commit past the end of the log"
         if index <= self.commit_index:
             return False
@@ -176,7 +181,8 @@ class RaftLog:
         return True
 
     def deliver(self, bytes_max: int) -> Sequence[Entry]:
-        """The next committed entries to apply, within `bytes_max`."""
+        """Return the next committed entries to apply, up to `bytes_max` payload bytes, and mark them as
+        delivered."""
         if self.delivered_index == self.commit_index:
             return ()
         found = self.entries(Index(self.delivered_index + 1), self.commit_index, bytes_max)
@@ -186,11 +192,11 @@ class RaftLog:
         return found
 
     def window(self) -> Sequence[Entry]:
-        """The entries in memory, for checks."""
+        """Return the in-memory entries, for invariant checks."""
         return self._window
 
     def offset(self) -> Index:
-        """Index before the window, for checks."""
+        """Return the index just before the in-memory window, for invariant checks."""
         return self._offset
 
     def _from_window(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
@@ -203,7 +209,7 @@ class RaftLog:
         return found
 
     def _truncate(self, index: Index) -> None:
-        assert index > self.commit_index, "a committed entry must never be cut"
+        assert index > self.commit_index, "a committed entry must never be truncated"
         keep = Index(index - 1)
         if keep <= self._offset:
             self._window.clear()
@@ -220,7 +226,7 @@ class RaftLog:
         self._slice_key = (Index(0), Index(0), Index(0))
 
     def _trim(self) -> None:
-        """Forget the oldest durable entries, a quarter of the cache at a time so that the list is seldom
+        """Evict the oldest durable entries until the cache is three quarters full, so that the list is rarely
         shifted."""
         target = self._cache_bytes_max * 3 // 4
         count = 0

@@ -1,22 +1,22 @@
-"""The members of a group, as its log says it (thesis 4).
+"""Group membership as recorded in the log (chapter 4 of the thesis).
 
-A membership is an entry like any other (`EntryKind.MEMBERSHIP`). Rules:
+A membership is an ordinary log entry (`EntryKind.MEMBERSHIP`). Rules:
 
-1. A member goes by the newest membership *in its log*, committed or not (4.1). If that entry is cut off
-   again, it goes by the one before.
-2. The set of voters changes in two steps (4.3): first a **joint** membership, in which the old voters and the
-   new ones must each agree by a majority, then the new one alone, which the leader appends as soon as the
-   joint one is committed. So any number of members can change at once, and no majority of the old ones ever
-   decides anything beside a majority of the new ones. Learners come and go in one step: they decide nothing.
-3. A change begins only when everything before it is decided: the last membership is committed, and so is an
-   entry of the leader's own term. Otherwise a leader might begin a second change beside one that it does not
-   know of (Ongaro, raft-dev, 10 July 2015).
-4. A member that becomes a voter has been a learner that has caught up (4.2.1): a new voter with an empty log
-   would cost the group a majority for as long as it takes to fill it.
+1. A member uses the newest membership *in its log*, committed or not (4.1). If that entry is truncated, it
+   reverts to the previous one.
+2. The set of voters changes in two steps (4.3). First comes a **joint** membership, which needs a majority of
+   the old voters and a majority of the new ones. As soon as that is committed, the leader appends the new
+   membership alone. So any number of members can change at once, and the old and new majorities never decide
+   independently. Learners are added and removed in one step, because they do not vote.
+3. A change begins only when the last membership and an entry of the leader's own term are committed.
+   Otherwise a leader might begin a change concurrently with one that it does not know of (Ongaro, raft-dev,
+   10 July 2015).
+4. A new voter must first catch up as a learner (4.2.1). A voter with an empty log could cost the group its
+   majority until that log is filled.
 
-`details` belongs to the layer above Raft: where members are to be found. Left out: a member that was removed
-is not told by the group that it is. It learns so otherwise, and until then its campaigns find no member that
-votes for it: the others hear a leader, and have a newer log.
+`details` belongs to the layer above Raft and holds the members' addresses. Raft does not notify a member of
+its removal. Until that member finds out by other means, its campaigns fail, because the others have a leader
+and a newer log.
 """
 
 from dataclasses import replace
@@ -44,7 +44,8 @@ def encode_membership(membership: Membership) -> bytes:
 
 
 def decode_membership(payload: bytes) -> Membership:
-    """ValueError if it is none of this version."""
+    """Decode the payload of a MEMBERSHIP entry. Raises ValueError if it is malformed or has another format
+    version."""
     try:
         version, voters, outgoing, learners, details = msgpack.unpackb(payload)
         if version != FORMAT_VERSION:
@@ -62,20 +63,22 @@ def _names(values: list[str]) -> frozenset[NodeId]:
 
 
 def joint(old: Membership, new: Membership) -> Membership:
-    """The step from `old` to `new` (rule 2). A leaving member stays a voter until then."""
+    """Return the joint membership for the change from `old` to `new`. A departing voter remains a voter in
+    it."""
     return replace(new, outgoing=old.voters, learners=new.learners - old.voters)
 
 
 def left(membership: Membership) -> Membership:
-    """The step out of a joint membership."""
+    """Return the final membership that follows a joint one, without the outgoing voters."""
     return replace(membership, outgoing=frozenset())
 
 
 class MembershipLog:
-    """The memberships in one log, the one that it begins with included."""
+    """The memberships in one log, including the one in effect at its start."""
 
     def __init__(self, first: Membership, index: Index) -> None:
-        """`first` holds from the beginning; `index`: its entry's, or that of a snapshot that says it."""
+        """Start with the membership `first`. `index` is that of its entry, or of the snapshot that records
+        it."""
         self._found: list[tuple[Index, Membership]] = [(index, first)]
 
     @property
@@ -84,11 +87,11 @@ class MembershipLog:
 
     @property
     def newest_index(self) -> Index:
-        """Of the entry of `newest`; or what the log begins with."""
+        """The index of the entry that holds `newest`, or the initial index if the log has no such entry."""
         return self._found[-1][0]
 
     def at(self, index: Index) -> tuple[Index, Membership]:
-        """The newest up to that entry, and its own index."""
+        """Return the membership in effect at `index`, as (index of its entry, membership)."""
         for found in reversed(self._found):
             if found[0] <= index:
                 return found
@@ -99,13 +102,13 @@ class MembershipLog:
         self._found.append((index, membership))
 
     def truncate(self, index: Index) -> bool:
-        """The entries from `index` on are gone. True if `newest` is another now."""
+        """Drop the memberships at or after `index`. Return whether `newest` changed."""
         count = len(self._found)
         while len(self._found) > 1 and self._found[-1][0] >= index:
             self._found.pop()
         return len(self._found) < count
 
     def forget(self, index: Index) -> None:
-        """Drops the memberships before the one that held at `index`."""
+        """Drop the memberships older than the one in effect at `index`."""
         while len(self._found) > 1 and self._found[1][0] <= index:
             del self._found[0]

@@ -1,13 +1,13 @@
-"""What Raft nodes remember and say: entries, hard state, membership, messages.
+"""Raft's data types: entries, hard state, membership and messages.
 
-Own types; protobuf is met only in `cluster/runtime/net/codec.py`. Everything here is frozen. What is made for
-each heartbeat is a tuple: making it takes 0.4 µs, a frozen dataclass of as many fields takes 1.0.
-Section numbers are those of Ongaro's thesis (2014).
+All types are immutable and independent of protobuf, which appears only in `cluster/runtime/net/codec.py`.
+Types created for every heartbeat are named tuples, which take 0.4 µs to build instead of 1.0 µs for a frozen
+dataclass. Section numbers refer to Ongaro's thesis (2014).
 
-Every message carries `term`. Replies to AppendEntries also carry the term of the entry they confirm,
-so that an acknowledgement can never be taken for one of another term or another log (regression 12).
-`round` is a number that the leader draws anew for every AppendEntries it sends and that the reply echoes:
-it proves *when* the follower still followed (leader lease, 6.3; ReadIndex, 6.4).
+Every message carries `term`. A response to AppendEntries also carries the term of the entry that it confirms,
+so it cannot be mistaken for an acknowledgement from another term or log (regression 12). `round` is a
+sequence number that the leader increments for every AppendEntries and that the response echoes. It proves
+*when* the follower still accepted this leader (leader lease, 6.4.1; ReadIndex, 6.4).
 """
 
 from dataclasses import dataclass
@@ -21,28 +21,28 @@ _NO_TERM = Term(0)
 
 
 class EntryKind(IntEnum):
-    NOOP = 0  # appended by a new leader; its commit proves the leader's log (6.4, step 1)
+    NOOP = 0  # appended by a new leader; committing it commits all earlier entries (6.4, step 1)
     EFFECTS = 1  # bytes of the shard's effect stream
     MEMBERSHIP = 2  # the members of the group from here on (membership.py)
-    CONTROL = 3  # a msgpack record of the shard: its users
-    SLOTS = 4  # another: which slots have moved
-    PIECE = 5  # of a data file …
-    LOAD = 6  # … that takes the place of the shard's data
+    CONTROL = 3  # a msgpack record with the shard's users
+    SLOTS = 4  # a msgpack record of slots that have moved
+    PIECE = 5  # a chunk of a data file
+    LOAD = 6  # replaces the shard's data with the file made of the preceding chunks
 
 
 class BootstrapPhase(IntEnum):
-    """How far a voter without log entries is in forming its group (bootstrap.py)."""
+    """The progress of a voter without log entries in forming its group (bootstrap.py)."""
 
-    NONE = 0  # it has entries, is a learner, or runs version 0.2.0
+    NONE = 0  # the member has entries, is a learner, or runs version 0.2.0
     EMPTY = 1
     PREPARED = 2
     STARTED = 3
-    LOST = 4  # it has no log, and knows that the group had one
+    LOST = 4  # the member has no log, and knows that the group had one
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One log record. Raft never looks into `payload`."""
+    """One log entry. `payload` is opaque to Raft."""
 
     index: Index
     term: Term
@@ -52,7 +52,7 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What must be durable before any message that depends on it leaves (3.8)."""
+    """The term and vote, which must be durable before any message that depends on them is sent (3.8)."""
 
     term: Term
     vote: NodeId | None
@@ -65,7 +65,7 @@ class Membership:
     voters: frozenset[NodeId]
     outgoing: frozenset[NodeId] = frozenset()
     learners: frozenset[NodeId] = frozenset()
-    details: bytes = b""  # what the layer above knows of the members; Raft never looks into it
+    details: bytes = b""  # the upper layer's data about the members; opaque to Raft
 
     @property
     def members(self) -> frozenset[NodeId]:
@@ -74,10 +74,10 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class RequestVote:
-    """Candidate asks for a vote (3.4); with `pre_vote`, only whether it would get one (9.6).
+    """A candidate's request for a vote (3.4) or, with `pre_vote`, for a pre-vote (9.6).
 
-    In a pre-vote `term` is the term the candidate *would* run in. `transfer` is set when the current leader
-    asked for this election (3.10): then the follower's promise to its leader does not hold it back.
+    In a pre-vote, `term` is the term in which the candidate *would* run. `transfer` is set when the current
+    leader asked for this election (3.10), and overrides leader stickiness.
     """
 
     term: Term
@@ -95,7 +95,8 @@ class VoteResponse:
 
 
 class AppendEntries(NamedTuple):
-    """Leader replicates, and with no entries only says that it lives (3.5). Also carries the commit index."""
+    """The leader's replication message, which also carries the commit index. Without entries it is a
+    heartbeat (3.5)."""
 
     term: Term
     prev_index: Index
@@ -106,8 +107,11 @@ class AppendEntries(NamedTuple):
 
 
 class AppendResponse(NamedTuple):
-    """`success`: the follower's log equals the leader's up to `match_index`, durably, and the entry there has
-    `match_term`. Otherwise `hint_index`/`hint_term` say where the logs may still agree (3.5)."""
+    """A follower's response to AppendEntries.
+
+    With `success`, its log is durable and matches the leader's up to `match_index`, whose entry has
+    `match_term`. Otherwise `hint_index` and `hint_term` show where the logs may still match (3.5).
+    """
 
     term: Term
     success: bool
@@ -120,15 +124,19 @@ class AppendResponse(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNow:
-    """The leader hands leadership over: campaign at once (3.10)."""
+    """The leader's request that the target of a leadership transfer campaign immediately (3.10)."""
 
     term: Term
 
 
 @dataclass(frozen=True, slots=True)
 class RecoveryRequest:
-    """A member that lost its memory asks what the others know (recovery.py). `incarnation` is drawn anew each
-    time it starts. `has_recovered`: the sender has lost nothing, and only asks for the `BootstrapPhase`."""
+    """A request for the other voters' state, from a member that lost its disk or is bootstrapping
+    (recovery.py).
+
+    `incarnation` is a random number chosen at each start. With `has_recovered`, the sender has lost nothing
+    and only asks for the `BootstrapPhase`.
+    """
 
     term: Term
     incarnation: int
@@ -137,13 +145,16 @@ class RecoveryRequest:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryResponse:
-    """`leads_to`: the last index of the answering leader's log; None if it does not lead. `recovering`: it
-    has lost its memory as well, and its term says nothing. The rest is the membership it goes by: the voters,
-    the index of the entry that says so, and whether that is committed. `phase` and `seeded`: see
-    bootstrap.py."""
+    """A member's response to RecoveryRequest.
+
+    `leads_to` is the sender's last log index if it is the leader, else None. `recovering` means that the
+    sender has lost its disk too, so its term proves nothing. `voters` and `outgoing` are the sender's current
+    membership, `since` is the index of that entry, and `decided` is whether it is committed. For `phase` and
+    `seeded`, see bootstrap.py.
+    """
 
     term: Term
-    incarnation: int  # of the one that asked
+    incarnation: int  # the requester's
     leads_to: Index | None = None
     recovering: bool = False
     voters: frozenset[NodeId] = frozenset()

@@ -1,14 +1,13 @@
-"""One term of the log, lent to a borrower that runs its steady path faster (cluster/native/c/log.c), and
-taken back.
+"""Hand the log off to the native path (cluster/native/c/log.c) during a stable term, and reclaim it.
 
-All rules stay with `RaftNode`. Only what is left of them while a term is stable goes out of its hands:
-entries of effects that continue the log in the same term, their acknowledgements, and the counting of both.
-Meanwhile the node's own view lags behind, and is told now and then what has happened (`merge_progress`).
-Before it does anything else with the log it calls `reclaim`, which has to end in `merge_progress` with
-`is_over`: so what a vote, a proposal or another leader meets is always the whole truth.
+The native path handles only the steady state: EFFECTS entries that continue the log in the same term, their
+acknowledgements, and the commit index and lease that follow from them. Everything else stays in `RaftNode`,
+whose state lags during a handoff and is updated periodically by `merge_progress`. Before the node does
+anything else with the log it calls `reclaim`, which must end in a `merge_progress` with `is_over`. So votes,
+proposals and messages from other leaders always see the complete state.
 
-What comes back is believed no more than a peer's word: it must be what a run of the rules here could have led
-to, or this is an AssertionError.
+The native path's results are checked like a peer's messages. A state that the Raft rules could not have
+produced raises AssertionError.
 """
 
 from collections import deque
@@ -25,45 +24,52 @@ from azimuth.cluster.types import Index, NodeId, Term
 
 
 class PeerProgress(NamedTuple):
-    """Of a follower, as its leader knows it."""
+    """A follower's replication progress, as known to its leader."""
 
     match_index: Index
-    round: int  # the newest that it answered, and when that was sent
+    round: int  # the newest round that the follower answered; `sent_at_us` is when that round was sent
     sent_at_us: int
 
 
 class Handoff(NamedTuple):
+    """The Raft state that the native path needs to take over the log."""
+
     leads: bool
     term: Term
-    last_index: Index  # all of it is durable, and of this term at the end
+    last_index: Index  # the log is durable up to here, and this entry is of the current term
     commit_index: Index
     round: int
-    heard_at_us: int  # when a follower heard its leader; its timers count from there
+    leader_contact_us: (
+        int  # when a follower last received a message from its leader; its timers count from then
+    )
     heartbeat_us: int
     lease_us: int
     peers: dict[NodeId, PeerProgress]  # a follower's leader, or a leader's followers
 
 
 class HandoffProgress(NamedTuple):
-    """What has happened since the last time."""
+    """The native path's progress since its previous report."""
 
-    entries: Sequence[Entry]  # durable now
-    others: Sequence[Entry]  # that may not be; only if `is_over`
+    entries: Sequence[Entry]  # new entries that are durable
+    others: Sequence[Entry]  # new entries that may not be durable; only if `is_over`
     commit_index: Index
     round: int
-    heard_at_us: int  # when a follower heard its leader
+    leader_contact_us: int  # when a follower last received a message from its leader
     peers: dict[NodeId, PeerProgress]
     is_over: bool
-    quiet_us: int = 0  # has surely passed since `heard_at_us`, even if the clock has jumped
+    quiet_us: int = 0  # time that has certainly passed since `leader_contact_us`, even if the clock jumped
 
 
 def hand_off(
     node: RaftNode, present: Sequence[NodeId], reclaim: Callable[[], None], lease_until_us: Callable[[], int]
 ) -> Handoff | None:
-    """None while anything is under way that a loan does not know. `present`: the peers that can be reached;
-    the others keep what they have acknowledged."""
+    """Hand the log off and return the state for the native path. Returns None unless the node is quiescent in
+    a stable term.
+
+    `present` lists the reachable peers. The others keep their match index.
+    """
     log, membership = node.log, node.membership
-    is_calm = (
+    is_quiescent = (
         node.reclaim is None
         and not (node._persists or node.messages or node.after_persist or node.recovering)
         and log.stable_index == log.last_index
@@ -73,14 +79,14 @@ def hand_off(
         and node.membership_index <= log.commit_index
         and node.node_id in membership.voters
     )
-    if not is_calm:
+    if not is_quiescent:
         return None
-    heard_at_us = node.clock.sticky_until_us - node.clock.stickiness_us
+    leader_contact_us = node.clock.sticky_until_us - node.clock.stickiness_us
     heartbeat_us = node.config.heartbeat_ms * 1000
     if node.role is Role.LEADER:
         peers = _followers(node, present)
-    elif node.clock.now_us - heard_at_us > 2 * heartbeat_us:
-        return None  # it would come back at once, and each time the leader would get more patience
+    elif node.clock.now_us - leader_contact_us > 2 * heartbeat_us:
+        return None  # the log would be returned at once, and each handoff would delay the election timer
     else:
         leader = node.leader
         peers = None if leader is None or leader not in present else {leader: PeerProgress(Index(0), 0, 0)}
@@ -93,7 +99,7 @@ def hand_off(
         last_index=log.last_index,
         commit_index=log.commit_index,
         round=0 if node._leadership is None else node._leadership.lease.round,
-        heard_at_us=heard_at_us,
+        leader_contact_us=leader_contact_us,
         heartbeat_us=heartbeat_us,
         lease_us=node.config.lease_ms * 1000,
         peers=peers,
@@ -101,11 +107,11 @@ def hand_off(
 
 
 def _followers(node: RaftNode, present: Sequence[NodeId]) -> dict[NodeId, PeerProgress] | None:
-    """None unless all that is left to do is to append."""
+    """Return each follower's progress, or None if the leader has any work pending other than new appends."""
     log, leadership = node.log, node._leadership
     assert leadership is not None
     if (
-        leadership.lease_until_us() <= node.clock.now_us  # no majority answers, or there is a transfer
+        leadership.lease_until_us() <= node.clock.now_us  # no majority responds, or a transfer is in progress
         or leadership.read_wanted
         or not leadership.noop_index <= log.commit_index == log.last_index == log.delivered_index
         or not all(leadership.replicates(peer) for peer in present)
@@ -118,52 +124,56 @@ def _followers(node: RaftNode, present: Sequence[NodeId]) -> dict[NodeId, PeerPr
     }
 
 
-def merge_progress(node: RaftNode, news: HandoffProgress, now_us: int) -> None:
-    """Take over what has happened, and with `is_over` the log itself."""
+def merge_progress(node: RaftNode, report: HandoffProgress, now_us: int) -> None:
+    """Apply the native path's progress to `node`. If the report has `is_over`, also end the handoff."""
     log = node.log
-    node.clock.see(now_us)
-    log.adopt(news.entries)
-    for entry in news.others:
+    node.clock.advance_to(now_us)
+    log.adopt(report.entries)
+    for entry in report.others:
         log.append(entry)
     assert log.last_term == node.term, "entries of another term"
     if node._leadership is not None:
-        _hear_followers(node, node._leadership, news)
+        _merge_follower_progress(node, node._leadership, report)
     else:
-        if news.heard_at_us:
-            node.clock.hear_leader(news.heard_at_us, news.quiet_us)
-        if news.others:
+        if report.leader_contact_us:
+            node.clock.on_leader_contact(report.leader_contact_us, report.quiet_us)
+        if report.others:
             assert node.leader is not None
-            reply = AppendResponse(node.term, True, log.last_index, node.term, news.round)
+            reply = AppendResponse(node.term, True, log.last_index, node.term, report.round)
             node._reply_to_append(node.leader, reply)
-    log.maybe_commit(min(news.commit_index, log.last_index))
-    if news.is_over:
+    log.maybe_commit(min(report.commit_index, log.last_index))
+    if report.is_over:
         node.reclaim = None
         node.clock.skip_to_now()
         if node._leadership is not None:
             node._leadership._commit_moved_ticked_us = node.clock.ticked_us
-            node._leadership.maybe_commit()  # the borrower waits for our own disk, and we need not
+            node._leadership.maybe_commit()  # unlike the native path, this does not wait for the local disk
     invariants.check_roles(node, node._leadership)
 
 
-def _hear_followers(node: RaftNode, leadership: Leadership, news: HandoffProgress) -> None:
+def _merge_follower_progress(node: RaftNode, leadership: Leadership, report: HandoffProgress) -> None:
+    """Merge the followers' acknowledgements into the leader's state. When the handoff ends, check that a
+    quorum supports the reported commit index."""
     log, lease = node.log, leadership.lease
     reached = {node.node_id: int(log.stable_index)}
-    for peer, standing in news.peers.items():
+    for peer, reported in report.peers.items():
         progress = leadership.progress[peer]
-        if standing.round > lease.last_answer(peer)[0]:
-            progress.heard_ticked_us = node.clock.ticked_us
-        reached[peer] = standing.match_index
-        progress.match_index = max(progress.match_index, min(standing.match_index, log.last_index))
+        if reported.round > lease.last_answer(peer)[0]:
+            progress.responded_ticked_us = node.clock.ticked_us
+        reached[peer] = reported.match_index
+        progress.match_index = max(progress.match_index, min(reported.match_index, log.last_index))
         if progress.state is ProgressState.REPLICATE:
-            assert standing.match_index <= log.last_index or not news.is_over, (
+            assert reported.match_index <= log.last_index or not report.is_over, (
                 "acknowledged what was never sent"
             )
             progress.next_index = Index(log.last_index + 1)
-            is_behind = news.is_over and progress.match_index < log.last_index
+            is_behind = report.is_over and progress.match_index < log.last_index
             progress.inflight = deque([log.last_index] if is_behind else ())
             progress.sent_at_us = node.clock.now_us
-            progress.told_commit = Index(0) if news.is_over else log.last_index
-    lease.adopt(news.round, news.peers)
-    if news.is_over:
-        assert news.commit_index <= max(log.commit_index, node.quorum.value(reached)), "committed by too few"
+            progress.sent_commit = Index(0) if report.is_over else log.last_index
+    lease.adopt(report.round, report.peers)
+    if report.is_over:
+        assert report.commit_index <= max(log.commit_index, node.quorum.value(reached)), (
+            "committed without a quorum"
+        )
         leadership.committed_us = node.clock.now_us

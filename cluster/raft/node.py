@@ -1,26 +1,27 @@
-"""One member of one Raft group, sans-IO: messages and time in, a `Ready` out.
+"""One member of a Raft group, without I/O: messages and time go in, a `Ready` comes out.
 
-Here are the changes of role, what a follower does (3.5), and what is to be done outside. Term, vote, log and
-membership are in state.py; how a member comes to lead, in elections.py; what exists only while it does, in
-raft/leader/leadership.py.
+This module has the role changes, the follower's side of replication (3.5), and the caller's API. Term, vote,
+log and membership are in state.py, elections in elections.py, and leader-only state in leader/leadership.py.
 
-Rules worth knowing before reading on
-* **Promise and patience** decide which member may be elected when: election_clock.py.
-* **Durable before said.** Nothing that speaks of our term, vote or log leaves before it is durable, with two
-  exceptions that are safe: a leader's AppendEntries (10.2.1; it counts itself only at stable_index) and
-  pre-votes (they promise nothing).
-* **Prompt.** A reply that is already true leaves at once. A heartbeat is answered with what is durable *now*,
-  so a slow disk does not cost the leader its lease.
-* **Lost messages** are found by heartbeats, see raft/leader/progress.py.
-* **News.** Followers hear of a commit with the next entries; if there are none, with a heartbeat: at once
-  after a pause, else with the next tick.
-* **Memory.** A member whose disk was lost is `recovering`: no votes until it has learned what it may have
-  promised (recovery.py). A new member starts the same way, until its group has formed (bootstrap.py).
-* **Membership** is what the log says (membership.py). A leader that is to go does not finish the change: it
-  hands over first (`must_hand_over`), so that the leader always votes.
+Main rules:
+* **Timers.** Leader stickiness and the election timeout decide when a member may be elected
+  (election_clock.py).
+* **Persist before sending.** A message that reports this member's term, vote or log is sent only after they
+  are durable. There are two safe exceptions: a leader's AppendEntries (10.2.1; it counts itself only up to
+  stable_index) and pre-votes (they change no state).
+* **Immediate replies.** A reply that reports only durable state is sent at once. A heartbeat is answered with
+  the index that is durable *now*, so a slow disk does not cost the leader its lease.
+* **Lost messages** are detected by heartbeats (leader/progress.py).
+* **Commit notification.** Followers get the commit index with the next entries. If there are none, a
+  heartbeat carries it: immediately after an idle period, otherwise on the next tick.
+* **Disk loss.** A member that lost its disk is `recovering`: it does not vote until it cannot contradict its
+  earlier votes and acknowledgements (recovery.py). A new member starts the same way, until its group has
+  formed (bootstrap.py).
+* **Membership** comes from the log (membership.py). A leader that is being removed transfers leadership
+  instead of finishing the change (`must_hand_over`), so the leader is always a voter.
 
-Left out: sending snapshots (a peer that needs one is put into SNAPSHOT and gets heartbeats; the sender is
-cluster/shard/snapshot/transfer.py), forwarding of proposals (clients are redirected instead).
+Not included: sending snapshots (a peer that needs one is put into SNAPSHOT and gets heartbeats; see
+cluster/shard/snapshot/transfer.py) and forwarding proposals (clients are redirected instead).
 """
 
 import random
@@ -59,12 +60,12 @@ from azimuth.cluster.raft.storage import LogStorage
 from azimuth.cluster.types import Index, Log, NodeId, Term
 
 _NO_INDEX = Index(0)
-_NO_ROUND = 0  # no message has it
+_NO_ROUND = 0  # real rounds start at 1
 
 
 class RaftNode(RaftState):
-    """The core. Not thread-safe; every method returns at once. Times are microseconds of one monotonic
-    clock."""
+    """The Raft state machine of one member. Not thread-safe, and no method blocks. Times are microseconds on
+    one monotonic clock."""
 
     def __init__(
         self,
@@ -81,24 +82,26 @@ class RaftNode(RaftState):
         recovering: bool = False,
         history: ShardHistory | None = None,
     ) -> None:
-        """Starts as a follower with what `storage` holds. `applied`: everything up to there is in a snapshot
-        and is not handed out again. `membership`: what holds until the log says otherwise behind `applied`;
-        `membership_index`: of the entry that said so, as far as that is known. `recovering`: see
-        recovery.py. `history`: see bootstrap.py; without it the caller has formed the group, by starting
-        its members as not recovering. ValueError if `membership` has no voter."""
+        """Start as a follower with the state in `storage`.
+
+        Entries up to `applied` are in a snapshot and are not delivered again. `membership` applies until the
+        log has a newer one after `applied`; `membership_index` is the index of its entry, if known. For
+        `recovering`, see recovery.py. For `history`, see bootstrap.py; without it, the caller forms the group
+        by starting its members as not recovering. Raises ValueError if `membership` has no voter.
+        """
         memberships = MembershipLog(membership, membership_index)
         super().__init__(node_id, memberships, config, storage, applied, rng, now_us, log)
         self.reclaim: Callable[[], None] | None = (
-            None  # while the log is lent (native_handoff.py): what takes it back …
+            None  # set during a handoff (native_handoff.py): reclaims the log from the native path
         )
-        self.native_lease_until_us: Callable[[], int] = lambda: 0  # … and until when we lead for certain
-        self.leader_commit_index = Index(0)  # highest that any leader told in this life of ours
+        self.native_lease_until_us: Callable[[], int] = lambda: 0  # the lease expiry during a handoff
+        self.leader_commit_index = Index(0)  # highest received from any leader since this process started
         self._elections = Elections(self, self._become_leader, self._become_follower)
-        self._leadership: Leadership | None = None  # while it leads
+        self._leadership: Leadership | None = None  # set while this member is the leader
         self._persists = PersistQueue()
         self._next_recovery_request_ticked_us = 0
-        self._listens = not recovering  # False: a sender may have been replaced long ago
-        self._recollected: HardState | None = None  # what ends recovering, once it is durable
+        self._listens = not recovering  # False while a sender could be a long-deposed leader (recovery.py)
+        self._recovery_hard_state: HardState | None = None  # recovery is complete once this is durable
         self.has_recovered = not recovering
         incarnation = rng.getrandbits(61) + 1 if recovering or history is not None else 0
         if recovering:
@@ -107,33 +110,37 @@ class RaftNode(RaftState):
         if history is not None:
             self.bootstrap = Bootstrap(self, history, incarnation, self._become_founder, self._raise_term)
 
-    # ── what callers look at ────────────────────────────────────────────────────────────────────────────────
+    # ── queries ─────────────────────────────────────────────────────────────────────────────────────────────
 
     @property
     def is_leader(self) -> bool:
         return self.role is Role.LEADER
 
     def membership_at(self, index: Index) -> tuple[Index, Membership]:
-        """What held when that entry was the last, and the index of the entry that says it. Not asked for
-        anything before what it was last asked for, or was in a snapshot at the start."""
+        """Return the membership in effect at `index`, as (index of its entry, membership).
+
+        Discards older memberships, so `index` must not decrease between calls or precede the initial
+        snapshot.
+        """
         self.memberships.forget(index)
         return self.memberships.at(index)
 
     @property
     def inherited_committed(self) -> bool:
-        """Of a leader: everything in its log that is of earlier terms is committed."""
+        """Whether this member is the leader and has committed all entries of earlier terms."""
         leadership = self._leadership
         return leadership is not None and self.log.commit_index >= leadership.noop_index - 1
 
     @property
     def waits_for_snapshot(self) -> list[NodeId]:
-        """Of a leader: the peers whose next entry is no longer in its log, sorted."""
+        """The peers whose next entry the leader has compacted, sorted. Empty unless this member is the
+        leader."""
         progress = {} if self._leadership is None else self._leadership.progress
         return [peer for peer, each in progress.items() if each.state is ProgressState.SNAPSHOT]
 
     @property
     def first_index(self) -> Index:
-        """The oldest entry that can be read."""
+        """The index of the oldest entry that can be read."""
         return self.log.first_index
 
     @property
@@ -146,81 +153,89 @@ class RaftNode(RaftState):
 
     @property
     def stable_index(self) -> Index:
-        """Highest index up to which our present log is durable here."""
+        """The highest index up to which the current log is durable on this member."""
         return self.log.stable_index
 
     @property
     def transferring_to(self) -> NodeId | None:
-        """The target of the leadership transfer; proposals are refused meanwhile."""
+        """The target of the current leadership transfer, or None. Proposals are refused during a transfer."""
         transfer = None if self._leadership is None else self._leadership.transfer
         return None if transfer is None else transfer.to
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
-        """Entries low … high inclusive, cut after `bytes_max` payload bytes but never empty if low exists."""
+        """Return entries `low` to `high` inclusive, limited to `bytes_max` payload bytes. Entry `low` is
+        always included if it exists."""
         return self.log.entries(low, high, bytes_max)
 
     def term_at(self, index: Index) -> Term:
-        """Term of an entry; 0 for index 0. KeyError if it is not (or no longer) in the log."""
+        """Return the term of the entry at `index`, or 0 for index 0. Raises KeyError if the entry is not in
+        the log."""
         return self.log.term(index)
 
     def match_indexes(self) -> dict[NodeId, Index]:
-        """How far each member's log is known durable and equal to ours. Of a follower: only itself."""
+        """Return each member's highest index known to be durable and to match this log. A follower reports
+        only itself."""
         progress = {} if self._leadership is None else self._leadership.progress
         known = {peer: each.match_index for peer, each in progress.items()}
         return {self.node_id: self.log.stable_index, **known}
 
     @property
     def memory_bytes(self) -> int:
-        """What the log takes: up to `cache_bytes_max`, and whatever our own disk has not written yet."""
+        """The log's memory use: up to `cache_bytes_max`, plus all entries that are not durable yet."""
         return self.log.memory_bytes
 
     def lease_valid(self, now_us: int) -> bool:
-        """May a leader answer reads at `now_us` without asking anyone? Check it *after* the read was
-        executed.
+        """Return whether this member may answer reads at `now_us` without contacting a quorum. Check this
+        *after* executing the read.
 
-        False for the rest of a term in which a transfer got as far as TimeoutNow and was then given up
-        (raft/leader/lease.py says why): a caller that finds it False asks `read_round` instead, which works
-        in every term and renews the lease where there is one.
+        Once TimeoutNow has been sent, the result is False for the rest of the term, even if the transfer is
+        aborted (see leader/lease.py). On False, use `read_round`, which works in every term and also renews
+        the lease if possible.
         """
         return self.lease_until_us() > now_us
 
     def lease_until_us(self) -> int:
-        """Up to then `lease_valid`, unless something happens here before; 0 if it is not now."""
+        """Return the time at which the leader lease expires, or 0 if there is no lease. Stepping down or
+        starting a transfer ends the lease earlier."""
         if self._leadership is None:
             return 0
         return self._leadership.lease_until_us() if self.reclaim is None else self.native_lease_until_us()
 
     def read_round(self) -> int:
-        """Begin a ReadIndex (6.4): the round that a message sent from now on will have. Sends heartbeats at
-        once, or, while those of an earlier read are under way, as soon as they are answered: many reads share
-        them. NotLeader if we are not."""
-        leadership = self._led()
+        """Start a ReadIndex check (6.4) and return the round to pass to `read_confirmed`.
+
+        Heartbeats are sent immediately or, if an earlier check is in flight, as soon as that is confirmed, so
+        many reads share one round trip. Raises NotLeader if this member is not the leader.
+        """
+        leadership = self._require_leadership()
         self.reclaim_log()
         return leadership.read_round()
 
     def read_confirmed(self, round_: int) -> bool:
-        """A quorum has answered a message of `round_` or later, and this term's no-op is committed. Never for
-        a round of an earlier term of ours."""
+        """Return whether a quorum has answered `round_` or a later round, and this term's no-op is committed.
+        Always False for a round from an earlier term."""
         return self._leadership is not None and self._leadership.read_confirmed(round_)
 
     def check_invariants(self) -> None:
-        """AssertionError if any of the numbered invariants in invariants.py is broken."""
+        """Raise AssertionError if an invariant listed in invariants.py is violated."""
         invariants.check(self, self._leadership)
 
-    # ── what callers do ─────────────────────────────────────────────────────────────────────────────────────
+    # ── inputs and outputs ──────────────────────────────────────────────────────────────────────────────────
 
     def quiesce_us(self) -> int:
-        """How long no tick is needed, if nothing is heard and nothing proposed meanwhile; 0: as long as
-        usual. A caller that then gets a message ticks before `step`."""
+        """Return how long the caller may skip ticks if no message or proposal arrives, or 0 to tick as usual.
+        If a message does arrive, the caller must tick before `step`."""
         if self._leadership is not None:
             return self._leadership.quiesce_us()
         if self.role is Role.FOLLOWER and self.leader is not None and self.recovery is None:
-            beat_us = self.config.heartbeat_ms * 1000 + self.clock.tick_us  # its next heartbeat comes first
+            # The leader's next heartbeat arrives sooner
+            beat_us = self.config.heartbeat_ms * 1000 + self.clock.tick_us
             return max(0, min(beat_us, self.clock.timeout_us - self.clock.elapsed_us))
         return 0
 
     def tick(self, now_us: int, quiesced_us: int = 0) -> None:
-        """Time passes. Call about every `tick_ms`, or after a rest as long as `quiesce_us` said."""
+        """Advance the timers. Call this about every `tick_ms`, or after the idle time that `quiesce_us`
+        allowed, passed as `quiesced_us`."""
         clock = self.clock
         ticked_us = clock.tick(now_us, quiesced_us)
         if self.reclaim is not None:
@@ -230,7 +245,7 @@ class RaftNode(RaftState):
                 self._become_follower(RoleEvent.QUORUM_LOST, self.term, None)
             return
         if self.recovery is not None:
-            self._recollect(self.recovery)
+            self._advance_recovery(self.recovery)
         if self.bootstrap is not None:
             self.bootstrap.tick()
             if not self.bootstrap.may_campaign:
@@ -242,9 +257,10 @@ class RaftNode(RaftState):
             self._elections.tick()
 
     def step(self, from_node: NodeId, message: Message, now_us: int) -> None:
-        """A message from `from_node` came in, not later than `now_us`: promises are counted from there."""
+        """Handle a message from `from_node`. `now_us` must not precede its arrival, because leader stickiness
+        is counted from that time."""
         self.reclaim_log()
-        self.clock.see(now_us)
+        self.clock.advance_to(now_us)
         if not self._listens and not isinstance(message, (RecoveryRequest, RecoveryResponse)):
             return
         if self.bootstrap is not None and isinstance(message, RequestVote):
@@ -271,31 +287,36 @@ class RaftNode(RaftState):
                 if self.bootstrap is not None:
                     self.bootstrap.on_answer(from_node, message)
                 if self.recovery is not None:
-                    self.recovery.hear(from_node, message)
+                    self.recovery.on_response(from_node, message)
                     self._maybe_listen(self.recovery)
             case _:
                 assert_never(message)
 
     def propose(self, kind: EntryKind, payload: bytes) -> Index:
-        """Append an entry and replicate it with the next Ready. It is decided when `commit_index` passes the
-        index returned *and* `term_at` it is still this term. NotLeader if we are not, or while leadership is
-        being transferred."""
+        """Append an entry, to be replicated with the next Ready, and return its index.
+
+        The entry is committed when `commit_index` reaches that index *and* `term_at` still returns this term
+        for it. Raises NotLeader if this member is not the leader or is transferring leadership.
+        """
         assert kind is not EntryKind.MEMBERSHIP, "see change_membership"
-        leadership = self._led()
+        leadership = self._require_leadership()
         if leadership.transfer is not None:
             raise NotLeader(f"{self.node_id} is handing over to {leadership.transfer.to}")
         self.reclaim_log()
         return leadership.append(kind, payload)
 
-    def _led(self) -> Leadership:
+    def _require_leadership(self) -> Leadership:
         if self._leadership is None:
             raise NotLeader(f"{self.node_id} is {self.role.value} in term {self.term}")
         return self._leadership
 
     def change_membership(self, wanted: Membership) -> Index:
-        """Begin to go over to `wanted`, which is not joint; returns the index of the first entry of the
-        change. It is over when a membership that is not joint is committed. NotLeader as `propose`;
-        ValueError, with the reason as text, if it cannot be begun (the rules of membership.py)."""
+        """Start changing the membership to `wanted`, which must not be joint, and return the index of the
+        change's first entry.
+
+        The change is complete when a non-joint membership is committed. Raises NotLeader like `propose`, and
+        ValueError if the rules in membership.py do not allow the change now.
+        """
         assert not wanted.outgoing, "a change ends with one set of voters"
         if self._leadership is None or self._leadership.transfer is not None:
             raise NotLeader(f"{self.node_id} cannot change members: it does not lead, or hands over")
@@ -303,60 +324,72 @@ class RaftNode(RaftState):
         return self._leadership.change_membership(wanted)
 
     def learn_membership(self, membership: Membership, index: Index) -> None:
-        """A peer says that this one, which is not joint, is committed since that entry. Only a member that
-        has lost its log makes use of it: it needs to know which members to ask."""
+        """Record a peer's report that the non-joint `membership` was committed at `index`. Only a recovering
+        member uses this, to know which members to ask."""
         if self.recovery is not None:
             self.recovery.learn(membership, index)
 
     def has_caught_up(self, peer: NodeId) -> bool:
-        """Of a leader: it answers, and all that it lacks is on its way to it (4.2.1)."""
+        """Return whether this member is the leader, and `peer` is responsive and has been sent every entry
+        (4.2.1)."""
         return self._leadership is not None and self._leadership.has_caught_up(peer)
 
     def answering(self) -> list[NodeId]:
-        """Of a leader: the peers that have answered within a promise."""
+        """Return the peers that responded within the minimum election timeout. Empty unless this member is
+        the leader."""
         leadership = self._leadership
-        return [] if leadership is None else [peer for peer in self.peers if leadership.answers(peer)]
+        return [] if leadership is None else [peer for peer in self.peers if leadership.is_responsive(peer)]
 
     def successors(self) -> list[NodeId]:
-        """Of a leader: the voters that answer and could take over in time, the most caught up first."""
+        """Return the responsive voters that could take over leadership promptly, the most caught up first.
+        Empty unless this member is the leader."""
         return [] if self._leadership is None else self._leadership.successors()
 
     def transfer(self, to: NodeId | None, now_us: int, avoid: Collection[NodeId] = ()) -> NodeId:
-        """Hand leadership to `to`, or to the most caught-up voter, one of `avoid` only if there is no member
-        besides them; returns the target. Given up after one election timeout. The lease ends here, proposals
-        are refused until it is decided. ValueError, with the reason as text, if it cannot be begun."""
+        """Start transferring leadership to `to`, or by default to the most caught-up voter, and return the
+        target.
+
+        A member in `avoid` is chosen only if there is no other. The lease ends now, and proposals are refused
+        until the transfer completes or is aborted after one election timeout. Raises ValueError if the
+        transfer cannot start.
+        """
         self.reclaim_log()
-        self.clock.see(now_us)
+        self.clock.advance_to(now_us)
         if self._leadership is None:
             raise ValueError(f"{self.node_id} is not the leader")
         return self._leadership.hand_over(to, avoid)
 
     def extend_election_timeout(self, with_node: NodeId) -> None:
-        """Something large is on its way from there. If that is our leader, it lives."""
+        """Reset the election timer if `with_node` is the leader. Call this while a large message from that
+        node is arriving."""
         if with_node == self.leader:
             self.clock.elapsed_us = 0
 
     def grant_grace(self, member: NodeId, grace_us: int, now_us: int) -> None:
-        """That member, perhaps this one, may be silent for so long. A follower waits for its leader only; a
-        leader waits longer for answers and for its disk."""
+        """Allow `member`, which may be this one, to be silent for `grace_us`.
+
+        A follower grants a grace period only to its leader. A leader waits that much longer for responses and
+        for its own disk.
+        """
         if member == self.leader or (self.is_leader and member in self.peers):
             self.clock.grace_until_us = max(self.clock.grace_until_us, now_us + min(grace_us, GRACE_US_MAX))
 
     def end_grace(self, member: NodeId) -> None:
-        """It is not a busy leader: it asks for votes, or its connection has closed."""
+        """End the grace period if `member` is the leader. Call this when it asks for pre-votes or its
+        connection closes, which shows that it is not merely busy."""
         if member == self.leader:
             self.clock.grace_until_us = 0
 
     def persisted(self, token: PersistToken, now_us: int) -> None:
-        """The write of `token`'s Ready and all earlier ones are durable and can be read through the
+        """Record that the write identified by `token`, and all earlier writes, are durable and readable from
         storage."""
-        self.clock.see(now_us)
+        self.clock.advance_to(now_us)
         hard_state, stable_index = self._persists.pop(token)
         if hard_state is not None:
             self.durable_term = hard_state.term
-            recollected = self._recollected
-            if recollected is not None and (hard_state.term > recollected.term or hard_state == recollected):
-                self._recollected, self.has_recovered = None, True
+            expected = self._recovery_hard_state
+            if expected is not None and (hard_state.term > expected.term or hard_state == expected):
+                self._recovery_hard_state, self.has_recovered = None, True
         if stable_index:
             self.log.stable_to(stable_index)
         if self._leadership is not None:
@@ -365,7 +398,8 @@ class RaftNode(RaftState):
             self._elections.record_vote(self.node_id, granted=True)
 
     def has_ready(self) -> bool:
-        """Is there anything to take out? May be True once too often, never too seldom."""
+        """Return whether `ready` has work for the caller. False positives are possible, false negatives are
+        not."""
         log = self.log
         return bool(
             self.messages
@@ -378,7 +412,8 @@ class RaftNode(RaftState):
         )
 
     def ready(self) -> Ready:
-        """Take out everything to be done; see `Ready` for what and in which order."""
+        """Return all pending work and clear it. `Ready` describes what the caller must do, and in which
+        order."""
         if self._leadership is not None and self._leadership.send_wanted:
             self._leadership.send_appends()
         hard_state = self._take_hard_state()
@@ -405,8 +440,8 @@ class RaftNode(RaftState):
         )
 
     def final_heartbeats(self) -> list[tuple[NodeId, Message]]:
-        """Of a leader that is not driven any more: or its followers would hear of its last commit only from
-        the next one."""
+        """Return heartbeats for a leader that is about to stop, so followers learn the commit index now and
+        not from the next leader."""
         if self._leadership is None:
             return []
         for progress in self._leadership.progress.values():
@@ -415,19 +450,20 @@ class RaftNode(RaftState):
         return self.messages
 
     def reclaim_log(self) -> None:
-        """The log is needed here."""
+        """Reclaim the log from the native path if it is handed off."""
         if self.reclaim is not None:
             self.reclaim()
-            assert self.reclaim is None, "it was not given back"
+            assert self.reclaim is None, "the native path did not return the log"
 
-    def _hear_leader(self, leader: NodeId) -> None:
-        """A leader of our term spoke: be patient, and keep the promise from now on."""
+    def _on_leader_contact(self, leader: NodeId) -> None:
+        """Handle contact from the current term's leader: reset the election timer, renew leader stickiness
+        and record the leader."""
         self._elections.on_leader_heard()
-        self.clock.hear_leader(self.clock.now_us, 0)
-        if not self.clock.heard_of_leader:
-            # The first timeout was drawn for a new group (`preferred`, `yield_ms`); from now on it is the
-            # usual one.
-            self.clock.heard_of_leader = True
+        self.clock.on_leader_contact(self.clock.now_us, 0)
+        if not self.clock.has_known_leader:
+            # The first timeout was chosen for a new group (`preferred`, `yield_ms`). Use the normal range
+            # from now on.
+            self.clock.has_known_leader = True
             self.clock.draw_timeout()
         if self.leader != leader:
             assert self.leader is None, "two leaders in one term"
@@ -437,24 +473,25 @@ class RaftNode(RaftState):
     # ── roles ───────────────────────────────────────────────────────────────────────────────────────────────
 
     def _become_follower(self, event: RoleEvent, term: Term, leader: NodeId | None) -> None:
-        """`leader`: the member that made us follow, if that is known."""
+        """Become a follower, adopting `term` if it is higher. `leader` is that term's leader, if known."""
         was = self.role
         self.move(event)
         if term > self.term:
             self.set_term(term, None)
         if was is not Role.FOLLOWER:
-            again = event is RoleEvent.PRE_VOTE_LOST and self._elections.repeats_itself
-            tell = self.events.debug if again else self.events.info
-            tell("became_follower", term=self.term, was=was.value, why=event.value)
+            again = event is RoleEvent.PRE_VOTE_LOST and self._elections.is_retrying
+            log_event = self.events.debug if again else self.events.info
+            log_event("became_follower", term=self.term, was=was.value, why=event.value)
             self._elections.end()
         if event is RoleEvent.PRE_VOTE_LOST and not self.config.reluctant:
-            self.clock.ask_again_soon()  # a voter's promise may outlast our patience by a little
+            # A voter's leader stickiness may slightly outlast this member's timeout
+            self.clock.shorten_timeout()
         if self._leadership is not None:
             self.round = self._leadership.lease.round
             self._leadership, self.leader = None, None
             self.clock.restart()
         if leader is not None:
-            self._hear_leader(leader)
+            self._on_leader_contact(leader)
 
     def _become_leader(self) -> None:
         assert self.vote == self.node_id, "a leader has voted for itself"
@@ -462,7 +499,7 @@ class RaftNode(RaftState):
         self.move(RoleEvent.VOTE_WON)
         self.leader = self.node_id
         self._elections.end()
-        self.clock.heard_of_leader = True
+        self.clock.has_known_leader = True
         self._leadership = Leadership(self)
         self.events.info("became_leader", term=self.term, last_index=self.log.last_index)
 
@@ -476,9 +513,9 @@ class RaftNode(RaftState):
 
     def _on_append_entries(self, from_node: NodeId, message: AppendEntries) -> None:
         if message.term < self.term:
-            # It must learn that its time is over, or it would lead a minority for ever and we could not
-            # follow it. This answers no round: the sender may lead *our* term by now, in a new life whose
-            # rounds began anew, and would take it for an answer to what it has sent since.
+            # Reject with the current term so that the stale leader steps down; otherwise it could lead a
+            # minority forever. Do not echo the round: the sender may have restarted and won the *current*
+            # term, with rounds counted from 1 again, and would take this for a response to a newer message.
             stale = AppendResponse(self.term, False, Index(0), Term(0), _NO_ROUND)
             self._reply_to_append(from_node, stale)
             return
@@ -486,7 +523,7 @@ class RaftNode(RaftState):
         if message.term > self.term or self.role is not Role.FOLLOWER:
             self._become_follower(RoleEvent.LEADER_HEARD, message.term, from_node)
         else:
-            self._hear_leader(from_node)
+            self._on_leader_contact(from_node)
         if not self.log.matches(message.prev_index, message.prev_term):
             self._reject_append(from_node, message)
             return
@@ -510,39 +547,42 @@ class RaftNode(RaftState):
         self._reply_to_append(leader, reply)
 
     def _acknowledge(self, leader: NodeId, message: AppendEntries, verified: Index) -> None:
-        """Entries are acknowledged when they are durable. A heartbeat is answered at once, with what is
-        durable already."""
+        """Acknowledge entries once they are durable. Answer a heartbeat immediately, with the index that is
+        already durable."""
         log = self.log
         index = verified if message.entries else min(verified, log.stable_index)
-        # Compacted entries were committed: every leader has them, up to where our snapshot ends.
+        # Compacted entries were committed, so every leader has them.
         index = max(index, Index(log.first_index - 1))
         reply = AppendResponse(self.term, True, index, log.term(index), message.round)
         self._reply_to_append(leader, reply)
 
     def _reply_to_append(self, leader: NodeId, reply: AppendResponse) -> None:
-        """At once if what it says is durable already: our term and the log up to match_index."""
+        """Queue `reply` for immediate sending if the term and the log up to its match_index are durable, and
+        otherwise for after the pending writes."""
         durable = reply.match_index <= self.log.stable_index and self.durable_term == self.term
         add_reply(self.messages if durable else self.after_persist, leader, reply)
 
     # ── membership ──────────────────────────────────────────────────────────────────────────────────────────
 
     def _follow_memberships(self, entries: Sequence[Entry], truncated: Index | None) -> None:
-        """These are in our log now, and what stood from `truncated` on is not."""
+        """Update the membership after `entries` were appended. `truncated` is the first index that they
+        overwrote, if any."""
         changed = truncated is not None and self.memberships.truncate(truncated)
         for entry in entries:
             if entry.kind is EntryKind.MEMBERSHIP and entry.index > self.memberships.newest_index:
                 self.memberships.append(entry.index, decode_membership(entry.payload))
                 changed = True
         if changed:
-            self.go_by_newest_membership()
+            self.apply_newest_membership()
 
-    # ── a memory that was lost ──────────────────────────────────────────────────────────────────────────────
+    # ── recovery after disk loss ────────────────────────────────────────────────────────────────────────────
 
-    def _recollect(self, recovery: DiskLossRecovery) -> None:
-        """Ask again now and then; vote again when the answers suffice."""
+    def _advance_recovery(self, recovery: DiskLossRecovery) -> None:
+        """Finish recovery if the responses allow voting again. Otherwise resend the recovery request
+        periodically."""
         held = min(self.log.commit_index, self.log.stable_index)
         if recovery.suffices(self.term, self.leader, held):
-            self._stop_recovering(vote=self.leader)  # in this term we may have voted for any candidate
+            self._stop_recovering(vote=self.leader)  # the lost disk may have held a vote in this term
             self.events.info("recollected", term=self.term, index=held)
         elif self.clock.ticked_us >= self._next_recovery_request_ticked_us:
             self._next_recovery_request_ticked_us = self.clock.ticked_us + self.clock.stickiness_us
@@ -550,10 +590,11 @@ class RaftNode(RaftState):
             self.messages.extend((peer, request) for peer in recovery.others())
 
     def _stop_recovering(self, vote: NodeId | None) -> None:
-        """Use up the vote of this term. `has_recovered` becomes true when that is durable."""
+        """Leave recovery and record `vote` for this term, so that no other vote can be granted in it.
+        `has_recovered` becomes true when that is durable."""
         self.recovery = None
         self.vote = vote
-        self._recollected = HardState(self.term, vote)
+        self._recovery_hard_state = HardState(self.term, vote)
         self.handed_hard_state = HardState(self.handed_hard_state.term, None)  # write it even if unchanged
 
     def _become_founder(self) -> None:
@@ -565,7 +606,8 @@ class RaftNode(RaftState):
         self._become_follower(RoleEvent.HIGHER_TERM, term, None)
 
     def _maybe_listen(self, recovery: DiskLossRecovery) -> None:
-        """Once we know a term that no deposed leader can have."""
+        """Start accepting Raft messages once recovery has found a term high enough to reject deposed
+        leaders."""
         term = recovery.term_known()
         if self._listens or term is None or (self.bootstrap is not None and self.bootstrap.may_be_new):
             return

@@ -1,8 +1,7 @@
-"""Majorities, plain and joint (4.3). One question in two forms: what have enough voters reached, have enough
-agreed?
+"""Majority calculations for simple and joint memberships (4.3): the value that a quorum has reached, and the
+result of a vote.
 
-While a joint configuration is in force both its halves must agree, each by its own majority; learners never
-count.
+A joint membership needs a majority in each of its two voter sets. Learners never count.
 """
 
 from collections.abc import Mapping
@@ -20,10 +19,10 @@ class VoteResult(Enum):
 
 
 class Quorum:
-    """The majorities of one membership, prepared once because they are asked on every ack."""
+    """The voter sets of one membership, precomputed because they are used on every acknowledgement."""
 
     def __init__(self, membership: Membership) -> None:
-        """ValueError if there is no voter."""
+        """Raise ValueError if `membership` has no voter."""
         if not membership.voters:
             raise ValueError("a membership needs at least one voter")
         self.voters: Final = membership.voters | membership.outgoing
@@ -31,18 +30,19 @@ class Quorum:
         self._halves: Final = tuple(tuple(sorted(half)) for half in halves)
 
     def value(self, values: Mapping[NodeId, int]) -> int:
-        """The largest v such that a quorum has reached at least v. `values` names every voter."""
+        """Return the largest value that a quorum has reached or exceeded. `values` must include every
+        voter."""
         lowest: int | None = None
         for half in self._halves:
             reached = sorted([values[voter] for voter in half])
-            mine = reached[(len(half) - 1) // 2]
-            if lowest is None or mine < lowest:
-                lowest = mine
+            majority_value = reached[(len(half) - 1) // 2]
+            if lowest is None or majority_value < lowest:
+                lowest = majority_value
         assert lowest is not None
         return lowest
 
     def vote(self, votes: Mapping[NodeId, bool]) -> VoteResult:
-        """Has the election been decided? Votes of non-voters in `votes` do not count."""
+        """Return whether `votes` win or lose the election, or leave it pending. Non-voters are ignored."""
         result = VoteResult.WON
         for half in self._halves:
             needed = len(half) // 2 + 1

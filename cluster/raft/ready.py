@@ -1,12 +1,12 @@
-"""What the core hands to its caller, and how the caller says that something is durable.
+"""The core's output (`Ready`), and the tracking of writes until the caller reports them durable.
 
-Persisting is asynchronous and pipelined: the next `Ready` may be taken while earlier ones are still being
-written. What keeps that safe is order (writes finish in the order they were handed out) and `PersistQueue`,
-which remembers what each outstanding write will make durable and forgets what was overwritten since.
-Comparing (index, term) afterwards would not do: an entry can be overwritten and come back (A, B, A), and the
-write of the first A says nothing about the disk after B.
+Persistence is asynchronous and pipelined: the next `Ready` may be taken while earlier ones are still being
+written. This is safe because writes finish in order, and because `PersistQueue` records how far each pending
+write makes the log durable, and lowers that on truncation. Comparing (index, term) afterwards would not be
+enough: an entry can be overwritten and come back (A, B, A), and the write of the first A says nothing about
+the disk after B.
 
-Left out: an explicit `advance`. Calling `RaftNode.ready` is the hand-over.
+There is no separate `advance` call: `RaftNode.ready` itself marks the work as handed out.
 """
 
 from collections import deque
@@ -21,27 +21,29 @@ from azimuth.cluster.types import Index, NodeId, Term
 
 @dataclass(frozen=True, slots=True)
 class PersistToken:
-    """Names one write. Give it to `RaftNode.persisted` when that write and all earlier ones are durable."""
+    """The identifier of one write. Pass it to `RaftNode.persisted` when that write and all earlier ones are
+    durable."""
 
     sequence: int
 
 
 class Ready(NamedTuple):
-    """Everything the core wants done now. Taken out once; the core takes it as promised.
+    """The work that the caller must do now. Each item is handed out once, and the core assumes that it will
+    be done.
 
     The caller must
-    1. queue `entries` and `hard_state` to its log, behind everything of earlier Readies. Entries are in order
-       and gapless; the first may have an index that is already in the log: then it replaces that entry and
-       all after it.
-    2. send `messages` at once, without waiting for 1 (a leader's AppendEntries may leave before its own
-       fsync, 10.2.1). Messages may be lost, doubled or reordered on the way; the core copes.
-    3. when 1 *and the writes of all earlier Readies* are durable, and readable through `LogStorage`: send
-       `messages_after_persist`, then call `persisted(persist, now_us)`. Both, whenever `persist` is not None,
-       also if there was nothing to write in this Ready: its messages still wait for the earlier writes. One
-       call with the newest token stands for all earlier ones, so writes can share an fsync.
-    4. apply `committed` in order. They need not be durable here yet: a quorum has them.
-    After a crash nothing of this is remembered but what was durable: committed entries are handed out again
-    from the start of the log.
+    1. queue `entries` and `hard_state` for writing, after those of all earlier Readies. Entries are ordered
+       and have no gaps. If the first index is already in the log, the entries replace that entry and all
+       later ones.
+    2. send `messages` immediately, without waiting for step 1 (a leader may send AppendEntries before its own
+       fsync, 10.2.1). Messages may be lost, duplicated or reordered.
+    3. when step 1 *and the writes of all earlier Readies* are durable and readable through `LogStorage`, send
+       `messages_after_persist` and then call `persisted(persist, now_us)`. Do both whenever `persist` is not
+       None, even if this Ready has nothing to write, because its messages wait for the earlier writes. One
+       call with the newest token covers all earlier tokens, so writes can share an fsync.
+    4. apply `committed` in order. These entries need not be durable locally yet, because a quorum has them.
+
+    Only durable state survives a crash. Committed entries are then delivered again from the start of the log.
     """
 
     hard_state: HardState | None
@@ -50,7 +52,7 @@ class Ready(NamedTuple):
     messages_after_persist: Sequence[tuple[NodeId, Message]]
     committed: Sequence[Entry]
     persist: PersistToken | None
-    role: Role  # the soft state as of now
+    role: Role  # this and the following fields are the current soft state
     term: Term
     leader: NodeId | None
     commit_index: Index
@@ -60,11 +62,11 @@ class Ready(NamedTuple):
 class _Write:
     sequence: int
     hard_state: HardState | None
-    stable_index: Index  # what will be durable of the *present* log when this write is; 0 = it adds nothing
+    stable_index: Index  # how far this write makes the *current* log durable; 0 if it has no entries
 
 
 class PersistQueue:
-    """The writes handed out and not yet known durable, oldest first."""
+    """The writes that were handed out and are not yet known to be durable, oldest first."""
 
     def __init__(self) -> None:
         self._writes: deque[_Write] = deque()
@@ -74,21 +76,22 @@ class PersistQueue:
         return len(self._writes)
 
     def push(self, hard_state: HardState | None, last_index: Index) -> PersistToken:
-        """`last_index`: of the entries in this write, 0 if it has none."""
+        """Register a write and return its token. `last_index` is the index of its last entry, or 0 if it has
+        none."""
         self._sequence += 1
         self._writes.append(_Write(self._sequence, hard_state, last_index))
         return PersistToken(self._sequence)
 
     def truncated(self, index: Index) -> None:
-        """The log was cut from `index` on: no write under way makes anything at or after it durable any
-        more."""
+        """Record that the log was truncated from `index` on, so that pending writes no longer mark those
+        indexes as durable."""
         for write in self._writes:
             if write.stable_index >= index:
                 write.stable_index = Index(index - 1)
 
     def pop(self, token: PersistToken) -> tuple[HardState | None, Index]:
-        """Everything up to `token` is durable: the newest hard state among it (None: none) and the stable
-        index (0: none)."""
+        """Remove the writes up to `token`, which are now durable. Return their newest hard state (or None)
+        and highest stable index (or 0)."""
         hard_state, stable_index = None, Index(0)
         while self._writes and self._writes[0].sequence <= token.sequence:
             write = self._writes.popleft()
@@ -98,7 +101,8 @@ class PersistQueue:
 
 
 def add_reply(queue: list[tuple[NodeId, Message]], to: NodeId, reply: AppendResponse) -> None:
-    """One ack for many: a success that says more replaces the one queued just before it."""
+    """Queue `reply`, coalescing acknowledgements: it replaces the last queued message if that is a success
+    for the same peer and term that `reply` supersedes."""
     if queue:
         last_to, last = queue[-1]
         if (

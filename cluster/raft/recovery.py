@@ -1,62 +1,61 @@
-"""How a member that lost its memory becomes a voter again.
+"""Recovery after disk loss: how a member without its log becomes a voter again.
 
-A disk was wiped, or the log on it cannot be trusted and was put aside. Such a member may have voted, and may
-have acknowledged entries, and knows of neither. So it is **recovering**: it grants no vote, asks for none,
-and does not lead, until nothing that it ever promised can be broken any more. No other member has to notice,
-and no operator has to remove and add it.
+The disk was wiped, or its log was corrupt and was set aside. The member may have voted and acknowledged
+entries, and has no record of either. So it is **recovering**: it does not vote, campaign or lead until it can
+no longer contradict those votes and acknowledgements. No operator has to remove and re-add it.
 
-**At first it does not even listen.** A leader that was replaced and does not know it yet would find in us,
-that have forgotten the newer term, the majority that it lacks, and commit over what we had committed with
-others. So first so many others must have named their terms that one of them was in every majority to which
-we ever belonged (`term_known`). With the highest of those terms as our own we follow, and acknowledge what
-we now hold. In a shard of three that takes both others, and it has to: if one of them is down, it may hold
-the only copy of what the lost disk had.
+**At first it ignores all other Raft messages.** Having forgotten the newer term, it could give a deposed
+leader a majority, and that leader would overwrite committed entries. So it first collects terms from enough
+voters to intersect every majority that it ever belonged to (`term_known`). It adopts the highest of those
+terms, and then follows and acknowledges normally. In a shard of three this needs both other voters, and it
+must: one that is down may hold the only remaining copy of an entry.
 
-It asks every other voter (`RecoveryRequest`), each answers with its term, and the leader also with its last
-index (`RecoveryResponse`). It remembers enough when, in answers of this life of its own:
+The member sends `RecoveryRequest` to every other voter. Each responds with its term, and the leader also with
+its last index (`RecoveryResponse`). Recovery is complete when, counting only responses to the current
+incarnation:
 
-1. **every** other voter has answered. Any candidate that we can have voted for stood in a term that was
-   durable on its own disk before it asked, so all our votes were cast in terms up to the highest that they
-   name, `M`.
-2. The leader of our present term is among them, and that term is at least `M`. From now on we refuse votes in
-   it (our vote counts as the leader's), so we vote in later terms only, where we have never voted.
-3. Everything up to that leader's last index is committed, and durable here. What we ever acknowledged in an
-   earlier life was acknowledged to a leader of at most `M`, and is either in that leader's log, so at or
-   before that index, or was never committed.
+1. **Every** other voter has responded. A candidate's term is durable before it requests votes, so all
+   forgotten votes were cast in terms up to the highest reported term, `M`.
+2. The leader of the member's current term has responded, and that term is at least `M`. The member records a
+   vote for that leader, so it can grant votes only in later terms, in which it has never voted.
+3. The log up to that leader's last index is committed and locally durable. Every forgotten acknowledgement
+   went to a leader of a term up to `M`. So the entry is either in the current leader's log, at or before that
+   index, or was never committed.
 
-A leader that hears of our new life forgets what it believed of the earlier one (`RaftNode`,
-`_on_recovery_request`): otherwise it would go on counting entries that only the lost disk had.
+A leader that sees a new incarnation resets that member's progress (`Leadership.on_recovery_request`).
+Otherwise it would keep counting entries that only the lost disk had.
 
-**The membership** may have changed since we last knew. Each answer names the membership that its sender
-goes by. The newest one that is committed takes the place of what we started with; one that is newer still, or
-joint, counts besides. No change can have passed us by: a joint membership needs a majority of the old voters,
-and enough of those are asked that one of them knows it.
+**The membership** may have changed meanwhile. Each response carries its sender's membership. The newest
+committed one replaces the member's initial one, and any newer or joint one counts in addition. No change can
+be missed: a joint membership needs a majority of the old voters, and enough of those are asked that one of
+them knows it.
 
 **A learner** that starts without a log is usually new, and often replaces a voter that is down. It need not
 wait for every voter. If the leader does not list it as a voter, and a majority confirms that leader's term,
-then no vote or acknowledgement of this member has ever counted: ids are not reused (`_never_voted`).
+then no vote or acknowledgement of this member has ever counted, because ids are not reused (`_never_voted`).
 
 **In a group of two** every majority includes the other voter, so that voter has every committed entry. It
 gets this member's vote; otherwise there would never be a leader to recover from.
 
-Members that are themselves recovering don't count as answers: when a shard's members have forgotten together,
-no member may lead, and that is right, because none knows what was promised. Five voters need all the other
-four: rarer than a quorum, but a majority would not do (rule 1). Compare Chandra et al., "Paxos made live"
-(2007), 5.1, for a disk that comes back empty, and the recovery of viewstamped replication (Liskov and Cowling
-2012, 4.3), whose members never have any durable state.
+Responses from members that are themselves recovering do not count. If several voters lose their disks
+together, none of them finishes recovery, because their votes and acknowledgements are unknown. With five
+voters all four others must respond; a majority is not enough for rule 1. Compare Chandra et al., "Paxos made
+live" (2007), 5.1, for a disk that comes back empty, and the recovery protocol of Viewstamped Replication
+(Liskov and Cowling 2012, 4.3), whose members have no durable state.
 """
 
 from azimuth.cluster.raft.messages import Membership, RecoveryResponse
 from azimuth.cluster.types import Index, NodeId, Term
 
-VOTERS_MIN = 3  # of a shard in which a member sets a damaged log aside by itself
+VOTERS_MIN = 3  # a member sets a corrupt log aside automatically only in a shard with this many voters
 
 
 class DiskLossRecovery:
-    """What a recovering member has been told so far. `incarnation`: a number that no other life of it has."""
+    """The responses that a recovering member has collected. `incarnation` identifies this run of its
+    process."""
 
     def __init__(self, node_id: NodeId, incarnation: int, membership: Membership) -> None:
-        """`membership`: what it knows of it without its log; it may be long over."""
+        """Start with `membership`, the one known without a log, which may be long out of date."""
         self.incarnation = incarnation
         self._node_id = node_id
         self._membership = membership
@@ -65,8 +64,9 @@ class DiskLossRecovery:
         self._joins = node_id not in membership.voters | membership.outgoing
         self._never_voted = False
 
-    def hear(self, from_node: NodeId, answer: RecoveryResponse) -> None:
-        """The latest word of each counts."""
+    def on_response(self, from_node: NodeId, answer: RecoveryResponse) -> None:
+        """Record a voter's latest response. Ignore responses to another incarnation and from members that are
+        recovering."""
         if answer.incarnation == self.incarnation and not answer.recovering:
             self._answers[from_node] = answer
             self._never_voted |= self._joins and any(map(self._proves_learner, self._answers.values()))
@@ -76,26 +76,28 @@ class DiskLossRecovery:
         return self.others() == [candidate] and candidate in self._answers
 
     def learn(self, membership: Membership, since: Index) -> None:
-        """A peer says that this one, which is not joint, is committed: the members that we knew may all be
-        gone."""
+        """Adopt a non-joint membership that a peer reports as committed at index `since`, if it is newer. The
+        members known so far may all have been replaced."""
         assert not membership.outgoing, "joint"
         if since > self._since:
             self._membership, self._since = membership, since
 
     def others(self) -> list[NodeId]:
-        """Whose word counts, sorted."""
+        """Return the other voters whose responses are needed, sorted."""
         return sorted(frozenset().union(*self._groups()))
 
     def missing(self) -> list[NodeId]:
-        """The voters that have not answered, sorted."""
+        """Return the voters that have not responded, sorted."""
         return [node for node in self.others() if node not in self._answers]
 
     def term_known(self) -> Term | None:
-        """The highest term in which we can have acknowledged anything; None until enough have answered."""
+        """Return an upper bound on the terms in which this member can have acknowledged entries, or None
+        until enough voters have responded."""
         if self._never_voted:
             return max(answer.term for answer in self._answers.values())
         if self._joins and not any(map(self._lists_as_voter, self._answers.values())):
-            return None  # or it could be promoted before `_never_voted` is proven, and would need every voter
+            # Otherwise it could be promoted before `_never_voted` is proven, and would then need every voter
+            return None
         for others in self._groups():
             majority = (len(others) + 1) // 2 + 1
             if sum(node in self._answers for node in others) <= len(others) - (majority - 1):
@@ -103,8 +105,11 @@ class DiskLossRecovery:
         return max((answer.term for answer in self._answers.values()), default=None)
 
     def suffices(self, term: Term, leader: NodeId | None, held: Index) -> bool:
-        """May it vote again, in terms above `term`, the present one, whose leader is `leader`? `held`: it has
-        everything up to there, committed and durable."""
+        """Return whether recovery is complete, so that this member may vote in terms above `term`.
+
+        `term` and `leader` are the current ones. `held` is the highest index that is both committed and
+        locally durable.
+        """
         if leader is not None and self._never_voted:
             return True
         if leader is None or self.missing():
@@ -118,7 +123,8 @@ class DiskLossRecovery:
         return self._node_id in answer.voters | answer.outgoing
 
     def _proves_learner(self, answer: RecoveryResponse) -> bool:
-        """Return whether `answer` is from a leader that was not deposed, and for which we do not vote."""
+        """Return whether `answer` comes from a leader, confirmed by a majority, whose committed membership
+        does not list this member as a voter."""
         if answer.leads_to is None or answer.outgoing or not answer.decided or self._lists_as_voter(answer):
             return False
         confirming = [
@@ -129,7 +135,8 @@ class DiskLossRecovery:
         return 2 * len(confirming) > len(answer.voters)
 
     def _groups(self) -> list[frozenset[NodeId]]:
-        """The sets of voters of which a majority may have decided something with us, without us."""
+        """Return every voter set in which this member may have been part of a majority, each without this
+        member."""
         answers = [self._answers[node] for node in sorted(self._answers)]
         decided = [answer for answer in answers if answer.decided and not answer.outgoing and answer.since]
         base, since = self._membership, self._since

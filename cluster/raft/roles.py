@@ -1,8 +1,8 @@
-"""Roles and the only legal moves between them. A move that is not in the table is our bug and raises
+"""Raft roles and the table of legal transitions. A transition that is not in the table is a bug and raises
 KeyError.
 
-A learner is a follower that never leaves `FOLLOWER`: whether a node votes is said by its membership, not by
-its role.
+A learner is a follower that never leaves `FOLLOWER`. The membership, not the role, determines whether a node
+votes.
 """
 
 from enum import Enum
@@ -10,7 +10,7 @@ from enum import Enum
 
 class Role(Enum):
     FOLLOWER = "follower"
-    PRE_CANDIDATE = "pre_candidate"  # asks whether it would be elected, in its old term (9.6)
+    PRE_CANDIDATE = "pre_candidate"  # requests pre-votes without raising its term (9.6)
     CANDIDATE = "candidate"
     LEADER = "leader"
 
@@ -21,8 +21,8 @@ class RoleEvent(Enum):
     PRE_VOTE_LOST = "pre_vote_lost"
     VOTE_WON = "vote_won"
     VOTE_LOST = "vote_lost"
-    VOTE_GRANTED = "vote_granted"  # to another; a candidate has none left to grant
-    TIMEOUT_NOW = "timeout_now"  # the leader hands over (3.10)
+    VOTE_GRANTED = "vote_granted"  # to another member; a candidate has already voted for itself
+    TIMEOUT_NOW = "timeout_now"  # leadership transfer (3.10)
     LEADER_HEARD = "leader_heard"  # AppendEntries of this term or a newer one
     HIGHER_TERM = "higher_term"
     QUORUM_LOST = "quorum_lost"  # check-quorum (6.2)
@@ -52,7 +52,7 @@ TRANSITIONS: dict[Role, dict[RoleEvent, Role]] = {
         RoleEvent.HIGHER_TERM: Role.FOLLOWER,
     },
     Role.LEADER: {
-        RoleEvent.LEADER_HEARD: Role.FOLLOWER,  # of a newer term; two of one term are ruled out before
+        RoleEvent.LEADER_HEARD: Role.FOLLOWER,  # from a newer term; an assertion rules out the same term
         RoleEvent.HIGHER_TERM: Role.FOLLOWER,
         RoleEvent.QUORUM_LOST: Role.FOLLOWER,
     },

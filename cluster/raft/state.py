@@ -1,6 +1,6 @@
-"""What a member is in every role: term, vote, log, membership, clock, and the messages it has yet to send.
+"""The state that a member has in every role: term, vote, log, membership, clock and outgoing messages.
 
-Elections, a leadership and the invariants work on this. Only this package changes it.
+`Elections`, `Leadership` and the invariant checks operate on this state. Only this package modifies it.
 """
 
 import random
@@ -45,52 +45,56 @@ class RaftState:
         self.role = Role.FOLLOWER
         self.term = storage.hard_state.term
         self.vote = storage.hard_state.vote
-        if self.log.last_term > self.term:  # the log was lost, and a snapshot was not
+        if self.log.last_term > self.term:  # the log was lost, but a snapshot survived
             self.term, self.vote = self.log.last_term, None
         self.leader: NodeId | None = None
 
         is_new = self.term == 0 and self.log.last_index == 0
         self.clock = ElectionClock(config, rng, now_us, is_new=is_new)
-        self.round = 0  # last round drawn by any of our leaderships
-        self.go_by_newest_membership()
-        self.was_told_to_lead = False  # by the last leader, when we last campaigned
+        self.round = 0  # the last round used in any earlier term as leader
+        self.apply_newest_membership()
+        self.campaigned_by_transfer = False  # the last campaign was started by TimeoutNow
 
         self.durable_term = storage.hard_state.term
         self.handed_hard_state = storage.hard_state
         self.messages: list[tuple[NodeId, Message]] = []
         self.after_persist: list[tuple[NodeId, Message]] = []
         self.recovery: DiskLossRecovery | None = None  # while recovering
-        self.has_recovered = True  # it is not recovering, and that is durable
+        self.has_recovered = True  # recovery has ended, and that is durable
 
     @property
     def is_learner(self) -> bool:
-        """It replicates but neither campaigns nor counts (4.2.1). True also for a node outside its
-        membership."""
+        """Whether this member replicates without campaigning or counting towards a quorum (4.2.1). Also true
+        for a node outside the membership."""
         return self.node_id not in self.quorum.voters
 
     @property
     def membership_index(self) -> Index:
-        """Of the entry that says `membership`; that may not be committed yet."""
+        """The index of the entry that holds `membership`. That entry may not be committed yet."""
         return self.memberships.newest_index
 
     @property
     def must_hand_over(self) -> bool:
-        """It leads, and is not to belong to the group any more: the change waits for another leader."""
+        """Whether this member is a leader that is being removed from the voters. Another leader must finish
+        the change."""
         return self.role is Role.LEADER and self.node_id not in self.membership.voters
 
     @property
     def recovering(self) -> bool:
-        """It lost its memory: it neither votes nor campaigns (recovery.py)."""
+        """Whether this member is recovering from disk loss, and so neither votes nor campaigns
+        (recovery.py)."""
         return self.recovery is not None
 
     def may_vote_for(self, candidate: NodeId) -> bool:
         return self.recovery is None or self.recovery.may_vote_for(candidate)
 
     def is_leader_sticky(self) -> bool:
-        """Votes are refused now. A leader refuses them until check-quorum deposes it."""
+        """Return whether leader stickiness makes this member refuse votes now. A leader refuses them until
+        check-quorum deposes it."""
         return self.role is Role.LEADER or self.clock.is_leader_sticky()
 
     def move(self, event: RoleEvent) -> None:
+        """Change the role as `TRANSITIONS` specifies for `event`."""
         self.role = TRANSITIONS[self.role][event]
 
     def set_term(self, term: Term, vote: NodeId | None) -> None:
@@ -103,7 +107,8 @@ class RaftState:
     def restart_clock(self) -> None:
         self.clock.restart(is_new=self.term == 0 and self.log.last_index == 0)
 
-    def go_by_newest_membership(self) -> None:
+    def apply_newest_membership(self) -> None:
+        """Switch to the newest membership in the log, and recompute the quorum and the peers."""
         membership = self.membership = self.memberships.newest
         self.quorum = Quorum(membership)
         self.peers = tuple(sorted(membership.members - {self.node_id}))

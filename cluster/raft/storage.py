@@ -1,9 +1,8 @@
-"""The stable part of the log as the core sees it. `runtime/storage/wal_thread.py` and the simulator's disk
-implement it.
+"""The core's read-only interface to the durable log, implemented by `LogStorage` classes such as the WAL's.
 
-The core only *reads* through this Protocol. It writes by handing entries out in `Ready`; the caller makes
-them durable and says so with `RaftNode.persisted`. It asks only for what it was told is durable and has not
-replaced since.
+The core writes by handing entries out in `Ready`. The caller makes them durable and reports that with
+`RaftNode.persisted`. The core reads only entries that were reported durable and have not been overwritten
+since.
 """
 
 from collections.abc import Sequence
@@ -16,18 +15,18 @@ from azimuth.cluster.types import Index, Term
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMark:
-    """The last entry that a snapshot covers."""
+    """The index and term of the last entry that a snapshot covers."""
 
     index: Index
     term: Term
 
 
 class LogStorage(Protocol):
-    """Durable entries `first_index … last_index`, gapless, and the durable hard state.
+    """The durable entries `first_index … last_index`, without gaps, and the durable hard state.
 
-    `first_index` rises when the log is compacted, at any time, though never beyond `snapshot.index + 1`;
-    after a restart it may be lower again. A snapshot that was installed replaces the whole log, unless that
-    holds the snapshot's last entry: then `first_index == snapshot.index + 1`, and `last_index` is
+    Compaction may raise `first_index` at any time, but never beyond `snapshot.index + 1`; after a restart it
+    may be lower again. Installing a snapshot discards the whole log, unless the log contains the snapshot's
+    last entry. After such a discard, `first_index == snapshot.index + 1`, and `last_index` is
     `snapshot.index` until more is appended.
     """
 
@@ -36,12 +35,12 @@ class LogStorage(Protocol):
 
     @property
     def first_index(self) -> Index:
-        """Index of the oldest entry that can be read; 1 until the log is compacted."""
+        """The index of the oldest entry that can be read; 1 until the log is compacted."""
         ...
 
     @property
     def last_index(self) -> Index:
-        """first_index - 1 when the log holds no entry; so 0 at the very beginning."""
+        """The index of the newest entry, or first_index - 1 if the log is empty."""
         ...
 
     @property
@@ -51,16 +50,17 @@ class LogStorage(Protocol):
 
     @property
     def memberships(self) -> Sequence[Index]:
-        """Where entries of kind MEMBERSHIP are, ascending."""
+        """The indexes of the MEMBERSHIP entries, ascending."""
         ...
 
     def term(self, index: Index) -> Term:
-        """Term of a stored entry, and of the one before the first; 0 for index 0. KeyError outside
-        [first_index - 1, last_index]."""
+        """Return the term of the entry at `index`, or 0 for index 0. Raises KeyError outside [first_index -
+        1, last_index]."""
         ...
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
-        """Entries low … high inclusive, cut after `bytes_max` payload bytes but never empty if low exists."""
+        """Return entries `low` to `high` inclusive, limited to `bytes_max` payload bytes. Entry `low` is
+        always included if it exists."""
         ...
 
 
@@ -113,7 +113,8 @@ class MemoryStorage:
         return found
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Store durably; an entry at an existing index replaces it and everything after it."""
+        """Store the hard state and entries. An entry at an existing index replaces that entry and all later
+        ones."""
         if hard_state is not None:
             self._hard_state = hard_state
         for entry in entries:
@@ -125,8 +126,8 @@ class MemoryStorage:
             self._entries.append(entry)
 
     def mark_snapshot(self, mark: SnapshotMark) -> None:
-        """A snapshot up to there is durable. If the log neither holds that entry nor begins behind it, the
-        snapshot was installed: all entries are dropped, and the log begins behind it."""
+        """Record that a snapshot up to `mark` is durable. If the log neither contains that entry nor starts
+        after it, the snapshot was installed: drop all entries and restart the log after `mark`."""
         if self._snapshot is not None and mark.index <= self._snapshot.index:
             return
         self._snapshot = mark
@@ -139,7 +140,7 @@ class MemoryStorage:
         self._entries.clear()
 
     def compact(self, up_to: Index) -> None:
-        """Forget the entries up to that one, which a snapshot must cover."""
+        """Discard the entries up to `up_to`, which a snapshot must cover."""
         assert self._snapshot is not None and up_to <= self._snapshot.index, "no snapshot covers that"
         if up_to > self._base.index:
             mark = SnapshotMark(up_to, self.term(up_to))

@@ -212,9 +212,9 @@ def test_learner_that_was_promoted_before_it_lost_its_disk_needs_every_voter() -
         Term(2), 7, Index(4), voters=frozenset({A, B, C}), since=Index(3), decided=True
     )
     current = RecoveryResponse(Term(3), 7, voters=frozenset({B, D, E}), since=Index(9), decided=True)
-    recovery.hear(A, deposed)
+    recovery.on_response(A, deposed)
     assert recovery.term_known() is None
-    recovery.hear(B, current)
+    recovery.on_response(B, current)
     assert not recovery.suffices(Term(3), B, Index(9))
     assert recovery.missing() == [E]
 

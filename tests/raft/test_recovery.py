@@ -144,8 +144,8 @@ def test_its_leader_no_longer_counts_what_the_lost_disk_had() -> None:
 
 def test_an_answer_of_an_earlier_life_is_none() -> None:
     recovery = DiskLossRecovery(C, 7, Membership(frozenset({A, B, C})))
-    recovery.hear(A, RecoveryResponse(Term(3), 6, Index(4)))
-    recovery.hear(B, RecoveryResponse(Term(3), 7))
+    recovery.on_response(A, RecoveryResponse(Term(3), 6, Index(4)))
+    recovery.on_response(B, RecoveryResponse(Term(3), 7))
     assert recovery.missing() == [A]
 
 
@@ -215,7 +215,7 @@ def test_what_suffices(
 ) -> None:
     recovery = DiskLossRecovery(C, 7, Membership(frozenset({A, B, C})))
     for name, answer in answers.items():
-        recovery.hear(name, answer)
+        recovery.on_response(name, answer)
     assert recovery.suffices(Term(term), leader, Index(held)) is suffices
 
 
@@ -277,16 +277,16 @@ def test_which_node_must_be_asked_follows_the_newest_membership() -> None:
     old = RecoveryResponse(
         Term(3), 7, voters=frozenset({A, C, D}), since=Index(5), decided=True
     )  # it has taken the place of what we started with
-    recovery.hear(A, old)
+    recovery.on_response(A, old)
     assert recovery.others() == [A, D]
     voters, outgoing = frozenset({C, D, E}), frozenset({A, C, D})
-    recovery.hear(D, RecoveryResponse(Term(3), 7, None, False, voters, outgoing, Index(8), True))
+    recovery.on_response(D, RecoveryResponse(Term(3), 7, None, False, voters, outgoing, Index(8), True))
     assert recovery.others() == [A, D, E]  # joint: both halves count
     assert recovery.term_known() is None
-    recovery.hear(E, RecoveryResponse(Term(4), 7, voters=voters, since=Index(9), decided=False))
+    recovery.on_response(E, RecoveryResponse(Term(4), 7, voters=voters, since=Index(9), decided=False))
     assert recovery.others() == [A, D, E]  # the end of the change may be cut off again
     assert recovery.term_known() == 4
-    recovery.hear(E, RecoveryResponse(Term(4), 7, voters=voters, since=Index(9), decided=True))
+    recovery.on_response(E, RecoveryResponse(Term(4), 7, voters=voters, since=Index(9), decided=True))
     assert recovery.others() == [D, E]
 
 

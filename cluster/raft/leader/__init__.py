@@ -1,1 +1,1 @@
-"""What only a leader keeps: the progress of each follower, and the lease."""
+"""Leader-only state: replication, each follower's progress, and the lease."""

@@ -1,8 +1,9 @@
-"""What exists only while a member leads: one `Leadership` for one term.
+"""A leader's state and behavior for one term.
 
-It replicates (3.5) with pipelining (10.2), commits by counting (3.6.2), steps down without a quorum (6.2),
-proves reads (6.4), begins and ends changes of members (4.3), and hands over (3.10). `RaftNode` makes it when
-it is elected and drops it when it follows again, so nothing that was heard in one term can count in another.
+`Leadership` replicates (3.5) with pipelining (10.2), advances the commit index (3.6.2), detects the loss of
+its quorum (6.2), confirms reads (6.4), changes the membership (4.3) and transfers leadership (3.10).
+`RaftNode` creates it on election and drops it on stepping down, so no response from one term can count in
+another.
 """
 
 from collections.abc import Collection
@@ -24,12 +25,12 @@ from azimuth.cluster.raft.state import RaftState
 from azimuth.cluster.types import Index, NodeId, Term
 
 _NO_READ_ROUND = 0
-_STALLS_MAX = 3  # whole election timeouts for which a leader waits for its own disk, if it needs it
+_STALLS_MAX = 3  # election timeouts that a leader waits for its own disk when commits depend on it
 
 
 @dataclass(slots=True)
 class _Transfer:
-    """A handing over under way (3.10)."""
+    """A leadership transfer in progress (3.10)."""
 
     to: NodeId
     give_up_ticked_us: int
@@ -38,7 +39,7 @@ class _Transfer:
 
 class Leadership:
     def __init__(self, node: RaftState) -> None:
-        """The member has just been elected."""
+        """Start the term of a newly elected leader and append its no-op entry."""
         self._node = node
         self._log = node.log
         self._clock = node.clock
@@ -47,13 +48,13 @@ class Leadership:
         self.lease = LeaderLease(node.node_id, node.peers, node.quorum, lease_us, node.round)
         self.progress: dict[NodeId, Progress] = {peer: self._new_progress() for peer in node.peers}
         self.transfer: _Transfer | None = None
-        self.send_wanted = False  # there is something to send in the next Ready
+        self.send_wanted = False  # the next Ready should call `send_appends`
         self.read_wanted = False
-        self._read_sent_round = _NO_READ_ROUND  # last round sent for reads and not yet confirmed
-        self.committed_us = 0  # when it last committed something
-        self._commit_seen = self._log.commit_index  # when it last moved, and when that was
+        self._read_sent_round = _NO_READ_ROUND  # the last round started for ReadIndex
+        self.committed_us = 0  # when the commit index last advanced
+        self._commit_seen = self._log.commit_index  # for detecting stalled commits in `_is_stalled_by_disk`
         self._commit_moved_ticked_us = self._clock.ticked_us
-        self.noop_index = self.append(EntryKind.NOOP, b"")  # the first entry of its term
+        self.noop_index = self.append(EntryKind.NOOP, b"")  # the first entry of this term
 
     def _new_progress(self) -> Progress:
         next_index = Index(self._log.last_index + 1)
@@ -63,20 +64,21 @@ class Leadership:
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────
 
     def quiesce_us(self) -> int:
-        """See `RaftNode.quiesce_us`."""
+        """Return how long ticks may be skipped: until the next heartbeat is due, or 0 if work is pending."""
         if self.transfer is not None or self._log.commit_index < self._log.last_index:
             return 0
         sent_us = self._clock.now_us
         for progress in self.progress.values():
             if progress.heartbeat_due:
-                continue  # it leaves in this turn
-            if progress.told_commit < self._log.commit_index or progress.sent_at_us is None:
+                continue  # the heartbeat is sent with the next Ready
+            if progress.sent_commit < self._log.commit_index or progress.sent_at_us is None:
                 return 0
             sent_us = min(sent_us, progress.sent_at_us)
         return max(0, sent_us + self._node.config.heartbeat_ms * 1000 - self._clock.now_us)
 
     def tick(self) -> bool:
-        """False: it has no quorum, and must step down."""
+        """Schedule due heartbeats and check timeouts. Return False if the leader has lost its quorum and must
+        step down."""
         node, clock = self._node, self._clock
         if self.transfer is not None and clock.ticked_us >= self.transfer.give_up_ticked_us:
             self._events.warning("transfer_aborted", term=node.term, to=self.transfer.to)
@@ -85,7 +87,7 @@ class Leadership:
         if self._has_lost_quorum():
             self._events.warning("quorum_lost", term=node.term)
             return False
-        if self._disk_holds_up():
+        if self._is_stalled_by_disk():
             self._events.warning("durable_quorum_lost", term=node.term, stable_index=self._log.stable_index)
             return False
         heartbeat_us = node.config.heartbeat_ms * 1000
@@ -95,54 +97,59 @@ class Leadership:
             if (
                 progress.sent_at_us is None
                 or clock.now_us - progress.sent_at_us >= heartbeat_us
-                or progress.told_commit < commit_index
+                or progress.sent_commit < commit_index
             ):
                 progress.heartbeat_due = True
                 self.send_wanted = True
                 if transfer is not None and transfer.timeout_now_sent and peer == transfer.to:
-                    node.messages.append((peer, TimeoutNow(node.term)))  # it may have been lost
+                    node.messages.append((peer, TimeoutNow(node.term)))  # the first one may have been lost
         return True
 
     def _has_lost_quorum(self) -> bool:
-        """Check-quorum (6.2): too few members have answered a leader within the patience of a follower."""
-        impatient_before_us = self._clock.ticked_us - self._clock.patience_us - self._clock.grace_us()
+        """Return whether no quorum has responded within the maximum election timeout (check-quorum, 6.2)."""
+        impatient_before_us = self._clock.ticked_us - self._clock.timeout_max_us - self._clock.grace_us()
         for progress in self.progress.values():
-            if progress.heard_ticked_us < impatient_before_us:
+            if progress.responded_ticked_us < impatient_before_us:
                 break
         else:
-            return False  # nearly always: no member is missing, so there is nothing to count
-        heard = {peer: progress.heard_ticked_us for peer, progress in self.progress.items()}
-        heard[self._node.node_id] = self._clock.ticked_us
-        return self._node.quorum.value(heard) < impatient_before_us
+            return False  # the usual case: every peer has responded
+        responded = {peer: progress.responded_ticked_us for peer, progress in self.progress.items()}
+        responded[self._node.node_id] = self._clock.ticked_us
+        return self._node.quorum.value(responded) < impatient_before_us
 
-    def _disk_holds_up(self) -> bool:
-        """Nothing has been committed for long, though there is something, and our own disk has taken none of
-        it: with the members that we reach there is no durable quorum. One that reaches others may have one,
-        but as long as we are heard no member elects it. With enough others we go on without our disk."""
+    def _is_stalled_by_disk(self) -> bool:
+        """Return whether commits have stalled for several election timeouts while the local disk has written
+        none of the pending entries.
+
+        The reachable members then form no durable quorum. Another member might reach one, but cannot be
+        elected while this leader sends heartbeats. If enough followers acknowledge, the leader commits
+        without its own disk.
+        """
         log, ticked_us = self._log, self._clock.ticked_us
         if log.commit_index == log.last_index or log.commit_index > self._commit_seen or not self.progress:
             self._commit_seen = log.commit_index
             self._commit_moved_ticked_us = ticked_us
             return False
         waited_us = ticked_us - self._commit_moved_ticked_us - self._clock.grace_us()
-        return log.stable_index <= log.commit_index and waited_us >= _STALLS_MAX * self._clock.patience_us
+        return log.stable_index <= log.commit_index and waited_us >= _STALLS_MAX * self._clock.timeout_max_us
 
     # ── reads ───────────────────────────────────────────────────────────────────────────────────────────────
 
     def lease_until_us(self) -> int:
-        """See `RaftNode.lease_until_us`."""
+        """Return when the lease expires, or 0 during a transfer or before this term's no-op is committed."""
         if self.transfer is not None or self._log.commit_index < self.noop_index:
             return 0
         return max(0, self.lease.until_us)
 
     def read_round(self) -> int:
-        """See `RaftNode.read_round`."""
+        """Request heartbeats for a ReadIndex check, and return the round that a quorum must answer."""
         self.read_wanted = True
         self.send_wanted = True
         return self.lease.round + 1
 
     def read_confirmed(self, round_: int) -> bool:
-        """See `RaftNode.read_confirmed`."""
+        """Return whether this term's no-op is committed and a quorum has answered `round_` or a later
+        round."""
         return self._log.commit_index >= self.noop_index and self.lease.confirms(round_)
 
     # ── entries and members ─────────────────────────────────────────────────────────────────────────────────
@@ -154,7 +161,8 @@ class Leadership:
         return index
 
     def change_membership(self, wanted: Membership) -> Index:
-        """See `RaftNode.change_membership`."""
+        """Append the first entry of a change to `wanted` and return its index. Raises ValueError if the
+        change is not allowed now."""
         node, commit_index = self._node, self._log.commit_index
         current = node.membership
         if commit_index < self.noop_index:
@@ -173,13 +181,14 @@ class Leadership:
         index = self.append(EntryKind.MEMBERSHIP, encode_membership(membership))
         node, known = self._node, self.progress
         node.memberships.append(index, membership)
-        node.go_by_newest_membership()
+        node.apply_newest_membership()
         self.lease.change_quorum(node.peers, node.quorum)
         self.progress = {peer: known[peer] if peer in known else self._new_progress() for peer in node.peers}
         return index
 
     def _maybe_leave_joint(self) -> None:
-        """The joint membership is committed: go on to the new one alone."""
+        """Append the final membership once the joint one is committed, unless leadership is being or must be
+        transferred."""
         node, commit_index = self._node, self._log.commit_index
         if (
             node.membership.outgoing
@@ -190,14 +199,15 @@ class Leadership:
         ):
             self._append_membership(left(node.membership))
 
-    # ── answers ─────────────────────────────────────────────────────────────────────────────────────────────
+    # ── responses ───────────────────────────────────────────────────────────────────────────────────────────
 
     def on_append_response(self, from_node: NodeId, message: AppendResponse) -> None:
-        """An answer of no later term."""
+        """Update a peer's progress, the lease and the commit index from its response, whose term must not be
+        higher than the leader's."""
         progress, term = self.progress.get(from_node), self._node.term
         if message.term < term or progress is None or self._ignore_foreign_ack(from_node, message):
             return
-        progress.heard_ticked_us = self._clock.ticked_us
+        progress.responded_ticked_us = self._clock.ticked_us
         self.lease.answered(from_node, message.round)
         if message.success:
             rose = progress.maybe_match(message.match_index, message.round)
@@ -212,7 +222,8 @@ class Leadership:
             self.send_wanted = True
 
     def _ignore_foreign_ack(self, from_node: NodeId, message: AppendResponse) -> bool:
-        """An ack must name an entry of *our* log: same index, same term (regression 12)."""
+        """Log a warning and return True if an acknowledgement names an (index, term) that is not in the
+        leader's log (regression 12)."""
         log = self._log
         if not message.success or log.first_index - 1 > message.match_index:
             return False
@@ -222,9 +233,10 @@ class Leadership:
         return True
 
     def _back_up(self, peer: NodeId, progress: Progress, message: AppendResponse) -> None:
-        """The peer has not what we supposed. Go back to where the logs may agree (3.5)."""
+        """Handle a rejected append: probe from where the logs may match (3.5), or mark the peer as needing a
+        snapshot."""
         compacted = Index(self._log.first_index - 1)
-        if message.hint_index < compacted and progress.match_index < compacted:  # else it is old news
+        if message.hint_index < compacted and progress.match_index < compacted:  # else it is stale
             self._needs_snapshot(peer, progress)
             return
         high = min(message.hint_index, self._log.last_index)
@@ -234,19 +246,21 @@ class Leadership:
         )
         progress.become_probe(min(next_index, progress.next_index), self.lease.round)
         if stuck:
-            # It denies what it acknowledged. Never retried faster than heartbeats, and never believed.
+            # The peer rejects entries that it acknowledged. Keep its match index, and retry only with
+            # heartbeats.
             self._events.warning("peer_forgot_entries", peer=peer, match_index=progress.match_index)
             progress.probe_sent = True
 
     def on_recovery_request(self, from_node: NodeId, incarnation: int) -> None:
-        """The peer lost its memory, in that life of it."""
+        """Reset the progress of a peer that lost its disk, once for each `incarnation`."""
         progress = self.progress.get(from_node)
         if progress is not None and progress.incarnation != incarnation:
             self._events.warning("peer_lost_its_memory", peer=from_node, match_index=progress.match_index)
             progress.forget(incarnation, Index(self._log.last_index + 1), self.lease.round)
 
     def maybe_commit(self) -> None:
-        """Commit by counting, but only up to an entry of our own term (3.6.2)."""
+        """Advance the commit index to the highest index that is durable on a quorum, if that entry is of the
+        current term (3.6.2)."""
         node, now_us = self._node, self._clock.now_us
         matched = {peer: int(progress.match_index) for peer, progress in self.progress.items()}
         matched[node.node_id] = self._log.stable_index
@@ -254,7 +268,8 @@ class Leadership:
         if index <= self._log.commit_index or self._log.term(index) != node.term:
             return
         if now_us - self.committed_us >= self._clock.tick_us:
-            # Nothing may follow for a while that would carry the news to replicas, which clients read from.
+            # After an idle period, no further entries may follow to carry the commit index. Send it now,
+            # because clients read from replicas.
             self.send_wanted = True
             for progress in self.progress.values():
                 progress.heartbeat_due = True
@@ -265,7 +280,8 @@ class Leadership:
     # ── sending ─────────────────────────────────────────────────────────────────────────────────────────────
 
     def send_appends(self) -> None:
-        """Fill every peer's window; then heartbeats to those that got nothing and are due."""
+        """Send entries until each peer's in-flight window is full, and due heartbeats to the peers that got
+        no entries."""
         self.send_wanted = False
         node = self._node
         if self.read_wanted and (
@@ -280,7 +296,7 @@ class Leadership:
             progress = self.progress[peer]
             turn_end = progress.next_index + SLICE_ENTRIES_MAX
             while progress.next_index <= last_index and progress.can_send():
-                if progress.next_index >= turn_end:  # a peer that catches up must not hold up writes
+                if progress.next_index >= turn_end:  # a peer that catches up must not delay writes
                     self.send_wanted = True
                     break
                 self._send_entries(peer, progress)
@@ -298,7 +314,7 @@ class Leadership:
     def _send_heartbeat(self, peer: NodeId, progress: Progress) -> None:
         if progress.next_index < self._log.first_index:
             self._needs_snapshot(peer, progress)
-        at_start = progress.state is ProgressState.SNAPSHOT  # where every log agrees
+        at_start = progress.state is ProgressState.SNAPSHOT  # all logs match at index 0
         prev_index = Index(0) if at_start else Index(progress.next_index - 1)
         self._send_append(peer, progress, prev_index, ())
 
@@ -311,7 +327,7 @@ class Leadership:
         append = AppendEntries(self._node.term, prev_index, prev_term, entries, commit_index, round_)
         self._node.messages.append((peer, append))
         progress.sent_at_us = now_us
-        progress.told_commit = commit_index
+        progress.sent_commit = commit_index
         progress.heartbeat_due = False
 
     def _needs_snapshot(self, peer: NodeId, progress: Progress) -> None:
@@ -320,23 +336,26 @@ class Leadership:
         progress.become_snapshot()
         self._events.warning("peer_needs_snapshot", peer=peer, first_index=self._log.first_index)
 
-    # ── possible successors ─────────────────────────────────────────────────────────────────────────────────
+    # ── leadership transfer ─────────────────────────────────────────────────────────────────────────────────
 
-    def answers(self, peer: NodeId) -> bool:
-        """It has, within a promise. What the log's borrower heard during a rest bears the tick before that
-        rest, so the time of the round counts as well."""
+    def is_responsive(self, peer: NodeId) -> bool:
+        """Return whether `peer` answered within the minimum election timeout.
+
+        Answers that the native path received while ticks were suspended carry an old tick time, so also check
+        when the last answered round was sent.
+        """
         progress, clock = self.progress.get(peer), self._clock
         if progress is None:
             return False
         is_recent = self.lease.last_answer(peer)[1] + clock.stickiness_us >= clock.now_us
-        return is_recent or progress.heard_ticked_us + clock.stickiness_us >= clock.ticked_before_us
+        return is_recent or progress.responded_ticked_us + clock.stickiness_us >= clock.ticked_before_us
 
     def has_caught_up(self, peer: NodeId) -> bool:
-        """It answers, and all that it lacks is on its way to it (4.2.1)."""
-        return self.replicates(peer) and self.answers(peer)
+        """Return whether `peer` is responsive and has been sent every entry (4.2.1)."""
+        return self.replicates(peer) and self.is_responsive(peer)
 
     def replicates(self, peer: NodeId) -> bool:
-        """All that it lacks is on its way to it."""
+        """Return whether `peer` is in the REPLICATE state and has been sent every entry."""
         progress = self.progress.get(peer)
         return (
             progress is not None
@@ -345,28 +364,29 @@ class Leadership:
         )
 
     def successors(self) -> list[NodeId]:
-        """See `RaftNode.successors`."""
+        """Return the responsive voters that need no snapshot, the most caught up first."""
         live = [
             peer
             for peer, progress in self.progress.items()
             if peer in self._node.membership.voters
-            and self.answers(peer)
-            and progress.state is not ProgressState.SNAPSHOT  # it could not take over in time
+            and self.is_responsive(peer)
+            and progress.state is not ProgressState.SNAPSHOT  # could not take over in time
         ]
         return sorted(live, key=lambda peer: -self.progress[peer].match_index)
 
     def hand_over(self, to: NodeId | None, avoid: Collection[NodeId]) -> NodeId:
-        """See `RaftNode.transfer`."""
+        """Start a leadership transfer and return its target; see `RaftNode.transfer`."""
         if self.transfer is not None:
             raise ValueError(f"{self._node.node_id} is already handing over to {self.transfer.to}")
         target = self._transfer_target(to, avoid)
-        self.transfer = _Transfer(target, self._clock.ticked_us + self._clock.patience_us)
+        self.transfer = _Transfer(target, self._clock.ticked_us + self._clock.timeout_max_us)
         self._events.info("transfer_started", term=self._node.term, to=target)
         self._maybe_send_timeout_now(target)
         return target
 
     def _transfer_target(self, to: NodeId | None, avoid: Collection[NodeId]) -> NodeId:
-        """ValueError if there is none."""
+        """Validate `to` as the transfer target, or choose one if `to` is None. Raises ValueError if there is
+        no suitable target."""
         live = self.successors()
         if to is None:
             if not live:
@@ -381,13 +401,13 @@ class Leadership:
         return to
 
     def _maybe_send_timeout_now(self, peer: NodeId) -> None:
-        """Once the target has everything, tell it to campaign."""
+        """Send TimeoutNow if `peer` is the transfer target and has the whole log."""
         transfer = self.transfer
         if transfer is None or peer != transfer.to or transfer.timeout_now_sent:
             return
         if self.progress[peer].match_index == self._log.last_index:
             transfer.timeout_now_sent = True
-            self.lease.void = True  # before the message leaves, and for the rest of this term
-            if self.progress[peer].told_commit < self._log.commit_index:
-                self._send_heartbeat(peer, self.progress[peer])  # then it can begin to serve at once
+            self.lease.void = True  # before the message is sent, and for the rest of this term
+            if self.progress[peer].sent_commit < self._log.commit_index:
+                self._send_heartbeat(peer, self.progress[peer])  # so that it can serve immediately
             self._node.messages.append((peer, TimeoutNow(self._node.term)))

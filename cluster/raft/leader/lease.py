@@ -1,18 +1,18 @@
-"""Proof by time and by rounds that no other member leads (6.4, 6.4.1).
+"""The leader lease and ReadIndex rounds, which prove that no newer leader exists (6.4, 6.4.1).
 
-Every AppendEntries carries a round, drawn anew from a counter that never goes back while the process lives.
-Its reply, also a rejection, echoes it: the peer still followed us when it got the message, hence also at
-every moment before we *sent* it.
+Every AppendEntries carries a new round from a counter that never decreases while the process runs. The
+response echoes the round, even in a rejection. This shows that the peer still followed this leader when it
+received the message, and so also when the message was *sent*.
 
-* **read_index**: a quorum answered a round drawn after the read came in: no newer leader existed when it came
-  in.
-* **lease**: a follower refuses votes for `election_timeout_min` after it heard from its leader, and a new
-  leader needs a vote from at least one member of any quorum. So if a quorum answered messages sent at s or
-  later, no member is elected before s + election_timeout_min. We trust only `lease_ms` of that, on our own
-  clock. Absolute time: a pause or a suspend uses the lease up.
-* TimeoutNow lifts the promise (its election is flagged `transfer`), and it may sit in a socket for any length
-  of time. So a term in which one was sent has no lease any more, even if the transfer is given up: `void`.
-  ReadIndex goes on working, and the next term has a lease again.
+* **ReadIndex**: if a quorum answered a round created after a read arrived, no newer leader existed when the
+  read arrived.
+* **Lease**: a follower refuses votes for `election_timeout_min` after a message from its leader, and a new
+  leader needs a vote from at least one member of any quorum. So if a quorum answered messages sent at time s
+  or later, no member is elected before s + election_timeout_min. The leader relies on only `lease_ms` of
+  that, on its own clock. The lease uses absolute time, so it also runs out during a pause or suspend.
+* TimeoutNow overrides leader stickiness (its election is flagged `transfer`), and may be delayed for any
+  length of time. So once it is sent, the lease is `void` for the rest of the term, even if the transfer is
+  aborted. ReadIndex still works, and the next term has a lease again.
 """
 
 from collections import deque
@@ -21,13 +21,13 @@ from collections.abc import Mapping
 from azimuth.cluster.raft.quorum import Quorum
 from azimuth.cluster.types import NodeId
 
-_ALWAYS = 1 << 62  # the leader itself: it hears itself at any time
+_ALWAYS = 1 << 62  # the leader's own value: it always counts as having answered
 _NEVER = -(1 << 62)
-_UNANSWERED_MAX = 1024  # per peer; beyond it the oldest are forgotten, which can only shorten a lease
+_UNANSWERED_MAX = 1024  # per peer; older rounds are dropped, which can only shorten a lease
 
 
 class LeaderLease:
-    """One leader's rounds in one term. `round` is the last one drawn."""
+    """The rounds that a leader sent and its peers answered in one term. `round` is the latest round."""
 
     __slots__ = ("_first_round", "_lease_us", "_quorum", "_round_of", "_sent", "_sent_at_of", "quorum_round",
                  "quorum_sent_at_us", "round", "void")  # fmt: skip
@@ -49,8 +49,8 @@ class LeaderLease:
         self.quorum_sent_at_us = quorum.value(self._sent_at_of)
 
     def change_quorum(self, peers: tuple[NodeId, ...], quorum: Quorum) -> None:
-        """The membership has changed. A new member has answered nothing. The leases of before and after
-        exclude each other's elections, because a change of voters goes through both their majorities."""
+        """Recompute the lease for a new membership, in which new members have answered nothing yet. Leases
+        stay safe across the change, because a change of voters needs both the old and the new majority."""
         self._quorum = quorum
         for peer in peers:
             if peer not in self._sent:
@@ -60,13 +60,13 @@ class LeaderLease:
         self.quorum_sent_at_us = quorum.value(self._sent_at_of)
 
     def draw(self, peer: NodeId, now_us: int) -> int:
-        """A new round for a message to `peer` that leaves at now_us or later."""
+        """Allocate and return the round for a message to `peer` that is sent at `now_us` or later."""
         self.round += 1
         self._sent[peer].append((self.round, now_us))
         return self.round
 
     def answered(self, peer: NodeId, round_: int) -> None:
-        """`peer` answered a message of `round_` in this term."""
+        """Record that `peer` answered `round_` in this term, which may extend the lease."""
         if round_ <= self._round_of[peer] or round_ > self.round:
             return
         self._round_of[peer] = round_
@@ -77,11 +77,12 @@ class LeaderLease:
         self.quorum_sent_at_us = self._quorum.value(self._sent_at_of)
 
     def last_answer(self, peer: NodeId) -> tuple[int, int]:
-        """The newest round that `peer` has answered, and when that was sent."""
+        """Return the newest round that `peer` has answered, and the time at which that round was sent."""
         return self._round_of[peer], self._sent_at_of[peer]
 
     def adopt(self, round_: int, answers: Mapping[NodeId, tuple[int, int, int]]) -> None:
-        """The borrower drew rounds up to this one, and heard these answers: (…, round, sent at)."""
+        """Merge the native path's state: its latest round, and each peer's (match index, answered round, send
+        time)."""
         self.round = max(self.round, round_)
         for peer, (_, answered, sent_at_us) in answers.items():
             if answered > self._round_of[peer]:
@@ -91,7 +92,7 @@ class LeaderLease:
         self.quorum_sent_at_us = self._quorum.value(self._sent_at_of)
 
     def confirms(self, round_: int) -> bool:
-        """A quorum has answered `round_`, which was drawn in this term, or a later one."""
+        """Return whether `round_` belongs to this term and a quorum has answered it or a later round."""
         return self._first_round <= round_ <= self.quorum_round
 
     @property

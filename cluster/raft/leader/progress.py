@@ -1,18 +1,17 @@
-"""What a leader knows of one peer, and when it may send to it.
+"""A leader's replication state and flow control for one peer.
 
-    PROBE      where the logs agree is not known: one message at a time, wait for its answer
-    REPLICATE  they agree at match_index: optimistic, pipelined, up to `inflight_messages_max` unanswered
-    messages
-    SNAPSHOT   the peer's next entry is no longer in our log: it gets heartbeats, and the snapshot by another
-               way (cluster/shard/snapshot/transfer.py), until it acknowledges more than we knew
+    PROBE      the matching index is unknown: send one message at a time and wait for its response
+    REPLICATE  the logs match at match_index: pipeline up to `inflight_messages_max` messages
+    SNAPSHOT   the peer's next entry was compacted: send only heartbeats until it acknowledges a higher
+               index; the snapshot is sent separately (cluster/shard/snapshot/transfer.py)
 
-           success                      rejected or lost
+            success                      rejected or lost
     PROBE ─────────> REPLICATE ──────────────────────────────> PROBE
     either ──next entry compacted──> SNAPSHOT ──acknowledges more──> REPLICATE
 
-Loss is found by heartbeats: they stand at next_index - 1, behind everything sent, so a peer that missed a
-message rejects the next heartbeat, and one that merely is slow to write accepts it (and says how far it is
-durable).
+Heartbeats detect lost messages. Their prev_index is next_index - 1, the last entry sent, so a peer that
+missed a message rejects the next heartbeat. A peer that is only slow to write accepts it and reports how far
+its log is durable.
 """
 
 from collections import deque
@@ -28,10 +27,9 @@ class ProgressState(Enum):
 
 
 class Progress:
-    """One peer as its leader sees it. `next_index > match_index` always."""
+    """A leader's view of one peer. `next_index > match_index` always holds."""
 
     __slots__ = (
-        "heard_ticked_us",
         "heartbeat_due",
         "incarnation",
         "incarnation_round",
@@ -41,34 +39,36 @@ class Progress:
         "next_index",
         "probe_sent",
         "reset_round",
+        "responded_ticked_us",
         "sent_at_us",
+        "sent_commit",
         "state",
-        "told_commit",
     )
 
     def __init__(self, next_index: Index, inflight_messages_max: int, round_: int, ticked_us: int) -> None:
         self.state = ProgressState.PROBE
-        self.match_index = Index(0)  # highest index known to be equal to ours and durable there
+        self.match_index = Index(0)  # highest index known to match and be durable on the peer
         self.next_index = next_index  # the next entry to send
         self.inflight: deque[Index] = deque()  # last index of each unanswered message, REPLICATE only
         self.inflight_messages_max = inflight_messages_max
-        self.probe_sent = False  # PROBE: wait for an answer (a heartbeat also asks)
-        self.reset_round = round_  # a rejection of this round or an older one tells nothing new
-        self.heard_ticked_us = ticked_us  # when it last answered in this term, on the tick clock
-        self.sent_at_us: int | None = None  # when the last AppendEntries left
+        self.probe_sent = False  # in PROBE: waiting for a response to the probe or to a heartbeat
+        self.reset_round = round_  # rejections of this round or older ones are stale
+        self.responded_ticked_us = ticked_us  # when the peer last responded in this term, on the tick clock
+        self.sent_at_us: int | None = None  # when the last AppendEntries was sent
         self.heartbeat_due = False
-        self.told_commit = Index(0)  # the commit index in that message
-        self.incarnation = 0  # of a peer that lost its memory: which life of it we know of
-        self.incarnation_round = 0  # what it acknowledged up to this round, an earlier life did
+        self.sent_commit = Index(0)  # the commit index in the last AppendEntries
+        self.incarnation = 0  # from the peer's last RecoveryRequest
+        self.incarnation_round = 0  # acknowledgements up to this round are from an earlier incarnation
 
     def can_send(self) -> bool:
-        """Entries may go out to it now (not counting heartbeats)."""
+        """Return whether flow control allows sending entries to the peer now. Heartbeats are always
+        allowed."""
         if self.state is ProgressState.REPLICATE:
             return len(self.inflight) < self.inflight_messages_max
         return self.state is ProgressState.PROBE and not self.probe_sent
 
     def sent_entries(self, last_index: Index) -> None:
-        """A message with entries up to `last_index` is on its way."""
+        """Record that a message with entries up to `last_index` was sent."""
         if self.state is ProgressState.REPLICATE:
             self.inflight.append(last_index)
             self.next_index = Index(last_index + 1)
@@ -76,7 +76,8 @@ class Progress:
             self.probe_sent = True
 
     def maybe_match(self, match_index: Index, round_: int) -> bool:
-        """A success. True if match_index rose. Old successes never lower anything."""
+        """Handle a successful response and return whether match_index advanced. A stale response never lowers
+        an index."""
         if round_ <= self.incarnation_round:
             return False
         rose = match_index > self.match_index
@@ -93,7 +94,8 @@ class Progress:
         return rose
 
     def ignore_rejection(self, round_: int) -> bool:
-        """It rejects something sent before we last changed our mind about this peer."""
+        """Return whether a rejection of `round_` is stale, because the peer's progress was reset after that
+        round was sent."""
         return round_ <= self.reset_round
 
     def become_replicate(self) -> None:
@@ -102,7 +104,7 @@ class Progress:
         self.inflight.clear()
 
     def become_probe(self, next_index: Index, round_: int) -> None:
-        """Start again from `next_index`. Answers to rounds up to `round_` are old from now on."""
+        """Restart probing at `next_index`. Responses to rounds up to `round_` are stale from now on."""
         self.state = ProgressState.PROBE
         self.next_index = Index(max(next_index, self.match_index + 1))
         self.probe_sent = False
@@ -110,7 +112,8 @@ class Progress:
         self.reset_round = round_
 
     def forget(self, incarnation: int, next_index: Index, round_: int) -> None:
-        """The peer lost its memory: what it acknowledged up to `round_` it holds no longer."""
+        """Reset the progress of a peer that lost its disk, and ignore its acknowledgements of rounds up to
+        `round_`."""
         self.incarnation, self.incarnation_round = incarnation, round_
         self.match_index = Index(0)
         self.become_probe(next_index, round_)
