@@ -1,4 +1,4 @@
-"""ACL LOG: the logins that the front has refused stand before what the engine has denied."""
+"""ACL LOG: lists the logins that the front has rejected, followed by the engine's own entries."""
 
 from collections import deque
 from dataclasses import dataclass
@@ -14,8 +14,8 @@ from azimuth.cluster.front.protocol.resp import (
 )
 
 KEPT: Final = 128  # as in the engine
-_USUAL: Final = 10  # entries, unless the client says how many
-_SAME_US: Final = 60_000_000  # the same within a minute is one entry
+_USUAL: Final = 10  # the default count of ACL LOG
+_SAME_US: Final = 60_000_000  # failures of one user within a minute share an entry
 
 
 @dataclass(slots=True)
@@ -35,7 +35,7 @@ class RefusedLogins:
         self._number = 0
 
     def add(self, user: str, client: bytes, now_us: int, wall_ms: int) -> None:
-        """`client`: its line of CLIENT LIST. `wall_ms`: since 1970."""
+        """Record a failed login. `client` is the client's line of CLIENT LIST, and `wall_ms` is Unix time."""
         for entry in self._entries:
             if entry.user == user and now_us - entry.updated_us < _SAME_US:
                 entry.count += 1
@@ -45,7 +45,8 @@ class RefusedLogins:
         self._number += 1
 
     def rewrite(self, reply: bytes, args: list[bytes], now_us: int, protocol: int) -> bytes:
-        """The engine's reply to ACL LOG [count | RESET]."""
+        """Put the failed logins before the entries in the engine's reply to ACL LOG [count], or clear them
+        after RESET."""
         if reply[:1] != b"*":
             if reply == b"+OK\r\n":
                 self._entries.clear()

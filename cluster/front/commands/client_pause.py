@@ -1,4 +1,4 @@
-"""During CLIENT PAUSE the engine does not look for expired keys.
+"""Turns off the engine's active expiry during CLIENT PAUSE.
 
 The engine is not paused itself, or one write would hold up all clients on its lane. It still deletes an
 expired key that a command accesses. Its `import-mode` would prevent that too, but must not be used on a
@@ -14,7 +14,7 @@ from azimuth.cluster.front.engine.users import EngineUsers
 
 @dataclass(slots=True)
 class Pause:
-    until_us: int = 0  # 0: there is none
+    until_us: int = 0  # 0: not paused
     holds_reads: bool = False
 
 
@@ -22,7 +22,7 @@ class ClientPause:
     def __init__(self, engine: EngineUsers | None) -> None:
         self._engine = engine
         self._is_stopped = False  # until the engine confirms that active expiry runs again
-        self._pauses = 0  # tells a late confirmation from that of the newest pause
+        self._pauses = 0  # counts pauses, so that a stale confirmation is ignored
 
     def tell(self, *, paused: bool) -> None:
         """Stop or resume active expiry. Call it when a pause begins or ends, and once a second to retry."""

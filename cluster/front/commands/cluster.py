@@ -1,19 +1,20 @@
-"""CLUSTER, as Valkey in cluster mode answers it, so that stock clients find their way.
+"""The CLUSTER command, answered in the formats of Valkey's cluster mode so that stock clients can route
+commands.
 
-The formats (order of fields included) were compared with Valkey 9.1's own. What is told:
+The formats, including the order of fields, were compared with Valkey 9.1. The replies report the following:
 
-* a shard's **primary** is its leader, or its last one; without any the shard is missing from SLOTS, and
-  all its nodes are replicas in SHARDS and NODES (of an unknown primary, `-`);
-* **journal-only** nodes have no engine and no clients, so they are not mentioned. While one leads, a member
-  with an engine stands for the primary: it holds commands back until the leader has handed over;
-* a replica that is **silent or loading** is missing from SLOTS, and SHARDS and NODES say so;
-* `cluster_state` is `fail` while some shard has no leader: clients then know why they hear CLUSTERDOWN;
-* the config epoch of a shard is its Raft term: it grows with each failover, and clients believe the highest.
+* A shard's **primary** is its current or last leader. Without one, the shard is missing from SLOTS, and all
+  its nodes are replicas of an unknown primary (`-`) in SHARDS and NODES.
+* **Journal-only** nodes have no engine and no clients, so they are omitted. While one leads, a member with an
+  engine is reported as the primary, and holds commands back until leadership is transferred.
+* A replica that is **unreachable or loading** is missing from SLOTS, and flagged in SHARDS and NODES.
+* `cluster_state` is `fail` while any shard has no leader, which explains CLUSTERDOWN to clients.
+* The config epoch of a shard is its Raft term: it grows with each failover, and clients trust the highest.
 
-A host that is a name stands where Valkey puts the address, and in NODES again as the hostname.
+A host name appears where Valkey puts the IP address, and in NODES also as the hostname.
 
-COUNTKEYSINSLOT and GETKEYSINSLOT need data, see slot_scan.py. Left out: LINKS, SLOT-STATS, health of single
-nodes. What changes the layout is refused in `front/protocol/command_table.py`.
+COUNTKEYSINSLOT and GETKEYSINSLOT need data; see slot_scan.py. Not supported: LINKS, SLOT-STATS, health of
+single nodes. Subcommands that change the layout are rejected in `front/protocol/command_table.py`.
 """
 
 import re
@@ -68,7 +69,8 @@ HELP: Final = (
 def answer(
     args: list[bytes], *, topology: Topology, shard_map: ShardMap, node_id: NodeId, protocol: int
 ) -> bytes:
-    """The reply to `CLUSTER subcommand …`, whose number of arguments has been checked. Raises Err."""
+    """Return the reply to a CLUSTER subcommand whose arity has been checked. Raises Err for an unknown
+    subcommand or node."""
     view = ClusterView(topology, shard_map, node_id, protocol)
     name = args[1].lower()
     reply = _REPLIES.get(name)
@@ -79,7 +81,7 @@ def answer(
 
 
 class ClusterView:
-    """The cluster as one node tells it."""
+    """One node's view of the cluster, with a method for each CLUSTER subcommand."""
 
     def __init__(self, topology: Topology, shard_map: ShardMap, node_id: NodeId, protocol: int) -> None:
         self.topology = topology
@@ -101,7 +103,7 @@ class ClusterView:
         return self.shard_map.health.of(node.id, node.shard)
 
     def members(self, shard: ShardSpec) -> list[NodeSpec]:
-        """Nodes with an engine: the primary first, then the others in the order of their ids."""
+        """Return the shard's members that have an engine: the primary first, then the others by ID."""
         primary = self.primary(shard)
         nodes = [node for node in shard.nodes if not (node.journal_only or node.joining)]
         return sorted(nodes, key=lambda node: (primary is None or node.id != primary.id, node.id))
@@ -169,7 +171,8 @@ class ClusterView:
         return encode_verbatim("".join(lines).encode(), self.protocol)
 
     def _line(self, shard: ShardSpec, node: NodeSpec) -> str:
-        """`id ip:port@bus-port[,hostname] flags primary ping pong epoch link slots…`"""
+        """Format a line of CLUSTER NODES: `id ip:port@bus-port[,hostname] flags primary ping pong epoch link
+        slots…`."""
         primary = self.primary(shard)
         is_primary = primary is not None and node.id == primary.id
         hostname = "" if _ADDRESS.fullmatch(node.host) else f",{node.host}"
@@ -196,7 +199,7 @@ class ClusterView:
                 return encode_array([encode_bulk(line.encode()) for line in lines])
         raise Err(f"Unknown node {wanted}")
 
-    # -- INFO and the small ones ---------------------------------------------------------------------------
+    # -- INFO and other subcommands -----------------------------------------------------------------------
 
     def info(self, args: list[bytes]) -> bytes:
         return encode_verbatim(self.info_text().encode(), self.protocol)

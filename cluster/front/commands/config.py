@@ -1,8 +1,8 @@
-"""CONFIG GET and SET: the parameters of `azimuth parameters`, and what programs look up besides.
+"""CONFIG GET and SET, for the parameters of `azimuth parameters` and a few more that clients commonly read.
 
-The engine answers, since it knows which values there can be. What it has taken, the node tells all others
-(node/parameters.py). Nothing else of the engine is shown or can be set. Of some things it knows only its
-own side; there the node's value counts.
+The engine answers, because it knows which values are valid. The node distributes accepted values to all other
+nodes (node/parameters.py). No other engine setting is shown or can be set. For settings that the node manages
+itself, the node's value replaces the engine's.
 """
 
 import re
@@ -14,53 +14,54 @@ from azimuth.cluster.errors import Err
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_pairs
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, strict_integer
 
-TIMEOUT: Final = "timeout"  # of idle clients; to its engine they are a few connections of the node
-VALUE_CHARS_MAX: Final = 200  # gossip carries it all the time
+TIMEOUT: Final = "timeout"  # for idle clients; the node applies it, since the engine sees only lanes
+VALUE_CHARS_MAX: Final = 200  # every gossip message carries the value
 _OTHERS: Final = {
     "commandlog-execution-slower-than": "slowlog-log-slower-than",
     "commandlog-slow-execution-max-len": "slowlog-max-len",
     "list-max-ziplist-size": "list-max-listpack-size",
     "lua-time-limit": "busy-reply-threshold",
-}  # names of the engine for the same
+}  # the engine's aliases, mapped to the parameter names
 LOG_LENGTHS: Final = {
     b"slow": "slowlog-max-len",
     b"large-request": "commandlog-large-request-max-len",
     b"large-reply": "commandlog-large-reply-max-len",
 }
 _OK: Final = b"+OK\r\n"
-_NOTHING: Final = (TIMEOUT.encode(), b"0")  # to SET, as it always is there
+_NOTHING: Final = (TIMEOUT.encode(), b"0")  # a no-op for CONFIG SET: the engine's timeout is always 0
 
 
 class Parameters(Protocol):
     @property
     def values(self) -> Mapping[str, str]:
-        """Those that can be changed."""
+        """The parameters that clients can change, with their values."""
         ...
 
     @property
     def facts(self) -> Mapping[str, str]:
-        """Those that the node minds itself."""
+        """The settings that the node manages itself, with their values."""
         ...
 
     def say(self, values: Mapping[str, str]) -> None:
-        """A client has changed them."""
+        """Apply and distribute parameter values that a client has set."""
         ...
 
 
 def _name(word: bytes) -> str:
-    """As `azimuth parameters` has it."""
+    """Return the name that `azimuth parameters` uses for a CONFIG parameter, resolving aliases."""
     name = word.decode("utf-8", "replace").lower()
     return _OTHERS.get(name) or re.sub("^(hash|zset)-max-ziplist-", r"\1-max-listpack-", name)
 
 
 def with_room(name: str, value: str) -> str:
-    """As the engine is told it. What the node says stands in its logs too, and must not push out the rest."""
+    """Return the parameter value to set in the engine. Log lengths are quadrupled, so that the node's own
+    commands do not push clients' entries out of the engine's logs."""
     length = strict_integer(value.encode()) if name in LOG_LENGTHS.values() else None
     return str(4 * length) if length is not None and 0 < length < 1 << 32 else value
 
 
 def shown(reply: bytes, parameters: Parameters) -> bytes:
-    """The engine's reply to CONFIG GET, without what is none of a client's business."""
+    """Rewrite the engine's reply to CONFIG GET: drop internal settings, and substitute the node's values."""
 
     def change(word: bytes, head: bytes, value: bytes) -> bytes:
         name = _name(word)
@@ -74,9 +75,9 @@ def shown(reply: bytes, parameters: Parameters) -> bytes:
 
 
 def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewrite]:
-    """CONFIG SET as the engine hears it, and what becomes of its reply."""
+    """Return the command to send to the engine for a CONFIG SET, and the function that rewrites its reply."""
     if len(words) % 2:
-        return encode_command(words), lambda reply: reply  # it says what is wrong
+        return encode_command(words), lambda reply: reply  # the engine reports the error
     pairs = list(zip(words[2::2], words[3::2], strict=True))
     foreign = [word for word, _ in pairs if _name(word) not in {**parameters.values, **parameters.facts}]
     if foreign:
@@ -101,7 +102,8 @@ def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewri
 
 
 def _fault(name: str, value: str, fact: str | None) -> str:
-    """Why it cannot become so, as far as the engine cannot tell. `fact`: what the node minds itself."""
+    """Return why a parameter cannot be set to `value`, or "". Covers only the checks that the engine cannot
+    make. `fact` is the current value if the node manages the setting."""
     seconds = strict_integer(value.encode())
     if len(value) > VALUE_CHARS_MAX:
         fault = "the value is too long"
@@ -119,7 +121,8 @@ def _fault(name: str, value: str, fact: str | None) -> str:
 
 
 def _refusal(found: bytes, name: bytes) -> bytes:
-    """`found`: what the engine has under this name."""
+    """Return the error for a CONFIG SET of a parameter that clients may not set. `found` is the engine's
+    reply to CONFIG GET, which shows whether the parameter exists."""
     if found[:1] == b"-":
         return found
     text = name.decode("utf-8", "replace")

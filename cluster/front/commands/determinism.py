@@ -26,7 +26,7 @@ from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTab
 from azimuth.cluster.front.protocol.resp import encode_command
 
 LOGGED_BYTES_MAX: Final = 64 << 20
-OPTIONS_END: Final = 64  # options are looked for among so many words, as ARGS_SEEN in C
+OPTIONS_END: Final = 64  # options are searched for in this many words, like ARGS_SEEN in C
 _ABSENT_FIELD: Final = b"\0azimuth.absent\0"
 
 # Each piece of Lua adds functions to `rewrites`. Such a function takes `run`, which executes a command as the
@@ -289,7 +289,7 @@ class _Rule(NamedTuple):
 
     lua: bytes
     applies: Callable[[Sequence[bytes]], bool]
-    safe_arity: int = 0  # with exactly so many words the command is deterministic; 0: there is no such number
+    safe_arity: int = 0  # with exactly this many words the command is deterministic; 0: no such number
     needs_field_expiry: bool = False  # engines whose hash fields cannot expire need no rewrite
 
 

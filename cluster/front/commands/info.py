@@ -1,18 +1,18 @@
-"""INFO as a node of a shard says it.
+"""Rewrites the engine's INFO so that it describes the node and its shard.
 
-The engine under a node runs by itself, and knows no client, zone, cluster or replica of ours. Clients and
-tools (`redis-cli --cluster`) ask INFO where they are. So these lines of the engine's reply are rewritten, and
-nothing else:
+The engine runs standalone and knows nothing of the node's clients, zone, cluster or replicas. Clients and
+tools (`redis-cli --cluster`) use INFO to discover these. So the following lines of the engine's reply are
+rewritten, and no others:
 
-    connected_slaves, slave0 …              → the shard's replicas: to the engine only its node is one
-    master_host, master_port, master_link_status    → the shard's primary: to the engine that is its node
-    redis_mode, cluster_enabled, tcp_port, connected_clients, availability_zone …   → see `Facts`
-    process_id, used_cpu_user, tls_… , rdb_saves …    → see cluster/runtime/info_fields.py
-    errorstat_ERR, total_error_replies …     → with the errors that the node has said itself
-    cmdstat_role, cmdstat_replconf …        → what the node has answered, instead of what it has asked
+    connected_slaves, slave0 …                      → the shard's replicas; the engine sees only its node
+    master_host, master_port, master_link_status    → the shard's primary; the engine sees only its node
+    redis_mode, cluster_enabled, tcp_port, connected_clients, availability_zone …   → `SessionHost.facts`
+    process_id, used_cpu_user, tls_… , rdb_saves …  → see cluster/runtime/info_fields.py
+    errorstat_ERR, total_error_replies …            → plus the errors that the node has sent itself
+    cmdstat_role, cmdstat_replconf …                → commands that the node answered, not those it sent
 
 The reply is one bulk string, or a verbatim string in RESP3; inside EXEC it is an element of an array. Errors
-pass as they are.
+pass unchanged.
 """
 
 import re
@@ -37,7 +37,7 @@ _PRIMARY: Final = re.compile(rb"^master_host:[^\n]*\nmaster_port:[^\n]*\nmaster_
 
 
 class Plus(NamedTuple):
-    """A fact that is added to the engine's value, instead of replacing it."""
+    """An INFO value that is added to the engine's value instead of replacing it."""
 
     amount: float
 
@@ -46,21 +46,22 @@ class Plus(NamedTuple):
 class ReplicaInfo:
     host: str
     port: int
-    state: str  # "online", or "send_bulk" while it is sent a snapshot
-    offset: int  # of the effect stream, in bytes, durable there
+    state: str  # "online", or "send_bulk" while it receives a snapshot
+    offset: int  # the offset in the effect stream that is durable on the replica
 
 
 @dataclass(frozen=True, slots=True)
 class Replication:
-    """Of a primary its replicas that answer, of a replica its primary, if that is known."""
+    """The replication state for INFO and ROLE: a primary's responsive replicas, or a replica's primary if
+    known."""
 
     replicas: tuple[ReplicaInfo, ...] = ()
     primary: tuple[str, int] | None = None
-    offset: int = 0  # of the effect stream, committed here
+    offset: int = 0  # the offset in the effect stream that is committed on this node
 
 
 class Counters:
-    """Fields of INFO that CONFIG RESETSTAT sets to 0."""
+    """The baselines of the INFO counters that CONFIG RESETSTAT sets to 0."""
 
     _NAMES: Final = (
         "acl_access_denied_auth", "rejected_connections", "total_commands_processed",
@@ -82,7 +83,7 @@ class Counters:
 
 
 class Answered:
-    """Commands that the node has answered or rejected itself, counted as the engine counts the others."""
+    """Statistics of the commands that the node has answered or rejected itself, in the engine's format."""
 
     def __init__(self) -> None:
         self.reset()
@@ -98,7 +99,7 @@ class Answered:
         self._took_us[name] += took_us
 
     def added_to(self, engines: bytes) -> bytes:
-        """The lines of INFO commandstats."""
+        """Return the engine's lines of INFO commandstats with the node's own counts added."""
         lines = dict(line.removeprefix("cmdstat_").split(":") for line in engines.decode().splitlines())
         for name in {*self._calls, *self.rejected}:
             theirs = Counter(
@@ -114,7 +115,8 @@ class Answered:
         return "".join(f"cmdstat_{name}:{lines[name]}\r\n" for name in sorted(lines)).encode()
 
     def histograms(self, asked: Sequence[bytes], protocol: int) -> list[bytes]:
-        """For LATENCY HISTOGRAM: each behind its name."""
+        """Return the encoded name-histogram pairs for LATENCY HISTOGRAM, for the commands in `asked`, or for
+        all if it is empty."""
         wanted, found = {word.decode("utf-8", "replace").lower() for word in asked}, []
         for name, calls in sorted(self._calls.items()):
             if not wanted or wanted & {name, name.partition("|")[0]}:
@@ -130,8 +132,8 @@ class Answered:
 
 
 class Rates:
-    """What INFO calls instantaneous: here since it was asked before, or the time before that if it is asked
-    again within a second."""
+    """The `instantaneous_*` fields of INFO. Rates are measured since the previous INFO, or since the one
+    before if the previous one was less than a second ago."""
 
     def __init__(self, now_us: int) -> None:
         self._before = self._last = now_us, 0, 0, 0
@@ -170,8 +172,8 @@ def as_node(
     errors: Mapping[str, int],
     answered: Answered,
 ) -> bytes:
-    """One whole reply to INFO, rewritten. `facts`: fields of which the engine knows only its own side.
-    `errors`: how often the node itself has said them, by their first word."""
+    """Rewrite a complete reply to INFO so that it describes the node. `facts` holds the fields whose values
+    come from the node. `errors` counts the errors that the node has sent itself, by error code."""
 
     def change(body: bytes) -> bytes:
         body = _REPLICAS.sub(lambda found: _replica_lines(replication), body)
@@ -206,19 +208,19 @@ def _of_clients(found: re.Match[bytes]) -> bytes:
 
 def _is_clients(command: bytes) -> bool:
     disposition, _ = policy(command.decode())
-    # CONFIG SET the node says far more often than they do.
+    # The node sends CONFIG SET far more often than clients do.
     return disposition not in (Disposition.LOCAL, Disposition.REFUSED) and command != b"config|set"
 
 
 def of_clients(reply: bytes, answered: Sequence[bytes] = ()) -> bytes:
-    """The reply to LATENCY HISTOGRAM: names of commands and what is known of each. Like INFO it leaves out
-    what only the node says, and has what the node has `answered`."""
+    """Rewrite the reply to LATENCY HISTOGRAM: drop the commands that only the node sends to the engine, and
+    add the histograms of those that the node has `answered`."""
     return change_pairs(reply, lambda name, head, value: head + value if _is_clients(name) else b"", answered)
 
 
 def _field(facts: Mapping[str, object], found: re.Match[bytes]) -> bytes:
     name = found[1].decode()
-    if name.startswith("listener"):  # the engine has one, and clients can't reach it
+    if name.startswith("listener"):  # clients cannot reach the engine's own listener
         name = "listener0"
     fact = facts.get(name)
     if isinstance(fact, Plus):

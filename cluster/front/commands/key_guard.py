@@ -1,13 +1,14 @@
-"""What the front does for a command, done for the calls of a script: keys of other shards are refused, which
-our engine would just not find, cursors are marked (front/engine/cursors.py), and writes that would differ on
-replicas are rewritten (determinism.py).
+"""Edits Lua scripts so that their calls get the same checks as clients' commands.
 
-Where the text does not show that a call needs none of this, `redis.call` is wrapped (front/protocol/lua.py).
-Where it does not even show the calls, or is too long to be read, `redis` itself is replaced, and all that
-leads to it. That costs more, and errors lose their line.
+Keys of other shards are rejected, since the local engine would silently miss them. Cursors are marked
+(front/engine/cursors.py), and writes that would differ on replicas are rewritten (determinism.py).
 
-A script is given the shard's slots and the engine's mark as a last argument, which it never sees. FCALL does
-not tell whether its function is edited, so a library asks INFO for them.
+`redis.call` is wrapped (front/protocol/lua.py) unless the source shows that a call needs none of this. If the
+source hides its calls, or is too long to analyse, `redis` itself is replaced, along with everything that
+gives access to it. That is slower, and errors lose their line number.
+
+A script receives the shard's slots and the engine's mark as a hidden last argument. FCALL does not show
+whether its function was edited, so a library reads them from INFO.
 """
 
 import re
@@ -22,7 +23,7 @@ from azimuth.cluster.front.engine import cursors
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 
-TEXT_BYTES_MAX: Final = 256 << 10  # up to 0.1 s, in which the node sends no heartbeat
+TEXT_BYTES_MAX: Final = 256 << 10  # analysis takes up to 0.1 s, in which the node sends no heartbeat
 _NAMES_MAX: Final = 8  # each costs a pass over the text; further ones are guarded the slower way
 _TEXT: Final = re.compile(lua.COMMENT_OR_STRING, re.DOTALL)
 _NO_FIELD: Final = rb"(?<![\w:])(?<![^.]\.)"
@@ -32,9 +33,9 @@ _ELEMENT: Final = re.compile(rb",\s*(\w+)\s*\[[^\[\]]*\]\s*(?=[,)])")
 _SINGLE_VALUES: Final = re.compile(rb"((?:,(?:[^(),{.]|\.(?!\.\.))*+)*+)\)")  # no call and no `...`
 _ASSIGNED: Final = re.compile(rb"(?:\s*,\s*[\w.\[\]]+){0,8}\s*=(?!=)")
 _CALLBACK: Final = rb"(?:register_function\s*\(\s*\"[\w ]*\"\s*,|\bcallback\s*=)\s*"
-_DOORS: Final = b"_G|getfenv|load|loadstring"  # to the real `redis`
+_DOORS: Final = b"_G|getfenv|load|loadstring"  # globals that give access to the real `redis`
 _SET: Final = re.compile(rb"\s*=(?!=)")
-# In `redis.call, x = …` it is not clear whether it is set, or stands in a table.
+# In `redis.call, x = …` it is unclear whether `redis.call` is assigned or is an element of a table.
 _FIELD: Final = re.compile(rb"\s*\.\s*(?!p?call\s*(?=,)%b)\w" % _ASSIGNED.pattern)
 
 _GUARD: Final = b"""
@@ -58,7 +59,7 @@ local refusal
 if one_key then refusal = judge(key) else refusal = judge_all({...}) end
 if refusal then return call == redis.pcall and {err = refusal} or here(error, {err = refusal}) end
 """
-# Without the right to INFO a library makes up a mark, which is lost with its engine like the true one.
+# Without permission for INFO, a library invents a mark, which is lost with its engine like the real one.
 _CHECK_CURSOR: Final = b"""
 local at = not one_key and cursor_at[tostring(name):lower()]
 if at then
@@ -73,7 +74,7 @@ if at then
   return scan(mark, at, here, call, ...)
 end
 """
-# A key with the hash tag of KEYS[1] passes at once. Where the slots are not known, so does one that is there.
+# A key with the hash tag of KEYS[1] passes at once. If the slots are unknown, so does a key that exists.
 _JUDGE: Final = b"""
 local function slot_of(tag)
   local crc, xor, band, shift = 0, bit.bxor, bit.band, bit.rshift
@@ -142,7 +143,8 @@ local function judge_all(words)
 end
 """
 _BEGIN_SCRIPT: Final = b"begin(KEYS) mark, slots = table.remove(ARGV):match(' (%d+) (%S*)$')"
-# `ask` tells the slots and the `run_id`. Our engines have no port, and Redis has no room in INFO for slots.
+# `ask` returns the slots and the `run_id`. Azimuth's engines have no TCP port, and Redis has no INFO field
+# that can carry the slots.
 _BEGIN_LIBRARY: Final = b"""
 function ask()
   local command = 'info'
@@ -171,8 +173,8 @@ function azimuth_calls(register, on_call)
   end
 end
 """
-# Local variables hide the globals, also from what is compiled later. While a library loads, the engine shows
-# it another `redis`, and no other global.
+# Local variables shadow the globals, also for code that is compiled later. While a library loads, the engine
+# gives it a different `redis`, and no other global.
 _REPLACE: Final = b"""
 local function azimuth_all() return _G end
 local redis, server, _G, getfenv, load, loadstring = redis do
@@ -231,11 +233,13 @@ def slots_text(slots: Iterable[SlotRange]) -> str:
 
 
 def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bool = True) -> bytes:
-    """The text itself if no call needs it. `keys`: there are other shards."""
+    """Return the script or library with guards around its calls, or unchanged if no call needs one. `keys`
+    enables the check for keys of other shards."""
     head, code = lua.split(text)
     if text.startswith(b"#!") and not head:
-        return text  # the engine will say what is wrong
-    if len(text) > TEXT_BYTES_MAX or lua.GUARD_NAMES.search(code):  # with our names edits could not be undone
+        return text  # the engine reports the error
+    # If the script uses the guard's names, edits could not be undone
+    if len(text) > TEXT_BYTES_MAX or lua.GUARD_NAMES.search(code):
         return head + _replacing(code, table, library=library, keys=keys)
     bare = _TEXT.sub(_blank, code)
     aliases = list(re.finditer(rb"\blocal\s+(\w+)\s*=\s*(redis|server)(?=\s*;|\s+\w)", bare))
@@ -281,7 +285,8 @@ def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bo
 
 
 def _may_diverge(spec: CommandSpec, table: CommandTable, bare: bytes, at: int) -> bool:
-    """Return whether a call may need determinism.py. `at`: behind the command's name."""
+    """Return whether a call may need a rewrite by determinism.py. `at` is the position after the command's
+    name."""
     arity = determinism.safe_arity(spec.name, table)
     if arity is None:
         return False
@@ -292,8 +297,9 @@ def _may_diverge(spec: CommandSpec, table: CommandTable, bare: bytes, at: int) -
 def _wrappers(
     commands: set[str], rewritten: set[str], table: CommandTable, *, library: bool, keys: bool
 ) -> bytes:
-    """Only the parts that are needed, since a script defines them each time. `commands`: all that may be
-    called, but for those with just one key. `rewritten`: those whose calls may need determinism.py."""
+    """Return the Lua that defines the guards, with only the parts that are needed, since a script defines
+    them on every run. `commands` are those that may be called, except single-key ones. `rewritten` are those
+    that may need determinism.py."""
     parts, checks = _BEGIN_LIBRARY if library else _BEGIN_SCRIPT, b""
     if keys:
         shapes = "".join(
@@ -318,8 +324,9 @@ def _replacing(code: bytes, table: CommandTable, *, library: bool, keys: bool) -
 
 
 def _hides_calls(bare: bytes, api: bytes, aliased: set[int]) -> bool:
-    """`redis` is used otherwise than as `redis.name`, or may be reached by another name. Attempts to change
-    the globals are left for the engine to refuse."""
+    """Return whether the script may make calls that the source does not show: it uses `redis` other than as
+    `redis.name`, or can reach it under another name. Attempts to change globals are left for the engine to
+    reject."""
     for use in _uses(api + b"|" + _DOORS, bare):
         before = bare[max(use.start() - 80, 0) : use.start()].rstrip()
         is_set = _SET.match(bare, use.end()) or (use[0] == b"_G" and before.endswith(b"metatable("))
@@ -330,7 +337,7 @@ def _hides_calls(bare: bytes, api: bytes, aliased: set[int]) -> bool:
 
 
 def _blank(found: re.Match[bytes]) -> bytes:
-    """A comment or string without its text, and as long as before. A string of one word keeps it."""
+    """Blank out a matched Lua comment or string, keeping its length. A string of one word is kept."""
     text = found[0]
     if text.startswith(b"--"):
         return b" " * len(text)
@@ -338,14 +345,14 @@ def _blank(found: re.Match[bytes]) -> bytes:
 
 
 def _uses(name: bytes, bare: bytes) -> Iterator[re.Match[bytes]]:
-    """Of variables: not fields, nor strings."""
+    """Find the uses of the variables that match the pattern `name`, skipping fields and strings."""
     found = re.finditer(_NO_FIELD + rb"(?:%b)(?!\w)" % name, bare)
     return (one for one in found if not bare.startswith(b'"%b"' % one[0], one.start() - 1))
 
 
 def _callers(bare: bytes, api: bytes) -> Iterator[tuple[int, int]]:
-    """Where `redis.call` or `redis.pcall` may stand. Of `local rcall = redis.call` these are the calls of
-    `rcall`, unless it is used in another way, too."""
+    """Yield the spans that may refer to `redis.call` or `redis.pcall`. For `local rcall = redis.call` these
+    are the calls of `rcall`, unless it is also used in another way."""
     call = rb"(?:%b)\s*\.\s*p?call" % api
     skipped = {found.end() for found in re.finditer(rb"\bfunction\s+", bare)}
     names = [call]
@@ -362,14 +369,15 @@ def _callers(bare: bytes, api: bytes) -> Iterator[tuple[int, int]]:
 
 
 def _is_only_read(name: bytes, bare: bytes, definitions: int = 0) -> bool:
-    """Does this table hold what the client has sent, wherever the name stands?"""
+    """Return whether the Lua table `name` is only ever read, so that it always holds what the client sent."""
     reads = rb"(?:#|\b(?:unpack|i?pairs)\s*\()\s*%b\b|%b%b\s*\[[^\[\]]*\](?!%b)"
     harmless = re.findall(reads % (name, _NO_FIELD, name, _ASSIGNED.pattern), bare)
     return len(list(_uses(name, bare))) == len(harmless) + definitions
 
 
 def _key_parameters(bare: bytes) -> set[bytes]:
-    """The names that a library has for KEYS: first parameters of functions that only the engine calls."""
+    """Return the names under which a library receives KEYS: the first parameters of functions that only the
+    engine calls."""
     names = Counter(re.findall(_CALLBACK + rb"function\s*\(\s*(\w+)", bare))
     registered, words = Counter(re.findall(_CALLBACK + rb"(\w+)", bare)), Counter(re.findall(rb'"?\w+', bare))
     for function, name in re.findall(rb"\bfunction\s+(\w+)\s*\(\s*(\w+)", bare):
@@ -379,7 +387,8 @@ def _key_parameters(bare: bytes) -> set[bytes]:
 
 
 def _takes_declared(spec: CommandSpec, bare: bytes, at: int, declared: set[bytes]) -> bool:
-    """`at`: behind the command's name."""
+    """Return whether a call uses only declared keys, or none, so that it needs no key check. `at` is the
+    position after the command's name."""
     count = 0
     while (element := _ELEMENT.match(bare, at)) and element[1] in declared:
         count, at = count + 1, element.end()
@@ -387,9 +396,10 @@ def _takes_declared(spec: CommandSpec, bare: bytes, at: int, declared: set[bytes
 
 
 def _shape(spec: CommandSpec) -> str:
-    """Where its keys are: a kind, then first, last and step, for each group of them. Kinds are `r`ange,
-    `n`umber of keys at `first`, and `s`treams. What GEORADIUS stores is left to cross_shard_writes.py."""
-    if spec.subcommands:  # all that have a key have it in the same place
+    """Encode a command's key positions for the Lua guard: kind, first, last and step for each group of keys.
+    Kinds are `r`ange, `n`umber of keys at `first`, and `s`treams. The STORE key of GEORADIUS is left to
+    shard/cross_shard_writes.py."""
+    if spec.subcommands:  # all subcommands that take a key have it at the same position
         return max(map(_shape, spec.subcommands.values()))
     if spec.first_key:
         return f"r{spec.first_key},{spec.last_key},{spec.key_step}"

@@ -1,7 +1,8 @@
-"""MONITOR: what clients say to this node, as they say it, and what their scripts do.
+"""MONITOR: streams the commands that clients send to this node, and the calls that their scripts make.
 
-The node tells the first, since the engine does not know the clients. While a client monitors, all commands
-take the path in Python. Of the engine's own MONITOR only the lines of scripts are passed on.
+The node reports client commands itself, because the engine does not know the clients. While any client
+monitors, all commands are handled in Python. From the engine's own MONITOR, only the lines of scripts are
+passed on.
 """
 
 from collections.abc import Callable
@@ -22,7 +23,7 @@ _FROM_SCRIPT: Final = b" lua] "
 
 
 def quoted(word: bytes) -> bytes:
-    """As Valkey prints arguments."""
+    """Quote and escape an argument as Valkey's MONITOR does."""
     shown = [_ESCAPES.get(byte) or (b"%c" % byte if 32 <= byte < 127 else rb"\x%02x" % byte) for byte in word]
     return b'"%b"' % b"".join(shown)
 
@@ -39,7 +40,7 @@ class Monitors:
 
     @property
     def first(self) -> int:
-        """The number of a client that listens; 0: none does."""
+        """The ID of one monitoring client, or 0 if there is none."""
         return next(iter(self._listeners), 0)
 
     def has(self, client: Client) -> bool:
@@ -54,7 +55,8 @@ class Monitors:
     def hear(
         self, client: Client, command: Command, gathered: list[Command] | None, table: CommandTable
     ) -> None:
-        """Each command once, when it comes; those `gathered` since MULTI when they are executed."""
+        """Report a received command to all monitors. The commands queued since MULTI (`gathered`) are
+        reported at EXEC instead."""
         try:
             spec = table.lookup(command.args)
         except ReplyError:
@@ -64,7 +66,7 @@ class Monitors:
         if spec.name == "exec":
             for each in gathered or ():
                 self._hear(client, each, table.lookup(each.args))
-        if spec.name == "reset":  # it monitors no more
+        if spec.name == "reset":  # RESET ends monitoring
             self.remove(client)
         self._hear(client, command, spec)
 
@@ -95,7 +97,8 @@ class Monitors:
     # -- scripts -------------------------------------------------------------------------------------------
 
     def follow(self, engine: OpensLanes | None) -> None:
-        """To be called now and then, with the engine that serves."""
+        """Open or close the engine's MONITOR connection, depending on whether any client monitors. Call this
+        periodically with the serving engine."""
         if self._lane is None and self._listeners and engine is not None:
             self._rest = b""
             self._lane = engine.open_lane(self._on_engine, self._on_lost)

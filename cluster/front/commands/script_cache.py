@@ -64,7 +64,7 @@ class ScriptCache:
         self.wall_us: Callable[[], int] = lambda: 0
         self.on_local_change: Callable[[], None] = lambda: None
         self._loaded, self._evaluated = _Pool(LOADED_MAX), _Pool(EVALUATED_MAX)
-        self._newest = 0  # of all timestamps seen
+        self._newest = 0  # the greatest timestamp seen
         self._flush_begun = 0
 
     def __len__(self) -> int:
@@ -75,7 +75,7 @@ class ScriptCache:
         return None if entry is None else entry.script
 
     def add(self, text: bytes, *, is_loaded: bool) -> None:
-        """Stores a script that this node is sending to its engine."""
+        """Store a script that this node is sending to its engine."""
         digest = digest_of(text)
         known = self.find(digest)
         if known is None or is_loaded > known.is_loaded or known.timestamp <= self._flush_begun:
@@ -84,7 +84,7 @@ class ScriptCache:
             self.mark_used(digest)
 
     def add_forwarded(self, text: bytes, *, is_loaded: bool) -> None:
-        """Stores a script that this node forwards to the leader, in case that one fails before it has
+        """Store a script that this node forwards to the leader, in case the leader fails before it has
         replicated the script. The timestamp is as old as possible, so that the leader's next flush wins."""
         digest, pool = digest_of(text), self._pool(is_loaded)
         if self.find(digest) is None:
@@ -92,18 +92,18 @@ class ScriptCache:
             self._store_local(digest, Script(timestamp, is_loaded, text))
 
     def mark_used(self, digest: bytes) -> None:
-        """Keeps a script that is in use from being evicted, on all members."""
+        """Keep a script that is in use from being evicted, on all members."""
         entry = self._entry(digest)
         if entry is not None and self.position - entry.position > POOL_BYTES_MAX // 2:
             self._store_local(digest, entry.script._replace(timestamp=self._next_timestamp()))
 
     def begin_flush(self) -> int:
-        """Returns the timestamp for a SCRIPT FLUSH that is being sent to the engine."""
+        """Return the timestamp for a SCRIPT FLUSH that is being sent to the engine."""
         self._flush_begun = self._next_timestamp()
         return self._flush_begun
 
     def flush(self, timestamp: int) -> None:
-        """Removes the scripts that are not newer than the timestamp."""
+        """Remove the scripts that are not newer than the timestamp."""
         if timestamp <= self.flushed:
             return
         self.flushed, self._newest = timestamp, max(self._newest, timestamp)
@@ -113,7 +113,7 @@ class ScriptCache:
         self.on_local_change()
 
     def merge(self, script: Script) -> None:
-        """Stores a peer's script, unless it is known, flushed or evicted."""
+        """Store a peer's script, unless it is known, flushed or evicted."""
         digest = digest_of(script.text)
         known = self.find(digest)
         if known is None:
@@ -123,7 +123,7 @@ class ScriptCache:
             self._store(digest, script._replace(timestamp=max(script.timestamp, known.timestamp)))
 
     def changes_after(self, position: int, bytes_max: int) -> tuple[list[Script], int]:
-        """Returns the scripts stored after a position, up to about `bytes_max`, and the position reached."""
+        """Return the scripts stored after a position, up to about `bytes_max`, and the position reached."""
         entries = [
             entry
             for pool in (self._loaded, self._evaluated)
@@ -165,5 +165,5 @@ class ScriptCache:
 
 
 def digest_of(text: bytes) -> bytes:
-    """Returns the name by which EVALSHA refers to a script."""
+    """Return the SHA-1 digest by which EVALSHA refers to a script."""
     return hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()

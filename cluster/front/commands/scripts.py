@@ -1,8 +1,8 @@
-"""Scripts in a cluster, although the engine that runs them is a single server.
+"""Makes scripts behave as in a cluster, although the engine that runs them is a standalone server.
 
-* The flags in a script's first line count for EVALSHA as for EVAL, so those that matter here are remembered.
-* A script that calls INFO is edited (front/protocol/lua.py), and so is one that may scan, or reach for keys
-  of other shards (key_guard.py). The engine knows it by another digest, which no client sees.
+* The flags in a script's first line apply to EVALSHA as well as EVAL, so the relevant ones are remembered.
+* A script is edited if it calls INFO (front/protocol/lua.py), or may scan or access keys of other shards
+  (key_guard.py). The engine then knows it by another digest, which clients never see.
 """
 
 import re
@@ -20,7 +20,7 @@ from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTab
 from azimuth.cluster.front.protocol.resp import Command, encode_bulk, encode_command, strict_integer
 
 KNOWN_MAX: Final = LOADED_MAX + EVALUATED_MAX  # so that one command can refer to the whole script cache
-_KEPT_MAX: Final = 256  # edited texts, for clients that say EVAL each time
+_KEPT_MAX: Final = 256  # cached edited texts, for clients that send EVAL each time
 _NO_SCRIPT: Final = b"0" * 40
 _SLOTS_MARK: Final = b"azimuth.slots "
 _ALL_SLOTS: Final = "0-16383"
@@ -37,9 +37,9 @@ _FLAGS: Final = re.compile(rb"#![^\n]*\bflags=(\S*)")
 
 class _Known(NamedTuple):
     flags: list[bytes]
-    digest: bytes  # the engine's
-    takes_slots: bool  # and the mark, as a last argument
-    lacks_guard: bool  # for keys, because it came while there was one shard
+    digest: bytes  # of the text that the engine runs
+    takes_slots: bool  # expects the slots and the cursor mark as a last argument
+    lacks_guard: bool  # has no key guard, because it was loaded while there was one shard
 
 
 class Scripts:
@@ -51,19 +51,23 @@ class Scripts:
         *,
         plain: bool = False,
     ) -> None:
-        """`place`: fields of INFO that never change. `slots`: those of our shard; None: there is no other."""
+        """Create the script editor. `place` returns the node's constant INFO fields. `slots` returns this
+        shard's slots, or None if there is no other shard."""
         self._place = place
         self._table = table
         self._slots = slots
         self._plain = plain
         self._edit_again = lru_cache(_KEPT_MAX)(self._edit)
-        # By the clients' digest; only those with flags or edits. As in the engine, EVAL evicts no loaded one.
+        # By the client's digest; only scripts with flags or edits. As in the engine, EVAL never evicts a
+        # loaded script.
         self._loaded: dict[bytes, _Known] = {}
         self._evaluated: dict[bytes, _Known] = {}
-        self._forgot_unguarded = False  # the engine may still have it: from then on all are remembered
+        # The engine may still have an evicted unguarded script, so remember all scripts
+        self._forgot_unguarded = False
 
     def may_write(self, command: Command, spec: CommandSpec) -> bool:
-        """Of any command. Raises Err for a script that says that it is not for clusters."""
+        """Return whether a command may write, taking a script's `no-writes` flag into account. Raises Err for
+        a `no-cluster` script in a cluster."""
         if not spec.name.startswith("eval"):
             return spec.is_write
         if spec.name in _TEXT_AT:
@@ -76,8 +80,8 @@ class Scripts:
         return spec.is_write and b"no-writes" not in flags
 
     def for_engine(self, command: Command, spec: CommandSpec, mark: int) -> tuple[bytes, Rewrite | None]:
-        """One of ABOUT_SCRIPTS as the engine hears it, and what becomes of its reply. `mark`:
-        front/engine/cursors.py."""
+        """Return the bytes to send to the engine for a command in ABOUT_SCRIPTS, and the function that
+        rewrites its reply. `mark` is the engine's cursor mark (front/engine/cursors.py)."""
         args, slots = list(command.args), self._slots()
         known: _Known | None
         if at := _TEXT_AT.get(spec.full_name):
@@ -91,23 +95,23 @@ class Scripts:
             return command.raw, None
         if spec.full_name == "script|show":
             return encode_command(args), _as_written
-        # With too few keys the engine would take ours for one.
+        # If one key is missing, the engine would take the added argument for that key.
         if known and known.takes_slots and spec.name != "script" and strict_integer(args[2]) != len(args) - 2:
             ranges = _ALL_SLOTS if slots is None else slots_text(slots)
             args.append(b"%b%b %d %b" % (_SLOTS_MARK, theirs, mark, ranges.encode()))
         return encode_command(args), partial(_with_digest, theirs, known.digest) if known else None
 
     def edit_for_engine(self, text: bytes, *, is_loaded: bool) -> tuple[bytes, bytes]:
-        """Returns the text that the engine runs for a client's script, and the digest of that text."""
+        """Return the text that the engine runs for a client's script, and the digest of that text."""
         _, runs, known = self._learn(text, is_loaded=is_loaded)
         return runs, known.digest
 
     def engine_digest(self, digest: bytes) -> bytes:
-        """Returns the digest that the engine is sent in place of a client's."""
+        """Return the digest that the engine is sent in place of a client's."""
         return self._engines(digest, self._slots() is not None)
 
     def _learn(self, text: bytes, *, is_loaded: bool) -> tuple[bytes, bytes, _Known]:
-        """Edits a script as `_edit` does, and remembers what a later EVALSHA needs."""
+        """Edit a script as `_edit` does, and remember what a later EVALSHA needs."""
         edit = self._edit_again if len(text) <= TEXT_BYTES_MAX else self._edit
         theirs, runs, known = edit(text, self._slots() is not None)
         is_special = known.flags or known.lacks_guard or known.digest != theirs
@@ -116,7 +120,8 @@ class Scripts:
         return theirs, runs, known
 
     def library_editor(self) -> Callable[[bytes], bytes] | None:
-        """None: the engine has no functions."""
+        """Return the function that edits a library for the engine, or None if the engine has no FUNCTION
+        support."""
         table = self._table()
         return self.library_for_engine if table is not None and "fcall" in table.specs else None
 
@@ -134,11 +139,12 @@ class Scripts:
     def _engines(self, digest: bytes, guards: bool) -> bytes:
         known = self._find(digest.lower())
         if guards and (known.lacks_guard if known else self._forgot_unguarded):
-            return _NO_SCRIPT  # it came while there was one shard: the client has to send it again
+            return _NO_SCRIPT  # loaded while there was one shard: the client has to send it again
         return known.digest if known else digest
 
     def _edit(self, text: bytes, guards: bool) -> tuple[bytes, bytes, _Known]:
-        """Its digest, what the engine runs, and what must be remembered."""
+        """Edit a script. Returns the client's digest, the text that the engine runs, and the properties to
+        remember."""
         edited = self._guarded(text, keys=guards)
         lacks_guard = not (guards or self._plain) and (
             edited != text or self._guarded(text, keys=True) != text
@@ -154,26 +160,27 @@ class Scripts:
 
 
 def text_in(command: Command, spec: CommandSpec) -> bytes | None:
-    """Returns the script that a command sends, or None if it sends none."""
+    """Return the script that a command sends, or None if it sends none."""
     at = _TEXT_AT.get(spec.full_name)
     return None if at is None else command.args[at]
 
 
 def digests_in(command: Command, spec: CommandSpec) -> list[bytes]:
-    """Returns the digests by which a command refers to scripts, in lower case."""
+    """Return the digests by which a command refers to scripts, in lower case."""
     at = _DIGESTS_AT.get(spec.full_name)
     return [] if at is None else [digest.lower() for digest in command.args[at]]
 
 
 def without_slots(args: list[bytes]) -> list[bytes]:
-    """A command in the engine's slow log. For a guarded script stands the digest that its client knows."""
+    """Restore a guarded script's slow log entry: remove the hidden last argument, and show the client's
+    digest."""
     if len(args) < 4 or not (args[0].lower().startswith(b"eval") and args[-1].startswith(_SLOTS_MARK)):
         return args
     return [args[0], args[-1].removeprefix(_SLOTS_MARK).partition(b" ")[0], *args[2:-1]]
 
 
 def libraries_as_written(reply: bytes) -> bytes:
-    """The reply to FUNCTION LIST."""
+    """Undo the edits to library code in a reply to FUNCTION LIST."""
 
     def field(name: bytes, head: bytes, value: bytes) -> bytes:
         return head + (_as_written(value) if name == b"library_code" else value)
@@ -192,5 +199,5 @@ def _flags_of(text: bytes) -> list[bytes]:
 
 
 def _with_digest(theirs: bytes, ours: bytes, reply: bytes) -> bytes:
-    """It stands in errors, and is the reply to SCRIPT LOAD."""
+    """Replace the engine's digest with the client's in an error, or in the reply to SCRIPT LOAD."""
     return reply.replace(ours, theirs) if reply[:1] == b"-" or reply == encode_bulk(ours) else reply

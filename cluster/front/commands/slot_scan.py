@@ -1,9 +1,9 @@
 """CLUSTER COUNTKEYSINSLOT and GETKEYSINSLOT.
 
-The engine's own cluster mode is off, so it does not index keys by slot: they are found with SCAN, a piece at
-a time, on the session's own lane. That takes about a second for a million keys, in which others are served.
-As in Valkey, a slot of another shard has no keys here, also not those that a move has left behind for a
-moment. A key may come and go meanwhile.
+The engine's cluster mode is off, so it does not index keys by slot. They are found with SCAN, in steps, on
+the session's dedicated lane. That takes about a second per million keys, during which other clients are
+served. As in Valkey, another shard's slot has no keys here, even if a migration has briefly left some behind.
+The result is not atomic: keys may be added or removed during the scan.
 """
 
 from collections.abc import Callable
@@ -30,7 +30,7 @@ class Receiver(Protocol):
 
 
 class SlotScan:
-    """Stands between a lane and a session for one of these commands. Err if its arguments are wrong."""
+    """A receiver that answers one COUNTKEYSINSLOT or GETKEYSINSLOT with repeated SCANs."""
 
     def __init__(
         self,
@@ -39,7 +39,8 @@ class SlotScan:
         send: Callable[["SlotScan", bytes], None],
         owns: Callable[[Slot], bool],
     ) -> None:
-        """`send(self, raw)`: another command on the lane. `owns`: is it a slot of our shard?"""
+        """Parse the arguments, and raise Err if they are invalid. `send` submits a command on the lane, and
+        `owns` returns whether a slot belongs to this shard."""
         numbers = [strict_integer(word) for word in args[2:]]
         if None in numbers:
             raise Err("value is not an integer or out of range")
@@ -50,13 +51,13 @@ class SlotScan:
         self._send = send
         self._slot = slot if owns(Slot(slot)) else None
         self._limit = limit[0] if limit else None
-        self._found: dict[bytes, None] = {}  # SCAN may name a key twice
+        self._found: dict[bytes, None] = {}  # SCAN may return a key twice
 
     def begin(self) -> None:
         self._send(self, _scan(b"0"))
 
     def deliver(self, data: bytes, count: int) -> None:
-        """The reply to a SCAN, or an error."""
+        """Handle the reply to a SCAN: send the next one, or deliver the result or error to the client."""
         if data[:1] == b"-":
             self._receiver.deliver(data, 1)
             return

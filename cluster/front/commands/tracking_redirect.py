@@ -1,11 +1,11 @@
-"""CLIENT TRACKING … REDIRECT: what one client has read is invalidated on the connection of another.
+"""CLIENT TRACKING … REDIRECT: sends the invalidations for one client's reads to another client.
 
-The engine speaks to connections that it knows, and clients share these. So a client with its invalidations
-redirected gets one more, on which nothing else comes, and the node passes them on: in RESP3 as such, in RESP2
-as messages of a channel to which the other client has to listen.
+The engine can redirect only to its own connections, and clients share those. So a client that redirects gets
+an additional engine connection that carries only invalidations. The node relays them: in RESP3 as push
+messages, and in RESP2 as messages on a channel to which the other client must subscribe.
 
-When that connection is lost, changes can no longer be reported. The other client is told to forget
-everything, and the one that reads is disconnected: it would go on and trust in being told.
+If that connection is lost, changes can no longer be reported. The other client receives an invalidation of
+everything, and the reading client is disconnected, because it would otherwise keep relying on invalidations.
 """
 
 from typing import Final, Protocol
@@ -20,26 +20,27 @@ _NULL: Final = b"_\r\n"
 
 
 class Listener(Protocol):
-    """The other client."""
+    """The client that receives redirected invalidations."""
 
     id: int
     closed: bool
-    relays: "set[Relay]"  # through which it hears others' invalidations
+    relays: "set[Relay]"  # the relays that deliver to this client
 
     def hear_invalidation(self, frame: bytes) -> None:
-        """As RESP3 has it."""
+        """Send an invalidation to the client. `frame` is a RESP3 push message."""
         ...
 
 
 class Relay:
-    """One client's; as the receiver of what the engine says on that connection."""
+    """The receiver for one client's redirected invalidations. It passes them from the engine to the
+    listener."""
 
     only_blocks = False
 
     def __init__(self, listener: Listener) -> None:
         self.listener = listener
         self.lane: ClientLane | None = None
-        self.number = 0  # as the engine calls the connection; 0: not known yet
+        self.number = 0  # the engine's client ID for the connection; 0: not known yet
         listener.relays.add(self)
 
     @property
@@ -56,7 +57,7 @@ class Relay:
             self.listener.hear_invalidation(data)
 
     def as_clients_know(self, said: bytes) -> bytes:
-        """With the listener's number, where the engine has its own."""
+        """Replace the engine's ID for the relay connection in a reply with the listener's client ID."""
         return said.replace(b":%d\r\n" % self.number, b":%d\r\n" % self.listener.id)
 
     def for_engine(self, args: list[bytes]) -> bytes:
@@ -69,17 +70,18 @@ class Relay:
             self.lane.close()
 
     def lose(self) -> None:
-        """Whatever was read before may have changed by now."""
+        """Close the relay and invalidate the listener's whole cache, because changes can no longer be
+        reported."""
         self.close()
         self.deliver(_HEAD + _NULL, 0)
 
 
 def redirect_at(args: list[bytes]) -> int:
-    """Where the option stands in CLIENT TRACKING; 0: it does not, or without a number."""
+    """Return the position of REDIRECT in CLIENT TRACKING, or 0 if the option or its value is missing."""
     return next((at for at in range(3, len(args) - 1) if args[at].lower() == b"redirect"), 0)
 
 
 def as_message(frame: bytes) -> bytes:
-    """For a client that speaks RESP2."""
+    """Convert a RESP3 invalidation to a pub/sub message for a RESP2 client."""
     keys = frame[len(_HEAD) :]
     return _MESSAGE + (b"$-1\r\n" if keys == _NULL else keys)

@@ -1,7 +1,7 @@
-"""WAIT and WAITAOF: for how many copies of the writes so far, and how long.
+"""Parses the arguments of WAIT and WAITAOF, and encodes their replies.
 
-What a client has been told is on disk in a majority of the shard's nodes already. So both are about the same
-here: whose log has it on disk.
+An acknowledged write is already on disk on a majority of the shard's nodes. So both commands count the same
+thing: the nodes that have the client's writes in their log on disk.
 """
 
 from typing import NamedTuple
@@ -12,8 +12,8 @@ from azimuth.cluster.front.protocol.resp import encode_array, encode_integer, st
 
 class Wanted(NamedTuple):
     replicas: int
-    timeout_ms: int  # 0: for ever
-    here: int | None = None  # on this node's own disk; None: WAIT, which does not ask
+    timeout_ms: int  # 0: no timeout
+    here: int | None = None  # WAITAOF's `numlocal`; None for WAIT
 
     def is_met(self, replicas: int, *, here: bool) -> bool:
         return replicas >= self.replicas and here >= (self.here or 0)
@@ -25,7 +25,7 @@ class Wanted(NamedTuple):
 
 
 def wanted(args: list[bytes]) -> Wanted:
-    """Raises Err, in Valkey's words."""
+    """Parse the arguments of WAIT or WAITAOF. Raises Err, with Valkey's message, if they are invalid."""
     here: int | None = None
     if args[0].lower() == b"waitaof":
         here = strict_integer(args[1])

@@ -1,8 +1,8 @@
-"""Waits until all that clients have sent to the engine for some slots is executed, and committed.
+"""A barrier that waits until all commands that clients have sent for some slots are executed and committed.
 
-Every lane that may still carry some of it is asked for its ROLE once more: the engine answers in order, and
-the gate lets the answer out when everything before it is committed. A client blocked on a key of these slots
-is taken back, as for a planned failover. A lane that is closed meanwhile carries nothing any more.
+One more ROLE is sent on every lane that may still carry such commands. The engine answers in order, and the
+gate releases the reply when everything before it is committed. A client that is blocked on a key in these
+slots is unblocked, as for a planned failover. A lane that closes meanwhile counts as drained.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,9 +27,9 @@ class Settling:
     def __init__(
         self, lanes: Sequence[Carries], unblock_client: Callable[[], None], on_settled: Callable[[bool], None]
     ) -> None:
-        """`unblock_client` unblocks clients; it is called again, as one may be about to block. `on_settled`
-        hears False if the engine did not do what it was asked: a script keeps it busy. Never called at
-        once."""
+        """Start the barrier. `unblock_client` is called repeatedly, because a client may be about to block.
+        `on_settled` receives True on success, or False if a script keeps the engine busy. It is never called
+        from the constructor."""
         self._open = dict(enumerate(lanes))
         self._unblock_client = unblock_client
         self._on_settled: Callable[[bool], None] | None = on_settled
@@ -38,7 +38,8 @@ class Settling:
         unblock_client()
 
     def look(self) -> None:
-        """Call it every tick."""
+        """Unblock clients again and drop closed lanes, which may complete the barrier. Call this on every
+        tick."""
         if self._on_settled is not None:
             self._unblock_client()
             for number in [number for number, lane in self._open.items() if lane.closed]:

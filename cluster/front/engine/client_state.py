@@ -1,7 +1,7 @@
-"""What a node knows of one client, whatever that client is doing: its name, its user, its protocol.
+"""The basic state of one client: its name, user and protocol.
 
-A session (front/session/session.py) is a `Client`. The node's services take this narrow view, so they need
-not know how a session works.
+A session (front/session/session.py) is a `Client`. The node's services use this narrow interface, so they do
+not depend on how a session works.
 """
 
 from abc import ABC, abstractmethod
@@ -14,33 +14,33 @@ class Client(ABC):
     def __init__(self, session_id: int, address: str, user: str) -> None:
         self.id = session_id
         self.address = address
-        self.user = user  # "" until it has logged in
+        self.user = user  # "" until the client has logged in
         self.name = b""  # CLIENT SETNAME
         self.library: dict[bytes, bytes] = {}  # CLIENT SETINFO
         self.protocol = 2
         self.database = 0
         self.closed = False
-        self.asked: object = None  # identifies the question to the node that it waits for
+        self.asked: object = None  # identifies the pending asynchronous request to the node
         self.subscriptions: Subscriptions | None = None
-        self.leader: LeaderFront | None = None  # executes its commands, instead of this node's engine
-        self.credentials: tuple[bytes, bytes] | None = None  # to log in there
+        self.leader: LeaderFront | None = None  # set if the client's commands are forwarded to the leader
+        self.credentials: tuple[bytes, bytes] | None = None  # for logging in at the leader
 
     @abstractmethod
     def push(self, data: bytes) -> None:
-        """Send a message that is no reply to a command."""
+        """Send a push message, which is not a reply to a command."""
 
     @abstractmethod
     def wait_is_over(self, now_us: int) -> bool:
-        """It has waited for a primary as long as it may, or waits no longer: `retry` will do something."""
+        """Return whether the client's wait for a primary has timed out or ended, so that `retry` is due."""
 
     @abstractmethod
     def retry(self) -> None:
-        """Try the command that waits for a primary again."""
+        """Retry the command that waits for a primary."""
 
     @abstractmethod
     def renew_tracking(self) -> None:
-        """Registers CLIENT TRACKING … BCAST with the engine again, if the client uses it."""
+        """Register CLIENT TRACKING … BCAST with the engine again, if the client uses it."""
 
     @abstractmethod
     def disconnect(self) -> None:
-        """What is in flight is in doubt."""
+        """Close the client's connection. Writes in flight are in doubt."""

@@ -1,11 +1,12 @@
-"""Cursors of SCAN, HSCAN, SSCAN and ZSCAN, over a failover.
+"""Keeps the cursors of SCAN, HSCAN, SSCAN and ZSCAN correct across a failover.
 
-A cursor is a place in a hash table, and every engine process hashes in its own way. Given to another one it
-skips elements without an error. So clients and scripts get it with a mark of the engine that it belongs to; a
-scan with a cursor of another engine begins at 0 again. That may name an element twice, as SCAN always may.
+A cursor is a position in a hash table, and every engine process hashes differently. Passed to another
+process, it skips elements without an error. So clients and scripts receive cursors with a mark that
+identifies the engine, and a scan with another engine's cursor restarts at 0. That may return an element
+twice, which SCAN always allows.
 
-A marked cursor has 14 digits, which survive as a number in JavaScript, and in Lua's `tostring` and `cjson`:
-one for the length of the place, as many of the mark as there is room for, and the place.
+A marked cursor has 14 digits, so it survives as a number in JavaScript, and in Lua's `tostring` and `cjson`.
+It consists of one digit for the length of the position, as many digits of the mark as fit, and the position.
 """
 
 from typing import Final
@@ -13,7 +14,7 @@ from typing import Final
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, strict_integer
 
 CURSOR_AT: Final = {"scan": 1, "hscan": 2, "sscan": 2, "zscan": 2}
-# The same for scripts (front/commands/key_guard.py). `mark` is nil on another server.
+# The same logic for scripts (front/commands/key_guard.py). `mark` is nil on a server that is not Azimuth.
 IN_LUA: Final = b"""
 local cursor_at = {scan = 2, hscan = 3, sscan = 3, zscan = 3}
 local function mark_of(run_id) return tostring(tonumber(run_id:sub(1, 10), 16) + 1e12) end
@@ -37,12 +38,13 @@ end
 
 
 def mark_of(run_id: str) -> int:
-    """Of an engine process: 13 digits. The mark 0 marks nothing."""
+    """Return the 13-digit mark of the engine process with this run ID. A mark of 0 would disable marking."""
     return int(run_id[:10], 16) + 10**12
 
 
 def for_engine(args: list[bytes], cursor_at: int, mark: int) -> bytes:
-    """The command as this engine shall hear it. What is no cursor at all is its business."""
+    """Encode a scan command with the mark removed from its cursor. Another engine's cursor becomes 0, and an
+    invalid one is left for the engine to reject."""
     cursor = args[cursor_at]
     if not mark or (strict_integer(cursor) or 0) <= 0:
         return encode_command(args)
@@ -52,7 +54,7 @@ def for_engine(args: list[bytes], cursor_at: int, mark: int) -> bytes:
 
 
 def for_client(reply: bytes, mark: int) -> bytes:
-    """`*2`, the next cursor, the elements; or an error."""
+    """Add the mark to the cursor in a scan reply. Errors and the final cursor 0 stay unchanged."""
     head, _, rest = reply.partition(b"\r\n")
     if head != b"*2" or not mark:
         return reply
@@ -62,6 +64,7 @@ def for_client(reply: bytes, mark: int) -> bytes:
 
 
 def _marked(place: int, mark: int) -> bytes:
-    """A place has ten digits at most: a larger table would hold more than eight billion elements."""
+    """Combine a cursor position with the mark. A position has at most ten digits, since a larger table would
+    hold more than eight billion elements."""
     digits = b"%02d" % place
     return b"%d%b%b" % (len(digits) - 1, (b"%d" % mark)[len(digits) :], digits)

@@ -1,15 +1,15 @@
-"""A plain cluster answers on every node's port: what the node that leads is to the sessions of the others.
+"""Forwards clients' commands to the leader, so that a plain cluster answers on every node's port.
 
-A session's lanes usually lead to the engine of its node. Here they lead to another node's front, where the
-client then has a session as if it had connected there. So all that a session carries over from one engine to
-the next (WATCH, subscriptions, tracking, its user) it carries over from one leader to the next as well.
+A session's lanes usually lead to the local engine. Here they lead to the leader's front, where the client
+gets a session as if it had connected directly. So the state that a session carries from one engine to the
+next (WATCH, subscriptions, tracking, its user) is also carried from one leader to the next.
 
-Each connection begins with the client's name. Until that is answered nothing else is sent, so that a command
-is in doubt only if the leader may have seen it.
+Each connection begins with an introduction of the client. Nothing else is sent until that is answered, so a
+command is in doubt only if the leader may have seen it.
 
-A node that no longer leads passes commands on to its successor, except blocking ones: these would keep a
-chain of connections open, and count twice against the connection limit. It returns them to the client's own
-node, which sends them to the new leader.
+A node that no longer leads forwards commands to its successor, except blocking ones: these would keep a chain
+of connections open, and count twice against the connection limit. It returns them to the client's own node,
+which sends them to the new leader.
 """
 
 import hashlib
@@ -19,18 +19,20 @@ from typing import Protocol
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.types import NodeId
 
-INTRODUCTION = b"AZIMUTH.CLIENT"  # token, id, address, name, library, its version
-# Before the id: this node accepts returned commands. Version 0.2 allows no further argument, but a sign.
+INTRODUCTION = b"AZIMUTH.CLIENT"  # arguments: token, id, address, name, library, library version
+# A prefix of the id: this node accepts returned commands. Version 0.2 allows no further argument, but accepts
+# a sign.
 ACCEPTS_RETURNS = b"+"
 
 
 def farewell_of(token: bytes) -> bytes:
-    """A reply that no client can have made up."""
+    """Return the reply with which the leader ends a forwarded client. It contains the token, so no client can
+    forge it."""
     return b"-" + token + b"\r\n"
 
 
 def returned_reply(farewell: bytes) -> bytes:
-    """Returns the reply for a blocking command that was not executed and belongs at another node."""
+    """Return the reply for a blocking command that was not executed and belongs at another node."""
     return farewell.removesuffix(b"\r\n") + b" returned\r\n"
 
 
@@ -38,22 +40,22 @@ Connect = Callable[[NodeId, Callable[[bytes], None], Callable[[], None]], Lane]
 
 
 def token_of(cluster_id: str) -> bytes:
-    """By which the nodes of a cluster know each other's introductions."""
+    """Return the token with which the nodes of a cluster authenticate each other's client introductions."""
     return hashlib.sha256(f"{cluster_id}/clients".encode()).hexdigest().encode()
 
 
 class Guest(Protocol):
-    """The session whose commands another node executes."""
+    """A session whose commands are forwarded to another node."""
 
     def retry(self) -> None:
-        """The leader answers: commands may go there."""
+        """Retry the waiting command, now that the leader has accepted the connection."""
         ...
 
     def disconnect(self) -> None: ...
 
 
 class LeaderFront:
-    """At one node, for one lane or subscription of one session: to these it is an engine."""
+    """The leader's front, presented as an engine to one lane or subscription of a forwarding session."""
 
     def __init__(
         self,
@@ -64,11 +66,12 @@ class LeaderFront:
         on_unreached: Callable[[], None],
         farewell: bytes,
     ) -> None:
-        """`greeting`: commands whose replies are one line each. `on_unreached`: it got no answer.
-        `farewell`: the last that the leader says when CLIENT KILL there has ended this client."""
+        """Set up forwarding to `node`. `greeting` returns the commands that open a connection; each must have
+        a one-line reply. `on_unreached` is called if the connection closes before they are answered.
+        `farewell` is the leader's last reply when CLIENT KILL ends this client there."""
         self.node = node
         self.reached = False
-        self.is_left = False  # it does not lead any more
+        self.is_left = False  # that node is no longer the leader
         self.returned_reply = returned_reply(farewell)
         self._connect = connect
         self._guest = guest

@@ -1,19 +1,17 @@
-"""A connection to the engine as the front uses it: commands in, raw replies out, each to its client.
+"""A lane: a connection to the engine that carries clients' commands and returns each raw reply to its client.
 
-One lane per protocol version is shared by all plain sessions of a node; a session with a WATCH or a
-blocking command owns one. A lane never parses what passes: it counts replies and hands their bytes on. A
-huge one is read in steps, between which the event loop goes round (work_budget.py).
+Sessions without special state share one lane per protocol version, user and database. A session with a WATCH
+or a blocking command has a dedicated lane. A lane never decodes replies: it counts them and passes their
+bytes on. A huge reply is read in steps, and the event loop runs between them (work_budget.py).
 
-* **Gated** lane (primary): after every batch, and in the middle of a large one, it asks `ROLE` on the same
-  connection. The offset in the answer covers everything before it, and it is a command boundary. The batch
-  then waits in the gate for that offset.
-* **Ungated** lane (replica, which holds committed data only): replies leave as they come.
+* A **gated** lane (primary) sends `ROLE` on the same connection after every batch, and in the middle of a
+  large one. The offset in the reply covers everything before it, and is a command boundary. The batch then
+  waits in the gate for that offset.
+* An **ungated** lane (replica, which holds only committed data) delivers replies as they arrive.
 
-A batch is what was submitted between two flushes: at the end of a turn of the shell's event loop, but not
-before the engine has answered the batch before. What a batch costs (a write, a wake-up of the engine,
-ROLE, the tap) is then shared by everything that came meanwhile.
-
-The file is long because all of it touches the one order of replies.
+A batch is everything submitted between two flushes. A flush happens at the end of an event loop iteration,
+but not before the engine has answered the previous batch. The fixed cost of a batch (a write, a wake-up of
+the engine, ROLE, the tap) is thus shared by all commands that arrived meanwhile.
 """
 
 import re
@@ -29,23 +27,23 @@ from azimuth.cluster.types import Offset
 
 
 class Receiver(Protocol):
-    """What gets replies: a session."""
+    """A recipient of replies: a session, or a wrapper around one."""
 
     def deliver(self, data: bytes, count: int) -> None:
-        """`count` replies, in order, ready to be sent."""
+        """Accept `count` replies, concatenated in order and ready to be sent."""
         ...
 
 
 class Blocking(Receiver, Protocol):
     @property
     def only_blocks(self) -> bool:
-        """It waits for the reply to a command that may take for ever, and for no other."""
+        """Whether the only command in flight is one that may block indefinitely."""
         ...
 
 
 class LoneRead:
-    """Receives the reply to a read of one key, for a session that had nothing else under way: it may leave
-    before what came earlier (gate.py, rule 3)."""
+    """The receiver for a single-key read by a session with nothing else in flight. Its reply may overtake
+    earlier replies if the key has no uncommitted changes (shard/gate.py, rule 3)."""
 
     __slots__ = ("key", "receiver")
 
@@ -58,7 +56,7 @@ class LoneRead:
 
 
 class ReplyTo:
-    """Receives one reply for a callback."""
+    """A receiver that passes one reply to a callback."""
 
     __slots__ = ("_on_reply",)
 
@@ -70,8 +68,9 @@ class ReplyTo:
 
 
 class ScriptReply:
-    """Receives the reply to a script, which may write keys it did not name (shard/cross_shard_writes.py).
-    `apart`: with a boundary on either side, so that its effects are known from those of other scripts."""
+    """The receiver for a script, which may write keys that it did not declare (shard/cross_shard_writes.py).
+    With `apart`, the script gets a boundary on both sides, so that its effects can be told from those of
+    other scripts."""
 
     __slots__ = ("_on_executed", "apart", "receiver", "refusal")
 
@@ -84,7 +83,7 @@ class ScriptReply:
     ) -> None:
         self.receiver = receiver
         self.apart = apart
-        self.refusal = b""  # instead of the reply
+        self.refusal = b""  # if set, delivered instead of the reply
         self._on_executed = on_executed
 
     def executed(self, begin: Offset, end: Offset) -> None:
@@ -95,8 +94,8 @@ class ScriptReply:
 
 
 class ShowsNoData:
-    """Receives what the engine says of itself. That need not wait for an offset, which a busy one does not
-    tell."""
+    """The receiver for a reply that describes the engine and shows no data. Such a reply need not wait for an
+    offset, which a busy engine does not report."""
 
     __slots__ = ("receiver",)
 
@@ -108,7 +107,7 @@ class ShowsNoData:
 
 
 class Queued:
-    """Receives what the engine says to the commands of a transaction before EXEC: QUEUED, or why not."""
+    """The receiver for the engine's replies before EXEC. It keeps the first error and drops each QUEUED."""
 
     __slots__ = ("refusal",)
 
@@ -131,18 +130,18 @@ class GateLike(Protocol):
 
 
 class _Marker:
-    """Stands in the queue of expected replies for one that is not a client's."""
+    """A placeholder in the queue of expected replies, for a reply that is not for a client."""
 
 
-_ROLE: Final = _Marker()  # the reply to our ROLE
-_SKIP: Final = _Marker()  # a reply that no client waits for: to our HELLO 3, and QUEUED
-_AUTH: Final = _Marker()  # the reply to our AUTH, before which nothing else may be sent
-_SELECT: Final = _Marker()  # the same of SELECT
-_ID: Final = _Marker()  # the reply to our CLIENT ID
+_ROLE: Final = _Marker()  # the reply to the lane's ROLE
+_SKIP: Final = _Marker()  # a reply that is discarded, such as that to HELLO 3
+_AUTH: Final = _Marker()  # the reply to AUTH; no client command is sent before it
+_SELECT: Final = _Marker()  # the reply to SELECT; nothing else is sent before it
+_ID: Final = _Marker()  # the reply to CLIENT ID
 
 
 class _Local:
-    """A reply that the front made itself, waiting for its turn among the engine's."""
+    """A reply of the front itself, queued in order among the engine's replies."""
 
     __slots__ = ("data", "receiver")
 
@@ -154,9 +153,9 @@ class _Local:
         self.receiver.deliver(data, count)
 
 
-SLOW_US = 5_000  # for a batch: half of what SLOWLOG calls slow by default
+SLOW_US = 5_000  # threshold for a slow batch: half of SLOWLOG's default
 SLOW_BYTES = 64 << 10
-STEP_BYTES = 32 << 10  # of a huge reply, that are read at a time
+STEP_BYTES = 32 << 10  # how much of a huge reply is read at a time
 STEP_WORK = 1_000
 BATCH_BYTES_MAX = 1 << 20
 BATCH_COMMANDS_MAX = 64  # so that a client that reads too slowly is noticed before the engine has sent it all
@@ -165,8 +164,9 @@ _ONE_LINE: Final = frozenset(b"+-:_#,(")
 _PUSH: Final = ord(">")
 _SIZES: Final = {b"%d" % size: size for size in range(4096)}
 _Run = tuple[Receiver, bytes, int]
-# What an engine says that a script keeps busy, or that has none to kill: nothing was executed. More than the
-# first word, since RESTORE says BUSYKEY and a script that has written may answer BUSY for reasons of its own.
+# Errors of an engine that is busy with a script, or has no script to kill: nothing was executed. The error
+# code alone is not enough, since RESTORE returns BUSYKEY and a script that has written may itself return
+# BUSY.
 _NOT_EXECUTED: Final = re.compile(
     rb"(?:-(?:BUSY \w+ is busy running a |UNKILLABLE (?:Sorry the|The busy) script |NOTBUSY No scripts in "
     rb"|EXECABORT Transaction discarded )[^\r]*\r\n)+"
@@ -174,20 +174,27 @@ _NOT_EXECUTED: Final = re.compile(
 
 
 def role_offset(reply: bytes) -> Offset | None:
-    """The offset in the reply to ROLE of a primary: `*3 $6 master :offset *n …`; None if it is not a
-    primary."""
+    """Return the offset in a primary's reply to ROLE (`*3 $6 master :offset *n …`), or None for any other
+    reply."""
     if not reply.startswith(b"*3\r\n$6\r\nmaster\r\n:"):
         return None
     return Offset(int(reply[17 : reply.index(b"\r\n", 17)]))
 
 
 class ClientLane:
-    """See the module. `on_boundary` hears every offset that ROLE told; `on_role_refused` that it told none:
-    then `ask_role` must be called again, but not at once; `on_lost` that the connection is gone. `user`:
-    logged in on it, with the engine's rules for that user; None is the node itself, which may do everything.
-    `database`: in which its commands are executed; one of them may select another one for all that follow.
-    `learns_id`: the engine is asked for `client_id`, under which CLIENT UNBLOCK knows the connection.
-    `turns`: shared with all other work for clients. `on_slow`: these have taken `slow_us` or more."""
+    """A connection to the engine that sends clients' commands in batches and delivers the replies in order.
+
+    * `on_boundary` receives every offset that ROLE returns.
+    * `on_role_refused` is called if ROLE returned no offset. The caller must then call `ask_role`, but not at
+      once.
+    * `on_lost` is called when the connection is lost.
+    * `user` is logged in on the connection, so the engine applies that user's ACL. None is the node itself,
+      which has all permissions.
+    * `database` is selected first. A submitted SELECT changes it for all later commands.
+    * With `learns_id`, the lane fetches `client_id`, which CLIENT UNBLOCK needs.
+    * `turns` is the work budget that is shared with all other work for clients.
+    * `on_slow` receives the commands of a batch that took `slow_us` or longer.
+    """
 
     def __init__(
         self,
@@ -215,28 +222,29 @@ class ClientLane:
         self._pending: deque[Receiver | _Local | _Marker] = deque()
         self._out: list[bytes] = []
         self._on_slow, self._now_us, self._slow_us = on_slow, now_us, slow_us
-        self._said: list[tuple[Receiver, bytes]] = []  # since the last flush
-        self._sent: list[tuple[Receiver, bytes]] = []  # by it
+        self._said: list[tuple[Receiver, bytes]] = []  # commands submitted since the last flush
+        self._sent: list[tuple[Receiver, bytes]] = []  # flushed commands, kept for `on_slow`
         self._sent_us = 0
         self._runs: list[_Run] = []  # replies of the batch whose ROLE has not been answered yet
-        self._early: tuple[list[_Run], Offset] | None = None  # a batch that came before its effects
-        self._undelivered: deque[Offset] = deque()  # where each answered batch began, until it is delivered
-        self._rest = b""  # the beginning of a reply that is not complete
-        self._splitter: ReplySplitter | None = None  # in its place while that reply is huge
+        # A batch that was answered before its effects arrived
+        self._early: tuple[list[_Run], Offset] | None = None
+        self._undelivered: deque[Offset] = deque()  # the start offset of each answered, undelivered batch
+        self._rest = b""  # the beginning of an incomplete reply
+        self._splitter: ReplySplitter | None = None  # replaces `_rest` while that reply is huge
         self._unread: deque[bytes] = deque()  # pieces that the splitter has not been given yet
         self._scheduled = False
         self._out_bytes = self._out_commands = 0  # since the last ROLE in `_out`
-        self._gathered = 0  # of the last ones in `_pending`: not sent yet. Or fewer, if `_pending` is shorter
+        self._gathered = 0  # at most this many items at the end of `_pending` are not sent yet
         self._has_script = self._has_transaction = False  # since the last ROLE in `_out`
-        self._ends_apart = False  # with one that is to have a boundary behind it
-        self._last_offset = Offset(0)  # that ROLE told
-        self._roles_out = 0  # in `_out`
+        self._ends_apart = False  # the last script needs a boundary after it
+        self._last_offset = Offset(0)  # from the last reply to ROLE
+        self._roles_out = 0  # the number of ROLE commands in `_out`
         self._roles_pending = 0  # sent and not answered
-        self._unselected = False  # the engine has refused our SELECT: it has to be said again
+        self._unselected = False  # the engine rejected SELECT, which must be sent again
         self.closed = False
         self._on_lost = on_lost
         self._lane = engine.open_lane(self.on_data, on_lost)
-        self.client_id = 0  # not known yet
+        self.client_id = 0  # 0 until the engine has reported it
         self._database = database
         self._greeting: list[tuple[_Marker, bytes]] = []
         if learns_id:
@@ -252,16 +260,16 @@ class ClientLane:
 
     @property
     def asking(self) -> bool:
-        """An answer to ROLE is on its way."""
+        """Whether a ROLE is scheduled or awaits its reply."""
         return self._roles_pending > 0 or self._scheduled
 
     def waits_since(self, then_us: int) -> bool:
-        """For the answer to its batch. No answer yet to what was sent before `then_us`."""
+        """Return whether a batch that was sent at or before `then_us` is still unanswered."""
         return self._roles_pending > 0 and 0 < self._sent_us <= then_us
 
     @property
     def busy(self) -> bool:
-        """Something is on its way to the engine or back."""
+        """Whether commands are in flight whose replies have not reached the gate yet."""
         return bool(self._pending) or self._early is not None
 
     def began_at_or_after(self, offset: Offset) -> bool:
@@ -270,13 +278,13 @@ class ClientLane:
         return self._gate is not None and begin >= offset
 
     def submit(self, receiver: Receiver, raw: bytes) -> None:
-        """One command, as strict RESP bytes; its reply will be delivered to `receiver`."""
+        """Queue one command, encoded as strict RESP. Its reply will be delivered to `receiver`."""
         self._set_apart(receiver)
         self._submit(receiver, raw)
 
     def _set_apart(self, receiver: Receiver) -> None:
-        """A boundary before the first script of a batch: what others have done since the last one is not
-        its."""
+        """Insert a ROLE before the first script of a batch, so that earlier effects are not attributed to
+        that script. A script marked `apart` always gets a ROLE before and after it."""
         if isinstance(receiver, ScriptReply):
             if receiver.apart or not self._has_script:
                 self._add_role()
@@ -292,7 +300,7 @@ class ClientLane:
         self._out_bytes += len(raw)
         self._out_commands += 1
         if self._out_bytes > BATCH_BYTES_MAX or self._out_commands >= BATCH_COMMANDS_MAX:
-            self._add_role()  # a boundary in the middle: an entry of the log can end only there
+            self._add_role()  # a boundary inside the batch: a log entry can end only at one
         if not self._scheduled:
             self._scheduled = True
             self._call_soon(self.flush)
@@ -300,8 +308,8 @@ class ClientLane:
     def submit_block(
         self, receiver: Receiver, raw: bytes, skipped: int, queued: Queued | None = None
     ) -> None:
-        """Several commands in one piece (MULTI … EXEC); only the last reply is delivered, and those before it
-        to `queued`."""
+        """Queue several commands as one unit (MULTI … EXEC). Only the last reply goes to `receiver`. The
+        `skipped` replies before it go to `queued`, or are discarded."""
         self._set_apart(receiver)
         if queued is not None and not (self._has_script or self._has_transaction):
             self._add_role()  # as before a script, for `began_at_or_after`
@@ -311,20 +319,20 @@ class ClientLane:
         self._submit(receiver, raw)
 
     def submit_unheard(self, raw: bytes) -> None:
-        """One command whose reply no client waits for."""
+        """Queue one command and discard its reply."""
         self._pending.append(_SKIP)
         self._gathered += 1
         self._out.append(raw)
         self._wake()
 
     def submit_local(self, receiver: Receiver, data: bytes) -> None:
-        """A reply of the front itself, to be delivered in its turn."""
+        """Queue a reply of the front itself, to be delivered after the replies to earlier commands."""
         self._pending.append(_Local(receiver, data))
         self._gathered += 1
         self._wake()
 
     def ask_role(self) -> None:
-        """Learn the boundary after effects that no client's command accounts for."""
+        """Schedule a ROLE, to learn the boundary after effects that no client command caused."""
         self._wake()
 
     def _wake(self) -> None:
@@ -333,19 +341,20 @@ class ClientLane:
             self._call_soon(self.flush)
 
     def flush(self) -> None:
-        """Send the batch, and ROLE behind it; while the engine is busy with one, the next gathers."""
+        """Send the batch, followed by ROLE. Does nothing while the previous batch is unanswered, so the next
+        one keeps growing."""
         if self.closed:
             return
         if self._unselected:
             self._select()
         if self._roles_pending:
-            return  # `_scheduled` stays: the answer to ROLE flushes
+            return  # `_scheduled` stays set, so the reply to ROLE triggers the flush
         self._scheduled = False
         out = self._out
         self._add_role()
         self._gathered = 0
         self._roles_pending, self._roles_out = self._roles_out, 0
-        if out and not self._sent:  # without a gate several batches are under way
+        if out and not self._sent:  # without a gate, several batches can be in flight
             self._sent_us = self._now_us()
         self._sent, self._said = self._sent[-BATCH_COMMANDS_MAX:] + self._said, []
         if out:
@@ -353,7 +362,7 @@ class ClientLane:
             self._lane.write(out[0] if len(out) == 1 else b"".join(out))
             self._out = []
         if self._pending and isinstance(self._pending[0], _Local):
-            self.on_data(b"")  # nothing of the engine stands before it
+            self.on_data(b"")  # no engine reply precedes it
 
     def _add_role(self) -> None:
         self._has_script = self._has_transaction = self._ends_apart = False
@@ -365,8 +374,8 @@ class ClientLane:
             self._roles_out += 1
 
     def refuse_gathered(self, refusal: bytes) -> None:
-        """A script of another client keeps the engine busy, and this lane's last batch waits for its end.
-        What the engine has not been sent yet need not."""
+        """Reply with `refusal` to the commands that have not been sent yet. Used while another client's
+        script blocks the engine: only the batch already sent has to wait for the script."""
         if self._gate is None or not (self._roles_pending or self._unselected) or self.closed:
             return
         gathered = [self._pending.pop() for _ in range(min(self._gathered, len(self._pending)))]
@@ -381,7 +390,7 @@ class ClientLane:
             if isinstance(item, _Marker):
                 continue
             receiver, data = (item.receiver, item.data) if isinstance(item, _Local) else (item, refusal)
-            if client_of(receiver) in awaiting:  # in its turn
+            if client_of(receiver) in awaiting:  # keep this client's replies in order
                 self.submit_local(receiver, data)
             else:
                 refused.append((receiver, data, 1))
@@ -398,7 +407,7 @@ class ClientLane:
         self._lane.close()
 
     def on_data(self, data: bytes) -> None:
-        """Engine bytes, cut anywhere."""
+        """Process bytes from the engine, which may end anywhere inside a reply."""
         if self.closed:
             return
         if self._splitter is not None:
@@ -411,7 +420,7 @@ class ClientLane:
         if self._rest and not self._pending and not self.closed:
             self._on_unasked()
         if len(self._rest) > SLOW_BYTES:
-            # A huge reply in many pieces: look at each of its elements once, not once a piece.
+            # A huge reply in many pieces: the splitter scans each element once, not once per piece.
             self._splitter = ReplySplitter()
             rest, self._rest = self._rest, b""
             self._read(self._splitter, rest)
@@ -425,14 +434,15 @@ class ClientLane:
             _deliver(runs)
 
     def _read(self, splitter: ReplySplitter, data: bytes) -> None:
-        """What belongs to a huge reply, or follows it: now, if it is little, or in turns."""
+        """Process bytes of a huge reply, or bytes that follow it: at once if they are few, otherwise in later
+        turns."""
         if not self._unread and len(data) <= STEP_BYTES:
             self._read_step(splitter, data)
             return
         if not self._unread:
             self._turns.wait(self)
         self._unread.append(data)
-        self._turns.expect(len(self._unread) * len(data))  # roughly: the loop reads faster than we do
+        self._turns.expect(len(self._unread) * len(data))  # an estimate: the loop reads faster than the lane
 
     def take_turn(self) -> None:
         if self.closed or self._splitter is None:
@@ -455,7 +465,7 @@ class ClientLane:
         self._deliver_ungated()
 
     def _take_whole(self, reply: bytes) -> None:
-        """One reply, that need not be looked at again."""
+        """Match one complete reply to the next expected receiver, without scanning it again."""
         self._take_local()
         if self.closed:
             return
@@ -471,13 +481,14 @@ class ClientLane:
         self._take_local()
 
     def _take_local(self) -> None:
-        """Replies of the front itself whose turn it is."""
+        """Move the front's own replies from the head of the queue into the current batch."""
         while self._pending and isinstance(item := self._pending[0], _Local):
             self._pending.popleft()
             self._runs.append((item, item.data, 1))
 
     def _split(self, data: bytes) -> int:
-        """Hand out the whole replies in `data`; returns where the first incomplete one starts."""
+        """Match the complete replies in `data` to their receivers. Returns the position of the first
+        incomplete reply."""
         pending = self._pending
         runs = self._runs
         find = data.find
@@ -496,7 +507,7 @@ class ClientLane:
                 continue
             if position >= total:
                 break
-            # The common replies by hand: a bulk string of a length in the table, or one line.
+            # Fast path for the most frequent replies: a short bulk string, or one line.
             line = find(b"\r\n", position)
             if line < 0:
                 break
@@ -537,7 +548,8 @@ class ClientLane:
         return position
 
     def _on_unasked(self) -> None:
-        """No client asked for that: whose is the next reply then?"""
+        """Close the lane after unexpected data from the engine, because later replies can no longer be
+        matched to commands."""
         self.close()
         self._on_lost()
 
@@ -552,16 +564,16 @@ class ClientLane:
             self.client_id = int(reply[1:-2])
 
     def _greet(self) -> None:
-        """Nothing that was gathered has been sent yet."""
+        """Send the lane's setup commands (CLIENT ID, AUTH, HELLO). No submitted command has been sent yet."""
         self._pending.extendleft(marker for marker, _ in reversed(self._greeting))
         for marker, raw in self._greeting:
-            # If AUTH failed, what follows would be executed with the node's own rights: nothing follows yet.
+            # If AUTH failed, later commands would run with the node's permissions, so hold them back.
             self._roles_pending += marker is _AUTH
             self._lane.write(raw)
 
     def _select(self) -> None:
-        """What follows is for that database, so nothing follows yet. Nor does AUTH: a user need not have the
-        right to SELECT."""
+        """Send SELECT and hold back all commands until it is answered. AUTH waits too, because the user may
+        lack permission to SELECT."""
         self._unselected = False
         self._roles_pending += 1
         self._pending.appendleft(_SELECT)
@@ -602,8 +614,8 @@ class ClientLane:
         if self._gate is None:
             return
         if offset is None:
-            # Demoted under us: the lane is about to be closed and the batch abandoned. Or a script keeps the
-            # engine busy (-BUSY): what the batch shows waits for the next offset.
+            # Either the engine was demoted, and the lane is about to be closed and the batch abandoned. Or a
+            # script keeps the engine busy (-BUSY), and replies that show data wait for the next offset.
             self._let_refusals_out(self._gate)
             self._on_role_refused(self)
             return
@@ -617,7 +629,7 @@ class ClientLane:
             for receiver, _, _ in runs:
                 if isinstance(receiver, ScriptReply):
                     receiver.executed(begin, offset)
-            if offset > self._gate.tapped:  # it usually is not within the same turn
+            if offset > self._gate.tapped:  # wait for the effects, which usually arrive in the same turn
                 self._early = runs, offset
                 self._call_soon(self._take_early)
             else:
@@ -629,8 +641,9 @@ class ClientLane:
             self._hand_over(self._gate, runs, offset)
 
     def _let_refusals_out(self, gate: GateLike) -> None:
-        """They show nothing that could be lost, and an offset may never come. Nor do the front's own replies.
-        Whatever has to wait keeps back all that came after it: so each client's replies stay in order."""
+        """Release the leading replies that show no data, such as BUSY errors and the front's own replies,
+        since an offset may never arrive. Stop at the first reply that has to wait, so that each client's
+        replies stay in order."""
         self._take_early()
         runs = list(takewhile(_shows_nothing, self._runs))
         del self._runs[: len(runs)]
@@ -649,38 +662,40 @@ class ClientLane:
             self._undelivered.pop()
 
     def _let_reads_out(self, gate: GateLike, runs: list[_Run], offset: Offset) -> list[_Run]:
-        """Those that need not wait. Returns the others."""
+        """Deliver the single-key reads that show only committed data. Returns the replies that have to
+        wait."""
         waiting = []
         for run in runs:
             receiver, data, count = run
             if receiver.__class__ is LoneRead and gate.shows_committed(receiver.key, offset):
-                if not self.closed:  # by what an earlier one has set off
+                if not self.closed:  # an earlier delivery may have closed the lane
                     receiver.deliver(data, count)
             else:
                 waiting.append(run)
         return waiting
 
     def _deliver_unless_closed(self, runs: list[_Run]) -> None:
-        # Once a lane is lost its sessions have been answered; a parked batch must not answer them again.
+        # The sessions of a lost lane have already been answered. A batch in the gate must not answer them
+        # again.
         if not self.closed:
             _deliver(runs)
             self._undelivered.popleft()
 
 
 class PushingLane(ClientLane):
-    """One on which the engine also speaks unasked, in RESP3: CLIENT TRACKING.
+    """A lane that also carries RESP3 push messages from the engine, for CLIENT TRACKING.
 
-    What it says keeps its place among the replies, also in the gate. An invalidation that overtook the reply
-    to the read before it would leave the client with the old value for ever.
+    Push messages keep their position among the replies, also in the gate. An invalidation that overtook the
+    reply to the preceding read would leave the client with a stale value forever.
     """
 
     def push_to(self, receiver: Blocking) -> None:
-        """To be called before anything else."""
+        """Set the receiver of push messages. Call this before any other method."""
         self._receiver = receiver
 
     def _set_apart(self, receiver: Receiver) -> None:
-        """What the engine has said and has no offset yet leaves before this command, which may
-        block."""
+        """Also insert a ROLE if push messages still wait for an offset, so that they are released before the
+        next command, which may block."""
         if self._runs and not (self._roles_pending or self._roles_out):
             self._add_role()
         super()._set_apart(receiver)
@@ -701,8 +716,8 @@ class PushingLane(ClientLane):
         if self.closed:
             return
         if self._pending and self._pending[0] is self._receiver and self._receiver.only_blocks:
-            # Its ROLE is answered after that command, perhaps in hours. All replies before have left, and
-            # that a key has changed shows nothing that could be lost.
+            # The lane's ROLE is answered only after the blocking command, perhaps in hours. All earlier
+            # replies have been delivered, and an invalidation shows no data that could be lost.
             self._receiver.deliver(frame, 0)
             return
         self._runs.append((self._receiver, frame, 0))
@@ -714,7 +729,7 @@ class PushingLane(ClientLane):
 
 
 def client_of(receiver: object) -> object:
-    """The client that a reply reaches in the end, whatever stands in between for it."""
+    """Return the client that finally gets a reply, by unwrapping any receivers in between."""
     while (behind := getattr(receiver, "receiver", None)) is not None:
         receiver = behind
     return receiver

@@ -28,7 +28,7 @@ class LaneQueue:
     ) -> None:
         self._now_us = now_us
         self._call_later = call_later
-        self._connecting: dict[Connecting, int] = {}  # since when
+        self._connecting: dict[Connecting, int] = {}  # when each session began to connect
         self._waiting: OrderedDict[Connecting, None] = OrderedDict()
         self._is_polling = False
 
@@ -36,7 +36,7 @@ class LaneQueue:
         return len(self._waiting)
 
     def admit(self, session: Connecting) -> bool:
-        """Returns whether the session may connect now. If not, its `retry` is called when it may."""
+        """Return whether the session may connect now. If not, its `retry` is called when it may."""
         if session in self._connecting:
             return True
         if not self._waiting and self._free_places() > 0:

@@ -1,16 +1,17 @@
-"""The common path of clients' commands in C (cluster/native), as a node drives it.
+"""Drives the native path (cluster/native), which handles simple client commands in C.
 
-The core does for plain commands what session, lane and gate do, by the same rules, on a connection to the
-engine of its own. Here is what it must be told, and what becomes of what it says. A session that has nothing
-special under way lets it have the client's bytes; at the first command that is not common they come back.
+For simple commands the C core does the work of session, lane and gate, by the same rules, on its own
+connection to the engine. This module passes the node's state to the core and handles the core's output. A
+session without special state hands its client's bytes to the core, and gets them back at the first command
+that the core cannot handle.
 
-Told before anything leaves this node: how far the log is committed, until when the lease holds, which slots
-are ours. So the core never lets a reply out that Python would have kept back.
+Before anything leaves this node, the core is given the committed offset, the end of the lease, and the
+shard's slots. So the core never releases a reply that Python would have held back.
 
-Clients in other databases than 0 stay Python's: an engine that a script keeps busy refuses SELECT, and what
-follows on that connection would be executed in the database before.
+Clients in databases other than 0 stay in Python: an engine that is busy with a script rejects SELECT, and
+later commands on that connection would run in the previous database.
 
-`NativePath` passes bytes between sessions, core and engine. Where the system has epoll, a subclass in
+`NativePath` passes bytes between sessions, core and engine. On systems with epoll, a subclass in
 cluster/runtime leaves that to a thread.
 """
 
@@ -30,29 +31,30 @@ from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.session.effect_limits import LIMITED_COMMANDS
 from azimuth.cluster.types import SLOT_COUNT, Offset, Slot
 
-COMMON_BYTES_MAX = 64 << 10  # of a command; what is larger is Python's
+COMMON_BYTES_MAX = 64 << 10  # larger commands are handled in Python
 RECONNECT_US = 100_000
-LEASE_STEP_US = 20_000  # the core need not hear of every ack that renews the lease a little
+LEASE_STEP_US = 20_000  # smaller extensions of the lease are not passed to the core
 IS_COMMON, READS_A_KEY, MAY_WRITE, CHANGES_ANY, UNLESS_KEEPTTL = 1, 2, 4, 8, 16  # as in commands.h
 SCRIPTED = frozenset({"eval", "eval_ro", "evalsha", "evalsha_ro", "fcall", "fcall_ro"})
-_SLOW = struct.Struct("=QQ")  # a client, and the size of its command, which follows
-NOT_COMMON = SCRIPTED | CURSOR_AT.keys() | LIMITED_COMMANDS  # besides those whose keys may stand anywhere
+_SLOW = struct.Struct("=QQ")  # a client ID, and the size of the command that follows
+NOT_COMMON = SCRIPTED | CURSOR_AT.keys() | LIMITED_COMMANDS  # besides commands without fixed key positions
 
 
 class NativeState(NamedTuple):
-    """`sent` commands, of which so many were `answered` by the engine; so many replies have `left`."""
+    """The C core's progress: the numbers of commands `sent` to the engine, `answered` by it, and whose
+    replies have `left` the gate."""
 
-    boundary: int  # the newest offset that the engine told
+    boundary: int  # the newest offset that ROLE returned
     sent: int
     answered: int
     left: int
-    role_refused: bool  # it did not tell one when it was asked
-    broken: bool  # the connection has to go
-    slow: bool  # the engine has taken long over commands that were not fetched yet
+    role_refused: bool  # ROLE returned no offset
+    broken: bool  # the engine connection must be closed
+    slow: bool  # there are slow commands for `take_slow` to fetch
 
 
 class Core(Protocol):
-    """`Front` of cluster/native. Clients are numbers."""
+    """The interface of the C core (`Front` in cluster/native). Clients are identified by integers."""
 
     def learn(
         self, name: bytes, arity: int, first_key: int, last_key: int, step: int, flags: int, /
@@ -100,7 +102,7 @@ class Core(Protocol):
 
 
 class ThreadCore(Core, Protocol):
-    """With a thread."""
+    """The additional interface of a C core whose thread owns the clients' sockets."""
 
     def start(self) -> int: ...
     def write(self, client: int, data: bytes, /) -> None: ...
@@ -113,31 +115,33 @@ class ThreadCore(Core, Protocol):
 
 
 class NativePathHost(Protocol):
-    """What it asks of its node."""
+    """The services that the node provides to the native path."""
 
     def now_us(self) -> int: ...
     def call_soon(self, callback: Callable[[], None]) -> None: ...
     def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
-        """Whole commands end there. `is_awaited`: wake us once that is committed."""
+        """Record that a command ends at `offset`. With `is_awaited`, wake the native path once that offset is
+        committed."""
         ...
 
     def on_native_path_lost(self) -> None:
-        """Its connection to the engine."""
+        """Handle the loss of the native path's connection to the engine."""
         ...
 
     def on_slow(self, said: list[tuple[object, bytes]]) -> None:
-        """The engine has taken long over these commands of these sessions."""
+        """Record slow commands for SLOWLOG, each paired with its session."""
         ...
 
 
 class Receiver(Protocol):
-    """As in lane.py."""
+    """A recipient of replies, like `Receiver` in lane.py."""
 
     def deliver(self, data: bytes, count: int) -> None: ...
 
 
 class NativeClient(Protocol):
-    """A session, to which the core's replies go and whose bytes may come back."""
+    """A session as the native path sees it: it receives the core's replies, and any bytes that the core hands
+    back."""
 
     def send_on_native_path(self, data: bytes) -> None: ...
     def resume_in_python(self, unread: bytes) -> None: ...
@@ -145,7 +149,7 @@ class NativeClient(Protocol):
 
 
 class Proof(Protocol):
-    """The part of a RaftNode that is asked."""
+    """The part of `RaftNode` that proves leadership: the lease and ReadIndex rounds."""
 
     reclaim: Callable[[], None] | None
 
@@ -155,20 +159,20 @@ class Proof(Protocol):
 
 
 def greeting(protocol: int, user: str | None) -> bytes:
-    """Makes a connection to the engine this user's, and its replies RESP of that version. `user` as in
-    users.py, which have no passwords there; None: the node itself."""
+    """Encode the HELLO that sets the RESP version and user of an engine connection. `user` is a name in the
+    engine, where users have no password (users.py), or None for the node itself."""
     return encode_command([b"HELLO", b"%d" % protocol, b"AUTH", (user or DEFAULT).encode(), b""])
 
 
 def lost_replies(why: str = "") -> tuple[bytes, bytes]:
-    """What a write and a read hear whose reply will never come."""
+    """Return the errors for a write (INDOUBT) and for a read (TRYAGAIN) whose replies are lost."""
     usual = "The primary lost its role before this write was committed; it may or may not have happened"
     again = "The primary lost its role before this read could be answered"
     return InDoubt(why or usual).resp(), TryAgain(again).resp()
 
 
 class NativePath:
-    """One node's. Serves between `serve` and `lose`."""
+    """The driver of one node's C core. It serves clients from `serve` until `lose`."""
 
     has_thread = False
 
@@ -185,15 +189,16 @@ class NativePath:
         self._slow_us = -1
         self._next_try_us = 0
         self._round: tuple[int, int] | None = (
-            None  # a ReadIndex under way, and how many replies it will prove
+            None  # a pending ReadIndex round, and the reply count that it covers
         )
         self._proven = 0
-        self._told = (0, 0, 0)  # committed, end of the lease, proven
+        self._told = (0, 0, 0)  # last passed to the core: committed, end of the lease, proven
         self._settling: list[tuple[int, Receiver]] = []
 
-    # -- terms of service --------------------------------------------------------------------------------
+    # -- state passed to the core -------------------------------------------------------------------------
 
     def learn(self, table: CommandTable) -> None:
+        """Register the engine's commands with the core, marking those that it may handle."""
         for spec in table.specs.values():
             arity = safe_arity(spec.name, table)  # other forms of such a command are rewritten in Python
             flags = _flags(spec)
@@ -208,12 +213,14 @@ class NativePath:
             )
 
     def reset(self, offset: Offset) -> None:
-        """The engine has been promoted there: everything before is committed."""
+        """Reset the core for an engine that was promoted at `offset`. Everything before that offset is
+        committed."""
         self._boundary = offset
         self.core.reset(offset)
 
     def serve(self, engine: Engine) -> None:
-        """From now on, until `lose`. Nothing if a connection was lost only a moment ago."""
+        """Connect to the engine and serve clients until `lose`. Does nothing if a connection was lost within
+        `RECONNECT_US`."""
         if self._host.now_us() >= self._next_try_us and self._connect(engine):
             self._proven, self._round = 0, None
             self._told = (0, 0, 0)
@@ -229,8 +236,8 @@ class NativePath:
         return not (self.closed or self._held)
 
     def lose(self, why: str, *, breaks: bool = False) -> None:
-        """Everything in flight is answered, and every client is Python's. `breaks`: a waiting client is
-        disconnected instead."""
+        """Stop serving: fail all commands in flight and return all clients to Python. With `breaks`, waiting
+        clients are disconnected instead of getting errors."""
         if self.closed:
             return
         self.closed = True
@@ -253,19 +260,19 @@ class NativePath:
         self._host.on_native_path_lost()
 
     def hold(self, held: bool) -> None:
-        """New commands are Python's for now."""
+        """Set whether new commands go to Python instead of the core."""
         if held != self._held:
             self._held = held
             self.core.hold(held)
 
     def note_slow_from(self, slow_us: int) -> None:
-        """The host hears of batches that take the engine so long."""
+        """Set the duration from which the core reports a batch as slow."""
         if slow_us != self._slow_us:
             self._slow_us = slow_us
             self.core.note_slow_from(slow_us)
 
     def own(self, ranges: Iterable[SlotRange], held: Iterable[Slot]) -> None:
-        """Commands are taken for the slots in `ranges` that are not `held`."""
+        """Let the core accept commands for the slots in `ranges`, except those in `held`."""
         bits = 0
         for first, last in ranges:
             bits |= (1 << last + 1) - (1 << first)
@@ -274,14 +281,15 @@ class NativePath:
         self.core.own(bits.to_bytes(SLOT_COUNT // 8, "little"))
 
     def submit(self, receiver: Receiver, raw: bytes) -> None:
-        """For barrier.py, which asks each connection for its ROLE: the answer comes when all before it has
-        left."""
+        """Deliver a ROLE reply to `receiver` once the replies to all earlier commands have been released.
+        Used by barrier.py; `raw` is ignored."""
         self._settling.append((self.standing.sent, receiver))
         self.wake()
 
     def advance(self, committed: Offset, proof: Proof) -> None:
-        """To be called before a message leaves, and whenever some came."""
-        if self.closed or proof.reclaim is not None:  # the log's holder tells the core
+        """Pass the committed offset and the proof of leadership to the core. Call this before sending a Raft
+        message and after receiving any."""
+        if self.closed or proof.reclaim is not None:  # during a handoff, the log's C path updates the core
             return
         lease_until_us = proof.lease_until_us()
         if lease_until_us <= self._host.now_us():
@@ -293,7 +301,8 @@ class NativePath:
                 self.wake()
 
     def _is_news(self, committed: Offset, lease_until_us: int) -> bool:
-        """A lease that ends earlier than it was told always is."""
+        """Return whether the core needs an update. A shortened lease always requires one; a small extension
+        does not."""
         told_committed, told_until_us, told_proven = self._told
         return (
             committed != told_committed
@@ -302,15 +311,16 @@ class NativePath:
         )
 
     def _prove(self, proof: Proof) -> None:
-        """Without a lease a quorum is asked, for all that the engine has answered by now."""
+        """Prove leadership without a lease: collect a finished ReadIndex round, and start one for the replies
+        that still need proof."""
         standing = self.standing
         if self._round is not None and proof.read_confirmed(self._round[0]):
             self._proven, self._round = self._round[1], None
         if self._round is None and standing.answered > max(standing.left, self._proven):
-            with suppress(NotLeader):  # the end of its term is about to be noticed
+            with suppress(NotLeader):  # the node is about to handle the end of its term
                 self._round = proof.read_round(), standing.answered
 
-    # -- what happens ------------------------------------------------------------------------------------
+    # -- events -------------------------------------------------------------------------------------------
 
     @property
     def standing(self) -> NativeState:
@@ -318,7 +328,7 @@ class NativePath:
 
     @property
     def busy(self) -> bool:
-        """Commands are in flight."""
+        """Whether the core has commands in flight."""
         standing = self.core.standing()
         return standing[1] > standing[3]
 
@@ -371,19 +381,19 @@ class NativePath:
             yield self._session_of(client), noted[at - size : at]
 
     def _session_of(self, client: int) -> object:
-        """None: it has gone."""
+        """Return the session of a core client, or None if it has disconnected."""
         return self._native_clients.get(client)
 
     def _pass_bytes(self) -> None:
         self._say()
         returned, self._returned = self._returned, {}
         for client, unread in returned.items():
-            if client in self._native_clients:  # an earlier one may have ended it
+            if client in self._native_clients:  # an earlier client may have killed this one
                 self._native_clients[client].resume_in_python(unread)
 
     def _say(self) -> None:
-        """To the engine and to clients. Sessions do not get their clients back here: they go on at once, and
-        the caller may be in the middle of taking lanes away."""
+        """Run the core and write its output to the engine and to clients. Returned clients are not resumed
+        here: their sessions would continue at once, while the caller may be closing lanes."""
         for_engine, news = self.core.turn(self._host.now_us())
         if for_engine and self._lane is not None:
             self._lane.write(for_engine)
@@ -424,7 +434,8 @@ class NativePath:
         self.wake()
 
     def disconnect(self, client: int) -> None:
-        """What it waits for is in doubt, and it hears so at once."""
+        """Fail the client's commands in flight at once, because it is being disconnected. Its writes are in
+        doubt."""
         self.core.lose_client(client, *lost_replies())
         self._say()
         self.wake()

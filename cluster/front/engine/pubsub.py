@@ -1,13 +1,13 @@
-"""What a client has subscribed to: a connection to the engine of its own, on which messages come unasked.
+"""A client's subscriptions, and the dedicated engine connection on which its messages arrive.
 
-The engine does the work, sharded channels and rights to channels included. This remembers what is subscribed,
-so that it can be said again to another engine process, or to the same one after a change of roles: the client
-notices nothing but the messages that it missed. Pub/sub promises no more than that in Redis either.
+The engine implements pub/sub, including shard channels and channel permissions. This module records the
+subscriptions, so that they can be renewed on another engine process, or on the same one after a role change.
+The client only misses the messages published meanwhile. Pub/sub in Redis guarantees no more than that.
 
-* In RESP2 a client with subscriptions may do little else, and confirmations are ordinary replies. So each of
-  these commands is finished before the next one is looked at.
-* In RESP3 everything here is a push, between the replies to other commands.
-* A message is not held back until it is committed: it is no data, and cannot be read again.
+* In RESP2 a subscribed client may run few other commands, and confirmations are ordinary replies. So each
+  subscribe command completes before the next command is dispatched.
+* In RESP3 confirmations and messages are pushes, between the replies to other commands.
+* A message is not held back until it is committed: it is not stored data, and cannot be read again.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,9 +16,8 @@ from typing import Final
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
 from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_bulk, encode_command, encode_integer
 
-# What a command adds to or takes from: channels, patterns, shard channels. The engine's word for a
-# confirmation
-# is the command's name.
+# For each command: the set that it changes (channels, patterns, shard channels), and whether it adds. The
+# engine's confirmation starts with the command's name.
 _KINDS: Final = {
     b"subscribe": (0, True), b"unsubscribe": (0, False),
     b"psubscribe": (1, True), b"punsubscribe": (1, False),
@@ -28,8 +27,8 @@ _ADDING: Final = (b"subscribe", b"psubscribe", b"ssubscribe")
 
 
 class Subscriptions:
-    """`on_reply(data)`: a confirmation, or an error in place of all that are still due; `on_message(data)`:
-    what came unasked."""
+    """The subscriptions of one client. `on_reply` receives a confirmation, or an error in place of all
+    outstanding confirmations. `on_message` receives published messages."""
 
     def __init__(
         self,
@@ -41,8 +40,9 @@ class Subscriptions:
         on_lost: Callable[[], None],
         on_refused: Callable[[], None],
     ) -> None:
-        """`user`: as the engine knows them, see lane.py. `on_lost`: the engine has closed the connection.
-        `on_refused`: the client may not hear any more what it has subscribed to."""
+        """Open the connection as `user`, which is a name in the engine or None for the node itself. `on_lost`
+        is called if the engine closes the connection, and `on_refused` if the client has lost the permission
+        for a subscription."""
         self._on_lost = on_lost
         self._on_refused = on_refused
         self._protocol = protocol
@@ -52,14 +52,15 @@ class Subscriptions:
         self._names: tuple[dict[bytes, None], dict[bytes, None], dict[bytes, None]] = ({}, {}, {})
         self._lane: Lane | None = None
         self._splitter = ReplySplitter()
-        self._unheard = 0  # replies to what we say by ourselves
-        self._held: list[bytes] | None = None  # what waits for the answer to AUTH; None: nothing has to
-        self.lost = False  # the connection is gone, and so is what the engine knew
+        self._unheard = 0  # outstanding replies to this object's own commands
+        # Commands held until AUTH is answered; None: no AUTH is pending
+        self._held: list[bytes] | None = None
+        self.lost = False  # the connection is gone, and the subscriptions must be renewed
         self._open(engine)
 
     @property
     def counts(self) -> tuple[int, int, int]:
-        """Channels, patterns, shard channels."""
+        """The numbers of subscribed channels, patterns and shard channels."""
         channels, patterns, shard_channels = map(len, self._names)
         return channels, patterns, shard_channels
 
@@ -68,11 +69,12 @@ class Subscriptions:
         return sum(self.counts)
 
     def hears(self, channel: bytes) -> bool:
-        """By its name; patterns are the engine's."""
+        """Return whether the client is subscribed to `channel` by name. Patterns are not checked."""
         return channel in self._names[0]
 
     def expected(self, name: bytes, channels: Sequence[bytes]) -> int:
-        """How many confirmations a command gets: one a channel; without any, one for each that there is."""
+        """Return the number of confirmations that a command gets: one per channel, or, without channels, one
+        per current subscription and at least one."""
         return len(channels) or max(1, len(self._names[_KINDS[name][0]]))
 
     def send(self, raw: bytes) -> None:
@@ -82,13 +84,14 @@ class Subscriptions:
             self._lane.write(raw)
 
     def lose(self) -> None:
-        """The engine serves no client any more."""
+        """Close the connection because the engine no longer serves clients, and mark any subscriptions for
+        renewal."""
         self.close()
         self.lost = self.count > 0
 
     def end_channels(self, is_gone: Callable[[bytes], bool]) -> None:
-        """These shard channels are another shard's now. As by Valkey, the client is told that it has left
-        them. The connection is opened anew for the rest."""
+        """Unsubscribe from the shard channels that have moved to another shard, and notify the client as
+        Valkey does. The connection is reopened for the remaining subscriptions."""
         gone = [name for name in self._names[2] if is_gone(name)]
         for name in gone:
             del self._names[2][name]
@@ -103,7 +106,7 @@ class Subscriptions:
             self._lane = None
 
     def renew(self, engine: OpensLanes, user: str | None, protocol: int) -> None:
-        """Say everything again, as this user."""
+        """Open a new connection as `user`, and subscribe to everything again."""
         self.lost = False
         self._protocol = protocol
         self._user = user
@@ -118,7 +121,7 @@ class Subscriptions:
         self._lane = engine.open_lane(self._on_data, self._on_closed)
         if self._user is not None:
             self._say(b"AUTH", self._user.encode(), b"")
-            self._held = []  # what followed a login that failed would have the node's own rights
+            self._held = []  # after a failed login, commands would run with the node's permissions
         if self._protocol == 3:
             self._say(b"HELLO", b"3")
 
@@ -134,7 +137,7 @@ class Subscriptions:
         lane = self._lane
         for reply in self._splitter.feed(data):
             if self._lane is not lane:
-                return  # the reply before this one was the last that the client waited for: then RESET, say
+                return  # the previous reply let the client continue, and it closed the connection (RESET)
             kind = _kind(reply)
             if kind is not None and kind not in _KINDS:
                 self._on_message(reply)
@@ -148,7 +151,7 @@ class Subscriptions:
                     self.send(raw)
             if self._unheard:
                 self._unheard -= 1
-                if reply[:5] == b"-BUSY":  # with a script: said again later
+                if reply[:5] == b"-BUSY":  # a script is running: subscribe again later
                     self._on_closed()
                 elif reply[:1] == b"-":
                     self._on_refused()
@@ -167,7 +170,8 @@ class Subscriptions:
 
 
 def _kind(reply: bytes) -> bytes | None:
-    """The first element of a message or confirmation: `message`, `subscribe` …; None if it is neither."""
+    """Return the first element of a message or confirmation (`message`, `subscribe` …), or None for other
+    replies."""
     if reply[:1] not in (b"*", b">"):
         return None
     parts = reply.split(b"\r\n", 3)
@@ -175,7 +179,7 @@ def _kind(reply: bytes) -> bytes | None:
 
 
 def _second(reply: bytes) -> bytes | None:
-    """The second element, a bulk string; None for a null one."""
+    """Return the second element of a confirmation, the channel name, or None if it is null."""
     start = reply.index(b"\r\n", reply.index(b"\r\n", reply.index(b"\r\n") + 2) + 2) + 2
     line = reply.index(b"\r\n", start)
     if reply[start : start + 1] != b"$" or reply[start + 1 : start + 2] == b"-":

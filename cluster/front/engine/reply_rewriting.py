@@ -1,4 +1,4 @@
-"""Replies of the engine that its node puts into other words, before a client gets them."""
+"""Helpers that rewrite the engine's replies before a client receives them."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
@@ -7,24 +7,25 @@ from azimuth.cluster.front.engine.lane import Queued, Receiver
 from azimuth.cluster.front.protocol.resp import reply_end
 
 ABORTED: Final = b"-EXECABORT Transaction discarded because of: "
-Rewrite = Callable[[bytes], bytes]  # called once, when the reply leaves
+Rewrite = Callable[[bytes], bytes]  # called once, when the reply is delivered
 
 
 def is_busy(reply: bytes) -> bool:
-    """With a script."""
+    """Return whether a reply is the BUSY error of an engine that is running a script."""
     return reply.startswith(b"-BUSY ")
 
 
 class Rewritten:
-    """Stands between a lane and a session for the reply to one command: one to be rewritten, or an EXEC with
-    some among its elements, which are named by their places."""
+    """A receiver that rewrites the reply to one command before passing it on. For EXEC, `rewrite` maps the
+    positions of elements to their rewrites."""
 
     __slots__ = ("_queued", "_rewrite", "receiver")
 
     def __init__(
         self, receiver: Receiver, rewrite: Rewrite | Mapping[int, Rewrite], queued: Queued | None = None
     ) -> None:
-        """`queued`: has heard what came before the reply to EXEC."""
+        """Wrap `receiver`. `queued` holds the error, if any, that the engine returned for a command before
+        EXEC."""
         self.receiver = receiver
         self._rewrite = rewrite
         self._queued = queued
@@ -38,15 +39,15 @@ class Rewritten:
 
 
 def rewrite_elements(reply: bytes, rewrites: Mapping[int, Rewrite]) -> bytes:
-    """The reply to EXEC: an array, unless it was refused."""
+    """Apply `rewrites` by position to the elements of an EXEC reply. A BUSY error becomes EXECABORT."""
     if is_busy(reply):
         return ABORTED + reply[1:]
     return change_elements(reply, lambda place, one: rewrites.get(place, bytes)(one)) if rewrites else reply
 
 
 def change_elements(reply: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
-    """Of an array: `change` gets each element after its place, and returns b"" to drop it. Other replies
-    stay."""
+    """Replace each element of an array reply with `change(position, element)`; b"" drops the element. Other
+    replies stay unchanged."""
     if reply[:1] != b"*":
         return reply
     position = reply.index(b"\r\n") + 2
@@ -59,7 +60,7 @@ def change_elements(reply: bytes, change: Callable[[int, bytes], bytes]) -> byte
 
 
 class Noted:
-    """Shows the reply to a callback, just before its client gets it."""
+    """A receiver that passes the reply to a callback just before the client gets it."""
 
     __slots__ = ("_on_reply", "receiver")
 
@@ -73,7 +74,7 @@ class Noted:
 
 
 def change_text(reply: bytes, change: Callable[[bytes], bytes]) -> bytes:
-    """Of a bulk string or a verbatim one. Other replies stay."""
+    """Apply `change` to the text of a bulk or verbatim string reply. Other replies stay unchanged."""
     if reply[:1] not in (b"$", b"=") or reply[1:2] == b"-":
         return reply
     body, start = reply.partition(b"\r\n")[2][:-2], len(b"txt:") if reply[:1] == b"=" else 0
@@ -84,8 +85,11 @@ def change_text(reply: bytes, change: Callable[[bytes], bytes]) -> bytes:
 def change_pairs(
     reply: bytes, change: Callable[[bytes, bytes, bytes], bytes], more: Sequence[bytes] = ()
 ) -> bytes:
-    """A reply of names and what belongs to each: an array in RESP2, a map in RESP3. `change` hears the name
-    and both elements, and says what becomes of them; nothing: they are left out. `more`: further pairs."""
+    """Rewrite a reply of name-value pairs: an array in RESP2, a map in RESP3.
+
+    `change` takes the name, the encoded name and the encoded value. It returns the encoded pair, or b"" to
+    drop it. `more` holds encoded pairs to put in front.
+    """
     if reply[:1] not in (b"*", b"%"):
         return reply  # an error
     pieces, at = [*more], reply.index(b"\r\n") + 2

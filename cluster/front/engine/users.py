@@ -1,20 +1,21 @@
-"""Users as one engine knows them. The engine decides what a user may do; this tells it the users.
+"""Configures the cluster's users in one engine, which then enforces their permissions.
 
-All plain sessions of one user share a connection to the engine on which that user is logged in, so the rules
-of an access string are Valkey's own. For what the front answers by itself, the engine is asked once whether
-the user may (`ACL DRYRUN`), and the answer is cached. An error such as BUSY is no answer and is never cached.
-The permissions in `PREFETCHED` are fetched together with the users, so that these commands need not wait.
+All simple sessions of one user share an engine connection on which that user is logged in, so access strings
+mean exactly what they do in Valkey. For commands that the front answers itself, the engine is asked once
+whether the user may run them (`ACL DRYRUN`), and the answer is cached. An error such as BUSY is not an answer
+and is never cached. The permissions in `PREFETCHED` are fetched together with the users, so that these
+commands need not wait.
 
-1. The engine's `default` user is the node's. It has every right, and only the node can reach the socket. The
-   clients' `default` has another name there.
-2. A user has no password in the engine: the front has checked it before.
-3. Whatever a user may not do, the lane needs a few commands of its own (`LANE_RULES`). So every user may run
+1. The engine's `default` user belongs to the node. It has all permissions, and only the node can reach the
+   socket. The clients' `default` user has another name in the engine.
+2. A user has no password in the engine, because the front has already checked it.
+3. A lane needs a few commands regardless of the user's permissions (`LANE_RULES`). So every user may run
    MULTI, EXEC and UNWATCH, which access no data. For ROLE the front checks a command of the same categories.
-4. What an engine was told is gone with its process, and unknown when the connection on which it was told is
-   lost. Then it is told again; until that is done no user has a lane (`version`).
-5. A user that is deleted, or has rules that this engine does not know, stays there without any rights. A
-   connection that many share changes from user to user (native/c/front.c): if one of them could not log in,
-   the next commands would be executed with the rights of the one before.
+4. The engine's users are lost with its process, and unknown when the connection that configured them is lost.
+   They are then sent again, and until that completes no user gets a lane (`version`).
+5. A user that is deleted, or has rules that this engine does not support, stays in the engine without
+   permissions. A shared connection switches between users (native/c/front.c): if one of them could not log
+   in, the next commands would run with the previous user's permissions.
 """
 
 from collections import deque
@@ -53,45 +54,49 @@ OnReply = Callable[[bytes], None]
 
 
 def engine_name(user: str) -> str:
-    """Rule 1. No user of ours has a name that begins so."""
+    """Return a user's name in the engine. The node uses `default` there, so the clients' `default` gets a
+    name that no real user can have."""
     return "azimuth.default" if user == DEFAULT else user
 
 
 def known_users(access: Access) -> dict[str, User]:
-    """The users that ACL tells of, by name; without any, every client is `default`."""
+    """Return the users that ACL commands report, by name. If none are configured, every client is
+    `default`."""
     return access.listed() or {DEFAULT: User(DEFAULT, "~* &* +@all")}
 
 
 class EngineUsers:
-    """`on_change`: something that a client may be waiting for is known now."""
+    """The users and cached permissions of one engine. `on_change` is called when a result that clients may be
+    waiting for becomes available."""
 
     def __init__(self, engine: Engine, log: Log, on_change: Callable[[], None]) -> None:
-        self.version = UNTOLD  # of the record that the engine has been told whole
+        self.version = UNTOLD  # the version of the users that the engine has completely received
         self._engine = engine
         self._log = log
         self._on_change = on_change
         self._lane: Lane | None = None
         self._splitter = ReplySplitter()
         self._expected: deque[OnReply] = deque()
-        self._questions: list[OnReply] = []  # a client waits for each
-        self._known: set[str] = set()  # names that this engine has, as it calls them
-        self._confirmed: set[str] = set()  # of them, current users that the engine has certainly created
+        self._questions: list[OnReply] = []  # callbacks of pending `request` calls
+        self._known: set[str] = set()  # the users that the engine may have, by their engine names
+        self._confirmed: set[str] = set()  # those that are current and certainly exist in the engine
         self._rules: dict[str, str] = {}  # the access string of each user
         # By access string and command. None: the engine is being asked.
         self._rights: dict[str, dict[str, bool | None]] = {}
         self._busy = ""  # the engine's BUSY error, only while it is passed on to the clients that wait
-        self.refused: set[str] = set()  # users whose rules this engine does not know: an older one, say
+        self.refused: set[str] = set()  # users whose rules this engine rejects, for example an older engine
 
     def forget(self) -> None:
-        """The engine is another process, or none."""
+        """Discard all state about the engine, because its process has stopped or been replaced."""
         if self._lane is not None:
-            self._lane.close()  # or what still comes on it would answer what is asked on the next one
+            self._lane.close()  # or its late replies would be matched to requests on the next lane
         self._known.clear()
         self._confirmed = set()
         self._on_closed()
 
     def tell(self, version: int, users: Mapping[str, User]) -> None:
-        """The users from now on. Does nothing while the same is being told."""
+        """Configure `users` in the engine. Does nothing if it already has this version, or while requests are
+        pending."""
         if self._expected or self.version == version:
             return
         refused: set[str] = set()
@@ -124,7 +129,8 @@ class EngineUsers:
                 return
             self._confirmed, self.refused = names, refused
             for name in refused:
-                self._rules[name] = f"refused {name}"  # it keeps the rules that it had: share no answers
+                # Its rules are not in effect, so it must not share cached answers
+                self._rules[name] = f"refused {name}"
             for name in users:
                 for command, arity in PREFETCHED.items():
                     self._fetch_right(name, command, arity, partial(answered, None))
@@ -137,7 +143,8 @@ class EngineUsers:
         self._send(["PING"], told)
 
     def probe(self, access: str, on_done: Callable[[str], None]) -> None:
-        """Does the engine know these rules? "" or what it says. No answer if it dies before."""
+        """Check whether the engine accepts an access string. `on_done` receives "" or the engine's error, and
+        is not called if the engine dies first."""
 
         def answered(reply: bytes) -> None:
             on_done(_text(reply) if reply[:1] == b"-" else "")
@@ -146,8 +153,8 @@ class EngineUsers:
         self._send(["ACL", "DELUSER", _PROBE], lambda reply: None)
 
     def may(self, user: str, spec: CommandSpec) -> bool | None:
-        """Returns whether the user may run a command that the front answers, or None while the engine is
-        being asked. Raises Busy if a script has just kept the engine from answering."""
+        """Return whether the user may run a command that the front answers, or None while the engine is being
+        asked. Raises Busy if a script has just kept the engine from answering."""
         if user not in self._rules:
             return False
         allowed = self._rights.get(self._rules[user], {}).get(spec.full_name)
@@ -158,7 +165,7 @@ class EngineUsers:
         return allowed
 
     def _fetch_right(self, user: str, command: str, arity: int, on_reply: OnReply) -> None:
-        """Asks the engine for a permission, unless the answer is cached or on its way."""
+        """Ask the engine for a permission, unless the answer is cached or pending."""
         rules = self._rules[user]
         rights = self._rights.setdefault(rules, {})
         if command in rights:
@@ -184,15 +191,17 @@ class EngineUsers:
         self._busy = ""
 
     def ask_whether(self, user: str, words: list[bytes], on_reply: OnReply) -> None:
-        """Might this user execute this very command? `+OK`, or why not."""
+        """Ask the engine whether the user may run this exact command. The reply is `+OK`, or the reason why
+        not."""
         self.request([b"ACL", b"DRYRUN", engine_name(user).encode(), *words], on_reply)
 
     def ping(self, on_reply: OnReply) -> None:
-        """It answers `-BUSY …` while a script runs long."""
+        """Send PING to the engine. The reply is `-BUSY …` during a long-running script."""
         self.request([b"PING"], on_reply)
 
     def ask_for_memory(self, on_reply: OnReply) -> None:
-        """It answers `-OOM …` if it would not queue a write now. This one would change nothing."""
+        """Check the engine's memory by queueing and discarding a no-op write. The reply is `-OOM …` if memory
+        is full."""
         self._send(["MULTI"], lambda reply: None)
         self.request([b"SETRANGE", _PROBE.encode(), b"0", b""], on_reply)
         self._send(["DISCARD"], lambda reply: None)
@@ -202,8 +211,8 @@ class EngineUsers:
         self._write([b"DEBUG", b"SET-ACTIVE-EXPIRE", b"%d" % is_on], on_reply)
 
     def describe(self, user: User, on_reply: OnReply) -> None:
-        """What ACL GETUSER says of a user with these passwords and rules, in RESP2. Its own entry has no
-        password (rule 2) and some rules more (rule 3)."""
+        """Fetch the RESP2 reply to ACL GETUSER for `user`. A temporary user is created for this, because the
+        user's real entry in the engine has no password and additional rules."""
         passwords = [f"#{password}" for password in user.passwords] or ["nopass"]
         refusal = b""
 
@@ -216,7 +225,7 @@ class EngineUsers:
         self._send(["ACL", "DELUSER", _PROBE], lambda reply: None)
 
     def request(self, words: list[bytes], on_reply: OnReply) -> None:
-        """Sends a command with the node's own rights. The reply is TRYAGAIN if the engine is lost."""
+        """Send a command with the node's own permissions. The reply is TRYAGAIN if the engine is lost."""
         self._questions.append(on_reply)
 
         def answered(reply: bytes) -> None:
@@ -239,7 +248,8 @@ class EngineUsers:
             self._expected.popleft()(reply)
 
     def _on_closed(self) -> None:
-        """Rule 4."""
+        """Handle the loss of the connection: mark the engine's users as unknown, drop cached permissions, and
+        fail pending requests with TRYAGAIN."""
         self._lane = None
         self._splitter = ReplySplitter()
         self._expected.clear()
@@ -251,7 +261,7 @@ class EngineUsers:
 
 
 def as_described(reply: bytes, protocol: int) -> bytes:
-    """The engine's reply to ACL GETUSER, which comes in RESP2, in this protocol."""
+    """Convert the engine's RESP2 reply to ACL GETUSER to the client's protocol."""
     reader = hiredis.Reader()
     reader.feed(reply)
     fields = reader.gets()

@@ -1,15 +1,14 @@
-"""How much is done for clients before the event loop goes round.
+"""Limits the work that is done for clients in one iteration of the event loop.
 
-Everything of a node runs on one loop: a client's million elements, and the heartbeat without which its shard
-elects another primary. So work for clients is counted, in units of about a microsecond of plain Python, by
-bytes and elements: one command can be as much as a thousand others. When `TURN_WORK` is done, whatever is
-left waits until the loop has gone round once, and so until all that came from peers, from the disk and from
-the clock has been looked at.
+A node runs everything on one loop: a client's million elements, and the heartbeat without which its shard
+elects another primary. So work for clients is counted from bytes and elements, in units of about a
+microsecond of pure Python; one command can cost as much as a thousand others. Once `TURN_WORK` is spent, the
+remaining work waits for one loop iteration, in which input from peers, the disk and timers is handled.
 
-Rounds of the loop are not counted. While little is to do, one command in some hundred waits for an empty
-one, which costs nothing.
+The budget is refilled only when it is spent, not on each iteration. Under light load one command in a few
+hundred waits for an empty iteration, which costs nothing.
 
-Work that cannot be divided may go beyond what is left. If it is large, `expect` announces it before.
+Work that cannot be divided may exceed the remaining budget. If it is large, `expect` announces it first.
 """
 
 from collections import deque
@@ -17,27 +16,28 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 TURN_WORK: Final = 5_000
-LARGE_BYTES: Final = 2 << 20  # less than that needs no `expect`
-BYTES_A_WORK: Final = 128  # that take as long to get through a shard
-COMMAND_WORK: Final = 16  # of the smallest command, its reply included
+LARGE_BYTES: Final = 2 << 20  # smaller work needs no `expect`
+BYTES_A_WORK: Final = 128  # bytes that pass through a shard in one unit of work
+COMMAND_WORK: Final = 16  # the cost of the smallest command, including its reply
 
 
 def work_of(arguments: int, size: int) -> int:
-    """Of one command with so many arguments and bytes."""
+    """Return the work units for one command with this number of arguments and size in bytes."""
     return COMMAND_WORK + (arguments >> 1) + (size >> 10)
 
 
 class Waiting(Protocol):
     def take_turn(self) -> None:
-        """Go on, and say with `Turns.spend` how much was done. To be called again if `wait` is."""
+        """Continue the deferred work, and charge it with `Turns.spend`. Called once for each call of
+        `Turns.wait`."""
         ...
 
 
 class Turns:
     def __init__(self, call_soon: Callable[[Callable[[], None]], None]) -> None:
-        """`call_soon`: when the loop has gone round."""
-        self.left = TURN_WORK  # nothing may begin unless it is positive
-        self.expect: Callable[[int], None] = lambda size: None  # as in node/grace.py
+        """Create the budget. `call_soon` must run its callback after the next iteration of the event loop."""
+        self.left = TURN_WORK  # work may start only while this is positive
+        self.expect: Callable[[int], None] = lambda size: None  # announces large work to node/grace.py
         self._call_soon = call_soon
         self._waiting: deque[Waiting] = deque()
         self._called = False
@@ -48,12 +48,13 @@ class Turns:
             self._call()
 
     def wait(self, waiting: Waiting) -> None:
-        """In the order of these calls, each once a call."""
+        """Queue `waiting` for one call of its `take_turn`, in first-in, first-out order."""
         self._waiting.append(waiting)
         self._call()
 
     def _call(self) -> None:
-        # The loop reads all clients that speak, and closes all that leave, before it goes round.
+        # Before the next iteration, the loop reads from all active clients and closes all that have
+        # disconnected.
         self.expect((len(self._waiting) * COMMAND_WORK - self.left) * BYTES_A_WORK)
         if not self._called:
             self._called = True

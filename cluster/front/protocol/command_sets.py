@@ -1,20 +1,22 @@
-"""Commands that sessions treat in a way of their own, by their full names."""
+"""Sets of commands that sessions handle specially, by full name (`container|subcommand`)."""
 
-REMEMBERED = frozenset({"client|caching", "client|no-touch", "client|tracking"})  # for one connection
-NOTED = REMEMBERED | {"select"}  # the session has to know how the engine has taken it
-MAY_ONLY_READ = frozenset({"eval", "evalsha", "fcall", "pfcount"})  # the engine of a replica refuses writes
-SCRIPTS = frozenset({"eval", "evalsha", "fcall"})  # those that may write
-# Without a key they may change any.
+# They set state in the engine for one connection.
+REMEMBERED = frozenset({"client|caching", "client|no-touch", "client|tracking"})
+NOTED = REMEMBERED | {"select"}  # the session has to see the engine's reply
+# Allowed on a replica, whose engine rejects writes
+MAY_ONLY_READ = frozenset({"eval", "evalsha", "fcall", "pfcount"})
+SCRIPTS = frozenset({"eval", "evalsha", "fcall"})  # the script commands that may write
+# If one of these declares no key, it may change any key.
 CHANGES_ANY = frozenset({"flushall", "flushdb", "eval", "evalsha", "fcall"})
 OF_ALL_NODES = frozenset({"client|kill", "client|list"})
 IN_SLOTS = frozenset({"cluster|countkeysinslot", "cluster|getkeysinslot"})
-# WAIT speaks of every earlier write of its connection; HELLO and RESET change how later replies look, CLIENT
-# REPLY whether there are any, AUTH whose commands follow.
+# These wait until nothing else is in flight. WAIT covers every earlier write of its connection, HELLO and
+# RESET change the format of later replies, CLIENT REPLY turns replies on or off, and AUTH changes the user.
 ANSWERED_ALONE = frozenset({"wait", "waitaof", "hello", "reset", "auth", "client|reply"})
-LEAVING = frozenset({"quit", "reset"})  # act at once, inside a transaction as well
-IN_RESP2_SUBSCRIBED = frozenset({"ping", "quit", "reset"})  # besides the commands of pub/sub
+LEAVING = frozenset({"quit", "reset"})  # executed at once, also inside a transaction
+IN_RESP2_SUBSCRIBED = frozenset({"ping", "quit", "reset"})  # allowed besides the pub/sub commands
 ON_ITS_CONNECTION = REMEMBERED | {"client|getredir", "client|trackinginfo"}
-# About the connection itself: also a node that passes its clients' commands on answers these.
+# Commands about the connection itself. A node answers them even if it forwards other commands to the leader.
 ON_THE_SPOT = frozenset({
     "asking", "auth", "azimuth.client", "client|capa", "client|getname", "client|id", "client|info",
     "client|no-evict", "client|reply", "client|setinfo", "client|setname", "echo", "hello", "monitor", "ping",

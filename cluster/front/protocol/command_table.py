@@ -1,32 +1,30 @@
-"""What each command is, where its keys are, and what the front does with it.
+"""The command table: each command's properties, its key positions, and how the front handles it.
 
-*What it is* comes from the engine: `CommandTable.from_engine` reads the reply to its own COMMAND (Redis 7 or
-Valkey: with key specifications and subcommands). So a key position can't be read in another way than the
-engine reads it. Three commands need code of their own, as they do in the engine: SORT and GEORADIUS*, whose
-STORE may stand anywhere.
+*Properties* come from the engine: `CommandTable.from_engine` reads its reply to COMMAND (Redis 7 or Valkey,
+with key specifications and subcommands). So the front finds keys exactly where the engine does. SORT,
+GEORADIUS and GEORADIUSBYMEMBER need special code, as they do in the engine, because STORE may appear
+anywhere.
 
-*What is done with it* is decided here, by an **allow-list**. A command that the engine has and these tables
-do not name is refused: it may do anything to the engine under us.
-Dispositions:
+*Handling* is decided here, by an **allow-list**. An engine command that these tables do not list is rejected,
+because it could change the engine in ways that the node does not expect. Dispositions:
 
 | disposition | answered by |
 |---|---|
-| LOCAL | the front: state of the connection, what needs no data |
-| TRANSACTION | the front gathers, the engine executes at EXEC |
+| LOCAL | the front: connection state, and commands that need no data |
+| TRANSACTION | the front queues the commands, the engine executes them at EXEC |
 | PLAIN | the engine, on the lane that all sessions share |
-| BLOCKING | the engine, on the session's own lane: it may wait for ever, or must overtake a script |
-| PUBSUB | the engine, on a connection for what comes unasked (front/engine/pubsub.py) |
-| REFUSED | an error; `CommandSpec.refusal` says why |
+| BLOCKING | the engine, on the session's dedicated lane: it may block, or must overtake a script |
+| PUBSUB | the engine, on a connection for pushed messages (front/engine/pubsub.py) |
+| REFUSED | an error; `CommandSpec.refusal` is its text |
 
-XREAD and XREADGROUP block only with BLOCK, and COPY is refused only towards another database: for these
-`lookup` returns a variant of the spec that fits the arguments.
+XREAD and XREADGROUP block only with BLOCK, and COPY is rejected only if it targets another database. For
+these, `lookup` returns a variant of the spec that matches the arguments.
 
-`is_write` means *must run on the primary*: the engine's write flag, and what writes without having it:
-scripts, PUBLISH (its effect travels in the stream) and PFCOUNT, which caches its result in the key.
+`is_write` means *must run on the primary*. It covers commands with the engine's write flag, and those that
+write without having it: scripts, PUBLISH (which is replicated in the effect stream) and PFCOUNT (which caches
+its result in the key).
 
-Left out: engines whose COMMAND has no key specifications (Redis 6.2), and commands of modules.
-
-The file is long because its tables name every command.
+Not supported: engines whose COMMAND has no key specifications (Redis 6.2), and module commands.
 """
 
 import re
@@ -57,10 +55,10 @@ def _names(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
-# -- policy: what is done with each command; subcommands are written container|subcommand --------------------
+# -- policy: how each command is handled; subcommands are written container|subcommand ------------------
 
 LOCAL: Final = _names(
-    "azimuth.client "  # of another node (front/engine/forwarding.py)
+    "azimuth.client "  # sent by another node (front/engine/forwarding.py)
     "acl|list acl|users acl|whoami asking auth echo hello monitor ping quit readonly readwrite reset role "
     "select wait waitaof "
     "client|capa client|getname client|id client|info client|list client|no-evict client|setinfo "
@@ -72,10 +70,10 @@ TRANSACTION: Final = _names("discard exec multi unwatch watch")
 PUBSUB: Final = _names("psubscribe punsubscribe ssubscribe subscribe sunsubscribe unsubscribe")
 BLOCKING: Final = _names(
     "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin "
-    # These must reach an engine whose shared lane waits for the very script that they are about.
+    # These must reach the engine while the shared lane waits for the script that they refer to.
     "function|kill function|stats script|kill "
-    # The engine does not index keys by slot: they are looked for (front/commands/slot_scan.py), which takes a
-    # while.
+    # The engine does not index keys by slot, so these scan all keys (front/commands/slot_scan.py), which is
+    # slow.
     "cluster|countkeysinslot cluster|getkeysinslot"
 )
 PLAIN: Final = _names(
@@ -129,19 +127,19 @@ PLAIN: Final = _names(
     "slowlog|reset time "
 )
 
-# Of them those that change functions, on all shards (cluster/shard/functions.py).
+# The commands that change function libraries. They apply to all shards (cluster/shard/functions.py).
 CHANGING: Final = frozenset({"function|delete", "function|flush", "function|load", "function|restore"})
 _REPLICATION: Final = "replication is Azimuth's own"
 _PERSISTENCE: Final = "every acknowledged write is on disk in a majority already"
 _ENGINE: Final = "the node configures its engine"
 _USERS: Final = "users belong to the cluster; see `azimuth user`"
 _ONE_DATABASE: Final = "a cluster has only database 0"
-PLAIN_DATABASES: int = DATABASES  # that clients of a plain cluster may select
+PLAIN_DATABASES: int = DATABASES  # the number of databases that clients of a plain cluster may select
 _BETWEEN_DATABASES: Final = frozenset({"move", "swapdb"})
 _LATER: Final = "not supported by this version of azimuth"
 _SHARED: Final = "clients share one connection to the engine"
 _LAYOUT: Final = "`azimuth` changes slots and nodes"
-# A container's name stands for all of its subcommands that are not named themselves.
+# A container's name covers all of its subcommands that are not listed themselves.
 REFUSED: Final[dict[str, str]] = {
     "acl|deluser": _USERS,
     "acl|load": _USERS,
@@ -171,10 +169,11 @@ REFUSED: Final[dict[str, str]] = {
     "swapdb": _ONE_DATABASE,
     "sync": _REPLICATION,
 }
-_ABOUT_CLUSTERS: Final = frozenset({"asking", "cluster"})  # libraries ask these to learn whether there is one
+_ABOUT_CLUSTERS: Final = frozenset({"asking", "cluster"})  # clients use these to detect cluster mode
 _UNKNOWN: Final = "unknown to this version of azimuth"
 _WRITES_WITHOUT_FLAG: Final = _names("eval evalsha fcall pfcount publish spublish")
-# In a script: what may lose writes, and everything in which the same words say nothing.
+# Patterns for script calls that could lose writes. `_LUA_TEXT` matches comments and strings, in which the
+# same words are harmless.
 _LOSES_WRITES: Final = re.compile(
     rb"set_repl|flushall|flushdb|select|swapdb|\b(?:move|copy|db)\b", re.IGNORECASE
 )
@@ -184,11 +183,12 @@ _LUA_FLUSHES: Final = re.compile(rb"\bp?call\s*\(?\s*\"(?i:flushall|flushdb)\"")
 _LUA_SELECTS: Final = re.compile(rb"\bp?call\s*\(?\s*\"(?i:select)\"\s*,(?!\s*\"?0\"?\s*\))")
 _LUA_MOVES: Final = re.compile(rb"\bp?call\s*\(?\s*\"(?i:swapdb|move)\"")
 _LUA_COPIES: Final = re.compile(rb"\bp?call\s*\(\s*\"(?i:copy)\"[^)]*\"(?i:db)\"\s*,(?!\s*\"?0\"?\s*[,)])")
-_SPELLINGS_MAX: Final = 4096  # remembered spellings of names; the usual two of each are always there
+_SPELLINGS_MAX: Final = 4096  # limit on cached spellings of names, besides the usual ones
 
 
 def policy(full_name: str) -> tuple[Disposition, str]:
-    """What is done with a command, `container|subcommand` or a plain name, and the reason of a refusal."""
+    """Return a command's disposition, and the error text if it is rejected. `full_name` is
+    `container|subcommand` or a simple name."""
     for names, disposition in (
         (PLAIN, Disposition.PLAIN),
         (LOCAL, Disposition.LOCAL),
@@ -206,13 +206,13 @@ def policy(full_name: str) -> tuple[Disposition, str]:
 
 
 class KeySpec(NamedTuple):
-    """One way to find keys, as COMMAND describes it. Begin at an index or after a keyword, then a range or
-    a count.
+    """One key specification from COMMAND. The keys begin at an index or after a keyword, and are given by a
+    range or a count.
 
-    With `keyword`, `begin` is where the search starts (negative: from the end, backwards).
-    With `counted`, the number of keys stands `count_at` arguments after the beginning and the first key
-    `first_at` after it; else keys reach to `last_key` (relative to the beginning; negative: from the end of
-    the command, of which `limit` says what part).
+    With `keyword`, `begin` is where the search starts (negative: backwards from the end). With `counted`, the
+    number of keys is `count_at` arguments after the beginning, and the first key `first_at` after it.
+    Otherwise the keys extend to `last_key`, relative to the beginning. A negative `last_key` counts from the
+    end of the command; with `limit`, only the first 1/`limit` of the remaining arguments are keys.
     """
 
     keyword: bytes | None
@@ -225,7 +225,8 @@ class KeySpec(NamedTuple):
     step: int
 
     def positions(self, args: Sequence[bytes]) -> range | None:
-        """Where the keys are; None if these arguments do not fit (the engine will say what is wrong)."""
+        """Return the positions of the keys. Returns None if the arguments are invalid, which the engine will
+        report."""
         first = self.begin if self.keyword is None else self._after_keyword(args)
         if first == 0:
             return range(0)
@@ -248,7 +249,8 @@ class KeySpec(NamedTuple):
         return range(first, last + 1, self.step)
 
     def _after_keyword(self, args: Sequence[bytes]) -> int:
-        """The position behind the keyword; 0 if it is not there. The last argument can't be it."""
+        """Return the position after the keyword, or 0 if it is missing. The last argument is never the
+        keyword."""
         if self.begin > 0:
             places = range(self.begin, len(args) - 1)
         else:
@@ -264,9 +266,8 @@ KeyFinder = Callable[[Sequence[bytes]], list[bytes]]
 
 
 def _sort_keys(args: Sequence[bytes]) -> list[bytes]:
-    """SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [STORE destination]; the last STORE
-    counts.
-    """
+    """Return the keys of SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [STORE destination]. Only
+    the last STORE counts."""
     stored: list[bytes] = []
     place = 2
     while place < len(args):
@@ -282,8 +283,8 @@ def _sort_keys(args: Sequence[bytes]) -> list[bytes]:
 
 
 def _check_patterns(args: Sequence[bytes]) -> None:
-    """SORT … BY and GET name keys by patterns. The engine would look for them here, and find nothing where
-    another shard has them. Raises Err as Valkey does in cluster mode."""
+    """Raise Err if a BY or GET pattern of SORT may refer to keys in another slot, as Valkey does in cluster
+    mode. The local engine would silently miss keys that belong to another shard."""
     slot = key_slot(args[1])
     place = 2
     while place < len(args):
@@ -305,14 +306,15 @@ def _check_patterns(args: Sequence[bytes]) -> None:
 
 
 def _pattern_slot(pattern: bytes) -> Slot | None:
-    """Of all keys that it can stand for; None if they may be in several."""
+    """Return the slot of all keys that match a SORT pattern, or None if they may be in several slots."""
     tagged = tag_prefix(pattern)
     wild = _WILD.search(pattern)
     return key_slot(pattern) if wild is None or (tagged and wild.start() >= len(tagged)) else None
 
 
 def _georadius_keys(args: Sequence[bytes]) -> list[bytes]:
-    """GEORADIUS[BYMEMBER] key … [STORE key] [STOREDIST key]; the last one counts."""
+    """Return the keys of GEORADIUS[BYMEMBER] key … [STORE key] [STOREDIST key]. Only the last destination
+    counts."""
     stored: list[bytes] = []
     place = 5
     while place < len(args):
@@ -325,7 +327,7 @@ def _georadius_keys(args: Sequence[bytes]) -> list[bytes]:
 
 _KEY_FINDERS: Final[dict[str, KeyFinder]] = {
     "sort": _sort_keys,
-    "sort_ro": lambda args: [args[1]],  # the keys that BY and GET make up are not known before it runs
+    "sort_ro": lambda args: [args[1]],  # the keys of BY and GET are not known in advance
     "georadius": _georadius_keys,
     "georadiusbymember": _georadius_keys,
 }
@@ -336,31 +338,31 @@ _KEY_FINDERS: Final[dict[str, KeyFinder]] = {
 
 @dataclass(frozen=True, slots=True)
 class CommandSpec:
-    """A command or subcommand of the engine, and what the front does with it."""
+    """A command or subcommand of the engine, and how the front handles it."""
 
-    name: str  # lower case; of a subcommand its container's: "client"
+    name: str  # lower case; for a subcommand, the container's name: "client"
     full_name: str  # "client|setname", "get"
-    arity: int  # number of arguments with the name; negative: at least so many
-    flags: frozenset[str]  # as COMMAND gives them
-    categories: frozenset[str]  # of the engine's ACL: "@read", "@string"
+    arity: int  # number of arguments, including the name; negative: a minimum
+    flags: frozenset[str]  # from COMMAND
+    categories: frozenset[str]  # ACL categories: "@read", "@string"
     disposition: Disposition
-    refusal: str  # text of the error when REFUSED
-    is_write: bool  # must run on the primary (see the module)
+    refusal: str  # the error text if the disposition is REFUSED
+    is_write: bool  # must run on the primary (see the module docstring)
     is_read: bool  # only reads; a replica may run it
-    key_at: int  # position of the one key that such a command always has; 0: ask keys()
-    first_key: int  # 0: none at fixed positions
+    key_at: int  # position of the key, if there is always exactly one; otherwise 0
+    first_key: int  # 0: no keys at fixed positions
     last_key: int  # negative: from the end
     key_step: int
     key_specs: tuple[KeySpec, ...]
     find_keys: KeyFinder | None
     subcommands: dict[bytes, "CommandSpec"] = field(default_factory=dict, compare=False)
-    together: bool = False  # a plain cluster: keys of all slots go together
-    variant: "CommandSpec | None" = None  # what it is when `varies` says so
+    together: bool = False  # in a plain cluster, keys of different slots may be combined
+    variant: "CommandSpec | None" = None  # the spec that applies if `varies(args)` is true
     varies: Callable[[Sequence[bytes]], bool] | None = None
 
     @property
     def is_keyless(self) -> bool:
-        """It never names a key; any node's engine will do."""
+        """Whether the command never takes a key, so that any node's engine can run it."""
         return not self.first_key and not self.key_specs and self.find_keys is None
 
     @property
@@ -368,9 +370,10 @@ class CommandSpec:
         return self.disposition is Disposition.BLOCKING
 
     def keys(self, args: Sequence[bytes]) -> list[bytes]:
-        """The keys in a command of the right arity; [] also when the engine will refuse it.
+        """Return the keys in `args`, whose arity has been checked. Returns [] if the engine will reject the
+        arguments.
 
-        A shard channel (SPUBLISH) counts: it has a slot as well.
+        A shard channel (SPUBLISH) counts as a key, because it has a slot as well.
         """
         if self.key_at:
             return [args[self.key_at]]
@@ -388,7 +391,8 @@ class CommandSpec:
         return keys
 
     def slot(self, args: Sequence[bytes]) -> Slot | None:
-        """The slot of all keys, None without keys. Raises CrossSlot."""
+        """Return the slot of the command's keys, or None if it has none. Raises CrossSlot if their slots
+        differ."""
         if self.together:
             return Slot(0) if self.keys(args) else None
         if self.key_at:
@@ -400,7 +404,8 @@ class CommandSpec:
             _check_patterns(args)
         slot = key_slot(keys[0])
         tagged = tag_prefix(keys[0])
-        # What lies between two keys that begin so begins so, too: quick for a hundred thousand.
+        # If the smallest and the largest key share the hash tag prefix, all do. This is fast for 100,000
+        # keys.
         if tagged and min(keys).startswith(tagged) and max(keys).startswith(tagged):
             return slot
         for key in keys:
@@ -410,24 +415,29 @@ class CommandSpec:
 
 
 def _has_block(args: Sequence[bytes]) -> bool:
-    """XREAD … BLOCK. A key of that name is taken for it, too: that only costs a lane of one's own."""
+    """Return whether XREAD or XREADGROUP has the option BLOCK. A key named "block" also matches, which only
+    costs a dedicated lane."""
     return any(len(arg) == 5 and arg.upper() == b"BLOCK" for arg in args)
 
 
 def _copies_away(args: Sequence[bytes]) -> bool:
-    """COPY source destination [DB n] [REPLACE] to a database other than 0."""
+    """Return whether COPY source destination [DB n] [REPLACE] targets a database other than 0."""
     return any(option.upper() == b"DB" and strict_integer(number) for option, number in pairwise(args[3:]))
 
 
 def _loses_writes(args: Sequence[bytes]) -> bool:
-    """A script that keeps its effects from replicas, or that deletes all there is: also what another shard is
-    giving to this one just now; or that writes where no client comes, and no move of slots. Hidden well
-    enough it gets through."""
+    """Return whether a script contains a call that could lose writes.
+
+    `set_repl` keeps effects from replicas. FLUSHALL and FLUSHDB also delete keys that are being migrated from
+    another shard. Neither clients nor slot migration reach keys in other databases. The check is textual, so
+    an obfuscated call passes.
+    """
     return _says(args, _LUA_KEEPS_WRITES, _LUA_FLUSHES, _LUA_SELECTS, _LUA_MOVES, _LUA_COPIES)
 
 
 def _keeps_writes(args: Sequence[bytes]) -> bool:
-    """The same where there is no other shard."""
+    """Return whether a script calls `set_repl`, which keeps its writes out of the log. A plain cluster
+    rejects only this call."""
     return _says(args, _LUA_KEEPS_WRITES)
 
 
@@ -440,7 +450,7 @@ def _says(args: Sequence[bytes], *what: re.Pattern[bytes]) -> bool:
 
 
 def _without_text(found: re.Match[bytes]) -> bytes:
-    """Comments go, and strings but those that are just one of these words."""
+    """Blank a matched Lua comment or string, unless the string is "0" or a word of `_LOSES_WRITES`."""
     text = found[0]
     if text.startswith(b"--"):
         return b" "
@@ -472,11 +482,11 @@ def _with_variant(spec: CommandSpec) -> CommandSpec:
 
 
 def _own(name: bytes, arity: int, subcommands: Sequence[list[object]] = ()) -> list[object]:
-    """An entry as COMMAND would give it, of a command without keys."""
+    """Return an entry in the format of COMMAND for a command without keys."""
     return [name, arity, [], 0, 0, 0, [], [], [], list(subcommands)]
 
 
-# What the front answers without any engine's help exists even if the engine has never heard of it.
+# Commands that the front answers itself. They exist even if the engine does not have them.
 _FRONT_OWN: Final = (
     [b"azimuth.client", 7, [b"admin", b"no_auth"], 0, 0, 0, [], [], [], []],
     _own(b"asking", 1),
@@ -498,9 +508,9 @@ _FRONT_OWN: Final = (
 
 
 class CommandTable:
-    """All commands of an engine, found by name in any spelling."""
+    """All commands of an engine, looked up by case-insensitive name."""
 
-    # The reply that was read last, whether keys go together, and the table.
+    # A cache of the last `from_engine` call: the reply, `together`, and the resulting table.
     _last: ClassVar[tuple[object, bool, "CommandTable"] | None] = None
 
     def __init__(self, specs: Iterable[CommandSpec]) -> None:
@@ -513,13 +523,12 @@ class CommandTable:
 
     @classmethod
     def from_engine(cls, reply: object, *, together: bool = False) -> "CommandTable":
-        """Build it from the engine's reply to COMMAND as hiredis parses it. EngineError if that is of
-        another shape. `together`: keys need not be in one slot.
-        """
+        """Build the table from the engine's reply to COMMAND, as parsed by hiredis. With `together`, a
+        command's keys need not be in one slot. Raises EngineError if the reply has an unexpected format."""
         if not isinstance(reply, list) or not reply:
             raise EngineError("the engine's reply to COMMAND is not a list of commands")
         if cls._last is not None and cls._last[0] is reply and cls._last[1] is together:
-            return cls._last[2]  # a model engine's table is one object: many nodes of a simulation share it
+            return cls._last[2]  # the nodes of a simulation share the model engine's reply object
         try:
             known = {entry[0] for entry in reply}
             own = (entry for entry in _FRONT_OWN if entry[0] not in known)
@@ -536,9 +545,8 @@ class CommandTable:
         return len(self.specs)
 
     def lookup(self, args: Sequence[bytes]) -> CommandSpec:
-        """What a command is. Raises Err, in Valkey's words, if it is unknown or has the wrong number of
-        arguments.
-        """
+        """Return the spec of the command in `args`. Raises Err, with Valkey's message, if the command is
+        unknown or has the wrong number of arguments."""
         spec = self._spellings.get(args[0])
         if spec is None:
             spec = self._lookup_spelling(args)
@@ -553,7 +561,8 @@ class CommandTable:
         return spec
 
     def name_of(self, args: Sequence[bytes]) -> str:
-        """The full name, also if the number of arguments is wrong; "" if there is no such command."""
+        """Return the command's full name, even if the number of arguments is wrong. Returns "" for an unknown
+        command."""
         spec = self._spellings.get(args[0].lower())
         if spec is not None and spec.subcommands and len(args) > 1:
             spec = spec.subcommands.get(args[1].lower())
@@ -563,14 +572,14 @@ class CommandTable:
         name = args[0].lower()
         spec = self._spellings.get(name)
         if spec is None:
-            reason = REFUSED.get(name.decode("utf-8", "replace"))  # our engine need not know it
+            reason = REFUSED.get(name.decode("utf-8", "replace"))  # the engine may not have this command
             raise unknown_command(args) if reason is None else Err(f"'{name.decode()}' is refused: {reason}")
         if len(self._spellings) < self._spellings_max:
             self._spellings[args[0]] = spec
         return spec
 
     def all_specs(self) -> list[CommandSpec]:
-        """Every command and subcommand, in the order of their full names."""
+        """Return the specs of all commands and subcommands, sorted by full name."""
         found = list(self.specs.values())
         for spec in self.specs.values():
             found += [sub for name, sub in spec.subcommands.items() if name == name.lower()]
@@ -585,7 +594,7 @@ def _subcommand(spec: CommandSpec, args: Sequence[bytes]) -> CommandSpec:
 
 
 def unknown_command(args: Sequence[bytes]) -> Err:
-    """Valkey's error for a command that it does not have, quoting as much of it as Valkey does."""
+    """Return Valkey's error for an unknown command, which quotes the beginning of the arguments."""
     beginning = ""
     for arg in args[1:]:
         if len(beginning) >= 128:
@@ -595,9 +604,8 @@ def unknown_command(args: Sequence[bytes]) -> Err:
 
 
 def _quoted(text: bytes, bytes_max: int) -> str:
-    """As C's `%.128s` prints it: up to a NUL. Bytes that are not UTF-8 pass through `ReplyError.resp`
-    unchanged.
-    """
+    """Truncate `text` as C's `%.128s` does: at `bytes_max` or the first NUL. Bytes that are not UTF-8 pass
+    through `ReplyError.resp` unchanged."""
     return text[:bytes_max].split(b"\0", 1)[0].decode("utf-8", "surrogateescape")
 
 
@@ -613,9 +621,8 @@ def _text(value: object) -> str:
 
 
 def _read_command(entry: Any, together: bool, container: str | None = None) -> CommandSpec:
-    """One element of COMMAND: name, arity, flags, first, last, step, categories, tips, key specs,
-    subcommands.
-    """
+    """Parse one element of the reply to COMMAND: name, arity, flags, first key, last key, step, categories,
+    tips, key specs, subcommands."""
     full_name = _text(entry[0]).lower()
     name = container or full_name
     flags = frozenset(_text(flag) for flag in entry[2])
@@ -655,7 +662,8 @@ def _read_command(entry: Any, together: bool, container: str | None = None) -> C
 
 
 def _read_key_spec(entry: Any) -> KeySpec | None:
-    """One key specification; None for `unknown` ones, whose commands have a finder of their own."""
+    """Parse one key specification. Returns None for the type `unknown`, whose commands are in
+    `_KEY_FINDERS`."""
     fields = _fields(entry)
     begin, find = _fields(fields["begin_search"]), _fields(fields["find_keys"])
     begin_type, find_type = _text(begin["type"]), _text(find["type"])
@@ -678,7 +686,7 @@ def _read_key_spec(entry: Any) -> KeySpec | None:
 
 
 def _fields(pairs: Any) -> dict[str, Any]:
-    """A RESP2 map (a flat list) or a RESP3 one."""
+    """Convert a RESP2 map (a flat list) or a RESP3 map to a dict with string keys."""
     if isinstance(pairs, dict):
         return {_text(key): value for key, value in pairs.items()}
     return {_text(pairs[i]): pairs[i + 1] for i in range(0, len(pairs), 2)}

@@ -1,10 +1,12 @@
-"""Edits to Lua text, by which scripts and functions see their node and not its engine.
+"""Edits Lua source so that scripts and functions see the node's properties instead of the engine's.
 
-A call of INFO is wrapped, and so is `register_function` in a library that has the flag `no-cluster`. The
-wrappers are defined at the start of the first line of code, so line numbers stay. `as_written` undoes all.
+Calls of INFO are wrapped, and so is `register_function` in a library that has the flag `no-cluster`. The
+wrappers are defined at the start of the first line of code, so line numbers do not change. `as_written`
+undoes all edits.
 
-A library is data: it reaches other nodes by the log, and other servers by FUNCTION DUMP. So it holds no fact
-about a node. It reads them from the engine that runs it, and on any other server the wrappers change nothing.
+A function library is data: it reaches other nodes through the log, and other servers through FUNCTION DUMP.
+So an edited library contains nothing specific to a node. It reads the node's properties from the engine that
+runs it, and on any other server the wrappers have no effect.
 """
 
 import re
@@ -12,11 +14,12 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 NO_CLUSTER: Final = "Can not run script on cluster, 'no-cluster' flag is set."
-PLACE_SETTING: Final = "availability-zone"  # the only free text that an engine shows in INFO
+PLACE_SETTING: Final = "availability-zone"  # the only free-text setting that an engine shows in INFO
 COMMENT_OR_STRING: Final = (
     rb"--\[(=*)\[.*?\]\1\]|--[^\n]*|\[(=*)\[.*?\]\2\]|\"(?:\\.|[^\"\\\n])*\"|'(?:\\.|[^'\\\n])*'"
 )
-# A name is a variable with its fields. What else could be taken for one is skipped first.
+# Matches a variable with its fields as `name`. The earlier alternatives skip text that only looks like a
+# name.
 _TOKEN: Final = re.compile(COMMENT_OR_STRING + rb"|\.\.+|[.:]\s*\w+|(?P<name>\w+(?:\s*\.\s*\w+)*)", re.DOTALL)
 _CALLS_INFO: Final = re.compile(rb"""call\s*(?:\(\s*)?(?:["']|\[\[)(?i:info)\b""")
 _REGISTER: Final = (b"redis.register_function", b"server.register_function")
@@ -24,10 +27,11 @@ _SERVER: Final = re.compile(
     rb"(?P<own>\blocal\s+server\b(?!\s*=\s*server\b))|(?<![^.]\.)\bserver\s*(?:\.(?!\.)|\[)|=\s*server\b"
 )
 _BEGIN, _END = b"--[[azimuth]] ", b" --[[/azimuth]] "
-# An error names the line of the innermost function, so wrappers call by way of one in the caller's line.
+# An error reports the line of the innermost function, so wrappers call through a function that is defined on
+# the caller's line.
 HERE: Final = b", function(f, ...) return f(...) end"
 _WRAPPED: Final = re.compile(rb"azimuth_(?:info|register)\(([\w.\s]+)(?:%b)?\)" % re.escape(HERE))
-# Of front/commands/key_guard.py, whose edits come first.
+# The names that front/commands/key_guard.py adds. Its edits are applied first.
 GUARD_NAMES: Final = re.compile(rb"azimuth_(?:keys|calls)")
 _GUARDED: Final = re.compile(
     rb"azimuth_calls\((.*?register_function)\)|azimuth_keys\((.*?)%b(?:, 1)?\)" % re.escape(HERE), re.DOTALL
@@ -53,8 +57,8 @@ local function azimuth_info(call, here)
   return function(...) return pass(here(call, ...)) end
 end
 """
-# While a library loads there is no `type` and no `ipairs`. For a user without the right to INFO the function
-# is refused, as it was in the cluster that loaded it.
+# `type` and `ipairs` are not available while a library loads. If the user may not run INFO, the function is
+# rejected, as it was in the cluster that loaded it.
 _REGISTERS: Final = b"""
 local function azimuth_register(register)
   return function(spec, ...)
@@ -77,11 +81,12 @@ end
 
 
 def place_text(place: Mapping[str, object]) -> str:
-    """Fields of INFO, as the wrappers read them."""
+    """Encode the node's INFO fields in the format that the Lua wrappers parse."""
     return "azimuth" + "".join(f";{name}={value}" for name, value in place.items())
 
 
 def script_for_engine(text: bytes, place: Callable[[], Mapping[str, object]]) -> bytes:
+    """Return the script with its INFO calls wrapped, so that they report the fields that `place` returns."""
     if not _CALLS_INFO.search(text):
         return text
     return _wrapped(text, _INFO % f"[==[{place_text(place())}]==]".encode(), registers=False)
@@ -90,6 +95,8 @@ def script_for_engine(text: bytes, place: Callable[[], Mapping[str, object]]) ->
 def library_for_engine(
     text: bytes, *, cluster_enabled: bool, guard: Callable[[bytes], bytes] = bytes
 ) -> bytes:
+    """Return the function library with `guard` applied, and with wrappers for INFO and the `no-cluster`
+    flag."""
     text = guard(as_written(text))
     registers = cluster_enabled and b"no-cluster" in text
     if not (registers or _CALLS_INFO.search(text)):
@@ -99,11 +106,12 @@ def library_for_engine(
 
 
 def as_written(text: bytes) -> bytes:
+    """Undo all edits, and return the script or library as the client wrote it."""
     head, code = split(text)
     while code.startswith(_BEGIN) and _END in code:
         wrappers, _, code = code.partition(_END)
         if b"azimuth_all" in wrappers:
-            break  # the code behind it has no edits
+            break  # the code after this prelude is not edited
         code = _GUARDED.sub(rb"\1\2", code) if GUARD_NAMES.search(wrappers) else _WRAPPED.sub(rb"\1", code)
     return head + code
 
@@ -113,7 +121,7 @@ def prelude(wrappers: bytes) -> bytes:
 
 
 def split(text: bytes) -> tuple[bytes, bytes]:
-    """The line with `#!`, if there is one, and the code."""
+    """Split a script into its `#!` line, which may be empty, and its code."""
     at = text.find(b"\n") + 1 if text.startswith(b"#!") else 0
     return text[:at], text[at:]
 
@@ -127,14 +135,15 @@ def _wrapped(text: bytes, wrappers: bytes, *, registers: bool) -> bytes:
         return b"azimuth_register(%b)" % token[0] if registers and token[0] in _REGISTER else token[0]
 
     wrapped = _TOKEN.sub(wrap, code)
-    if wrapped == code or _WRAPPED.search(code):  # with our own names in it, it could not be undone
+    # If the script uses the wrappers' names, the edit could not be undone
+    if wrapped == code or _WRAPPED.search(code):
         return text
     return head + prelude(wrappers) + wrapped
 
 
 def for_redis(library: bytes) -> bytes | None:
-    """With `redis.…` where it says `server.…`, a name that only Valkey 8 and later have for the same. None if
-    that could change its meaning, or would not be enough."""
+    """Return the library with `server.…` replaced by `redis.…`, because only Valkey 8 and later know the
+    alias `server`. Returns None if that could change the meaning, or would not be enough to run on Redis."""
     head, code = split(library)
     names = {b"".join(token[0].split()) for token in _TOKEN.finditer(code) if token["name"]}
     first = _SERVER.search(re.sub(COMMENT_OR_STRING, b" ", code, flags=re.DOTALL))

@@ -1,22 +1,23 @@
-"""RESP, both directions: commands of clients in, replies of engines cut at their boundaries, replies of our
-own out.
+"""The RESP protocol: parses client commands, splits engine replies at their boundaries, and encodes the
+front's own replies.
 
-`CommandParser` accepts what stock Valkey 9.1 accepts and refuses the rest in Valkey's words; a differential
-test holds it to that. It is one resumable state machine, so its results do not depend on how the bytes are
-split into reads. It never reserves memory for a length that was only claimed.
+`CommandParser` accepts what stock Valkey 9.1 accepts and rejects the rest with Valkey's error messages; a
+differential test checks this. It is one resumable state machine, so its results do not depend on how the
+bytes are split into reads. It never allocates memory for a declared length before the bytes arrive.
 
-`Command.raw` is a strict RESP2 array of bulk strings: the bytes as they came, or, for inline commands,
-encoded anew.
+`Command.raw` is a strict RESP2 array of bulk strings: the bytes as received, or the re-encoded form of an
+inline command.
 
-Where we differ from stock Valkey, on purpose:
-  - a command with too many bytes or arguments (`ParserLimits`) is discarded and refused;
-  - the first line of an HTTP header (`POST`, `Host:`) gets an error before the connection is closed, where
-    Valkey only closes it. The reason is the same: a browser must not be talked into sending commands;
-  - inline quoting is that of 9.1 whatever the engine is: the engine only ever sees arrays. A byte 0xFF in an
-    inline word is kept, which 9.1.2 loses.
+Deliberate differences from stock Valkey:
 
-`reply_end` and `ReplySplitter` find where replies end and do not look inside. Streamed RESP3 types (`$?`,
-`*?`) are left out: no engine sends them.
+* A command with too many bytes or arguments (`ParserLimits`) is discarded and rejected.
+* The first line of an HTTP header (`POST`, `Host:`) gets an error before the connection is closed, where
+  Valkey only closes it. The reason is the same: a browser must not be tricked into sending commands.
+* Inline quoting follows 9.1 regardless of the engine, which only ever sees arrays. A byte 0xFF in an inline
+  word is kept, whereas 9.1.2 drops it.
+
+`reply_end` and `ReplySplitter` find where replies end and do not check their contents. Streamed RESP3 types
+(`$?`, `*?`) are not supported, because no engine sends them.
 """
 
 import re
@@ -32,9 +33,8 @@ INT_MAX: Final = 2**31 - 1
 
 
 class ProtocolError(Err):
-    """The client does not speak RESP. Answer with `resp()`, then close: nothing after it can be
-    understood.
-    """
+    """The error for input that is not valid RESP. Reply with `resp()`, then close the connection: later bytes
+    cannot be parsed."""
 
     def __init__(self, text: str) -> None:
         super().__init__(f"Protocol error: {text}")
@@ -51,11 +51,11 @@ class Command(NamedTuple):
     """One command of a client."""
 
     args: list[bytes]  # at least one
-    raw: bytes  # the same as a strict RESP2 array of bulk strings
+    raw: bytes  # `args`, encoded as a strict RESP2 array of bulk strings
 
 
-# What becomes one entry of the log must reach the other zones without keeping heartbeats waiting for an
-# election timeout, on a busy machine too. docs/performance.md, "Large values", says what was measured.
+# One log entry must reach the other zones without delaying heartbeats for an election timeout, even on a busy
+# machine. The measurements are in docs/performance.md, "Large values".
 COMMAND_BYTES_MAX: Final = 8 << 20
 
 
@@ -77,10 +77,10 @@ class ParserLimits:
 _HEADERS: Final = [b"$%d" % size for size in range(4096)]
 _SIZES: Final = {b"%d" % size: size for size in range(len(_HEADERS))}
 _STRICT_INTEGER: Final = re.compile(rb"-?[1-9][0-9]{0,18}|0")
-_STEPS_MAX: Final = 2000  # of the parser in one call, two for each argument: a millisecond or two
-_WINDOW_BYTES: Final = 64 << 10  # of a reply, that are split at a time
+_STEPS_MAX: Final = 2000  # parser steps per call, two for each argument: 1 to 2 ms
+_WINDOW_BYTES: Final = 64 << 10  # how much of a reply is split at a time
 _HUGE_BYTES: Final = 1 << 20
-_MANY: Final = 1000  # elements of a reply
+_MANY: Final = 1000  # from this many outstanding elements on, a reply is split in bulk
 _ASTERISK: Final = ord("*")
 _DOLLAR: Final = ord("$")
 
@@ -312,8 +312,9 @@ class CommandParser:
 
 
 def _short_bulks(buffer: bytes | bytearray, position: int, most: int) -> tuple[list[bytes], int]:
-    """The bulk strings of a long row that begins here, up to so many, and where they end. None at all if one
-    in this window is longer than the table, contains CRLF, or is no bulk string."""
+    """Parse up to `most` consecutive bulk strings at `position`, and return them with their end position.
+    Returns no strings if an element in the window is too long for `_HEADERS`, contains CRLF, or is not a bulk
+    string."""
     tokens = bytes(buffer[position : position + _WINDOW_BYTES]).split(CRLF)
     count = min((len(tokens) - 1) // 2, most)  # the last piece is what follows the last CRLF
     headers, bodies = tokens[0 : 2 * count : 2], tokens[1 : 2 * count : 2]
@@ -324,7 +325,7 @@ def _short_bulks(buffer: bytes | bytearray, position: int, most: int) -> tuple[l
 
 
 def _integer(digits: bytes | bytearray) -> int | None:
-    """A length as Valkey's string2ll reads it: strict decimal within 64 bits."""
+    """Parse a strict 64-bit decimal as Valkey's string2ll does. Returns None if it is invalid."""
     if _STRICT_INTEGER.fullmatch(digits) is None:
         return None
     value = int(digits)
@@ -332,9 +333,8 @@ def _integer(digits: bytes | bytearray) -> int | None:
 
 
 def strict_integer(digits: bytes) -> int | None:
-    """An integer argument as the engine reads one (numkeys …): no sign but minus, no leading zero, 64
-    bits.
-    """
+    """Parse an integer argument as the engine does: 64 bits, no plus sign, no leading zero. Returns None if
+    it is invalid."""
     return _integer(digits)
 
 
@@ -342,9 +342,9 @@ def strict_integer(digits: bytes) -> int | None:
 
 _PLAIN_WORD: Final = re.compile(rb"[^ \t\r\n]+")
 _BLANKS: Final = re.compile(rb"[ \t\r\n\v\f]*")
-# A part of a word. A backslash before the quote that ends the whole line does not escape it (9.1 looks one
-# character too short there). Nothing matches in two ways: so there is nothing to try again, and no need for
-# possessive repeats, which the `re` of Python 3.11.2 gets wrong.
+# A part of a word. A backslash before a quote that ends the line does not escape it (an off-by-one in 9.1).
+# The alternatives are mutually exclusive, so there is no backtracking and no need for possessive quantifiers,
+# which the `re` of Python 3.11.2 gets wrong.
 _DOUBLE: Final = rb'"(?:[^"\\]|\\(?="\Z)|\\(?!"\Z)[\s\S])*"'
 _SINGLE: Final = rb"'(?:[^'\\]|\\'(?!\Z)|\\(?!'(?!\Z)))*'"
 _PIECE: Final = re.compile(rb"[^ \t\r\n\"']+|" + _DOUBLE + rb"|" + _SINGLE)
@@ -353,10 +353,11 @@ _ESCAPES: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\
 
 
 def split_inline(line: bytes) -> list[bytes] | None:
-    """The words of an inline command, quotes and escapes as in Valkey 9.1; None if a quote is not closed.
+    """Split an inline command into words, with quotes and escapes as in Valkey 9.1. Returns None if a quote
+    is not closed.
 
-    Words end at blanks only, so `"a"b'c'` is one word; VT and FF separate nothing but may stand before a
-    word.
+    Words end only at whitespace, so `"a"b'c'` is one word. VT and FF do not separate words, but are skipped
+    before a word.
     """
     if b'"' not in line and b"'" not in line:
         words = (word.lstrip(b"\v\f") for word in _PLAIN_WORD.findall(line))
@@ -399,19 +400,20 @@ def _unescape(found: re.Match[bytes]) -> bytes:
 # -- where replies end -------------------------------------------------------------------------------------
 
 _LINES: Final = frozenset(b"+-:_#,(")  # one line each
-_BULKS: Final = frozenset(b"$!=")  # a length, then so many bytes
-_LISTS: Final = frozenset(b"*~>")  # so many replies
-_PAIRS: Final = frozenset(b"%|")  # twice as many
+_BULKS: Final = frozenset(b"$!=")  # a length, then that many bytes
+_LISTS: Final = frozenset(b"*~>")  # a count, then that many elements
+_PAIRS: Final = frozenset(b"%|")  # a count, then twice that many elements
 _KINDS: Final = _LINES | _BULKS | _LISTS | _PAIRS
 _ATTRIBUTE: Final = ord("|")  # precedes the reply that it belongs to
 _INCOMPLETE: Final = (-1, 0)
 
 
 def reply_end(buffer: bytes, position: int) -> int:
-    """End of the one RESP2 or RESP3 reply that begins at `position`; -1 while it is incomplete.
+    """Return the end of the RESP2 or RESP3 reply that begins at `position`, or -1 if it is incomplete.
 
-    ValueError if it is not RESP. An attribute belongs to the reply behind it. What is inside a reply is not
-    checked. For aggregates that arrive in many pieces use `ReplySplitter`: this begins anew each time.
+    Raises ValueError if the data is not RESP. An attribute belongs to the reply that follows it. The contents
+    of a reply are not checked. Each call starts from the beginning, so use `ReplySplitter` for aggregates
+    that arrive in many pieces.
     """
     waiting = 1
     slowly_until = 0
@@ -442,9 +444,8 @@ def reply_end(buffer: bytes, position: int) -> int:
 
 
 def _element_end(buffer: bytes | bytearray, position: int) -> tuple[int, int]:
-    """Where the element at `position` ends, an aggregate's header by itself, and how many elements that
-    header announces.
-    """
+    """Return the end of the element at `position`, and the number of nested elements that follow. For an
+    aggregate, the end is that of its header. The end is -1 if the element is incomplete."""
     line = buffer.find(CRLF, position)
     if line < 0:
         if position < len(buffer) and buffer[position] not in _KINDS:
@@ -467,7 +468,8 @@ def _element_end(buffer: bytes | bytearray, position: int) -> tuple[int, int]:
 
 
 def _reply_size(digits: bytes, kind: int) -> int:
-    """A length beyond the table. -1 is RESP2's null, which only bulk strings and arrays have."""
+    """Parse a reply length that is not in `_SIZES`. -1 is RESP2's null, which only bulk strings and arrays
+    have."""
     size = _integer(digits)
     if size is None or size < -1 or (size == -1 and kind not in b"$*"):
         raise ValueError(f"not a length of a RESP reply: {digits[:24]!r}")
@@ -475,27 +477,26 @@ def _reply_size(digits: bytes, kind: int) -> int:
 
 
 class ReplySplitter:
-    """Whole replies out of one engine connection's bytes. Looks at each element once, however the bytes are
-    cut.
-    """
+    """An incremental splitter that turns the bytes of one engine connection into complete replies. It scans
+    each element once, however the bytes are split into reads."""
 
     __slots__ = ("_buffer", "_position", "_size", "_waiting")
 
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._position = 0  # the next element of the first incomplete reply
-        self._waiting = 1  # elements that it still needs
-        self._size = 0  # not worth looking before the buffer is so long
+        self._waiting = 1  # elements still missing from that reply
+        self._size = 0  # the buffer must reach this length before scanning resumes
 
     @property
     def buffered(self) -> int:
-        """Bytes of the reply that is not complete yet."""
+        """The number of buffered bytes of the incomplete reply."""
         return len(self._buffer)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Add what the engine sent; returns the replies that became whole, in order, byte for byte.
+        """Add bytes from the engine, and return the replies that are now complete, in order and unchanged.
 
-        ValueError if it is not RESP; nothing after that can be understood.
+        Raises ValueError if the data is not RESP. The splitter is unusable after that.
         """
         buffer: bytes | bytearray = data
         if self._buffer:
@@ -519,7 +520,7 @@ class ReplySplitter:
             waiting += more - 1
             if not waiting:
                 if position - start >= _HUGE_BYTES and start == 0 and buffer is self._buffer:
-                    # Handed over as it is: to copy it takes longer than a heartbeat may wait.
+                    # Return the buffer itself: copying it would delay heartbeats too long.
                     rest = buffer[position:]
                     del buffer[position:]
                     replies.append(cast(bytes, buffer))
@@ -543,29 +544,28 @@ class ReplySplitter:
 
 
 def _bulk_bytes(buffer: bytearray, position: int) -> int:
-    """How many bytes the bulk at `position` has, if its header is there: until they have come it need not
-    be looked at.
-    """
+    """Return the encoded size of the bulk string at `position`, or 0 if there is no complete bulk header.
+    Scanning can pause until that many bytes have arrived."""
     line = buffer.find(CRLF, position, position + 32)
     if line < 0 or buffer[position] not in _BULKS:
         return 0
     return line + 4 - position + max(_reply_size(bytes(buffer[position + 1 : line]), buffer[position]), 0)
 
 
-# -- encoders ----------------------------------------------------------------------------------------------
-# Aggregates take encoded elements. `protocol` is 2 or 3: what RESP2 lacks is said in its nearest form.
+# -- encoders ------------------------------------------------------------------------------------------
+#
+# Aggregates take encoded elements. `protocol` is 2 or 3. Types that RESP2 lacks get the closest RESP2 form.
 
 
 def encode_simple(text: str) -> bytes:
-    """`+text`; the text must be one line."""
+    """Encode a simple string. `text` must be one line."""
     assert "\r" not in text and "\n" not in text, "a simple string is one line"
     return b"+%b\r\n" % text.encode()
 
 
 def encode_error(text: str) -> bytes:
-    """`-text`, where the text begins with its code; line ends become blanks, so that it cannot smuggle a
-    second reply.
-    """
+    """Encode an error. `text` begins with the error code. Line breaks become spaces, so that the text cannot
+    inject a second reply."""
     return b"-%b\r\n" % text.replace("\r", " ").replace("\n", " ").encode("utf-8", "surrogateescape")
 
 
@@ -582,7 +582,7 @@ def encode_array(items: Sequence[bytes]) -> bytes:
 
 
 def encode_map(pairs: Sequence[tuple[bytes, bytes]], protocol: int) -> bytes:
-    """A map; in RESP2 a flat array of keys and values."""
+    """Encode a map, or in RESP2 a flat array of keys and values."""
     body = b"".join([part for pair in pairs for part in pair])
     return b"%%%d\r\n%b" % (len(pairs), body) if protocol == 3 else b"*%d\r\n%b" % (2 * len(pairs), body)
 
@@ -592,15 +592,15 @@ def encode_set(items: Sequence[bytes], protocol: int) -> bytes:
 
 
 def encode_null(protocol: int) -> bytes:
-    """No value; in RESP2 a null bulk string."""
+    """Encode a null, or in RESP2 a null bulk string."""
     return b"_\r\n" if protocol == 3 else b"$-1\r\n"
 
 
 def encode_verbatim(text: bytes, protocol: int) -> bytes:
-    """Text for people (CLUSTER INFO …); in RESP2 a bulk string."""
+    """Encode human-readable text (CLUSTER INFO …) as a verbatim string, or in RESP2 as a bulk string."""
     return b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text) if protocol == 3 else encode_bulk(text)
 
 
 def encode_command(args: Iterable[bytes]) -> bytes:
-    """A command as a strict array of bulk strings."""
+    """Encode a command as a strict array of bulk strings."""
     return encode_array([encode_bulk(arg) for arg in args])

@@ -1,7 +1,7 @@
-"""CLIENT: what a node knows of its clients, which it ends, and when it keeps them waiting.
+"""The CLIENT command: lists, kills and pauses the clients of a node.
 
-Fields, filters and errors are Valkey 9.1's. Where a client has no part of its own in something, the field
-says nothing: what the engine has buffered for all clients, and descriptors.
+Fields, filters and errors follow Valkey 9.1. Fields that have no per-client value here, such as the engine's
+buffers and file descriptors, show a constant.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,30 +24,32 @@ from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.shard.acl import Access
 
 _FLAGS: Final = frozenset("OSMPxbtRBdcuAUreTIN")
-_TYPES: Final = ("normal", "pubsub", "master", "primary", "replica", "slave")  # only the first two come here
+# Only the first two can match a client
+_TYPES: Final = ("normal", "pubsub", "master", "primary", "replica", "slave")
 _CAPABILITIES: Final = frozenset("r")
 
 
 class ClientsView(Protocol):
-    """What is asked of the node."""
+    """The part of the node that the CLIENT command uses."""
 
     sessions: dict[int, Session]
 
     @property
     def address(self) -> str:
-        """At which its clients reach it."""
+        """The address at which clients reach the node."""
         ...
 
     @property
     def databases(self) -> int:
-        """That a client may select."""
+        """The number of databases that a client may select."""
         ...
 
     @property
     def access(self) -> Access: ...
     def now_us(self) -> int: ...
     def pause_clients(self, pause_us: int, *, writes_only: bool) -> None:
-        """Hold their commands back for so long, or for as long as they are held back already."""
+        """Hold back clients' commands for `pause_us`, or until a longer pause that is already in effect
+        ends."""
         ...
 
     def unpause_clients(self) -> None: ...
@@ -60,7 +62,7 @@ def checked_name(name: bytes, what: str = "Client names") -> bytes:
 
 
 def describe(session: Session, view: ClientsView, asker: Session | None = None) -> bytes:
-    """One line of CLIENT LIST."""
+    """Return the session's line of CLIENT LIST."""
     subscriptions = session.subscriptions
     usage = session.usage()
     channels, patterns, shard_channels = (0, 0, 0) if subscriptions is None else subscriptions.counts
@@ -108,7 +110,7 @@ def _library(session: Session, field: bytes) -> str:
     return session.library.get(field, b"").decode(errors="replace")
 
 
-# -- the clients a command means ---------------------------------------------------------------------------
+# -- filters of CLIENT LIST and KILL --------------------------------------------------------------------
 
 Matches = Callable[[Session], bool]
 
@@ -193,8 +195,8 @@ _ONLY_POSITIVE: Final[dict[bytes, Callable[[bytes, ClientsView], Matches]]] = {
 
 
 def chosen(session: Session, words: Sequence[bytes], view: ClientsView, *, skip_me: bool) -> list[Session]:
-    """The clients that pass the filters of LIST and KILL: `option value` each, of a repeated one the last,
-    and ID with several numbers, which add up."""
+    """Return the clients that match the filters of CLIENT LIST or KILL. Each filter is `option value`, and
+    the last of a repeated option wins. ID takes several numbers, which accumulate."""
     filters: dict[bytes, Matches] = {}
     ids: dict[bytes, set[int]] = {}
     at = 0
@@ -242,7 +244,7 @@ def _not(matches: Matches) -> Matches:
 
 
 def kill(session: Session, args: list[bytes], view: ClientsView) -> bytes:
-    """CLIENT KILL address:port, or filters. The caller is spared unless SKIPME no."""
+    """Run CLIENT KILL with `address:port` or with filters. Filters skip the caller unless SKIPME is `no`."""
     if len(args) == 1:
         found = [one for one in view.sessions.values() if one.address.encode() == args[0]]
         if not found:
@@ -255,7 +257,8 @@ def kill(session: Session, args: list[bytes], view: ClientsView) -> bytes:
 
 
 def _identity(session: Session) -> object:
-    """A client that another node passes on may have two connections here."""
+    """Return a key that identifies the client. A forwarded client may have two sessions here, so its address
+    is used."""
     return session.address if session.farewell else session.id
 
 
@@ -268,9 +271,11 @@ def _end(session: Session, ended: list[Session]) -> None:
 
 
 def ask_leader_too(session: Session, args: list[bytes], view: ClientsView) -> tuple[bytes, Rewrite]:
-    """CLIENT LIST and KILL at a node of a plain cluster that does not lead. The leader knows the clients of
-    all nodes, but not those that have said nothing yet. Returns what it is asked, and what becomes of its
-    reply."""
+    """Prepare CLIENT LIST or KILL on a forwarding node of a plain cluster. Returns the command for the
+    leader, and a function that merges its reply with the local result.
+
+    The leader knows the clients of all nodes, except those that have not sent a command yet.
+    """
     if args[1].lower() == b"list":
         addresses = {one.address for one in view.sessions.values()}
         merged = partial(_with_lines, _listed(session, args, view), addresses)
@@ -296,7 +301,7 @@ def _listed(session: Session, args: list[bytes], view: ClientsView) -> list[byte
 
 
 def _with_lines(own: list[bytes], addresses: set[str], text: bytes) -> bytes:
-    """The leader's list, with ours instead of what it knows of our clients."""
+    """Merge the lines in `own` into the leader's CLIENT LIST, replacing its lines for this node's clients."""
     theirs = text.splitlines(keepends=True)
     ours = {b" addr=%b " % address.encode() for address in addresses}
     others = [line for line in theirs if not any(address in line for address in ours)]
@@ -329,9 +334,9 @@ def client(session: Session, args: list[bytes], view: ClientsView) -> bytes:
             if args[2].lower() not in (b"on", b"off", b"skip"):
                 raise Err("syntax error")
             return session.set_replies(args[2].lower())
-        case b"capa":  # words that we don't know are for others
+        case b"capa":  # unknown capabilities are ignored
             words = set(map(bytes.lower, args[2:]))
-            if b"redirect" in words:  # only shown: we pass commands on, or say MOVED
+            if b"redirect" in words:  # only reported: the node forwards commands or replies MOVED
                 session.capabilities = "r"
             session.knows_doubt |= b"indoubt" in words
             return OK
@@ -352,7 +357,7 @@ def client(session: Session, args: list[bytes], view: ClientsView) -> bytes:
 
 
 def _pause_us(args: list[bytes]) -> int:
-    """CLIENT PAUSE milliseconds [WRITE | ALL]."""
+    """Parse CLIENT PAUSE milliseconds [WRITE | ALL], and return the duration in microseconds."""
     if len(args) > 4 or (len(args) == 4 and args[3].lower() not in (b"write", b"all")):
         raise Err("CLIENT PAUSE mode must be WRITE or ALL")
     pause_ms = strict_integer(args[2])

@@ -1,11 +1,12 @@
-"""The flow of one client connection: bytes in, commands one after the other, replies out in their order.
+"""Flow control for one client connection: parses commands, dispatches them in order, and sends replies in
+order.
 
-`_inflight` holds one mark per command whose reply has not left: whether it may have written, or the command
-itself if it can be said again, or the front's own reply. Something may hold back what comes next (`Stall`): a
-command waits for the end of those before it, for a primary, or for its turn (front/engine/work_budget.py).
-While a client does not take its replies, nothing more is executed for it.
+`_inflight` has one item per command whose reply has not been sent: a `Mark` that records whether it may have
+written, the command itself if it can be retried, or the front's own reply. A `Stall` holds back further
+commands: until earlier ones are answered, until there is a primary, or until the client's next turn
+(front/engine/work_budget.py). While a client does not read its replies, none of its commands is executed.
 
-What a command does is the business of `Session`.
+`Session` decides what each command does.
 """
 
 from abc import abstractmethod
@@ -33,20 +34,18 @@ from azimuth.cluster.front.session.unread_replies import SendProgress, UnreadRep
 from azimuth.cluster.types import Offset
 
 INFLIGHT_MAX = 1024
-WINDOW_WORK = 2_000  # to read a part of a wide command
-TURN_WORK = (
-    2_000  # for one client, before others have their turn: 125 small commands (front/engine/work_budget.py)
-)
+WINDOW_WORK = 2_000  # work charged for parsing one part of a command with many arguments
+TURN_WORK = 2_000  # per client and turn: 125 small commands (front/engine/work_budget.py)
 BUFFERED_BYTES_MAX = 1 << 20
 OK = b"+OK\r\n"
-PUSHED_BYTES_MAX = 8 << 20  # of messages for a client that does not read
-REST_OF_COMMAND_S = 30  # without a byte of it
-WHOLE_COMMAND_S = 300  # and a second more for each so many bytes:
+PUSHED_BYTES_MAX = 8 << 20  # limit on pushed messages for a client that does not read
+REST_OF_COMMAND_S = 30  # timeout for an incomplete command while no bytes arrive
+WHOLE_COMMAND_S = 300  # timeout for a whole command, plus a second per WHOLE_COMMAND_BYTES_S
 WHOLE_COMMAND_BYTES_S = 4 << 10
 CLOSE_S = 10
-LOGIN_S = 60  # where one is asked for
+LOGIN_S = 60  # timeout for logging in, if a login is required
 
-# As Valkey has it: enough for AUTH and HELLO, and nothing to fill a memory with.
+# Limits before login, as in Valkey: enough for AUTH and HELLO, but too small to exhaust memory.
 BEFORE_AUTH = ParserLimits(
     args_max=10,
     bulk_bytes_max=16 << 10,
@@ -62,7 +61,8 @@ class Mark(IntEnum):
 
 
 def lost_reply(mark: int | bytes | Command, why: str) -> bytes:
-    """What the client hears if the engine's will never come."""
+    """Return the reply for an in-flight command that the engine will never answer: INDOUBT for a write,
+    TRYAGAIN for a read, or the front's own reply if `mark` is one."""
     if isinstance(mark, bytes):
         return mark
     in_doubt, try_again = lost_replies(why)
@@ -71,16 +71,16 @@ def lost_reply(mark: int | bytes | Command, why: str) -> bytes:
 
 class Stall(Enum):
     DRAIN = "drain"  # until nothing is in flight
-    UNAVAILABLE = "unavailable"  # until the shard has a serving primary, or the wait is over
-    TURN = "turn"  # until others have had theirs
+    UNAVAILABLE = "unavailable"  # until the shard has a serving primary, or the wait times out
+    TURN = "turn"  # until other clients have had their turn
     CLOSING = "closing"  # QUIT or a protocol error: nothing more is read
 
 
 class Usage(NamedTuple):
-    """What a client has done."""
+    """A client's activity counters, for CLIENT LIST."""
 
     commands: int
-    last_command: str  # one of the last
+    last_command: str  # a recent command, not necessarily the last
     bytes_in: int
     bytes_out: int
     seconds_idle: int
@@ -95,17 +95,17 @@ class Connection(Client):
         address: str,
         command_bytes_max: int = COMMAND_BYTES_MAX,
     ) -> None:
-        """`command_bytes_max`: of a command, and of all commands of a transaction together."""
+        """Create the connection. `command_bytes_max` limits one command, and also a whole transaction."""
         super().__init__(session_id, address, host.first_user())
         self.readonly = False
         self.commands = 0
-        self.rejected = 0  # of them, before they were executed
+        self.rejected = 0  # commands rejected before execution
         self.last_command = ""
         self.since_us = host.now_us()
         self.seconds_idle = 0
         self.bytes_in = self.bytes_out = 0
         self.farewell = (
-            b""  # to a node that passes a client on: that one has to go (front/engine/forwarding.py)
+            b""  # sent to a forwarding node so that it disconnects the client (front/engine/forwarding.py)
         )
         self._host = host
         self._transport = transport
@@ -113,100 +113,106 @@ class Connection(Client):
         self._limits = ParserLimits(command_bytes_max=command_bytes_max)
         self._parser = CommandParser(self._limits if self.user else BEFORE_AUTH, in_steps=True)
         self._inflight: deque[int | bytes | Command] = deque()
-        self._again: deque[Command] = deque()  # were in flight, and come before what is read next
-        self._lane: ClientLane | None = None  # the lane of what is in flight
+        self._again: deque[Command] = deque()  # commands to retry before any new ones
+        self._lane: ClientLane | None = None  # the lane of the commands in flight
         self._stall: Stall | None = None
         self._held: Command | None = None  # the command that the stall holds back
         self._wait_until_us: int | None = None
         self._paused = False
         self._backpressured = False
         self.unread_bytes = 0  # since the client stopped reading
-        self._unread_push_bytes = 0  # the part of them that are messages
-        self._unread_replies: UnreadReplies | None = None  # while it is choked
+        self._unread_push_bytes = 0  # the part of `unread_bytes` that is pushed messages
+        self._unread_replies: UnreadReplies | None = None  # set during backpressure
         # Replaced by a shell that knows how much of the output has been sent.
         self.send_progress: Callable[[], SendProgress] = lambda: SendProgress(0, self.unread_bytes)
-        self.overflowed = False  # it was disconnected for that
-        # Messages that came while replies were due, and how many of these come first.
+        self.overflowed = False  # disconnected for not reading
+        # Messages that arrived while replies were pending, each with the number of replies that must precede
+        # it.
         self._late_pushes: deque[tuple[int, bytes]] = deque()
-        self._leaving = False  # after the reply that is being made
-        self._dismissed = False  # its next reply is the last one here
-        # By a shell that can: keep what is written, so that it leaves together with the connection's end.
+        self._leaving = False  # close after the current reply
+        self._dismissed = False  # the node is stopping: close after the next reply
+        # Replaced by a shell that can hold back output, so that the last reply is sent together with the
+        # close.
         self.cork: Callable[[bool], None] = lambda corked: None
-        self._silent = False  # CLIENT REPLY: no replies now
-        self._skips_next = False  # … nor to the next command
-        self._skipping = False  # … nor to this one
-        self._blocks: Command | None = None  # in flight, and may block
+        self._silent = False  # CLIENT REPLY OFF
+        self._skips_next = False  # CLIENT REPLY SKIP applies to the next command
+        self._skipping = False  # CLIENT REPLY SKIP applies to the current command
+        self._blocks: Command | None = None  # the command in flight, if it may block
         self._may_wait_long = False
-        self._unblocked = False  # the engine has been told to give it back
-        self._ended = False  # the client has said that it will send no more
-        self._heard = True  # something came since `sweep` last looked
-        self._seconds_quiet = 0  # in the middle of a command
-        self._seconds_begun = 0  # since a command began of which the rest has not come
-        self._commands_swept = 0  # `commands` at that time
-        self._taken = 0  # work in this turn
+        self._unblocked = False  # CLIENT UNBLOCK was sent for that command
+        self._ended = False  # the client has closed its sending side
+        self._heard = True  # bytes arrived since the last `sweep`
+        self._seconds_quiet = 0  # without input, in the middle of a command
+        self._seconds_begun = 0  # since the incomplete command began
+        self._commands_swept = 0  # `commands` at the last `sweep`
+        self._taken = 0  # work done in this turn
         self._seconds_unnamed = 0
         self._seconds_closing = 0  # without reading
         self._sent_closing = 0
-        # With a thread the sockets are there: what comes to us is for us.
+        # If the native path has a thread, that thread owns the sockets, and bytes that arrive here are for
+        # Python.
         self._native_path = (
             None if host.native_path is None or host.native_path.has_thread else host.native_path
         )
         self.native_id = 0 if self._native_path is None else self._native_path.open(self)
-        self._on_native_path = False  # which has the client's bytes now
-        self._introduced: tuple[int, str | None] | None = None  # protocol and user
+        self._on_native_path = False  # the native path currently receives the client's bytes
+        # The protocol and user that the native path knows
+        self._introduced: tuple[int, str | None] | None = None
 
     @property
     @abstractmethod
     def is_plain(self) -> bool:
-        """As after connecting, as far as replies depend on it, and nothing is under way."""
+        """Whether the native path can take this client: it has no state that affects replies, and nothing is
+        in flight."""
 
     @abstractmethod
     def _as_heard(self, pushed: bytes) -> bytes:
-        """What the engine says unasked, as the client hears it."""
+        """Translate a push message from the engine into the form that the client should receive."""
 
     @property
     @abstractmethod
     def gathered(self) -> list[Command] | None:
-        """Commands since MULTI that EXEC will execute; None without MULTI."""
+        """The commands queued since MULTI that EXEC will execute, or None outside a transaction."""
 
     @abstractmethod
     def _dispatch(self, command: Command) -> None:
-        """See to it that it gets its reply, or hold it back. Raises ReplyError."""
+        """Start executing a command, or hold it back. Raises ReplyError to reject it."""
 
     @abstractmethod
     def _refuse(self, error: ReplyError, command: Command | None = None) -> None:
-        """It gets this reply, and was not executed."""
+        """Reply with `error` to a command that was not executed."""
 
     @abstractmethod
     def _give_up(self, command: Command) -> None:
-        """No primary came for it."""
+        """Clean up after a command whose wait for a primary has timed out."""
 
     @abstractmethod
     def _close_own_lane(self) -> None:
-        """The engine forgets what it keeps for this client."""
+        """Close the session's dedicated lane, so that the engine drops its state for this client."""
 
     @abstractmethod
     def lanes_lost(self, why: str = "") -> None:
-        """The engine serves no client any more: say to each waiting command what is certain about it."""
+        """Fail the commands in flight because the engine no longer serves clients. Each gets an error that
+        shows whether it may have been executed."""
 
     @property
     def buffered(self) -> int:
-        """Bytes of commands that were not taken yet."""
+        """The number of received bytes that have not been parsed into commands yet."""
         return self._parser.buffered
 
     @property
     def is_idle(self) -> bool:
-        """None of its commands is under way."""
+        """Whether the client has no command in flight."""
         return not self._inflight
 
     @property
     def may_block(self) -> bool:
-        """It is blocked, or may become so without sending more."""
+        """Whether the client is blocked, or may become blocked without sending more."""
         return self._blocks is not None or self._stall is not None
 
     @property
     def is_blocked(self) -> bool:
-        """By its command, or held back by a pause."""
+        """Whether the client waits in a blocking command, or is held back by CLIENT PAUSE."""
         held = self._stall is Stall.UNAVAILABLE and self._host.is_paused
         return held or (self._blocks is not None and self._may_wait_long)
 
@@ -252,11 +258,12 @@ class Connection(Client):
             self._back_pressure()
 
     def end_of_input(self) -> bool:
-        """The client will send no more. True if it may still want what it has asked for (`… | nc host port`);
-        then we close the connection. A blocked client counts as gone, and gets nothing more."""
+        """Handle the client closing its sending side. Returns True if the socket must stay open for
+        outstanding replies (`… | nc host port`); the session then closes it later. A blocked client counts as
+        disconnected."""
         dials = self.leader is not None and not self.leader.reached
         if (self._blocks and self._may_wait_long) or (self._stall is Stall.UNAVAILABLE and not dials):
-            self._close_own_lane()  # before the next command of another client
+            self._close_own_lane()  # now, before another client's command can serve the blocked one
             return False
         if self._stall is Stall.CLOSING:
             return bool(self._inflight)
@@ -268,8 +275,8 @@ class Connection(Client):
         return True
 
     def set_backpressure(self, backpressured: bool) -> None:
-        """The client doesn't take its replies, or takes them again. Meanwhile no further command is executed,
-        also not of those that were read already: their replies would have to be kept for it."""
+        """Record that the client has stopped or resumed reading its replies. Under backpressure no further
+        command is executed, not even one already received, because its reply would have to be buffered."""
         self._backpressured = backpressured
         self.unread_bytes = self._unread_push_bytes = 0
         self._unread_replies = (
@@ -281,14 +288,15 @@ class Connection(Client):
             self._pump()
 
     def sweep(self) -> None:
-        """A second has passed. Disconnect a client that takes too long over a command or its login."""
+        """Disconnect the client if it takes too long to send a command, log in, or read. Call this once a
+        second."""
         self.check_unread()
         if self._stall is Stall.CLOSING and not self._inflight:
             sent = self.send_progress().sent
             self._seconds_closing = 0 if sent > self._sent_closing else self._seconds_closing + 1
             self._sent_closing = sent
             if self._seconds_closing >= CLOSE_S:
-                self._transport.abort()  # it does not take what was written
+                self._transport.abort()  # the client does not read the remaining output
             return
         heard, self._heard = self._heard, False
         self.seconds_idle = 0 if heard else self.seconds_idle + 1
@@ -305,18 +313,18 @@ class Connection(Client):
         ):
             self.disconnect()
 
-    # -- the common path (front/engine/native_path.py)
-    # --------------------------------------------------------------------
+    # -- the native path (front/engine/native_path.py) ----------------------------------------------------
 
     def introduce(self, native_path: NativePath) -> None:
-        """It has our commands from now on: as which user does it speak to the engine?"""
+        """Pass the client's protocol and engine user to the native path, which is about to take its
+        commands."""
         identity = self.protocol, self._host.engine_user(self.user)
         if identity != self._introduced:
             self._introduced = identity
             native_path.core.introduce(self.native_id, greeting(*identity))
 
     def send_on_native_path(self, data: bytes) -> None:
-        """Replies to its commands there, in their turn."""
+        """Write replies from the native path to the client."""
         self._transport.write(data)
         self.bytes_out += len(data)
         if self._backpressured:
@@ -324,7 +332,8 @@ class Connection(Client):
             self.check_unread()
 
     def resume_in_python(self, unread: bytes) -> None:
-        """Nothing is in flight there, and what it has not read begins with what is not common."""
+        """Take the client over from the native path, which has nothing in flight for it. `unread` starts with
+        the first command that the native path cannot handle."""
         self._on_native_path = False
         if self._stall is not Stall.CLOSING and not self.closed:
             self._take(unread)
@@ -332,14 +341,15 @@ class Connection(Client):
     # -- from lanes and node ---------------------------------------------------------------------------
 
     def deliver(self, data: bytes, count: int) -> None:
+        """Write the replies to the `count` oldest commands in flight. A `count` of 0 marks a push message."""
         inflight = self._inflight
         if self.closed or (self._stall is Stall.CLOSING and not inflight):
-            return  # gone, or expelled: what was in flight has been answered
+            return  # closed or killed: the commands in flight have been answered
         if self._unblocked and count and self._take_back(data):
             return
         if not count:
             data = self._as_heard(data)
-        if data and not (count and (self._silent or self._skipping)):  # what comes unasked is always heard
+        if data and not (count and (self._silent or self._skipping)):  # CLIENT REPLY does not suppress pushes
             self._transport.write(data)
             self.bytes_out += len(data)
             if self._backpressured:
@@ -357,7 +367,7 @@ class Connection(Client):
 
     @property
     def waits_in_vain(self) -> bool:
-        """For replies on a lane that is closed."""
+        """Whether the client waits for replies on a lane that is closed."""
         return bool(self._inflight) and self._lane is not None and self._lane.closed
 
     @property
@@ -369,14 +379,16 @@ class Connection(Client):
         return self._blocks if self.only_blocks else None
 
     def _take_back(self, reply: bytes) -> bool:
-        """Unblocked, a command was not executed: it waits for the new primary as if it had just come. False
-        if it got something before."""
+        """Requeue a command that the node unblocked for a failover, so that it waits for the new primary.
+        Returns False if `reply` must go to the client instead, for example because the command got a result
+        first."""
         self._unblocked = False
         command, self._blocks = self._blocks, None
         if command is None or not reply.startswith(b"-UNBLOCKED"):
             return False
         if command.args[0].lower() == b"xread" and b"$" in command.args:
-            return False  # `$` would be later now: the client has to know that it may have missed something
+            # `$` would now be a later ID, so the client must learn that it may have missed entries
+            return False
         self._inflight.clear()
         self._lane = None
         self._push_late(INFLIGHT_MAX)
@@ -394,14 +406,15 @@ class Connection(Client):
                 self._overflow()
                 return
         if self._inflight and not self.only_blocks:
-            # It may be what one of these commands has published: then its reply comes first.
+            # One of the commands in flight may have published this message, so their replies come first.
             self._late_pushes.append((len(self._inflight), data))
         else:
             self._transport.write(data)
         self.bytes_out += len(data)
 
     def _push_late(self, answered: int) -> None:
-        """So many replies have left since this was last called."""
+        """Write the delayed push messages that are now due. `answered` is the number of replies sent since
+        the last call."""
         late = self._late_pushes
         for _ in range(len(late)):
             due, data = late.popleft()
@@ -462,7 +475,7 @@ class Connection(Client):
     # -- commands --------------------------------------------------------------------------------------
 
     def _pump(self) -> None:
-        """Take commands while nothing holds them back."""
+        """Parse and dispatch commands until the input runs out or a stall holds them back."""
         turns = self._host.turns
         turns.expect(self._parser.buffered)
         if self._dismissed and not self.closed:
@@ -519,13 +532,13 @@ class Connection(Client):
         self._back_pressure()
 
     def _dispatch_silently(self, command: Command) -> None:
-        """CLIENT REPLY SKIP was the command before: nothing is in flight."""
+        """Dispatch the command after CLIENT REPLY SKIP, and suppress its reply. Nothing is in flight."""
         self._skips_next, self._skipping = False, True
         try:
             self._dispatch(limit_effects(command))
         except ReplyError as error:
             self._refuse(error, command)
-        if self._held is not None:  # it will come again
+        if self._held is not None:  # it will be dispatched again
             self._skips_next, self._skipping = True, False
         elif self._inflight:
             self._stall = self._stall or Stall.DRAIN
@@ -535,12 +548,13 @@ class Connection(Client):
     # -- waiting and answering -------------------------------------------------------------------------
 
     def _wait(self, command: Command) -> None:
-        """Hold the command until the shard has a primary; give up, definitely, when that takes too long."""
+        """Hold the command until the shard has a primary. Raises a definite error if the wait has timed
+        out."""
         so_far_us = self._wait_until_us
         self._wait_until_us = self._host.wait_deadline_us(so_far_us)
         if so_far_us == self._wait_until_us <= self._host.now_us():
             self._give_up(command)
-            # Programs that know no cluster know this word: the command was not executed, come again.
+            # Standalone clients understand LOADING: the command was not executed and can be retried.
             error = ClusterDown if self._host.cluster_enabled else Loading
             raise error("The shard has no serving primary")
         self._hold(command, Stall.UNAVAILABLE)
@@ -552,7 +566,7 @@ class Connection(Client):
             self._host.add_waiting(self)
 
     def _reply(self, data: bytes) -> None:
-        """A reply of the front itself, in its turn."""
+        """Send a reply of the front itself, after the replies to the commands in flight."""
         if self._inflight:
             assert self._lane is not None
             self._inflight.append(data)
@@ -580,7 +594,8 @@ class Connection(Client):
             self._transport.resume_reading()
 
     def set_replies(self, mode: bytes) -> bytes:
-        """CLIENT REPLY ON, OFF or SKIP. Nothing is in flight. Returns the reply, if there is one."""
+        """Apply CLIENT REPLY ON, OFF or SKIP while nothing is in flight. Returns the reply, or b"" if there
+        is none."""
         self._skips_next = mode == b"skip" and not self._silent
         if mode != b"skip":
             self._silent = mode == b"off"
@@ -597,12 +612,13 @@ class Connection(Client):
             self._transport.close()
 
     def dismiss(self) -> None:
-        """The node is about to end. A client is disconnected together with its next reply: at that
-        moment nothing else of a client can be on its way that waits for one reply before it goes on."""
+        """Close the connection together with its next reply, because the node is about to stop. At that
+        moment a client that does not pipeline has no other command on its way."""
         self._dismissed = True
 
     def disconnect_if_silent(self) -> None:
-        """A client whose command has just arrived stays for its reply: it would be in doubt otherwise."""
+        """Disconnect the client unless it has unprocessed input. A command that has just arrived must get its
+        reply, or it would be in doubt."""
         native_path = self._host.native_path
         if self.closed or self._parser.buffered:
             return
@@ -618,13 +634,13 @@ class Connection(Client):
         return self._dismissed and not self._parser.buffered
 
     def expel(self) -> None:
-        """By CLIENT KILL."""
+        """Disconnect the client for CLIENT KILL. If another node forwards the client, notify that node."""
         if self.farewell:
             self._transport.write(self.farewell)
         self.disconnect()
 
     def close_after_reply(self) -> None:
-        """It has ended itself."""
+        """Close the connection after the current reply. Used when a client kills itself with CLIENT KILL."""
         if self._inflight:
             self._close_when_drained()
         else:

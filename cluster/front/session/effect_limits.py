@@ -134,7 +134,7 @@ def _claim_bytes(*names: bytes) -> int:
 
 
 def _integer_at(args: list[bytes], at: int) -> int:
-    """Return that argument as an integer, or 0 if it is missing or invalid."""
+    """Return `args[at]` as an integer, or 0 if it is missing or invalid."""
     return (strict_integer(args[at]) or 0) if at < len(args) else 0
 
 

@@ -1,13 +1,12 @@
-"""A session as a client of this node's engine: which of its connections a command takes, and what becomes of
-them.
+"""The part of a session that sends commands to the engine: it chooses the lane and handles the loss of lanes.
 
-Plain commands of all clients share a lane. What the engine remembers for one connection (WATCH, CLIENT
-TRACKING), and what blocks, needs a lane of the session's own; subscriptions have a connection besides
-(front/engine/pubsub.py). Two lanes are two connections: before a session changes from one to the other it
-waits until nothing is in flight.
+Simple commands of all clients share a lane. Per-connection state in the engine (WATCH, CLIENT TRACKING) and
+blocking commands need a dedicated lane, the session's "own" lane. Subscriptions use a further connection
+(front/engine/pubsub.py). Lanes are separate connections with no order between them, so a session waits until
+nothing is in flight before it switches lanes.
 
-When the lanes are lost (step-down, engine death), each waiting command is told what is certain about it:
-INDOUBT for anything that may have written, TRYAGAIN for a read.
+When the lanes are lost (step-down, engine crash), each command in flight gets an error: INDOUBT if it may
+have written, TRYAGAIN for a read.
 """
 
 from abc import abstractmethod
@@ -42,7 +41,7 @@ _FORGET_ALL = b">2\r\n$10\r\ninvalidate\r\n_\r\n"
 
 
 class _Confirming(NamedTuple):
-    """Subscriptions inside a transaction."""
+    """The state of a subscription command inside a transaction that is waiting for its confirmations."""
 
     expected: int
     heard: list[bytes]
@@ -56,33 +55,33 @@ class EngineClient(Connection):
         super().__init__(session_id, host, transport, address, command_bytes_max)
         self.server_state = SharedServerState()
         self.capabilities = ""  # CLIENT CAPA
-        self.knows_doubt = False  # … the error INDOUBT, also in a plain cluster
-        self.no_evict = False  # only shown: no client is ended for the memory that it takes in the engine
+        self.knows_doubt = False  # the client accepts the error INDOUBT even in a plain cluster
+        self.no_evict = False  # only reported: no client is evicted for its memory in the engine
         self._own: ClientLane | None = None
         self._own_route: Route | None = None
         self._own_since_us = 0
         self._watching = False
         self._watch_lost = False
-        self._watched: set[bytes] = set()  # also before the last EXEC: more than need be
-        # What the engine remembers for one connection, as the commands that it was told with. Whatever engine
-        # and lane come next are told the same.
+        self._watched: set[bytes] = set()  # may include keys watched before the last EXEC
+        # The commands that set per-connection state in the engine, by name. They are replayed on every new
+        # lane.
         self._remembered: dict[str, list[bytes]] = {}
-        self._forgotten = False  # … which the engine has refused on the lane that we have now
+        self._forgotten = False  # the engine rejected that replay on the current lane
         self._confirming: _Confirming | None = None
-        self._relay: Relay | None = None  # where its invalidations are redirected
-        self.relays: set[Relay] = set()  # of others, to it
-        self._caching = b""  # CLIENT CACHING speaks of the next command
+        self._relay: Relay | None = None  # set if this client's invalidations are redirected
+        self.relays: set[Relay] = set()  # relays of other clients that redirect to this one
+        self._caching = b""  # a CLIENT CACHING that applies to the next command
         self._writes: Command | None = None  # an FCALL that has to wait for the end of a pause
-        self.accepts_returns = False  # it is another node's, which takes blocking commands back
-        self._has_returned = False  # such a command; the other node then closes the connection
+        self.accepts_returns = False  # the forwarding node takes blocking commands back
+        self._has_returned = False  # one was returned; that node then closes the connection
         self._load_refused: tuple[Command, Busy] | None = None  # its scripts could not be loaded
         self._checked_pop: Command | None = None  # an SPOP whose members fit into a log entry
 
-    # -- at another node (front/engine/forwarding.py)
-    # -------------------------------------------------------------------
+    # -- forwarding to the leader (front/engine/forwarding.py) --------------------------------------------
 
     def _to_leader(self, command: Command, spec: CommandSpec) -> bool:
-        """As the client has said it: there it has a session of its own. False if it has to wait."""
+        """Forward a command to the leader, where the client has a session of its own. Returns False if the
+        command has to wait, or was returned to the forwarding node."""
         if self.accepts_returns and "blocking" in spec.flags and spec.is_blocking:
             self._wait_until_us, self._has_returned = None, True
             self._reply(returned_reply(self.farewell))
@@ -106,7 +105,8 @@ class EngineClient(Connection):
         return True
 
     def _maybe_reroute(self, reply: bytes) -> bool:
-        """Dispatches a blocking command again that a former leader has returned. Returns whether it did."""
+        """Dispatch a blocking command again if `reply` shows that a former leader returned it. Returns
+        whether it did."""
         if self.leader is None or reply != self.leader.returned_reply:
             return False
         self._held, self._skips_next = self._blocks, self._skipping
@@ -117,17 +117,18 @@ class EngineClient(Connection):
         return True
 
     def _use_caching(self, spec: CommandSpec) -> None:
-        """It speaks of the next command that is not CLIENT."""
+        """Clear a pending CLIENT CACHING, which applies only to the next command that is not CLIENT."""
         if spec.name != "client":
             self._caching = b""
 
     def _tell_leader(self, command: Command) -> None:
-        """What it has been told of itself here."""
+        """Send a copy of a locally answered command to the client's session on the leader, and discard the
+        reply."""
         if self._own is not None and self._own_route is Route.LEADER:
             self._own.submit_unheard(command.raw)
 
     def _leader_lane(self, command: Command) -> ClientLane | None:
-        """None: the command waits until it can be sent."""
+        """Return the lane to the leader, opening it if needed. Returns None if the command has to wait."""
         if self._must_leave(Route.LEADER, command):
             return None
         if self.leader is not None and self.leader.is_left:
@@ -139,7 +140,7 @@ class EngineClient(Connection):
         assert self.leader is not None, "its lane leads there"
         if not self.leader.reached:
             if self._wait_until_us is not None and self._host.now_us() < self._own_since_us + CONNECT_US:
-                self._hold(command, Stall.UNAVAILABLE)  # there is a leader: it is only slow to accept
+                self._hold(command, Stall.UNAVAILABLE)  # a leader exists but is slow to accept
             else:
                 self._wait(command)
             return None
@@ -147,23 +148,24 @@ class EngineClient(Connection):
 
     def sweep(self) -> None:
         if self._forgotten:
-            self._own_lane_lost()  # the next command opens another one
+            self._own_lane_lost()  # the next command opens a new lane
         super().sweep()
 
     @property
     def is_ordinary(self) -> bool:
-        """Nothing is remembered, awaited or subscribed for it."""
+        """Whether the client has no per-connection engine state, WATCH or subscription, and is not
+        blocked."""
         special = self._remembered or self._watching or self.is_blocked or self.subscriptions
         return not special
 
     @property
     def watched(self) -> int:
-        """Keys, by WATCH."""
+        """The number of keys under WATCH."""
         return len(self._watched) if self._watching else 0
 
     @property
     def engine_links(self) -> int:
-        """Connections to the engine that are its own."""
+        """The number of engine connections dedicated to this client."""
         return (self._own is not None) + (self.subscriptions is not None) + (self._relay is not None)
 
     @property
@@ -172,34 +174,36 @@ class EngineClient(Connection):
 
     @property
     def is_at_primary(self) -> bool:
-        """Its own lane leads to our engine, which serves."""
+        """Whether the dedicated lane leads to this node's engine as the serving primary."""
         return self._own is not None and self._own_route is Route.PRIMARY
 
     @property
     def awaits_primary(self) -> bool:
-        """Something of its own is on its way to the primary's engine or back."""
+        """Whether the dedicated lane has commands in flight at the primary's engine."""
         return self._own is not None and self.is_at_primary and self._own.busy
 
     def blocks_in(self, slots: frozenset[Slot]) -> bool:
-        """It may be waiting for a key of one of these slots."""
+        """Return whether the client may be blocked on a key in one of `slots`."""
         command, table = self._blocks, self._host.table
         if command is None or not self._may_wait_long or table is None:
             return False
         return table.lookup(command.args).slot(command.args) in slots
 
     def lane_to_settle(self, slots: frozenset[Slot]) -> ClientLane | None:
-        """Its own lane, if something for these slots may be on its way there. If it blocks for others, it has
-        nothing else there."""
+        """Return the session's dedicated lane if it may have commands in flight for `slots`. Returns None if
+        the client is only blocked on other slots."""
         waits_elsewhere = self._blocks is not None and self._may_wait_long and not self.blocks_in(slots)
         return self._own if self.awaits_primary and not waits_elsewhere else None
 
     def lose_watch(self, slots: frozenset[Slot]) -> None:
-        """This engine can no longer tell whether a key of these slots has changed."""
+        """Invalidate the WATCH if it covers a key in `slots`, whose changes this engine can no longer
+        detect."""
         if self._watching and any(key_slot(key) in slots for key in self._watched):
             self._watch_lost = True
 
     def slots_given(self, slots: frozenset[Slot]) -> None:
-        """They are another shard's: this engine will send no more messages about them."""
+        """Handle the migration of `slots` to another shard: end subscriptions to their shard channels, and
+        invalidate the client's cache. This engine will send no more messages about them."""
         if self.subscriptions is not None:
             self.subscriptions.end_channels(lambda channel: key_slot(channel) in slots)
         if self._hears_changes:
@@ -207,11 +211,11 @@ class EngineClient(Connection):
 
     @property
     def can_be_unblocked(self) -> bool:
-        """Returns whether a command may be blocked in the primary's engine, on a lane whose id is known."""
+        """Whether a command may be blocked in the primary's engine, on a lane whose client ID is known."""
         return self._blocks is not None and self.engine_client > 0 and self.awaits_primary
 
     def unblock_client(self) -> int:
-        """Notes that the blocked command is about to be unblocked. Returns the id for CLIENT UNBLOCK."""
+        """Record that the blocked command is about to be unblocked. Returns the ID for CLIENT UNBLOCK."""
         self._unblocked = True
         return self.engine_client
 
@@ -223,7 +227,7 @@ class EngineClient(Connection):
 
     @property
     def is_connecting(self) -> bool:
-        """Returns whether the session still needs its place in the queue of front/engine/lane_queue.py."""
+        """Whether the session still needs its place in the `LaneQueue`."""
         if self.closed or self._stall is None:
             return self._has_returned and not self.closed
         if self._own is None:
@@ -231,7 +235,7 @@ class EngineClient(Connection):
         return not (self.engine_client or (self.leader is not None and self.leader.reached))
 
     def _maybe_queue_for_lane(self, command: Command, route: Route) -> bool:
-        """Holds a blocking command until it may open a lane. Returns False if it need not wait."""
+        """Hold a blocking command until it may open a lane. Returns False if it need not wait."""
         if self.server_state.is_unblocking():
             self._wait(command)
             return True
@@ -247,12 +251,14 @@ class EngineClient(Connection):
         return True
 
     def lanes_lost(self, why: str = "") -> None:
-        """The engine serves no client any more: say to each waiting command what is certain about it."""
+        """Close the client's engine connections and fail its commands in flight: INDOUBT for writes, TRYAGAIN
+        for reads. In a plain cluster, forwarded reads are retried, and otherwise the connection is closed
+        unless the client accepts INDOUBT."""
         self._say_subscriptions_again()
         self._close_own_lane()
         self.leader = None
         self._confirming = None
-        subscribes = self._lane is None  # one command, whatever it has to be told
+        subscribes = self._lane is None  # a subscribe command gets one error, however many channels it has
         self._lane = self.asked = None
         if self.closed or not self._inflight:
             return
@@ -272,11 +278,11 @@ class EngineClient(Connection):
 
     @abstractmethod
     def _on_replies_lost(self) -> None:
-        """Handles that every command in flight is about to get TRYAGAIN or INDOUBT."""
+        """React to the loss of all replies, just before the commands in flight get TRYAGAIN or INDOUBT."""
 
     def _go_on_without(self, inflight: list[int | bytes | Command]) -> None:
-        """These will not be answered. Reads are said again, to the next leader. For a write in doubt,
-        programs that know no cluster know one sign: a broken connection."""
+        """Retry the lost commands at the next leader if all of them are retryable reads. Otherwise close the
+        connection, which is the only sign of an unknown outcome that standalone clients understand."""
         again = [mark for mark in inflight if isinstance(mark, Command)]
         if len(again) < len(inflight):
             self._stall = Stall.CLOSING
@@ -292,14 +298,14 @@ class EngineClient(Connection):
             self._on_drained()
 
     def _own_lane_lost(self) -> None:
-        """The engine closed our own connection. What is in flight on the shared lane is not touched by it."""
+        """Handle the loss of the dedicated lane. Commands in flight on the shared lane are not affected."""
         if self._lane is self._own:
             self.lanes_lost()
         else:
             self._close_own_lane()
 
     def _say_subscriptions_again(self) -> None:
-        """On another connection, as soon as there can be one."""
+        """Close the subscription connection, and resubscribe on a new one as soon as possible."""
         if self.subscriptions is not None and not self.subscriptions.lost:
             self.subscriptions.lose()
             self._subscriptions_lost()
@@ -307,23 +313,24 @@ class EngineClient(Connection):
     def _subscriptions_lost(self) -> None:
         assert self.subscriptions is not None
         if not self.subscriptions.lost:
-            self.subscriptions = None  # there were none: the next command opens a connection
+            self.subscriptions = None  # nothing was subscribed; the next command opens a connection
         elif not self.closed:
             self._host.renew_subscriptions(self)
 
     def _subscriptions_closed(self) -> None:
-        """By the engine, by themselves. A command that waits for its confirmation is alone in flight."""
+        """Handle the loss of only the subscription connection. Fail a subscribe command that waits for
+        confirmation; it is the only command in flight."""
         self._subscriptions_lost()
         if self._stall is Stall.DRAIN and self._lane is None:
             self.lanes_lost()
 
     @property
     def is_subscriber(self) -> bool:
-        """In RESP2, where little else is possible then."""
+        """Whether the client has subscriptions in RESP2, which allows few other commands."""
         return self.subscriptions is not None and self.protocol == 2 and self.subscriptions.count > 0
 
     def _subscribe(self, command: Command, spec: CommandSpec) -> None:
-        """Done before the next command is looked at."""
+        """Send a subscribe or unsubscribe command, and hold back later commands until it is confirmed."""
         if self._inflight:
             self._hold(command, Stall.DRAIN)
             return
@@ -338,7 +345,8 @@ class EngineClient(Connection):
         self._stall = Stall.DRAIN
 
     def _say_to_subscriptions(self, command: Command) -> int:
-        """Returns how many confirmations there will be."""
+        """Send a command on the subscription connection, opening it if needed. Returns the number of
+        confirmations to expect."""
         if self.subscriptions is None:
             engine, user = self._host.engine_for_link(self)
             self.subscriptions = Subscriptions(
@@ -357,14 +365,15 @@ class EngineClient(Connection):
     def subscribe_for_exec(
         self, command: Command, session: object, args: list[bytes], on_done: Callable[[bytes], None]
     ) -> None:
-        """Its confirmations stand in the reply to EXEC."""
+        """Run a subscribe or unsubscribe command of a transaction. `on_done` receives its confirmations,
+        which become part of the reply to EXEC."""
         try:
             self._confirming = _Confirming(self._say_to_subscriptions(command), [], on_done)
         except ReplyError as error:
             on_done(error.resp())
 
     def _on_subscribed(self, data: bytes) -> None:
-        """A confirmation, or an error that stands for all that were expected."""
+        """Handle a subscription confirmation, or an error that replaces all expected confirmations."""
         if self._confirming is not None:
             self._confirming.heard.append(data)
             if data[:1] == b"-" or len(self._confirming.heard) == self._confirming.expected:
@@ -374,20 +383,20 @@ class EngineClient(Connection):
             if data[:1] == b"-":
                 self.deliver(data, len(self._inflight))
             else:
-                self._transport.write(data)  # it is heard also where CLIENT REPLY is OFF
+                self._transport.write(data)  # sent even under CLIENT REPLY OFF
                 self.deliver(b"", 1)
 
     @property
     def _hears_changes(self) -> bool:
-        """Of keys that it has read."""
+        """Whether the client receives tracking invalidations on its own connection."""
         return self.protocol == 3 and "client|tracking" in self._remembered and self._relay is None
 
-    # -- invalidations on another connection (front/commands/tracking_redirect.py)
-    # -----------------------------------------------
+    # -- invalidations on another connection (front/commands/tracking_redirect.py) ------------------------
 
     @property
     def redirects_to(self) -> int:
-        """A client's number; 0: to itself, -1: it does not track."""
+        """The ID of the client that receives the invalidations: 0 without redirection, -1 if tracking is
+        off."""
         if self._relay is not None:
             return self._relay.listener.id
         return 0 if "client|tracking" in self._remembered else -1
@@ -402,7 +411,8 @@ class EngineClient(Connection):
         return pushed if self._relay is None else self._relay.as_clients_know(pushed)
 
     def _is_redirected(self, command: Command) -> bool:
-        """There is a connection for it. False: there will be, and the command comes again."""
+        """Return whether the relay for CLIENT TRACKING … REDIRECT is open. If not, start opening it; the
+        command is then dispatched again. Raises Err if the target client is invalid."""
         number = strict_integer(command.args[redirect_at(command.args) + 1])
         if number is None:
             raise Err("value is not an integer or out of range")
@@ -419,7 +429,7 @@ class EngineClient(Connection):
 
         def open_relay(session: object, args: list[bytes], on_done: Callable[[bytes], None]) -> None:
             if self._relay is None and self.protocol == 2:
-                self._close_own_lane()  # there will be one on which the engine may speak unasked
+                self._close_own_lane()  # the new lane will accept push messages
             self._end_redirection()
             relay = self._relay = Relay(listener)
 
@@ -443,13 +453,14 @@ class EngineClient(Connection):
         return False
 
     def _end_redirection(self) -> None:
-        """It has said so."""
+        """Close the relay without notifying its listener, because the client ended the redirection itself."""
         if self._relay is not None:
             self._relay.close()
             self._relay = None
 
     def _remember(self, command: Command, spec: CommandSpec, reply: bytes) -> None:
-        """CLIENT TRACKING or NO-TOUCH, or SELECT, and what the engine has said to it."""
+        """Record the state that CLIENT TRACKING, NO-TOUCH or CACHING, or SELECT has set, if the engine
+        replied OK."""
         if reply != OK:
             return
         if spec.name == "select":
@@ -463,7 +474,7 @@ class EngineClient(Connection):
             self._end_redirection()
         if words[2] == b"off":
             self._remembered.pop(spec.full_name, None)
-        elif b"bcast" in words:  # prefixes add up
+        elif b"bcast" in words:  # prefixes accumulate
             before = self._remembered.setdefault(spec.full_name, [])
             if command.raw not in before:
                 before.append(command.raw)
@@ -471,8 +482,8 @@ class EngineClient(Connection):
             self._remembered[spec.full_name] = [command.raw]
 
     def _switch_lane(self, lane: ClientLane, command: Command) -> bool:
-        """Two lanes are two connections: what is in flight on one must be answered before the other is
-        used."""
+        """Make `lane` the current lane. If commands are in flight on another lane, hold `command` until they
+        are answered and return False, because lanes have no order between them."""
         if self._lane is not lane:
             if self._inflight:
                 self._hold(command, Stall.DRAIN)
@@ -482,13 +493,16 @@ class EngineClient(Connection):
         return True
 
     def _must_leave(self, route: Route, command: Command) -> bool:
-        """Its own lane leads elsewhere, and the replies to what is in flight there come first."""
+        """Hold `command` and return True if the dedicated lane has commands in flight on a route other than
+        `route`."""
         if self._own is None or self._own_route is route or self._lane is not self._own or not self._inflight:
             return False
         self._hold(command, Stall.DRAIN)
         return True
 
     def _own_lane(self, route: Route) -> ClientLane:
+        """Return the dedicated lane for `route`. If a new one is opened, replay the per-connection state on
+        it."""
         if self._own is None or self._own.closed or self._own_route is not route:
             self._close_own_lane()
             pushes_to = self if self.protocol == 3 or self._relay is not None else None
@@ -503,18 +517,20 @@ class EngineClient(Connection):
         return self._host.shared_lane(route, self.protocol, self.user, self.database)
 
     def _on_told(self, reply: bytes) -> None:
-        """A script keeps the engine busy: it does not track what is read here, and the client believes so."""
+        """Handle the reply to a replayed state command. After an error such as BUSY, the engine does not
+        track reads although the client assumes so; `sweep` then closes the lane."""
         self._forgotten |= reply[:1] == b"-"
         if self._hears_broadcasts and not self.closed:
-            self._transport.write(_FORGET_ALL)  # what the client has read elsewhere since the lane was lost
+            self._transport.write(_FORGET_ALL)  # covers what the client cached while there was no lane
 
     @property
     def _hears_broadcasts(self) -> bool:
-        """Returns whether the client gets invalidations without having read on this connection (BCAST)."""
+        """Whether the client gets invalidations without having read on this connection (BCAST)."""
         return self._hears_changes and b"bcast" in self._remembered["client|tracking"][0].lower()
 
     def renew_tracking(self) -> None:
-        """Opens the own lane again for a client that only listens for invalidations and sends no command."""
+        """Reopen the dedicated lane for a BCAST client, which may only listen for invalidations and never
+        send a command."""
         if self._own is not None or self.closed or not self._hears_broadcasts:
             return
         with suppress(ReplyError):
@@ -541,7 +557,8 @@ class EngineClient(Connection):
                     self._host.renew_subscriptions(self)
 
     def _to_engine(self, command: Command, spec: CommandSpec, *, own: bool) -> bool:
-        """Route it and send it. False if it has to wait."""
+        """Route a command and send it to the engine or the leader. Returns False if it has to wait, or is
+        handled in another way."""
         slot = spec.slot(command.args)
         write = self.server_state.scripts.may_write(command, spec)
         write = write and not (self.readonly and spec.name in command_sets.MAY_ONLY_READ)
@@ -553,7 +570,7 @@ class EngineClient(Connection):
         except ReadOnly:
             if spec.name != "publish":
                 raise
-            # Its engine could tell only the subscribers here.
+            # A replica's engine would reach only its own subscribers.
             self._ask_host(command, self._host.publish_from_replica)
             return False
         if route is Route.WAIT:
@@ -586,7 +603,7 @@ class EngineClient(Connection):
             return True
         raw, rewrite = self._translated(command, spec)
         if spec.name == "pfcount" and route is Route.REPLICA:
-            # Of one key the engine would write down the result, and differ from the others.
+            # With a single key the engine would cache the result in it, and diverge from the other members.
             raw = encode_command([*command.args, command.args[1]])
         receiver = self._receiver(command, spec, rewrite)
         if self._caching:
@@ -597,7 +614,7 @@ class EngineClient(Connection):
         return True
 
     def _load_scripts(self, command: Command, digests: list[bytes]) -> bool:
-        """Makes sure that the engine has the cached scripts with these digests. Returns False if the command
+        """Make sure that the engine has the cached scripts with these digests. Returns False if the command
         has to wait for that. Raises Busy if a script blocks the engine."""
         loader = self.server_state.script_loader
         if loader is None:
@@ -623,7 +640,7 @@ class EngineClient(Connection):
         return False
 
     def _cache_script(self, command: Command, spec: CommandSpec, *, is_forwarded: bool) -> None:
-        """Adds the script that a command sends to the node's cache, if the user may run that command."""
+        """Add the script that a command sends to the node's cache, if the user may run that command."""
         loader, text = self.server_state.script_loader, text_in(command, spec)
         if loader is not None and text is not None and self._host.may(self.user, spec):
             add = loader.cache.add_forwarded if is_forwarded else loader.cache.add
@@ -649,8 +666,11 @@ class EngineClient(Connection):
         return True
 
     def _tries_as_read(self, command: Command, slot: Slot | None, *, own: bool) -> bool:
-        """FCALL during a pause of writes. Only the engine knows whether that function may write: then it
-        refuses FCALL_RO, and the command comes again to wait."""
+        """Try an FCALL as FCALL_RO while writes are paused. Returns False if that is not possible.
+
+        Only the engine knows whether the function may write. If so, it rejects FCALL_RO, and the command is
+        dispatched again and waits.
+        """
         if not self._host.is_paused or self._writes is command or self._caching:
             return False
         if self._host.route(slot, write=False, readonly=False) is not Route.PRIMARY:
@@ -674,8 +694,11 @@ class EngineClient(Connection):
         return True
 
     def _pings_engine(self, command: Command, spec: CommandSpec) -> bool:
-        """PING, where the front's own reply would not tell enough: that commands are executed, or that all
-        invalidations so far have come."""
+        """Pass a PING to the engine if a local reply would be misleading. Returns whether it did.
+
+        The engine is needed if a script may be blocking it, if SLOWLOG records every command, or if the reply
+        must follow all earlier invalidations.
+        """
         if self._host.may_be_busy and len(command.args) <= 2:
             pong = encode_bulk(command.args[1]) if command.args[1:] else b"+PONG\r\n"
             self._ask_host(command, self._host.ping_engine, on_reply=lambda it: it if is_busy(it) else pong)
@@ -686,7 +709,7 @@ class EngineClient(Connection):
         return True
 
     def _scan_slots(self, session: object, args: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        """CLUSTER COUNTKEYSINSLOT and GETKEYSINSLOT, for a transaction."""
+        """Answer a CLUSTER COUNTKEYSINSLOT or GETKEYSINSLOT that was queued in a transaction."""
         try:
             route = self._host.route(None, write=False, readonly=True)
             if route is Route.WAIT:
@@ -696,7 +719,8 @@ class EngineClient(Connection):
             on_done(error.resp())
 
     def _translated(self, command: Command, spec: CommandSpec) -> tuple[bytes, Rewrite | None]:
-        """The command as this very engine shall hear it, and what becomes of its reply."""
+        """Return the bytes to send to the local engine for a command, and the function that rewrites its
+        reply."""
         if spec.full_name == "client|tracking" and self._relay is not None and redirect_at(command.args):
             return self._relay.for_engine(command.args), None
         if spec.full_name in ("client|getredir", "client|trackinginfo"):
@@ -711,7 +735,8 @@ class EngineClient(Connection):
         return raw, rewrite
 
     def _audited(self, args: list[bytes], reply: bytes) -> bytes:
-        """What is refused is not noted: it may be a password."""
+        """Record a successful CONFIG SET in the audit log, and return the reply. A rejected one is not
+        recorded, because it may contain a password."""
         if reply == OK:
             given = [word.decode(errors="replace") for word in args[2:]]
             self._host.record_audit_event("CONFIG SET", given, self.user or "default", self.address)
@@ -724,8 +749,9 @@ class EngineClient(Connection):
         mark: Mark = Mark.READ,
         on_reply: Callable[[bytes], bytes] = lambda reply: reply,
     ) -> None:
-        """What the engine cannot answer by itself, nor the front at once. `on_reply` returns what the client
-        hears."""
+        """Have `ask` answer a command asynchronously, once nothing else is in flight. For commands that
+        neither the engine alone nor the front can answer at once. `on_reply` maps the answer to the client's
+        reply."""
         if self._inflight:
             self._hold(command, Stall.DRAIN)
             return
@@ -756,7 +782,7 @@ class EngineClient(Connection):
 
 
 def _flush_cache(cache: ScriptCache, timestamp: int, reply: bytes) -> bytes:
-    """Flushes the node's script cache if the engine has accepted SCRIPT FLUSH. Returns the reply."""
+    """Flush the node's script cache if the engine has accepted SCRIPT FLUSH. Returns the reply."""
     if reply == OK:
         cache.flush(timestamp)
     return reply

@@ -1,6 +1,6 @@
-"""What a session needs of the world around it: the client's connection, and its node.
+"""The interfaces that a session depends on: the client's transport, and the node.
 
-The node decides where a command goes, and knows all clients; a session knows its own client.
+The node routes commands and knows all clients. A session knows only its own client.
 """
 
 from collections import Counter
@@ -27,24 +27,24 @@ from azimuth.cluster.types import Slot
 
 
 class Route(Enum):
-    """Where a command that belongs here goes."""
+    """The destination of a command that this node accepts."""
 
     PRIMARY = "primary"
     REPLICA = "replica"
-    LEADER = "leader"  # of a plain cluster, which is another node (front/engine/forwarding.py)
+    LEADER = "leader"  # another node, which leads a plain cluster (front/engine/forwarding.py)
     WAIT = "wait"
 
 
 class Transport(Protocol):
-    """The client's connection, given by the shell."""
+    """The client's connection, provided by the shell."""
 
     def write(self, data: bytes) -> None: ...
     def close(self) -> None:
-        """After what was written has been sent."""
+        """Close the connection after all buffered output has been sent."""
         ...
 
     def abort(self) -> None:
-        """At once; what was written and not sent is thrown away."""
+        """Close the connection at once, and discard buffered output."""
         ...
 
     def pause_reading(self) -> None: ...
@@ -52,167 +52,182 @@ class Transport(Protocol):
 
 
 class SessionHost(Protocol):
-    """What a session asks of its node."""
+    """The services that a node provides to its sessions.
+
+    Methods with an `on_done` parameter call it with the reply, at once or later, or never if the engine is
+    lost.
+    """
 
     table: CommandTable | None
-    native_path: NativePath | None  # where plain commands take the common path in C
+    native_path: NativePath | None  # set if simple commands are handled in C
     turns: Turns
     monitors: Monitors
 
     @property
     def parameters(self) -> Parameters: ...
 
-    errors: Counter[str]  # that sessions were told here, by their first word
-    engine_mark: int  # front/engine/cursors.py; 0: cursors are given out as they are
+    errors: Counter[str]  # errors that the node has sent to clients, by error code
+    engine_mark: int  # see front/engine/cursors.py; 0: cursors are not marked
 
     @property
     def cluster_enabled(self) -> bool:
-        """Clients see a cluster, and know its errors; else one Redis, whichever node they ask."""
+        """Whether clients see a Redis cluster and understand its errors. If not, every node looks like the
+        same standalone server."""
         ...
 
     @property
     def databases(self) -> int:
-        """That a client may select."""
+        """The number of databases that a client may select."""
         ...
 
     @property
     def passes_on(self) -> bool:
-        """The cluster is a plain one, and another node has to execute what our clients say."""
+        """Whether this node forwards its clients' commands to the leader of a plain cluster."""
         ...
 
     @property
     def is_paused(self) -> bool:
-        """By CLIENT PAUSE."""
+        """Whether CLIENT PAUSE is in effect."""
         ...
 
     @property
     def holds_all(self) -> bool:
-        """CLIENT PAUSE ALL: also what needs no engine waits."""
+        """Whether CLIENT PAUSE ALL is in effect, which also holds back commands that need no engine."""
         ...
 
     def by_token(self, name: str) -> bool:
-        """Does this user log in with tokens (runtime/security/iam.py)?"""
+        """Return whether the user logs in with tokens (runtime/security/iam.py)."""
         ...
 
     def first_user(self) -> str:
-        """The user of a client that has not logged in; "" if it has to."""
+        """Return the user of a client that has not logged in, or "" if a login is required."""
         ...
 
     def may(self, user: str, spec: CommandSpec) -> bool | None:
-        """Has this user the right to a command that the front answers? None: the engine is being asked."""
+        """Return whether the user may run a command that the front answers, or None while the engine is being
+        asked."""
         ...
 
     @property
     def holds_whole(self) -> bool:
-        """What may change any key has to wait: slots are on their way."""
+        """Whether commands that may change any key have to wait, because slots are being migrated."""
         ...
 
     def now_us(self) -> int: ...
     def route(self, slot: Slot | None, *, write: bool, readonly: bool) -> Route:
-        """Raises Moved and others when the command does not belong here."""
+        """Return where a command for `slot` goes. Raises Moved or another ReplyError if this node cannot
+        serve it."""
         ...
 
     def owns(self, slot: Slot) -> bool:
-        """Is it a slot of our shard?"""
+        """Return whether the slot belongs to this node's shard."""
         ...
 
     def engine_user(self, user: str) -> str | None:
-        """The user's name in the engine; None: the node itself, where no client needs a name."""
+        """Return the user's name in the engine. Returns None, the node's own user, if clients need no user
+        there."""
         ...
 
     def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane: ...
     def open_own_lane(
         self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
     ) -> ClientLane:
-        """`pushes_to` hears what the engine says unasked. Raises Err when there are too many."""
+        """Open a dedicated lane for a session. `pushes_to` receives the engine's push messages. Raises Err if
+        there are too many connections."""
         ...
 
     def find_client(self, number: int) -> Listener | None: ...
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
-        """A connection on which the engine speaks to `relay`, in RESP3. Raises Err as above."""
+        """Open a RESP3 connection whose push messages go to `relay`. Raises Err if there are too many
+        connections."""
         ...
 
     def engine_for_link(self, session: Client) -> tuple[OpensLanes, str | None]:
-        """Where it may open one more connection, and as which user. Raises Err as above."""
+        """Return the engine to which the session may open another connection, and the user for it. Raises Err
+        if there are too many connections."""
         ...
 
     def renew_subscriptions(self, session: Client) -> None:
-        """As soon as there is an engine that serves."""
+        """Restore the session's subscriptions and BCAST tracking as soon as an engine is serving."""
         ...
 
     def publish_from_replica(
         self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None:
-        """To all shards, if this user may. `on_done` gets the reply, at once or later, or is never called if
-        the engine is lost."""
+        """Publish a message to all shards, if the user is permitted to. `on_done` receives the reply at once
+        or later, or never if the engine is lost."""
         ...
 
     def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
-        """CLIENT LIST and KILL at a node that passes commands on: what the leader is asked, and what becomes
-        of its reply. Raises Err."""
+        """Prepare CLIENT LIST or KILL on a forwarding node. Returns the command for the leader and the
+        function that rewrites its reply. Raises Err for invalid arguments."""
         ...
 
     def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        """On all shards, if this user may; `on_done` as above."""
+        """Apply a FUNCTION command to all shards, if the user is permitted to. `on_done` receives the
+        reply."""
         ...
 
     def wait_for_replicas(
         self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None:
-        """WAIT, on a primary, with arguments that are right; `on_done` as above."""
+        """Run WAIT or WAITAOF, with validated arguments, on a primary. `on_done` receives the reply."""
         ...
 
     def describe_user(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        """ACL GETUSER; `on_done` as above."""
+        """Answer ACL GETUSER. `on_done` receives the reply."""
         ...
 
     def unblock(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        """CLIENT UNBLOCK, while an engine serves; `on_done` as above."""
+        """Run CLIENT UNBLOCK, which needs a serving engine. `on_done` receives the reply."""
         ...
 
     def engine_client(self, session_id: int) -> int:
-        """What the engine calls the connection of a session's own; 0 if it has none."""
+        """Return the engine's client ID for the session's dedicated lane, or 0 if it has none."""
         ...
 
     def rewrite_slow_log(self, reply: bytes, args: list[bytes]) -> bytes:
-        """With clients, where the engine names its node."""
+        """Rewrite a SLOWLOG or COMMANDLOG reply so that its entries name the clients instead of the node."""
         ...
 
     def record_audit_event(self, what: str, given: list[str], user: str, address: str) -> None:
-        """For the audit log: a client has changed the whole cluster."""
+        """Record in the audit log that a client has made a cluster-wide change."""
         ...
 
     def rewrite_acl_log(self, reply: bytes, args: list[bytes], protocol: int) -> bytes:
-        """With the logins that were refused here."""
+        """Add the logins that this node rejected to the engine's reply to ACL LOG."""
         ...
 
     @property
     def may_be_busy(self) -> bool:
-        """With a script that runs long. `ping_engine` tells for certain."""
+        """Whether a long-running script may be blocking the engine. `ping_engine` gives a definite answer."""
         ...
 
     def ping_engine(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        """`on_done` as above."""
+        """Send PING to the engine. `on_done` receives the reply, which is BUSY if a script blocks the
+        engine."""
         ...
 
     def reset_statistics(self) -> None:
-        """Of `facts`."""
+        """Reset the counters that `facts` reports."""
         ...
 
     def facts(self) -> Mapping[str, object]:
-        """Fields of INFO of which the engine knows only its own side."""
+        """Return the INFO fields for which the node's value replaces or adds to the engine's."""
         ...
 
     def replication(self) -> Replication:
-        """Of this shard, as INFO tells it."""
+        """Return the shard's replication state, as INFO reports it."""
         ...
 
     def script_receiver(self, receiver: Receiver) -> Receiver:
-        """To stand before it for the reply to a script, or to a transaction with one."""
+        """Return the wrapper around `receiver` for the reply to a script, or to a transaction that contains
+        one."""
         ...
 
     def wait_deadline_us(self, so_far_us: int | None) -> int:
-        """Until when a command waits for a primary. `so_far_us`: the last answer, if it has waited before."""
+        """Return the time until which a command waits for a primary. `so_far_us` is the previous result, if
+        the command has waited before."""
         ...
 
     def add_waiting(self, session: Client) -> None: ...
@@ -223,12 +238,13 @@ HostAnswer = Callable[[Client, list[bytes], Callable[[bytes], None]], None]
 
 @dataclass(frozen=True, slots=True)
 class SharedServerState:
-    """What sessions share, so that node and engine look like one Valkey. A host may do without."""
+    """State that all sessions share, so that node and engine look like one Valkey. Every field is optional
+    for a host."""
 
     scripts: Scripts = field(default_factory=lambda: Scripts(dict))
     answered: Answered = field(default_factory=Answered)
-    logs_all: Callable[[], bool] = lambda: False  # every command belongs in this primary's SLOWLOG
-    # Says `-OOM …` if the engine's memory is full; None: it has no limit.
+    logs_all: Callable[[], bool] = lambda: False  # whether this primary's SLOWLOG records every command
+    # Returns a probe that replies `-OOM …` if the engine's memory is full, or None if there is no limit.
     memory_check: Callable[[], HostAnswer | None] = lambda: None
     script_loader: ScriptLoader | None = None  # None: only the engine keeps scripts
     # Runs an encoded command in a database of the primary, with the node's own rights.

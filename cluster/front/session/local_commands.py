@@ -1,6 +1,7 @@
-"""Commands that the front answers itself, one function each: connection state, and what needs no data.
+"""Commands that the front answers itself, one function each: connection state, and commands that need no
+data.
 
-Every function gets the session, the arguments and a `NodeView`, and returns RESP bytes in the session's
+Every function takes the session, the arguments and a `NodeView`, and returns RESP bytes in the session's
 protocol or raises a ReplyError.
 """
 
@@ -29,7 +30,7 @@ from azimuth.cluster.shard.acl import User
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.types import NodeId
 
-# A login by token ends then, and the connection with it, unless it has logged in again.
+# A token login expires after this time. The connection is then closed, unless the client has logged in again.
 LOGIN_US: Final = 12 * 3600 * 1_000_000
 
 
@@ -42,7 +43,7 @@ class WrongPass(ReplyError):
 
 
 class NodeView(ClientsView, Protocol):
-    """What the answers need to know of the node."""
+    """The part of the node that locally answered commands use."""
 
     node_id: NodeId
 
@@ -52,34 +53,35 @@ class NodeView(ClientsView, Protocol):
     shard_map: ShardMap
 
     def log_in(self, name: str, password: bytes) -> bool:
-        """Is this a user that the cluster admits, with the right password?"""
+        """Return whether the cluster admits this user with this password."""
         ...
 
     def by_token(self, name: str) -> bool:
-        """Does this user log in with tokens (runtime/security/iam.py)?"""
+        """Return whether the user logs in with tokens (runtime/security/iam.py)."""
         ...
 
     @property
     def cluster_enabled(self) -> bool:
-        """As in SessionHost."""
+        """Whether clients see a Redis cluster, as opposed to one standalone server."""
         ...
 
     @property
     def is_primary(self) -> bool: ...
     def monitor(self, session: Session) -> None: ...
     def introduce(self, session: Session, words: list[bytes]) -> bool:
-        """By another node of a plain cluster: whose client it is. False if it was none."""
+        """Adopt the identity of a client that another node of a plain cluster forwards. Returns False if
+        `words` is not a valid introduction."""
         ...
 
     @property
     def engine_version(self) -> str: ...
     def replication(self) -> Replication: ...
     def note_refused(self, session: Session, name: str) -> None:
-        """For ACL LOG."""
+        """Record a failed login for ACL LOG."""
         ...
 
     def replicas_with_all(self) -> int:
-        """How many hold everything that is committed here."""
+        """Return the number of replicas that have everything committed on this node."""
         ...
 
 
@@ -89,7 +91,7 @@ Answer = Callable[[Session, list[bytes], NodeView], bytes]
 def ping(session: Session, args: list[bytes], view: NodeView) -> bytes:
     if len(args) > 2:
         raise Err("wrong number of arguments for 'ping' command")
-    if session.is_subscriber:  # where every reply is one of pub/sub
+    if session.is_subscriber:  # in this mode every reply has the pub/sub format
         return encode_array([encode_bulk(b"pong"), encode_bulk(args[1] if len(args) == 2 else b"")])
     return encode_bulk(args[1]) if len(args) == 2 else b"+PONG\r\n"
 
@@ -114,7 +116,7 @@ def select(session: Session, args: list[bytes], view: NodeView) -> bytes:
 
 
 def auth(session: Session, args: list[bytes], view: NodeView) -> bytes:
-    """AUTH [user] password."""
+    """Answer AUTH [user] password."""
     if len(args) > 3:
         raise Err("syntax error")
     if len(args) == 2 and view.access.is_open:
@@ -174,7 +176,7 @@ def hello(session: Session, args: list[bytes], view: NodeView) -> bytes:
     session.set_protocol(protocol)
     if name is not None:
         session.name = name
-    product, _, number = view.engine_version.partition(" ")  # empty until the engine has told it
+    product, _, number = view.engine_version.partition(" ")  # empty until the engine has reported it
     fields = [
         (b"server", encode_bulk((product or "Valkey").lower().encode())),
         (b"version", encode_bulk((number or "0.0.0").encode())),
@@ -215,7 +217,7 @@ def role(session: Session, args: list[bytes], view: NodeView) -> bytes:
 
 
 def wait(session: Session, args: list[bytes], view: NodeView) -> bytes:
-    """Inside a transaction, where nothing waits."""
+    """Answer WAIT or WAITAOF inside a transaction, where they return at once."""
     return wanted(args).reply(view.replicas_with_all(), here=True)
 
 
@@ -240,7 +242,7 @@ def cluster(session: Session, args: list[bytes], view: NodeView) -> bytes:
 
 
 def acl(session: Session, args: list[bytes], view: NodeView) -> bytes:
-    """WHOAMI, USERS and LIST, of those that the cluster knows; passwords as their hashes."""
+    """Answer ACL WHOAMI, USERS or LIST from the cluster's users. Passwords are shown as hashes."""
     users = known_users(view.access)
     match args[1].lower():
         case b"whoami":
@@ -252,7 +254,7 @@ def acl(session: Session, args: list[bytes], view: NodeView) -> bytes:
 
 
 def _rules(user: User) -> str:
-    """As ACL LIST prints them."""
+    """Format a user as a line of ACL LIST."""
     passwords = [f"#{password}" for password in user.passwords] or ["nopass"]
     state = ["on"] if user.is_on else []
     return " ".join(["user", user.name, *state, *passwords, user.access])

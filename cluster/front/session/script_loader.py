@@ -32,22 +32,24 @@ class ScriptLoader:
         self._scripts = scripts
         self._engine = engine
         self._call_soon = call_soon
-        self._checked: dict[bytes, bytes] = {}  # the engine's digest by the clients', of scripts that it has
+        # Client's digest -> engine's digest, for scripts that the engine has
+        self._checked: dict[bytes, bytes] = {}
         self._flushed = 0  # the timestamp of the last flush that the engine has executed
-        self._requests = 0  # of the current batch, not answered yet
+        self._requests = 0  # unanswered requests of the current batch
         self._error = b""  # a transient error in the current batch
         self._waiters: list[OnReply] = []
 
     def forget(self) -> None:
-        """Notes that the engine may have lost its scripts."""
+        """Record that the engine may have lost its scripts."""
         self._checked.clear()
 
     def is_ready(self, digests: Sequence[bytes]) -> bool:
-        """Returns whether the engine would answer for these digests as the cache does."""
+        """Return whether the engine's scripts agree with the cache for these digests."""
         return self._flushed == self.cache.flushed and not any(map(self._is_unchecked, digests))
 
     def load(self, digests: Sequence[bytes], on_done: OnReply) -> None:
-        """Brings the engine closer to `is_ready`. Calls `on_done` later, with a transient error or b""."""
+        """Send the next batch of requests needed for `is_ready`. Calls `on_done` later, with a transient
+        error or b""."""
         self._waiters.append(on_done)
         if self._requests:
             return
@@ -78,11 +80,11 @@ class ScriptLoader:
             self._checked[digest] = known_as
 
     def _on_loaded(self, digest: bytes, known_as: bytes, reply: bytes) -> None:
-        """Marks the script as checked, also if it does not compile: EVALSHA then gets NOSCRIPT."""
+        """Mark the script as checked, even if it does not compile: EVALSHA then gets NOSCRIPT."""
         self._checked[digest] = known_as
 
     def _send(self, words: list[bytes], on_reply: OnReply) -> None:
-        """Sends one request of the batch. `on_reply` is not called for a transient error."""
+        """Send one request of the batch. `on_reply` is not called for a transient error."""
 
         def answered(reply: bytes) -> None:
             if is_transient(reply):

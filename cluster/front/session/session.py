@@ -1,25 +1,25 @@
-"""One client connection: bytes in, replies out, in order, whatever answers them.
+"""A client's session: dispatches each command, and implements transactions and logins.
 
-A command takes one of these ways:
+A command is handled by one of these:
 
-* the front answers it (PING, CLUSTER SLOTS, a refusal, MOVED …);
-* the **shared lane** to this node's engine (plain data commands, and a transaction without WATCH);
-* the session's **own lane** (WATCH and its transaction, blocking commands, all under CLIENT TRACKING);
-* its **subscriptions** (front/engine/pubsub.py);
-* the node finds the answer out (WAIT, changes of functions, ACL GETUSER, PUBLISH at a replica).
+* the front itself (PING, CLUSTER SLOTS, a rejection, MOVED …);
+* the **shared lane** to this node's engine (simple data commands, and a transaction without WATCH);
+* the session's **dedicated lane** (WATCH and its transaction, blocking commands, everything under CLIENT
+  TRACKING);
+* the session's **subscription connection** (front/engine/pubsub.py);
+* the node, asynchronously (WAIT, changes to functions, ACL GETUSER, PUBLISH on a replica).
 
-A transaction is gathered here and goes to the engine in one piece at EXEC: until then nothing has been
-executed, so losing the primary in the middle of one is a definite failure, and a client that stops between
-MULTI and EXEC holds nothing.
+A transaction is queued here and sent to the engine in one piece at EXEC. Until then nothing has been
+executed, so losing the primary in the middle of a transaction is a definite failure, and a client that stops
+between MULTI and EXEC holds no engine resources.
 
-Replies leave in the order of the commands (connection.py). On one lane the lane's queue keeps it
-(engine_client.py). While a shard is between two primaries a command waits a little instead of failing at
-once; it has not been executed, so the error that ends the wait is definite. If that command would have
-changed the connection's state, the commands behind it do not run in the old state (state_commands.py).
+Replies are sent in the order of the commands (connection.py). Within one lane, the lane's queue keeps that
+order (engine_client.py). While a shard has no primary, a command waits briefly instead of failing at once. It
+has not been executed, so the error that ends the wait is definite. If that command would have changed the
+connection's state, the commands after it do not run in the old state (state_commands.py).
 
-**Users.** Where a login is required, a client may do nothing else first, and has small limits until
-then (`BEFORE_AUTH`). What a user may do the engine decides: every user has lanes of their own
-(front/engine/users.py).
+**Users.** If a login is required, a client may do nothing else first, and has small parser limits until then
+(`BEFORE_AUTH`). The engine enforces permissions: every user has separate lanes (front/engine/users.py).
 """
 
 from contextlib import suppress
@@ -55,14 +55,16 @@ from azimuth.cluster.front.session.translation import add_probes, at_this_port
 
 EXEC_ALONE = "EXEC without MULTI"
 _MULTI = b"*1\r\n$5\r\nMULTI\r\n"
-_STANDS_IN = b"*1\r\n$4\r\nROLE\r\n"  # for a command whose reply is not the engine's; every user may
+# Placeholder for a command that the front answers; every user may run it
+_STANDS_IN = b"*1\r\n$4\r\nROLE\r\n"
 _EXEC = b"*1\r\n$4\r\nEXEC\r\n"
 _UNWATCH = b"*1\r\n$7\r\nUNWATCH\r\n"
 
 
 class AnsweringHost(SessionHost, Protocol):
     def answer(self, session: "Session", spec: CommandSpec, args: list[bytes]) -> bytes:
-        """Reply of the front itself (local_commands.py). Raises ReplyError."""
+        """Return the reply to a command that the front answers itself (local_commands.py). Raises
+        ReplyError."""
         ...
 
 
@@ -77,17 +79,18 @@ class Session(EngineClient):
         address: str,
         command_bytes_max: int = COMMAND_BYTES_MAX,
     ) -> None:
-        """`command_bytes_max`: of a command, and of all commands of a transaction together."""
+        """Create the session. `command_bytes_max` limits one command, and also a whole transaction."""
         super().__init__(session_id, host, transport, address, command_bytes_max)
         self._transaction: Transaction | None = None
-        self.login_ends_us = 0  # of a login by token; 0: never
-        self._executing: tuple[Command, Transaction] | None = None  # an EXEC that can be said again
+        self.login_ends_us = 0  # when a token login expires; 0: never
+        self._executing: tuple[Command, Transaction] | None = None  # an EXEC that can be retried
         self._state_change: Command | None = None  # the last dispatched command, if it changes the state
         self._failed_change = ""  # the name of one that failed transiently: the connection is closing
         self._refused_watches: set[bytes] = set()  # keys whose WATCH failed transiently
 
     def connection_lost(self) -> None:
-        """The client has gone. What is in flight goes on; its replies are dropped."""
+        """Release the session after the client has disconnected. Commands in flight still run, but their
+        replies are dropped."""
         self.closed = True
         self._stop_listening()
         self._inflight.clear()
@@ -99,11 +102,11 @@ class Session(EngineClient):
 
     def _stop_listening(self) -> None:
         for relay in list(self.relays):
-            relay.close()  # the engine tells whose invalidations came here
+            relay.close()  # the engine then notifies the clients that redirected here
 
     @property
     def queued(self) -> int:
-        """Commands, since MULTI; -1 without one."""
+        """The number of commands queued since MULTI, or -1 outside a transaction."""
         return -1 if self._transaction is None else len(self._transaction.queued)
 
     @property
@@ -115,7 +118,7 @@ class Session(EngineClient):
 
     @property
     def flags(self) -> str:
-        """As CLIENT LIST has them."""
+        """The client's flags, as CLIENT LIST shows them."""
         tracking = self._remembered.get("client|tracking")
         holds = {
             "O": self._host.monitors.has(self),
@@ -133,12 +136,14 @@ class Session(EngineClient):
 
     @property
     def is_owed_something(self) -> bool:
-        """It need not say anything for what it wants: it listens, is blocked, or waits for a primary."""
+        """Whether the client is waiting for output rather than idle: it is subscribed, blocked, or waits for
+        a primary."""
         return bool({"P", "b"} & set(self.flags)) or self._stall is Stall.UNAVAILABLE
 
     @property
     def is_plain(self) -> bool:
-        """As after connecting, as far as replies depend on it, and nothing is under way."""
+        """Whether the native path can take this client: it has no state that affects replies, and nothing is
+        in flight."""
         return (
             not self._inflight
             and self._stall is None
@@ -146,7 +151,7 @@ class Session(EngineClient):
             and not self._remembered
             and self.subscriptions is None
             and not (self.database or self.readonly or self._watching or self._silent or self._skips_next)
-            and not self.knows_doubt  # the common path says nothing of it in a plain cluster
+            and not self.knows_doubt  # the native path never sends INDOUBT in a plain cluster
             and not (self._backpressured or self._ended or self.closed or self._parser.buffered)
             and self.user != ""
             and not self._failed_change
@@ -165,7 +170,7 @@ class Session(EngineClient):
             and type(error) in (Err, Busy)
             and error.text != EXEC_ALONE
             and command.args[0].lower() == b"exec"
-        ):  # refused before it was looked at: that ends the transaction as well
+        ):  # an EXEC that is rejected before it runs also ends the transaction
             self._end_transaction()
             reason = error.text if type(error) is Err else f"{error.code} {error.text}"
             error = ExecAbort(f"Transaction discarded because of: {reason}")
@@ -181,7 +186,8 @@ class Session(EngineClient):
 
     def _give_up(self, command: Command) -> None:
         if self._transaction is not None and command.args[0].lower() == b"exec":
-            self._end_transaction()  # at no earlier command: those behind it are the transaction's
+            # Only at EXEC: the commands after an earlier one still belong to the transaction
+            self._end_transaction()
 
     # -- transient errors of commands that change the connection's state (state_commands.py) ---------------
 
@@ -200,8 +206,9 @@ class Session(EngineClient):
                 raise
 
     def _recover(self, command: Command, transaction: Transaction | None) -> bool:
-        """Protects the commands behind one that was refused transiently. Returns True if the command could
-        be answered after all. `transaction` was open when the command was dispatched."""
+        """Keep later commands from running in the wrong state after `command` failed transiently. Returns
+        True if the command could be answered after all. `transaction` is the one that was open when it was
+        dispatched."""
         name, is_bare = command_name(command.args), len(command.args) == 1
         self._wait_until_us = None
         if name == "multi" and is_bare and transaction is None:
@@ -226,7 +233,7 @@ class Session(EngineClient):
 
     @property
     def _pending_state_change(self) -> Command | None:
-        """Returns the command that changes the state, if it was sent and its reply is awaited."""
+        """The state-changing command that has been sent and awaits its reply, or None."""
         return self._state_change if self._stall is Stall.DRAIN and self._held is None else None
 
     def deliver(self, data: bytes, count: int) -> None:
@@ -245,12 +252,12 @@ class Session(EngineClient):
             self._fail_state_change(command)
 
     def _fail_state_change(self, command: Command) -> None:
-        """Refuses the commands that were received behind this one, and then closes the connection."""
+        """Reject the commands that were received after this one, and then close the connection."""
         self._failed_change = command_name(command.args).replace("|", " ").upper()
 
     def _select_without_engine(self, command: Command) -> bytes:
-        """Answers a permitted SELECT by closing the session's own lane: the next one opens in the new
-        database. A WATCH then counts as broken."""
+        """Answer a permitted SELECT by closing the dedicated lane, so that the next one opens in the new
+        database. This invalidates a WATCH."""
         assert self._host.table is not None, "the permission was checked"
         self._close_own_lane()
         return self._own_answer(command, self._host.table.lookup(command.args))
@@ -259,14 +266,14 @@ class Session(EngineClient):
 
     def _dispatch_by_kind(self, command: Command) -> None:
         table = self._host.table
-        if table is None:  # the engine has not told yet which commands there are
+        if table is None:  # the engine has not reported its commands yet
             self._wait(command)
             return
         spec = table.lookup(command.args)
         if not self.user and "no_auth" not in spec.flags:
             raise NoAuth("Authentication required.")
         self.last_command = spec.full_name
-        if self._host.holds_all and spec.full_name != "client|unpause":  # or no client could end it
+        if self._host.holds_all and spec.full_name != "client|unpause":  # or no client could end the pause
             self._wait(command)
             return
         disposition = spec.disposition
@@ -322,19 +329,20 @@ class Session(EngineClient):
                 if spec.full_name in CHANGING:
                     self._change_functions(command, spec)
                     return
-                # Our ROLE behind CONFIG SET may evict keys, of which NOLOOP would not tell on the same lane.
+                # The lane's ROLE after CONFIG SET may evict keys, which NOLOOP would not report on the same
+                # lane.
                 own = bool(self._remembered) and spec.name != "config"
                 own = own or spec.full_name in command_sets.ON_ITS_CONNECTION
                 if self._to_engine(command, spec, own=own) and spec.full_name in command_sets.REMEMBERED:
-                    self._stall = Stall.DRAIN  # what comes next depends on its reply
+                    self._stall = Stall.DRAIN  # later commands depend on its reply
             case Disposition.BLOCKING:
                 may_block = "blocking" in spec.flags
                 if may_block and self._ended:  # see `end_of_input`
                     self._close_when_drained()
-                elif self._inflight:  # their replies must not wait until it is over
+                elif self._inflight:  # earlier replies must not wait for the blocking command
                     self._hold(command, Stall.DRAIN)
                 elif spec.full_name in command_sets.IN_SLOTS and not self._may(command, spec):
-                    pass  # the engine will only hear of SCAN
+                    pass  # checked here, because the engine sees only SCAN
                 elif self._to_engine(command, spec, own=True):
                     self._stall = Stall.DRAIN
                     self._blocks = command
@@ -359,8 +367,9 @@ class Session(EngineClient):
             self._ask_host(command, self._host.change_functions, Mark.WRITE)
 
     def _may(self, command: Command, spec: CommandSpec) -> bool:
-        """Before the front acts on a command by itself. False if it has to wait for the engine's word; raises
-        NoPermission, or Busy if a script keeps the engine from answering."""
+        """Check the user's permission for a command that the front executes itself. Returns False if the
+        command has to wait for the engine's answer. Raises NoPermission, or Busy if a script keeps the engine
+        from answering."""
         allowed = self._host.may(self.user, spec)
         if allowed is None:
             self._wait(command)
@@ -378,7 +387,7 @@ class Session(EngineClient):
         if spec.name in ("wait", "waitaof"):
             self._wait_for_replicas(command, spec)
             return
-        if self._selects(spec) and self._own is not None:  # that connection goes there as well
+        if self._selects(spec) and self._own is not None:  # the dedicated lane must switch databases too
             self._state_change = command
             if self._to_engine(command, spec, own=True):
                 self._stall = Stall.DRAIN
@@ -410,9 +419,9 @@ class Session(EngineClient):
         self._blocks, self._may_wait_long = command, True
 
     def set_protocol(self, protocol: int) -> None:
-        """HELLO: later replies come from a lane of this protocol."""
+        """Switch the RESP version for HELLO. Later replies come from a lane of that version."""
         if protocol != self.protocol and self._relay is not None and self._own is not None:
-            self.protocol = protocol  # the engine shall not forget what it has read
+            self.protocol = protocol  # keep the lane, or the engine would forget the tracked keys
             self._own.submit_unheard(encode_command([b"HELLO", b"%d" % protocol]))
             self._say_subscriptions_again()
         elif protocol != self.protocol:
@@ -421,16 +430,16 @@ class Session(EngineClient):
             self._say_subscriptions_again()
 
     def log_in(self, user: str) -> None:
-        """AUTH, HELLO, RESET: later commands are this user's."""
+        """Switch the user, for AUTH, HELLO or RESET. Later commands run with that user's permissions."""
         if user != self.user:
             self.user = user
             self.credentials = None
             self._parser.limit(self._limits if user else BEFORE_AUTH)
-            self._say_subscriptions_again()  # the new user may hear other channels
+            self._say_subscriptions_again()  # the new user may have other channel permissions
             self._close_own_lane()
 
     def reset(self) -> None:
-        """RESET: as after connecting."""
+        """Restore the state of a new connection, for RESET."""
         self._end_redirection()
         self._end_subscriptions()
         self._host.monitors.remove(self)
@@ -458,24 +467,25 @@ class Session(EngineClient):
             return
         slot = spec.slot(command.args)
         if slot is not None:
-            # Only to learn whether it belongs here: a serving engine is needed at EXEC.
+            # Only check that the slot is served here. A serving engine is not needed until EXEC.
             self._host.route(slot, write=spec.is_write, readonly=self.readonly)
         writes = self.server_state.scripts.may_write(command, spec)
-        # A pipeline goes on whatever it hears: it is not held up for what EXEC will say as well.
+        # A pipelining client continues regardless of this reply, so do not delay it for an error that EXEC
+        # will also report.
         check = self.server_state.memory_check() if "denyoom" in spec.flags and not self.buffered else None
         if check or (self._host.may_be_busy and "allow_busy" not in spec.flags):
             on_reply = partial(transaction.hear, transaction.failed)
             if not self._inflight:
                 transaction.add(command, spec, slot, writes=writes)
-                transaction.failed = True  # until the answer comes
+                transaction.failed = True  # until the probe is answered
             self._ask_host(command, check or self._host.ping_engine, on_reply=on_reply)
             return
         transaction.add(command, spec, slot, writes=writes)
         self._reply(QUEUED)
 
     def _for_exec(self, transaction: Transaction, *, here: bool) -> tuple[list[bytes], dict[int, Rewrite]]:
-        """The commands as they are sent, and by their places what becomes of the replies. `here`: to our own
-        engine, else to the node that leads, which does the rest."""
+        """Return the encoded commands of a transaction, and the rewrites of their replies by position. `here`
+        is True for the local engine, and False for the leader, which translates the commands itself."""
         commands, rewritten = [], dict[int, Rewrite]()
         # The leader checks ROLE against the user's own rules. A queued UNWATCH is allowed and has no effect.
         placeholder = _STANDS_IN if here else _UNWATCH
@@ -502,7 +512,8 @@ class Session(EngineClient):
         return commands, rewritten
 
     def _own_answer(self, command: Command, spec: CommandSpec, stand_in: bytes = b"") -> bytes:
-        """What the front answers by itself. In the reply to EXEC it replaces `stand_in`."""
+        """Return the front's own reply to a command, which may be an error. Inside EXEC it replaces
+        `stand_in`, the engine's reply to the placeholder."""
         try:
             return self._host.answer(self, spec, command.args)
         except ReplyError as error:
@@ -514,9 +525,13 @@ class Session(EngineClient):
         return reply
 
     def _asks_first(self, command: Command, transaction: Transaction, *, here: bool) -> bool:
-        """What no engine can answer alone is found out before EXEC, one after the other, and then stands in
-        its reply. True if that is under way. Another node does so itself, but for subscriptions: they have
-        a connection of their own."""
+        """Start the next queued command that the engine cannot answer alone. Returns True if EXEC has to wait
+        for it.
+
+        These commands run one at a time before EXEC, and their replies are inserted into its reply. When the
+        transaction is forwarded, the leader runs them, except for subscriptions, which have their own
+        connection.
+        """
         asked_by_us = (
             place
             for place in transaction.asked
@@ -540,7 +555,7 @@ class Session(EngineClient):
             self._transaction, self._held = transaction, command
             return b""
 
-        self._transaction = None  # should the answer never come, EXEC is in doubt and over
+        self._transaction = None  # if the answer never comes, EXEC is in doubt and the transaction has ended
         self._ask_host(asked, ask, Mark.WRITE, keep)
         return True
 
@@ -645,7 +660,8 @@ class Session(EngineClient):
         else:
             self._inflight.append(command)
             self._executing = command, transaction
-        self._host.turns.expect(transaction.size + 128 * len(transaction.queued))  # each costs as 128 bytes
+        # A command costs as much as 128 bytes
+        self._host.turns.expect(transaction.size + 128 * len(transaction.queued))
         commands, rewritten = self._for_exec(transaction, here=here)
         block = b"".join([self._caching, _MULTI, *commands, _EXEC])
         queued = Queued()
@@ -656,10 +672,10 @@ class Session(EngineClient):
         self._caching = b""
         self._end_transaction(unwatch=False)
         if transaction.changes_state:
-            self._stall = Stall.DRAIN  # what comes next depends on its reply
+            self._stall = Stall.DRAIN  # later commands depend on its reply
 
     def _abort(self, command: Command, transaction: Transaction) -> None:
-        """EXEC, when a command was refused before."""
+        """Answer EXEC with EXECABORT, because a queued command was rejected."""
         if self._host.may_be_busy and self._inflight:
             self._hold(command, Stall.DRAIN)
             return
@@ -676,7 +692,8 @@ class Session(EngineClient):
         )
 
     def _end_transaction(self, *, unwatch: bool = True) -> None:
-        """EXEC ends the WATCH as well; for one that never reached the engine we end it ourselves."""
+        """End the transaction and its WATCH. With `unwatch`, send UNWATCH, because no EXEC reaches the
+        engine."""
         self._transaction = None
         if unwatch and self._watching and self._own is not None:
             self._own.submit_unheard(_UNWATCH)

@@ -1,8 +1,8 @@
-"""SLOWLOG and COMMANDLOG: the clients' commands, and whose they were.
+"""SLOWLOG and COMMANDLOG: attributes the engine's entries to the clients that sent the commands.
 
-Clients share connections to the engine, so it can only name the node. A lane notes what it sent whenever the
-engine took long over it; here the engine's entries find their clients again, by what was said. What the node
-says itself is left out.
+Clients share connections to the engine, so its entries name only the node. A lane records the commands of
+every slow batch, and this module matches the engine's entries to those records by their arguments. The node's
+own commands are filtered out.
 """
 
 from collections import deque
@@ -29,20 +29,21 @@ from azimuth.cluster.front.session.connection import Connection
 LOGS: Final = frozenset(
     f"{log}|{what}" for log in ("commandlog", "slowlog") for what in ("get", "len", "reset")
 )
-CHECK_CLIENT_NAME: Final = b"azimuth-consistency-check"  # of the connection that compares members
-USUAL: Final = b"10"  # entries of SLOWLOG GET, if nothing is said
+CHECK_CLIENT_NAME: Final = b"azimuth-consistency-check"  # the name of the connection that compares members
+USUAL: Final = b"10"  # the default count of SLOWLOG GET
 NOTED_MAX: Final = 512
-NOTED_BYTES: Final = 64 << 10  # of a longer command its beginning says enough, but it is not read then
-ARGS_MAX, ARG_BYTES_MAX = 32, 128  # as the engine shortens commands
+NOTED_BYTES: Final = 64 << 10  # longer commands are not recorded
+ARGS_MAX, ARG_BYTES_MAX = 32, 128  # the engine truncates logged commands to these limits
 
 
 def for_engine(args: list[bytes]) -> bytes:
-    """With all entries, since those of the node are not to count."""
+    """Encode a SLOWLOG or COMMANDLOG command so that it fetches all entries. The count is applied later,
+    after the node's own entries are removed."""
     if args[1].lower() == b"len":
         return encode_command([args[0], b"GET", b"-1", *args[2:]])
     count = strict_integer(args[2] if len(args) > 2 else USUAL)
     if args[1].lower() == b"reset" or count is None or count < -1:
-        return encode_command(args)  # the engine says if something is wrong
+        return encode_command(args)  # the engine reports invalid arguments
     return encode_command([args[0], b"GET", b"-1", *args[3:]])
 
 
@@ -52,7 +53,7 @@ def is_from_check(entry: Sequence[Any]) -> bool:
 
 
 def _is_clients(command: list[bytes]) -> bool:
-    if not command[0].isupper():  # as the node never says it
+    if not command[0].isupper():  # the node sends its own commands in upper case
         return True
     words = [word.decode("utf-8", "replace").lower() for word in command[:2]]
     dispositions = {policy(words[0])[0], policy("|".join(words))[0]}
@@ -71,19 +72,23 @@ class SlowClients:
         self._noted: deque[_Noted] = deque(maxlen=NOTED_MAX)
 
     def slow_us(self) -> int:
-        """From which a batch is noted."""
+        """Return the duration from which a batch counts as slow and is recorded."""
         logged_us = int(self._parameters().get("slowlog-log-slower-than", -1))
         return SLOW_US if logged_us < 0 else min(logged_us, SLOW_US)
 
     def note(self, said: Sequence[tuple[object, bytes]]) -> None:
-        """Receivers and commands of a batch that has taken long."""
+        """Record the clients and commands of a slow batch."""
         for receiver, raw in said[-NOTED_MAX:]:
             client = client_of(receiver)
             if isinstance(client, Connection) and len(raw) <= NOTED_BYTES:
                 self._noted.append(_Noted(raw, client.address.encode(), client.name))
 
     def rewrite(self, reply: bytes, args: list[bytes]) -> bytes:
-        """Entries are `id, time, µs, arguments, address, name`. A forgotten client has no address."""
+        """Rewrite the engine's log so that it shows only clients' commands, each with its client.
+
+        An entry is `id, time, µs, arguments, address, name`. The address is empty if the client is no longer
+        known.
+        """
         reader = hiredis.Reader()
         reader.feed(reply)
         entries = reader.gets()
@@ -106,7 +111,7 @@ class SlowClients:
             client = _find(args, known)
             if args[0].decode("utf-8", "replace").lower() in SCRIPTED:
                 of_script, left_us = client, took
-            elif not client[0] and took <= left_us:  # what a script calls stands behind it
+            elif not client[0] and took <= left_us:  # a script's calls follow the script in the list
                 client, left_us = of_script, left_us - took
             else:
                 left_us = -1
@@ -116,7 +121,8 @@ class SlowClients:
         return encode_array(rows)
 
     def client_of(self, args: list[bytes]) -> tuple[bytes, bytes]:
-        """Address and name of the client whose slow command this was; nothing if that is unknown."""
+        """Return the address and name of the client that sent a slow command. Both are empty if it is
+        unknown."""
         return _find(args, self._known())
 
     def _known(self) -> list[tuple[list[list[bytes]], _Noted]]:
@@ -129,7 +135,7 @@ def _find(args: list[bytes], known: list[tuple[list[list[bytes]], _Noted]]) -> t
 
 
 def _words(raw: bytes) -> list[list[bytes]]:
-    """Of each command in it: a transaction has several."""
+    """Parse the arguments of each command in `raw`. A transaction has several commands."""
     reader = hiredis.Reader()
     reader.feed(raw)
     found: list[Any] = []
@@ -143,7 +149,7 @@ def _is_same(shown: list[bytes], said: list[list[bytes]]) -> bool:
 
 
 def _fits(shown: list[bytes], words: list[bytes]) -> bool:
-    if len(words) > ARGS_MAX:  # the last one shown says how many more there are
+    if len(words) > ARGS_MAX:  # the last logged argument is the number of omitted ones
         shown, words = shown[: ARGS_MAX - 1], words[: ARGS_MAX - 1]
     return len(shown) == len(words) and all(
         one == other if len(other) <= ARG_BYTES_MAX else one.startswith(other[:ARG_BYTES_MAX])

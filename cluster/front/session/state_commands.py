@@ -34,11 +34,11 @@ _ABORTED: Final = b"EXECABORT Transaction discarded because of: "
 
 
 def is_transient(reply: bytes) -> bool:
-    """Returns whether a reply is an error that the same command might not get a moment later."""
+    """Return whether a reply is an error that the same command might not get a moment later."""
     return reply[:1] == b"-" and reply[1:].removeprefix(_ABORTED).startswith(_TRANSIENT)
 
 
 def command_name(args: Sequence[bytes]) -> str:
-    """Returns the full name of a connection command. Works before the command table is known."""
+    """Return the full name of a connection command. Works before the command table is known."""
     words = args[:2] if args[0].lower() == b"client" else args[:1]
     return b"|".join(words).lower().decode("utf-8", "replace")

@@ -1,4 +1,4 @@
-"""What a client has queued since MULTI, and what has to be known of it at EXEC."""
+"""The commands that a client has queued since MULTI, and the properties that EXEC needs."""
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in
@@ -8,13 +8,13 @@ from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.types import Slot
 
 QUEUED = b"+QUEUED\r\n"
-TRANSACTION_COMMANDS_MAX = 1 << 16  # twice as many have cost a busy node its leadership
-# No engine answers these alone, or it knows less than the node does.
+TRANSACTION_COMMANDS_MAX = 1 << 16  # twice as many made a busy node lose its leadership
+# The node computes the replies to these before EXEC, because the engine cannot answer them alone.
 ASKED = IN_SLOTS | CHANGING | PUBSUB | {"acl|getuser"}
 
 
 class Transaction:
-    """What was queued since MULTI."""
+    """The commands queued since MULTI."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -23,24 +23,29 @@ class Transaction:
         self.slot: Slot | None = None
         self.writes = False
         self.changes_any = False
-        self.crossed = False  # their keys are in several slots: EXEC says so
-        self.asked: list[int] = []  # places of those whose replies are found out before EXEC
-        self.found: dict[int, bytes] = {}  # these replies, so far
-        self.needs_own = False  # the engine is to remember something for this connection
-        self.changes_state = False  # of the connection, for the commands after EXEC (state_commands.py)
+        self.crossed = False  # the keys are in several slots, so EXEC returns CROSSSLOT
+        self.asked: list[int] = []  # positions of the commands in ASKED
+        self.found: dict[int, bytes] = {}  # their replies so far, by position
+        self.needs_own = False  # a command sets per-connection state in the engine
+        self.changes_state = False  # it changes connection state for later commands (state_commands.py)
         self.has_script = False
-        self.script_digests: list[bytes] | None = None  # that it refers to; None: no command is about scripts
-        self.failed = False  # a command was refused: EXEC will be
-        self.is_invalid = False  # one of the refusals was permanent
+        # Of the scripts it refers to; None: it has no script command
+        self.script_digests: list[bytes] | None = None
+        self.failed = False  # a command was rejected, so EXEC will abort
+        self.is_invalid = False  # one of the rejections was permanent
 
     def hear(self, failed: bool, reply: bytes) -> bytes:
-        """The reply to a command that was added: QUEUED, unless the engine says that a script keeps it busy
-        or that its memory is full. Then it is refused, and so will be EXEC. `failed`: before."""
+        """Return the client's reply for a queued command, given the engine's `reply` to a probe.
+
+        The result is QUEUED, unless the engine reported BUSY or OOM. In that case the command is rejected and
+        EXEC will abort. `failed` is whether the transaction had failed before this command.
+        """
         refused = reply.startswith((b"-BUSY ", b"-OOM "))
         self.failed = failed or refused
         return reply if refused else QUEUED
 
     def add(self, command: Command, spec: CommandSpec, slot: Slot | None, *, writes: bool = False) -> None:
+        """Queue a command. Raises Err if the transaction exceeds its limit on bytes or commands."""
         if slot is not None:
             self.crossed = self.crossed or self.slot not in (None, slot)
             self.slot = slot

@@ -1,4 +1,4 @@
-"""Commands of which the engine knows only its own side: what it is told, and what becomes of its reply."""
+"""Rewrites commands and replies where the engine's view differs from what the client should see."""
 
 from collections.abc import Iterable
 from functools import partial
@@ -17,7 +17,8 @@ from azimuth.cluster.front.session.host import SessionHost, SharedServerState
 def translated(
     command: Command, spec: CommandSpec, host: SessionHost, server_state: SharedServerState, protocol: int
 ) -> tuple[bytes, Rewrite | None]:
-    """Of any command. None: the reply stays as it is."""
+    """Return the bytes to send to the engine for a command, and the function that rewrites its reply. The
+    function is None if the reply stays unchanged."""
     name, args, raw = spec.full_name, command.args, command.raw
     rewrite: Rewrite | None = None
     if name in ABOUT_SCRIPTS:
@@ -30,7 +31,7 @@ def translated(
     elif name in slow_log.LOGS:
         raw, rewrite = slow_log.for_engine(args), partial(host.rewrite_slow_log, args=args)
     elif name == "ping":
-        raw = encode_command([b"ping", *args[1:]])  # in capitals, slow_log.py takes it for the node's own
+        raw = encode_command([b"ping", *args[1:]])  # slow_log.py would attribute upper-case PING to the node
     elif name == "info":
         rewrite = partial(_info, host, server_state)
     elif name == "lastsave":
@@ -76,7 +77,8 @@ def _last_save(host: SessionHost, reply: bytes) -> bytes:
 
 
 def at_this_port(host: SessionHost, reply: bytes) -> bytes:
-    """The leader's reply to INFO, for a client of another node of a plain cluster."""
+    """Replace the port, TLS and zone fields in the leader's INFO reply with this node's. Used when a node of
+    a plain cluster forwards INFO."""
     about_port = ("tcp_port", "listener0", "availability_zone", "tls_")
     return info.with_facts(
         {name: fact for name, fact in host.facts().items() if name.startswith(about_port)}, reply
@@ -84,7 +86,7 @@ def at_this_port(host: SessionHost, reply: bytes) -> bytes:
 
 
 def _reset(host: SessionHost, reply: bytes) -> bytes:
-    """What the node counts begins anew, too."""
+    """Reset the node's statistics if the engine accepted CONFIG RESETSTAT. Returns the reply."""
     if reply == OK:
         host.reset_statistics()
     return reply
