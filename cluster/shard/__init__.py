@@ -1,6 +1,6 @@
-"""A shard: the slots it owns and one member of its Raft group together with that member's engine. Pure.
+"""One member of a shard's Raft group, its engine, and the slots that the shard owns. Pure.
 
-`slots` and `shard_map` say which shard a key belongs to and which node leads it; the front may use these two.
-The replica, with what it needs (effect stream, cutter, reply gate), is for `cluster/node/` alone.
-Left out: migration of slots between shards.
+`routing/` maps keys to shards and shards to leaders; the front may import it. The replica and its parts
+(effect stream, batcher, reply gate) are driven by `cluster/node/`. `migration/` moves slots between shards,
+and `snapshot/` manages the node's own snapshots.
 """

@@ -1,18 +1,18 @@
-"""Access control: users, the lists (ACLs) that admit them, and how such a record changes. Pure.
+"""Access control: users, the lists (ACLs) that admit them, and the changes to both. Pure.
 
-There is one record for the whole cluster. It is an entry of kind CONTROL in every shard's log, so it is as
-durable as data, and every node of a shard has it. Rules:
+The whole cluster shares one access record. Every shard stores it in its log as a CONTROL entry, so it is as
+durable as data and reaches every node. Rules:
 
-1. A record has a version. The highest one wins, wherever it is met: in the log, in a snapshot, in gossip. So
-   an old entry that is read again changes nothing, and a snapshot may hold a newer record than its index.
-2. Versions are given by the leader of the first shard alone; the others take over what it has decided.
-3. No client is asked for a name until there is a user. From then on the unnamed `default` user of Redis is
-   off, unless a user is given that name, or `open-access` is put in force. When the last user goes, so does
-   what was put in force: the next first user closes the cluster again.
-4. A password is kept as its SHA-256, as Valkey keeps it. The command that makes a user hashes it: in clear it
-   never leaves the command line.
+1. A record has a version, and the highest version wins, whether it comes from the log, a snapshot or gossip.
+   So replaying an old entry changes nothing, and a snapshot may hold a record that is newer than its index.
+2. Only the leader of the first shard assigns versions. The other shards copy its record.
+3. Clients need not log in until a user exists. From then on Redis' `default` user is disabled, unless a user
+   has that name or `open-access` is applied. Deleting the last user also resets the applied ACL, so the next
+   user that is created makes logins mandatory again.
+4. A password is stored as its SHA-256, as in Valkey. The command line tool hashes it and never sends it in
+   clear text.
 
-The words are MemoryDB's: a user has an access string in Redis' ACL syntax, an ACL is a list of users, and one
+The terms are MemoryDB's: a user has an access string in Redis' ACL syntax, an ACL is a list of users, and one
 ACL is in force.
 """
 
@@ -26,15 +26,15 @@ import msgpack
 from azimuth.cluster.errors import ConfigError
 
 FORMAT_VERSION: Final = 1
-OPEN_ACCESS: Final = "open-access"  # requires no login
-ALL_USERS: Final = "all-users"  # admits every user
+OPEN_ACCESS: Final = "open-access"  # built-in ACL that requires no login
+ALL_USERS: Final = "all-users"  # built-in ACL that admits every user
 USERS_MAX, PASSWORDS_MAX, ACCESS_CHARS_MAX, RECORD_BYTES_MAX = 1_000, 2, 4_096, 512 << 10
-# In place of a password's hash: this user has tokens (runtime/security/iam.py). No password has that hash, so
-# a node of an older version just refuses the user.
+# Stored instead of a password hash for a user who logs in with tokens (runtime/security/iam.py). No password
+# has this hash, so a node of an older version just refuses the user.
 BY_TOKEN: Final = b"iam".hex().ljust(64, "0")
 _NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,39}")
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
-# What an access string may not say, since it is said elsewhere: a user's credentials and existence.
+# Rules that an access string must not contain, because credentials and the user's state are set separately.
 _NOT_ACCESS: Final = re.compile(
     r"[<>#!].*|nopass|resetpass|reset|on|off|sanitize-payload|skip-sanitize-payload"
 )
@@ -43,8 +43,8 @@ _NOT_ACCESS: Final = re.compile(
 @dataclass(frozen=True, slots=True)
 class User:
     name: str
-    access: str  # "~app:* +@read", without passwords; "off ~app:* +@read": may not log in
-    passwords: tuple[str, ...] = ()  # SHA-256 in hex; none: any password is right
+    access: str  # rules without passwords, such as "~app:* +@read"; a leading "off" disables the user
+    passwords: tuple[str, ...] = ()  # SHA-256 hashes in hex; if empty, any password is accepted
 
     @property
     def by_token(self) -> bool:
@@ -57,23 +57,23 @@ class User:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """The record. Users and ACLs by name."""
+    """The cluster's versioned access record: users and ACLs by name, and the ACL in force."""
 
     version: int = 0
     users: Mapping[str, User] = field(default_factory=dict)
     acls: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    in_force: str = ""  # an ACL; "": rule 3
+    in_force: str = ""  # name of the applied ACL; "" admits all users, or any client if there are no users
 
     @property
     def is_open(self) -> bool:
         return self.in_force == OPEN_ACCESS or (not self.in_force and not self.users)
 
     def admitted(self) -> dict[str, User]:
-        """The users that may log in, sorted by name; no client needs to if `is_open`."""
+        """Return the users that may log in, sorted by name. The result is empty if no login is required."""
         return {name: user for name, user in self.listed().items() if user.is_on}
 
     def listed(self) -> dict[str, User]:
-        """Also disabled users."""
+        """Return the users of the ACL in force, including disabled users."""
         if self.is_open:
             return {}
         names = self.users if self.in_force in ("", ALL_USERS) else self.acls[self.in_force]
@@ -87,8 +87,10 @@ class Access:
 
 
 def decode(data: bytes) -> Access:
-    """ValueError if it is no record of this version. The sender is not trusted: names, rules and hashes are
-    as we make them."""
+    """Decode an access record. Names, rules and hashes are validated, because the sender is not trusted.
+
+    Raises ValueError if the data is malformed or has another format version.
+    """
     try:
         version, number, users, acls, in_force = msgpack.unpackb(data)
         if version != FORMAT_VERSION:
@@ -110,16 +112,19 @@ def decode(data: bytes) -> Access:
     return access
 
 
-# -- changes: each gives the next record, or raises ConfigError with one line --------------------------------
+# -- changes: each returns the next record, or raises ConfigError with a one-line message --
 
 
 def change(access: Access, action: str, fields: Mapping[str, Any]) -> Access:
-    """`action` is "user create" and the like, `fields` its arguments as the command line gives them. The same
-    again is no error, and no new version."""
+    """Apply an action such as "user create" with the arguments in `fields`, and return the new record.
+
+    An action that changes nothing returns `access` with the same version. Raises ConfigError if the change is
+    invalid.
+    """
     try:
         changed = _ACTIONS[action](access, **fields)
     except (KeyError, TypeError):
-        raise ConfigError(f"{action!r} is nothing that can be changed") from None
+        raise ConfigError(f"{action!r} is not a known action") from None
     if changed == access:
         return access
     if not changed.is_open and not changed.admitted():
@@ -131,15 +136,19 @@ def change(access: Access, action: str, fields: Mapping[str, Any]) -> Access:
 
 
 def checked_access(text: str) -> str:
-    """An access string with one blank between rules. ConfigError. Whether the engine knows the rules is for
-    the engine to say. It may begin with `on` or `off`, as MemoryDB's do."""
+    """Validate an access string and return it with single spaces between its rules.
+
+    It may begin with `on` or `off`, as in MemoryDB. Only the engine checks whether it knows the rules. Raises
+    ConfigError if the string is too long, is not printable, or sets credentials or the user's state
+    elsewhere.
+    """
     rules = text.split()
     state = rules.pop(0).lower() if rules and rules[0].lower() in ("on", "off") else "on"
     if len(text) > ACCESS_CHARS_MAX or not text.isprintable():
         raise ConfigError(f"access string: at most {ACCESS_CHARS_MAX} printable characters")
     for rule in rules:
         if _NOT_ACCESS.fullmatch(rule.lower()):
-            shown = rule if rule.isalpha() else rule[0] + "…"  # it may be a password
+            shown = rule if rule.isalpha() else rule[0] + "…"  # the rule may contain a password
             raise ConfigError(
                 f"access string: {shown!r} is not allowed there; passwords have options of their own"
             )
@@ -185,15 +194,18 @@ def _update_user(
 
 
 def _delete_user(access: Access, name: str) -> Access:
-    """The ACLs lose the user, too. The last admitted user stays: without users every client could connect,
-    and with an empty ACL in force none could."""
+    """Delete a user and remove it from all ACLs.
+
+    Raises ConfigError for the last user who can log in: without users every client could connect, and with an
+    empty ACL in force no client could.
+    """
     _known_user(access, name)
     users = {other: user for other, user in access.users.items() if other != name}
     left = replace(
         access,
         users=users,
         acls={acl: tuple(one for one in members if one != name) for acl, members in access.acls.items()},
-        in_force=access.in_force if users else "",  # rule 3
+        in_force=access.in_force if users else "",  # the last user also resets the applied ACL
     )
     if access.admitted() and not left.admitted():
         raise ConfigError(

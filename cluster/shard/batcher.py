@@ -1,18 +1,18 @@
-"""Cuts the primary's effect stream into log entries, only where a command ends.
+"""Groups the primary's effect stream into log entries that always end between two commands.
 
-The tap delivers bytes cut anywhere; the boundaries come from the `ROLE` that follows every batch of
-commands, on another connection, so either may arrive first. An entry is proposed up to the newest boundary
-whose bytes have all arrived. So a transaction is never split over two entries, and a replica never holds
-half of one. Where two boundaries are far apart, `EffectScanner` finds more between them. So the limit on an
-entry applies to one command, script or transaction, however many of them the engine executes in a row.
+The tap delivers bytes that are split at arbitrary points. Command boundaries come from the `ROLE` that
+follows every batch of commands on another connection, so either may arrive first. An entry is proposed up to
+the newest boundary whose bytes have all arrived. A transaction is therefore never split over two entries, and
+a replica never holds half of one. Where two boundaries are far apart, `EffectScanner` finds more between
+them. So the size limit of an entry applies to a single command, script or transaction, however many the
+engine executes in a row.
 
-Group commit: while an entry is on its way, everything that arrives gathers for the next one, unless that has
-grown to `gather_bytes`: then it goes at once, up to `inflight_max` entries behind each other. What an entry
-costs (a frame to each peer, an ack from each, a sync on each) is far more than what its bytes cost, so few
-and large ones win. For the same reason the first commands of a round wait a moment for the others: clients
-whose replies have just left come back together. An entry is held back, about a millisecond at most, while
-it is smaller than three quarters of what was on its way or gathered at recent commits. A single client
-never waits: it brings as much as it did before.
+Group commit: while an entry is in flight, new effects accumulate for the next entry. Once they reach
+`gather_bytes` they are proposed at once, with up to `inflight_max` entries in flight. The fixed cost of an
+entry (a frame, a sync and an ack per peer) far exceeds the cost of its bytes, so a few large entries are
+faster. Clients whose replies were just released tend to send their next commands together. An entry is
+therefore delayed, by about a millisecond at most, while it is smaller than three quarters of the bytes that
+were uncommitted at recent commits. A single client never waits, because it sends as much as it did before.
 """
 
 from collections import deque
@@ -24,25 +24,25 @@ from azimuth.cluster.shard.engine_version import UNKNOWN
 from azimuth.cluster.shard.stream import encode_effects, extend_crc
 from azimuth.cluster.types import Index, Offset, Term
 
-# More than one command may carry, less than one message between nodes: what is proposed must arrive.
+# Larger than the largest command, but smaller than the limit of a peer message, so every entry can be sent.
 ENTRY_BYTES_MAX = 72 << 20
-SCAN_BYTES_MIN = 16 << 20  # between two boundaries; more than a batch with the largest usual command
-INFLIGHT_BYTES_MAX = 16 << 20  # no further entry is proposed while so much is not committed
-HANDOFF_BYTES_MAX = 2 << 20  # of effects that are not proposed; the borrower would return more at once
+SCAN_BYTES_MIN = 16 << 20  # scan boundaries further apart than this; a batch of ordinary commands is smaller
+INFLIGHT_BYTES_MAX = 16 << 20  # no further entry is proposed while this much is uncommitted
+HANDOFF_BYTES_MAX = 2 << 20  # limit on unproposed effects; with more, the native path would hand back at once
 
 
 class StreamEnd(NamedTuple):
-    """The stream's end, where a borrower continues to cut it."""
+    """The unproposed end of the effect stream, as passed to and from the native path."""
 
     proposed: Offset
-    crc: int  # of all before
+    crc: int  # checksum of the stream before `proposed`
     major_minor: bytes
-    effects: bytes  # that are not proposed
-    boundary: Offset  # the newest that is known; it may be in front of `proposed`
+    effects: bytes  # effects that are not proposed yet
+    boundary: Offset  # newest known command boundary; may be less than `proposed`
 
 
 class EffectBatcher:
-    """Owns the uncommitted end of the stream: proposed-but-uncommitted entries and bytes not proposed yet.
+    """The uncommitted end of the effect stream: entries in flight, and bytes that are not proposed yet.
 
     Invariants: committed ≤ proposed ≤ tapped; boundaries are strictly increasing and beyond `proposed`.
     """
@@ -59,10 +59,13 @@ class EffectBatcher:
         hand_off: Callable[[], bool] | None = None,
         request_scan: Callable[[], None] = lambda: None,
     ) -> None:
-        """`hold` asks the caller to call `flush` a moment later (about a millisecond); None: never hold.
-        `hand_off` hears when nothing is under way and an entry is due. True: it has lent the stream's end
-        away, or is about to; no entry then, until the next commit or tick. `request_scan` asks the caller to
-        call `scan` in a later turn of the event loop."""
+        """Create a batcher that submits entries through `propose`.
+
+        `hold` asks the caller to call `flush` in about a millisecond; if it is None, entries are never
+        delayed. `hand_off` is called when an entry is due and none is in flight. It returns True if the
+        stream is or will be handed off to the native path, and then nothing is proposed until the next commit
+        or tick. `request_scan` asks the caller to call `scan` in a later turn of the event loop.
+        """
         self._propose = propose
         self._hand_off = hand_off
         self.is_handed_off = False
@@ -70,25 +73,25 @@ class EffectBatcher:
         self.gather_bytes = gather_bytes
         self._hold = hold
         self._holding = self._flushing = False
-        self._usual_bytes = 0  # the most that was on its way or gathered at a recent commit; fades
+        self._usual_bytes = 0  # decaying maximum of the uncommitted bytes at recent commits
         self._committed = Offset(0)
-        self.major_minor = UNKNOWN  # of the engine whose effects these are
+        self.major_minor = UNKNOWN  # version of the engine that produces the effects
         self._entry_bytes_target = min(entry_bytes_target, entry_bytes_max)
         self._entry_bytes_max = entry_bytes_max
-        self.oversized = False  # one unit is too large for an entry: nothing more is proposed
+        self.oversized = False  # one atomic unit is too large for an entry, so proposing has stopped
         self._request_scan = request_scan
         self._scanner: EffectScanner | None = None
-        self._scanned = Offset(0)  # up to here, `_boundaries` has all that a scan finds
+        self._scanned = Offset(0)  # the stream has been scanned for boundaries up to this offset
         self._chunks: deque[bytes] = deque()
         self._boundaries: deque[Offset] = deque()
         self.proposed = Offset(0)
         self.tapped = Offset(0)
         self.crc = 0
-        # Proposed, not yet committed, with its end.
+        # Entries that are proposed but not committed, as (index, term, end offset).
         self.inflight: deque[tuple[Index, Term, Offset]] = deque()
 
     def reset(self, offset: Offset, crc: int) -> None:
-        """Start over at `offset`: the engine has been promoted there and holds nothing beyond."""
+        """Discard all state and continue at `offset`, which must be the end of the engine's stream."""
         self._chunks.clear()
         self._boundaries.clear()
         self.oversized = False
@@ -101,18 +104,19 @@ class EffectBatcher:
 
     @property
     def idle(self) -> bool:
-        """Everything that the engine did is committed, as far as the tap knows."""
+        """Whether all effects that the tap has delivered are committed."""
         return not self.is_handed_off and not self.inflight and self.tapped == self.proposed
 
     @property
     def can_hand_off(self) -> bool:
-        """Return whether the stream's end may be lent. A borrower keeps only the newest boundary."""
+        """Whether the unproposed effects are small enough for the native path, which keeps only the newest
+        boundary."""
         return self.tapped - self.proposed <= min(HANDOFF_BYTES_MAX, self._entry_bytes_max)
 
     @property
     def wants_boundary(self) -> bool:
-        """Effects have come that no client's batch accounts for (an expiry): a lane must ask for the
-        offset."""
+        """Whether effects beyond the last known boundary have arrived, for example from an expiry. A lane
+        must then ask the engine for its offset."""
         return not self.is_handed_off and self.tapped > (
             self._boundaries[-1] if self._boundaries else self.proposed
         )
@@ -123,7 +127,7 @@ class EffectBatcher:
         self.maybe_propose(term)
 
     def on_boundary(self, offset: Offset, term: Term) -> None:
-        """Everything before `offset` is whole commands."""
+        """Record that a command ends at `offset`, and propose an entry if one is due."""
         if offset > (self._boundaries[-1] if self._boundaries else self.proposed):
             self._boundaries.append(offset)
             self.maybe_propose(term)
@@ -132,13 +136,14 @@ class EffectBatcher:
         inflight = self.inflight
         while inflight and inflight[0][2] <= end:
             inflight.popleft()
-        # Clients whose replies leave now will be back, together with those that gathered meanwhile.
+        # The clients that get their replies now will send again, together with those that arrived meanwhile.
         self._usual_bytes = max(self.tapped - self._committed, self._usual_bytes * 7 // 8)
         self._committed = end
         self.maybe_propose(term)
 
     def maybe_propose(self, term: Term) -> bool:
-        """Propose what is whole, if the window allows. True if an entry was proposed."""
+        """Propose complete commands as one entry if the in-flight limits allow it. Return whether an entry
+        was proposed."""
         if not self._boundaries or len(self.inflight) >= self._inflight_max:
             return False
         if (
@@ -147,7 +152,7 @@ class EffectBatcher:
             or self.proposed - self._committed >= INFLIGHT_BYTES_MAX
         ):
             return False
-        gathered_bytes = self._boundaries[-1] - self.proposed  # what is beyond has no answered ROLE yet
+        gathered_bytes = self._boundaries[-1] - self.proposed  # later bytes have no ROLE reply yet
         if gathered_bytes < self.gather_bytes and (self.inflight or self._hold_for_more(gathered_bytes)):
             return False
         if not self.inflight and self._hand_off is not None and self._hand_off():
@@ -190,7 +195,8 @@ class EffectBatcher:
         self.maybe_propose(term)
 
     def hand_off(self) -> StreamEnd:
-        """Until `resume` nothing is known here of what is executed and what is proposed."""
+        """Give up the unproposed end of the stream to the native path. The batcher tracks nothing until
+        `resume`."""
         assert not self.inflight
         boundary = self._boundaries[-1] if self._boundaries else Offset(0)
         end = StreamEnd(self.proposed, self.crc, self.major_minor, b"".join(self._chunks), boundary)
@@ -199,7 +205,7 @@ class EffectBatcher:
         return end
 
     def resume(self, end: StreamEnd, inflight: Iterable[tuple[Index, Term, Offset]]) -> None:
-        """`inflight`: the entries that are not committed."""
+        """Take the end of the stream back from the native path. `inflight` lists the uncommitted entries."""
         usual_bytes = self._usual_bytes
         self.reset(end.proposed, end.crc)
         self.is_handed_off, self._usual_bytes = False, usual_bytes
@@ -210,7 +216,8 @@ class EffectBatcher:
             self._boundaries.append(end.boundary)
 
     def _take(self, size: int) -> bytes:
-        """The first so many bytes. What is behind them is not touched: it may be a long way to the disk."""
+        """Remove and return the first `size` bytes. The remaining chunks may be large, so they are not
+        joined."""
         chunks, parts = self._chunks, []
         while size:
             chunk = chunks.popleft()
@@ -222,7 +229,8 @@ class EffectBatcher:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def _hold_for_more(self, gathered_bytes: int) -> bool:
-        """Is this the first part of a usual entry, its rest about to come? Then ask to be called again."""
+        """Return whether to delay an entry that is much smaller than recent ones. If so, schedule a
+        `flush`."""
         if self._flushing or self._hold is None or gathered_bytes * 4 >= self._usual_bytes * 3:
             return False
         if not self._holding:
@@ -231,14 +239,17 @@ class EffectBatcher:
         return True
 
     def flush(self, term: Term) -> None:
-        """The hold is over: propose what there is."""
+        """End the delay of a held entry and propose the complete commands that have arrived."""
         if self._holding:
             self._flushing = True
             self.maybe_propose(term)
             self._flushing = self._holding = False
 
     def _take_boundary(self) -> Offset | None:
-        """The newest boundary whose bytes are here, but not far beyond the target size of an entry."""
+        """Remove and return the newest boundary whose bytes have arrived and fit the target size of an entry.
+
+        The first boundary is taken whatever its distance. Returns None if its bytes have not all arrived.
+        """
         boundaries = self._boundaries
         end: Offset | None = None
         while boundaries and boundaries[0] <= self.tapped:

@@ -1,21 +1,21 @@
-"""What scripts write without having named it, where it does not belong.
+"""Detects and removes keys of other shards that a script wrote without declaring them.
 
-Where a command goes is decided by the keys that it names. A script can touch others, and a key of another
-shard's slots is one that no client finds again: a client that asks for it is sent to the owner. In Redis
-Cluster the engine refuses such a key. Ours run by themselves and do not know that there are other shards, so
-it would be an acknowledged write that is lost, and a key that a snapshot holds twice.
+A command is routed by the keys that it declares, but a script can write other keys. If such a key belongs to
+another shard, no client can read it, because reads are redirected to the owner. In Redis Cluster the engine
+refuses the write. Our engines run standalone and know nothing of other shards, so the result would be an
+acknowledged write that is lost, and a duplicate key in snapshots.
 
-Most such calls are refused beforehand (front/commands/key_guard.py). This is for those that it cannot see.
+Most such calls are refused in advance (front/commands/key_guard.py). This module catches the rest.
 
-The effects of each script are looked at once they are committed, before its reply leaves. What belongs to
-another shard is removed again, and the reply is INDOUBT: the script's other writes stay, as those of a script
-that fails half-way do in Redis.
+A script's effects are checked after they commit and before its reply is released. Keys of other shards are
+deleted, and the reply becomes INDOUBT. The script's other writes stay, as they do in Redis when a script
+fails half-way.
 
-Scripts of one batch are looked at together, which costs little; if there is a stray among their effects, all
-of them are in doubt. That happens once: from then on each script is set apart.
+The scripts of one batch are checked together, which is cheap. If their effects contain a stray key, all of
+them are in doubt. That happens only once: afterwards each script is checked separately.
 
-Left out: keys that a script only reads (it finds nothing), and what a script writes beyond `LOOK_BYTES_MAX`.
-If the primary is lost between the script and the removal, the key stays.
+Left out: keys that a script only reads (it finds nothing), and effects beyond `PARSE_BYTES_MAX`. If the
+primary fails between the script and the deletion, the key stays.
 """
 
 from collections import deque
@@ -29,15 +29,16 @@ from azimuth.cluster.shard.stream import HEADER_BYTES, decode_header
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Offset
 
-LOOK_BYTES_MAX: Final = 256 << 10  # 6 ms
-_WHAT: Final = "attempted to access a non local key in a cluster node. Other writes were kept"
-_PIECE_BYTES: Final = 16 << 10  # hiredis moves what is left of its buffer again and again
+PARSE_BYTES_MAX: Final = 256 << 10  # takes about 6 ms to parse
+_ERROR_TEXT: Final = "attempted to access a non local key in a cluster node. Other writes were kept"
+# Feed hiredis small pieces, because it repeatedly moves the rest of its buffer
+_PIECE_BYTES: Final = 16 << 10
 
 
 class WaitingScript(Protocol):
-    """Its reply has not left."""
+    """An executed script whose reply has not been released yet."""
 
-    refusal: bytes  # what its client is told instead of the engine's reply
+    refusal: bytes  # if set, the error that the client gets instead of the engine's reply
 
 
 class CrossShardWrites:
@@ -47,35 +48,39 @@ class CrossShardWrites:
         is_ours: Callable[[bytes, bytes], bool],
         remove: Callable[[Sequence[bytes]], None],
     ) -> None:
-        """`keys_of`: see `UncommittedKeys`. `is_ours`: may this command be there for this key?"""
+        """Create the checker. `keys_of` returns the keys that an effect may change, `is_ours(key, command)`
+        returns whether that write is allowed on this shard, and `remove` deletes stray keys."""
         self._keys_of = keys_of
         self._is_ours = is_ours
         self._remove = remove
         self._scripts: dict[tuple[Offset, Offset], list[WaitingScript]] = {}
-        # The last committed entries: what a script did may be committed before its own ROLE is answered, for
-        # another connection's draws a boundary as well.
+        # The most recently committed entries. A script's effects may commit before its own ROLE is answered,
+        # because the ROLE of another connection also provides a boundary.
         self._recent: deque[tuple[Offset, Offset, bytes]] = deque()
-        self.found = False  # some: so it may happen again
+        self.found = False  # a stray key was found before, so more are likely
 
     def on_executed(self, script: WaitingScript, begin: Offset, end: Offset) -> None:
-        """Its effects are in `[begin, end)`, which ends where a command does."""
+        """Register a script whose effects lie in `[begin, end)`, to be checked once they commit. `end` must
+        be a command boundary."""
         if begin < end:
             self._scripts.setdefault((begin, end), []).append(script)
             if self._recent and end <= self._recent[-1][1]:
-                self._look(begin, end)
+                self._check_scripts(begin, end)
 
     def on_committed(self, payload: bytes) -> None:
-        """An EFFECTS entry of ours. Call it before replies leave."""
+        """Check the scripts that this committed EFFECTS entry completes. Call it before replies are
+        released."""
         start, _, until = decode_header(payload)
         recent = self._recent
         recent.append((start, until, payload))
-        while until - recent[0][1] > LOOK_BYTES_MAX:
+        while until - recent[0][1] > PARSE_BYTES_MAX:
             recent.popleft()
         for begin, end in [span for span in self._scripts if span[1] <= until]:
-            self._look(begin, end)
+            self._check_scripts(begin, end)
 
-    def _look(self, begin: Offset, end: Offset) -> None:
-        """All that these scripts did is committed."""
+    def _check_scripts(self, begin: Offset, end: Offset) -> None:
+        """Delete the stray keys in the committed effects `[begin, end)`, and fail the scripts of that range
+        if there are any."""
         scripts = self._scripts.pop((begin, end))
         effects = b"".join(
             payload[HEADER_BYTES + max(begin - start, 0) : HEADER_BYTES + end - start]
@@ -86,19 +91,19 @@ class CrossShardWrites:
         if strays:
             self.found = True
             culprit = "Script" if len(scripts) == 1 else "This script, or one executed with it,"
-            refusal = InDoubt(f"{culprit} {_WHAT}").resp()
+            refusal = InDoubt(f"{culprit} {_ERROR_TEXT}").resp()
             for script in scripts:
                 script.refusal = refusal
             self._remove(strays)
 
     def forget(self) -> None:
-        """Every waiting client has been answered."""
+        """Drop all state. The clients of the waiting scripts must already have been answered."""
         self._scripts.clear()
         self._recent.clear()
 
     def _strays_in(self, effects: bytes) -> Iterator[bytes]:
         reader = hiredis.Reader()
-        for begin in range(0, min(len(effects), LOOK_BYTES_MAX), _PIECE_BYTES):
+        for begin in range(0, min(len(effects), PARSE_BYTES_MAX), _PIECE_BYTES):
             reader.feed(effects[begin : begin + _PIECE_BYTES])
             while (effect := reader.gets()) is not False:
                 for key in self._keys_of(effect) or ():

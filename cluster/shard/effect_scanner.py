@@ -15,16 +15,19 @@ import hiredis
 from azimuth.cluster.types import Offset
 
 STEP_BYTES: Final = 256 << 10  # about ten milliseconds of small commands
-_PIECE_BYTES: Final = 16 << 10  # hiredis moves the rest of its buffer after every command
+# Feed hiredis small pieces, because it moves the rest of its buffer after every command
+_PIECE_BYTES: Final = 16 << 10
 
 
 class EffectScanner:
     """A scan of the effects in `[start, end)`, a step at a time, so that heartbeats are sent in between."""
 
     def __init__(self, chunks: Iterable[bytes], start: Offset, end: Offset, entry_bytes_target: int) -> None:
-        """`chunks` holds the stream from `start` to at least `end`. Both offsets lie between units."""
+        """Prepare a scan. `chunks` holds the stream from `start` to at least `end`, and both offsets lie
+        between atomic units."""
         self.end = end
-        self.boundaries: list[Offset] = []  # before `end`; at most the target apart, or around one unit
+        # Boundaries before `end`. They are at most the target size apart, unless a single unit is larger.
+        self.boundaries: list[Offset] = []
         self.largest_unit_bytes = 0
         self._pieces = _pieces(list(chunks), end - start)
         self._entry_bytes_target = entry_bytes_target

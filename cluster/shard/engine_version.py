@@ -1,30 +1,32 @@
-"""Which engine's effects another engine understands. Pure.
+"""Rules for which engine versions can apply each other's effects. Pure.
 
-An engine's *series* is its product, major and minor version, in three bytes; every EFFECTS entry carries the
-series of the engine that wrote it (stream.py). During an upgrade of a cluster, old and new engines replicate
-from each other for a while:
+An engine version is encoded in three bytes: product, major and minor. Every EFFECTS entry carries the version
+of the engine that wrote it (stream.py). While a cluster is upgraded, old and new engines replicate from each
+other:
 
-* a newer series applies what an older one wrote, as Valkey promises for replicas and RDB files;
-* an older one may meet commands that it does not know, or takes otherwise: it must stop instead of guessing;
-* Valkey descends from Redis 7.2 and understands what Redis up to there wrote, not the other way round.
+* a newer engine applies the effects of an older one, as Valkey guarantees for replicas and RDB files;
+* an older engine may meet commands that it does not know or interprets differently, so it must stop;
+* Valkey descends from Redis 7.2 and can apply the effects of Redis up to that version, but not vice versa.
 
-A plain cluster has several databases, and its stream selects them. Before version 0.2 engines had one, and
-would write everything into that. So such a stream names a series that these nodes take for a newer one.
+The stream of a plain cluster selects among several databases. Before Azimuth 0.2 engines had one database and
+would write everything into it. Such a stream therefore sets a flag in the major version, which makes old
+nodes treat it as too new.
 """
 
 import re
 from typing import Final
 
 ENGINE_VERSION_BYTES: Final = 3
-UNKNOWN: Final = bytes(ENGINE_VERSION_BYTES)  # of entries older than this rule
+UNKNOWN: Final = bytes(ENGINE_VERSION_BYTES)  # in entries written before versions were recorded
 PRODUCTS: Final = ("", "Redis", "Valkey", "model")
-_COMMON: Final = bytes([PRODUCTS.index("Redis"), 7, 2])  # the last that Valkey has in common with Redis
-_DATABASES: Final = 0x80  # in the major version: the stream may select other databases than 0
+_COMMON: Final = bytes([PRODUCTS.index("Redis"), 7, 2])  # the last version that Valkey shares with Redis
+_DATABASES: Final = 0x80  # flag in the major version: the stream may select databases other than 0
 _VERSION: Final = re.compile(r"(\w+) (\d{1,2})\.(\d{1,2})\b")
 
 
 def major_minor_of(version: str) -> bytes:
-    """Of "Valkey 9.1.2": Valkey 9.1. UNKNOWN if it cannot be told."""
+    """Encode the product, major and minor of a version such as "Valkey 9.1.2". Returns UNKNOWN if it cannot
+    be parsed."""
     found = _VERSION.match(version)
     if found is None or found[1] not in PRODUCTS:
         return UNKNOWN
@@ -32,7 +34,8 @@ def major_minor_of(version: str) -> bytes:
 
 
 def selecting(major_minor: bytes) -> bytes:
-    """For a stream of several databases."""
+    """Return the version with the flag that marks a stream of several databases. UNKNOWN is returned
+    unchanged."""
     return (
         major_minor
         if major_minor == UNKNOWN
@@ -40,12 +43,12 @@ def selecting(major_minor: bytes) -> bytes:
     )
 
 
-def _plain(major_minor: bytes) -> bytes:
+def _without_flag(major_minor: bytes) -> bytes:
     return bytes([major_minor[0], major_minor[1] & ~_DATABASES, major_minor[2]])
 
 
 def major_minor_text(major_minor: bytes) -> str:
-    major_minor = _plain(major_minor)
+    major_minor = _without_flag(major_minor)
     return (
         f"{PRODUCTS[major_minor[0]] or 'unknown'} {major_minor[1]}.{major_minor[2]}"
         if major_minor[0] < len(PRODUCTS)
@@ -54,8 +57,8 @@ def major_minor_text(major_minor: bytes) -> str:
 
 
 def can_apply(engine: bytes, stream: bytes) -> bool:
-    """Does an engine of this series understand what one of that series wrote?"""
-    engine, stream = _plain(engine), _plain(stream)
+    """Return whether an engine of version `engine` can apply effects written by version `stream`."""
+    engine, stream = _without_flag(engine), _without_flag(stream)
     if UNKNOWN in (engine, stream):
         return True
     if engine[0] == stream[0]:

@@ -1,21 +1,23 @@
-"""Functions are the whole cluster's: FUNCTION LOAD, DELETE, FLUSH and RESTORE reach every node.
+"""Applies FUNCTION LOAD, DELETE, FLUSH and RESTORE to the whole cluster.
 
-In Redis Cluster a library is on the shards that it was sent to. Some clients go round all primaries with it
-(redis-py, valkey-glide), others don't (redis-cli, ioredis). Here any node takes the command, and it is
-executed on all shards before it is answered.
+In Redis Cluster a library exists only on the shards that it was sent to. Some clients send the command to
+every primary (redis-py, valkey-glide), others don't (redis-cli, ioredis). Here any node accepts the command,
+and it is applied on all shards before it is answered.
 
-1. The primary of the first shard, the *sequencer*, executes all changes, one after the other. After each it
-   sends the others all functions that there are now, not the command (FUNCTION DUMP, and RESTORE … FLUSH). So
-   all of them have the same in the end, even after concurrent changes, and whatever one has missed.
-2. A change has the sequencer's term and a number. No shard follows one that is older than the last.
-3. Messages get lost and primaries change: everything is said again until it is answered. If a shard does not
-   follow in time, the client is in doubt and hears which one it is; the sequencer goes on telling it, now and
-   then. One that has just begun to serve does not know which shards have followed its predecessor, and tells
-   all.
-4. A client that goes round asks the second shard for what the first has just done everywhere. An error would
-   be wrong: each shard is asked for the same once more within a minute, and answers the same.
-5. The sequencer edits libraries (front/protocol/lua.py). It *reviews* all of them, and loads those again that
-   lack an edit: when it begins to serve, when shards come or go, and after RESTORE.
+1. The primary of the first shard, the *sequencer*, executes all changes in order. After each change it sends
+   the other shards the complete set of functions, not the command (FUNCTION DUMP, then RESTORE … FLUSH). So
+   all shards converge, even after concurrent or missed changes.
+2. A change carries the sequencer's term and a number. A shard ignores a change that is older than its last
+   one.
+3. Messages get lost and primaries change, so every message is resent until it is answered. If a shard does
+   not apply a change in time, the client gets an INDOUBT error that names the shard, and the sequencer keeps
+   retrying in the background. A new sequencer does not know which shards are up to date, so it sends its
+   functions to all of them.
+4. A client that sends the command to every primary repeats a change that has already been applied everywhere.
+   An error would be wrong, so within a minute each other shard may repeat the command once and gets the same
+   reply.
+5. The sequencer edits libraries (front/protocol/lua.py). It *reviews* all libraries and reloads those that
+   lack an edit when it starts to serve, when shards are added or removed, and after RESTORE.
 """
 
 import hashlib
@@ -36,10 +38,10 @@ from azimuth.cluster.shard.routing.gossip import (
 )
 from azimuth.cluster.types import NodeId, ShardId, Term
 
-AGAIN_US: Final = 250_000
-FOLLOW_US: Final = 10_000_000  # for the other shards
-REPLY_US: Final = 15_000_000  # for the sequencer
-PAUSE_US: Final = 2_000_000  # between two attempts for which no client waits
+RESEND_US: Final = 250_000
+FOLLOW_US: Final = 10_000_000  # timeout for all shards to apply a change
+REPLY_US: Final = 15_000_000  # timeout for the sequencer's reply
+PAUSE_US: Final = 2_000_000  # interval between background retries
 ROUND_US: Final = 60_000_000
 REMEMBERED_MAX: Final = 100
 _LIST: Final = (b"FUNCTION", b"LIST", b"WITHCODE")
@@ -50,56 +52,57 @@ class FunctionsHost(Protocol):
     def now_us(self) -> int: ...
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
     def primary_of(self, shard: ShardId) -> NodeId | None:
-        """As far as we know."""
+        """Return the last known primary of `shard`, or None."""
         ...
 
     def send_functions(self, to: NodeId, message: FunctionsMessage) -> None:
-        """Also to ourselves. It may get lost."""
+        """Send a message to a node, which may be this node. Delivery is not guaranteed."""
         ...
 
     def served_term(self) -> Term | None:
-        """The term in which we are our shard's primary; None if we aren't."""
+        """Return the term in which this node serves as primary, or None if it does not."""
         ...
 
     def execute(self, words: Sequence[bytes], on_reply: OnReply) -> None:
-        """With every right. The reply comes when it is committed, or never."""
+        """Execute a command with all permissions. `on_reply` is called after the commit, or never."""
         ...
 
     def library_editor(self) -> Callable[[bytes], bytes] | None:
-        """What makes of a library the text that engines shall have. None: ours has no functions."""
+        """Return the function that rewrites a library's source for the engines, or None if the engine does
+        not support functions."""
         ...
 
 
 @dataclass(slots=True)
-class _Asked:
-    """By a client of ours."""
+class _PendingRequest:
+    """A command from a client of this node that waits for the sequencer's reply."""
 
     words: tuple[bytes, ...]
     on_done: OnReply
     give_up_us: int
     sequencer: NodeId | None = None
-    again: bool = False  # another sequencer has been asked before
+    again: bool = False  # the command was sent to a different sequencer before
 
 
 @dataclass(slots=True)
 class _Task:
-    """Of the sequencer."""
+    """A change or a review in the sequencer's queue."""
 
-    asker: NodeId | None  # None: it is only a review
+    asker: NodeId | None  # the requesting node; None for a review
     shard: ShardId
-    number: int  # the asker's
+    number: int  # the requesting node's number for the request
     words: tuple[bytes, ...]
     came_us: int
-    reply: bytes = b""  # the engine's, once it has executed the command
+    reply: bytes = b""  # the engine's reply, once it has executed the command
 
 
 @dataclass(slots=True)
 class _Done:
-    """For rule 4."""
+    """A completed change, kept so that a client can repeat it on the other shards and get the same reply."""
 
     reply: bytes
-    library: bytes | None  # that was changed; None: all
-    shards: set[ShardId]  # that may still ask
+    library: bytes | None  # name of the changed library; None if all changed
+    shards: set[ShardId]  # shards that may still repeat the command
     until_us: int
 
 
@@ -107,26 +110,27 @@ class ClusterFunctions:
     def __init__(
         self, host: FunctionsHost, shards: Sequence[ShardId], own: ShardId, first_number: int
     ) -> None:
-        """`first_number`: another in each life of the node, so that no request passes for an earlier one."""
+        """Create the state for shard `own`. `first_number` must differ in each incarnation of the node, so
+        that a request is never mistaken for an earlier one."""
         self._host = host
         self._shards = shards
         self._own = own
         self._number = first_number
-        self._asked: dict[int, _Asked] = {}
-        self._tasks: deque[_Task] = deque()  # the first is being done
+        self._asked: dict[int, _PendingRequest] = {}
+        self._tasks: deque[_Task] = deque()  # the first task is running
         self._answered: dict[tuple[NodeId | None, int], bytes] = {}
-        self._done: dict[bytes, _Done] = {}  # by the SHA-256 of the command
-        self._change = FunctionsChange(Term(0), 0, ())  # the sequencer's last; a follower's: that it knows of
-        # The shards that have not followed the sequencer's `_change` yet, and why. None: there may be other
-        # functions now.
+        self._done: dict[bytes, _Done] = {}  # keyed by the SHA-256 of the command
+        self._change = FunctionsChange(Term(0), 0, ())  # the last change sent or received
+        # The shards that have not applied the sequencer's `_change` yet, with the reason. None if the
+        # functions may have changed since `_change` was made.
         self._missing: dict[ShardId, str] | None = None
         self._next_attempt_us = 0
         self._reviewed = False
         self._followed = True
-        self._follows_until_us = 0  # by then its engine has answered, or never will
+        self._follows_until_us = 0  # deadline for the engine to apply `_change`
 
     def set_shards(self, shards: Sequence[ShardId]) -> None:
-        """Some are new, or gone."""
+        """Update the list of shards after shards were added or removed."""
         if self._missing is not None:
             left = {shard: why for shard, why in self._missing.items() if shard in shards}
             new = [shard for shard in shards if shard not in self._shards]
@@ -136,9 +140,10 @@ class ClusterFunctions:
         self._review_if_due()
 
     def forget(self) -> None:
-        """Our engine serves no client any more, and our clients have been told so."""
+        """Drop pending requests and tasks when the engine stops serving. The clients have already received
+        errors."""
         self._asked.clear()
-        if self._tasks:  # it may have been executed: a shard that asks again must not hear "already exists"
+        if self._tasks:  # The first task may have been executed, so a retry must not get "already exists".
             doubt = InDoubt("The functions may or may not have been changed").resp()
             self._answered[self._tasks[0].asker, self._tasks[0].number] = doubt
         self._tasks.clear()
@@ -147,11 +152,11 @@ class ClusterFunctions:
         self._reviewed = False
         self._follows_until_us = 0
 
-    # -- for our clients
+    # -- requests of this node's clients
 
     def ask(self, words: Sequence[bytes], on_done: OnReply) -> None:
         self._number += 1
-        self._asked[self._number] = _Asked(tuple(words), on_done, self._host.now_us() + REPLY_US)
+        self._asked[self._number] = _PendingRequest(tuple(words), on_done, self._host.now_us() + REPLY_US)
         self._ask(self._number)
 
     def _ask(self, number: int) -> None:
@@ -170,13 +175,13 @@ class ClusterFunctions:
             asked.again = asked.again or asked.sequencer not in (None, sequencer)
             asked.sequencer = sequencer
             self._host.send_functions(sequencer, FunctionsRequest(number, asked.words))
-        self._host.call_later(AGAIN_US, lambda: self._ask(number))
+        self._host.call_later(RESEND_US, lambda: self._ask(number))
 
     def on_reply(self, message: FunctionsReply) -> None:
         asked = self._asked.pop(message.number, None)
         if asked is None:
             return
-        if asked.again and message.reply[:1] == b"-":  # "already exists": perhaps by the one before
+        if asked.again and message.reply[:1] == b"-":  # perhaps "already exists" from the old sequencer
             asked.on_done(InDoubt("The functions may have been changed when a primary died").resp())
         else:
             asked.on_done(message.reply)
@@ -202,10 +207,11 @@ class ClusterFunctions:
             return
         now_us = self._host.now_us()
         if now_us > task.came_us + REPLY_US:
-            self._end(task, InDoubt("The functions have not been changed in time").resp())  # no client waits
+            # The requester has timed out
+            self._end(task, InDoubt("The functions have not been changed in time").resp())
             return
-        if self._host.served_term() is None:  # another node may be about to serve
-            self._host.call_later(AGAIN_US, lambda: self._begin(task))
+        if self._host.served_term() is None:  # a handover may be in progress
+            self._host.call_later(RESEND_US, lambda: self._begin(task))
             return
         done = self._done.get(_digest(task.words))
         if done is not None and task.shard in done.shards and now_us < done.until_us:
@@ -217,7 +223,7 @@ class ClusterFunctions:
 
         words, edit = task.words, self._host.library_editor() or bytes
 
-        def go_on(reply: bytes) -> None:  # a shard that was added meanwhile has to be told
+        def go_on(reply: bytes) -> None:  # a shard that was added meanwhile needs the functions too
             self._on_executed(task, before if shards == self._shards else None, reply)
 
         def on_executed(reply: bytes) -> None:
@@ -241,10 +247,11 @@ class ClusterFunctions:
 
     def _end_review(self, task: _Task) -> None:
         self._end(task, b"")
-        self._tell_unasked()
+        self._propagate_in_background()
 
     def _review(self, task: _Task, edit: Callable[[bytes], bytes], on_done: Callable[[], None]) -> None:
-        """Rule 5. One library a turn, so that heartbeats leave in between."""
+        """Reload every library that `edit` changes. Handle one library per turn, so that heartbeats are sent
+        in between."""
         shards, self._reviewed = self._shards, False
         libraries: list[bytes] = []
 
@@ -267,17 +274,17 @@ class ClusterFunctions:
         if not self._is_first(task):
             return
         task.reply = reply
-        if reply[:1] == b"-" and before is not None:  # nothing has changed
+        if reply[:1] == b"-" and before is not None:  # the command failed, so nothing changed
             self._missing = before
-            self._tell(task)
-        elif len(self._shards) == 1:  # a new shard will be told all, because `_missing` is None
-            self._tell(task)
+            self._propagate(task)
+        elif len(self._shards) == 1:  # `_missing` stays None, so a new shard will get all functions
+            self._propagate(task)
         else:
             self._host.execute((b"FUNCTION", b"DUMP"), lambda dump: self._on_dumped(task, dump))
 
     def _on_dumped(self, task: _Task, dump: bytes) -> None:
-        if self._is_first(task) and self._take_dump(dump):  # else the client will be in doubt
-            self._tell(task)
+        if self._is_first(task) and self._take_dump(dump):  # otherwise the task times out in doubt
+            self._propagate(task)
 
     def _take_dump(self, dump: bytes) -> bool:
         term = self._host.served_term()
@@ -288,7 +295,7 @@ class ClusterFunctions:
         self._missing = dict.fromkeys(self._shards[1:], "it does not answer")
         return True
 
-    def _tell(self, task: _Task) -> None:
+    def _propagate(self, task: _Task) -> None:
         if not self._is_first(task):
             return
         if not self._missing:
@@ -296,10 +303,10 @@ class ClusterFunctions:
                 self._remember(task)
             self._end(task, task.reply)
             return
-        self._tell_missing()
-        self._host.call_later(AGAIN_US, lambda: self._tell(task))
+        self._send_to_missing()
+        self._host.call_later(RESEND_US, lambda: self._propagate(task))
 
-    def _tell_missing(self) -> None:
+    def _send_to_missing(self) -> None:
         for shard in self._missing or ():
             primary = self._host.primary_of(shard)
             if primary is not None:
@@ -314,21 +321,22 @@ class ClusterFunctions:
             return
         self._missing.pop(shard, None)
         if not self._missing and self._tasks and self._tasks[0].reply:
-            self._tell(self._tasks[0])
+            self._propagate(self._tasks[0])
 
     def _give_up(self, task: _Task) -> None:
         if self._is_first(task):
-            self._done.clear()  # what they tell may not be so any more
+            self._done.clear()  # the stored replies may be outdated now
             missing = [f"shard {shard}: {why}" for shard, why in sorted((self._missing or {}).items())]
             why = ", ".join(missing) or "the engine does not answer"
             self._end(task, InDoubt(f"The functions may not be the same everywhere: {why}").resp())
 
     def on_tick(self) -> None:
-        """Call it about twice a second. The second half of rule 3: no client waits for that."""
+        """Start a review if one is due, and retry shards that missed a change. Call it about twice a
+        second."""
         self._review_if_due()
-        self._tell_unasked()
+        self._propagate_in_background()
 
-    def _tell_unasked(self) -> None:
+    def _propagate_in_background(self) -> None:
         if self._own != self._shards[0] or len(self._shards) == 1 or self._missing == {} or self._tasks:
             return
         now_us = self._host.now_us()
@@ -336,23 +344,23 @@ class ClusterFunctions:
             return
         self._next_attempt_us = now_us + PAUSE_US
         if self._missing is None:
-            self._host.execute((b"FUNCTION", b"DUMP"), self._on_dumped_unasked)
+            self._host.execute((b"FUNCTION", b"DUMP"), self._on_background_dump)
         else:
-            self._tell_missing()
+            self._send_to_missing()
 
-    def _on_dumped_unasked(self, dump: bytes) -> None:
+    def _on_background_dump(self, dump: bytes) -> None:
         if self._tasks:
-            return  # a client's command has come, and has them follow
+            return  # a new task will update the shards
         if dump[:4] == b"-ERR":
-            self._missing = {}  # an engine that has no functions: the simulator's
+            self._missing = {}  # the simulator's engine has no functions
         elif self._take_dump(dump):
-            self._tell_missing()
+            self._send_to_missing()
 
     def _is_first(self, task: _Task) -> bool:
         return bool(self._tasks) and self._tasks[0] is task
 
     def _remember(self, task: _Task) -> None:
-        """What was done before to the same library is over."""
+        """Store the task's reply for repeats on other shards, and drop older replies for the same library."""
         library = _library(task.words, task.reply)
         self._done = {
             digest: done
@@ -371,15 +379,17 @@ class ClusterFunctions:
         self._tasks.popleft()
         if self._tasks:
             following = self._tasks[0]
-            self._host.call_later(0, lambda: self._begin(following))  # not at once: thousands would nest
+            # Deferred, because thousands of queued tasks would overflow the stack.
+            self._host.call_later(0, lambda: self._begin(following))
 
-    # -- as one of the others
+    # -- as the primary of another shard
 
     def on_change(self, sequencer: NodeId, change: FunctionsChange) -> None:
         if self._own == self._shards[0] or self._host.served_term() is None:
             return
         if sequencer != self._host.primary_of(self._shards[0]):
-            return  # it was: our predecessor may have followed a newer one, of which we don't know
+            # A former sequencer. This shard's previous primary may already have applied a newer change.
+            return
         version, last = (change.term, change.number), (self._change.term, self._change.number)
         if version < last:
             return
@@ -404,7 +414,7 @@ class ClusterFunctions:
                 return
             if dump[:1] == b"$" and _content(dump) == change.words[2]:
                 on_executed(b"+OK\r\n")  # nothing to write to the log
-            else:  # or the same libraries in another order: that does no harm
+            else:  # this may be the same libraries in another order, which is harmless
                 self._host.execute(change.words, on_executed)
 
         self._host.execute((b"FUNCTION", b"DUMP"), on_dumped)
@@ -415,7 +425,8 @@ def _content(bulk: bytes) -> bytes:
 
 
 def _libraries_in(reply: bytes) -> list[bytes]:
-    """Their texts, if it is the reply to FUNCTION LIST WITHCODE."""
+    """Return the source of each library in a FUNCTION LIST WITHCODE reply, or an empty list for any other
+    reply."""
     if reply[:1] != b"*":
         return []
     reader = hiredis.Reader()
@@ -426,7 +437,7 @@ def _libraries_in(reply: bytes) -> list[bytes]:
 def _library(words: Sequence[bytes], reply: bytes) -> bytes | None:
     match words[1].lower():
         case b"load":
-            return reply.split(b"\r\n")[1]  # its name, a bulk string
+            return reply.split(b"\r\n")[1]  # the reply is the library's name as a bulk string
         case b"delete":
             return words[2]
         case _:
@@ -434,7 +445,7 @@ def _library(words: Sequence[bytes], reply: bytes) -> bytes | None:
 
 
 def _digest(words: Sequence[bytes]) -> bytes:
-    """Of a command, but for its name."""
+    """Return the SHA-256 of a command's arguments, without the command name."""
     digest = hashlib.sha256()
     for word in words[1:]:
         digest.update(b"%d\0" % len(word) + word)

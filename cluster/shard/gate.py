@@ -1,23 +1,24 @@
-"""The gate that replies leave through: nothing a client could lose passes it.
+"""The reply gate, which holds each reply until the data that it shows can no longer be lost.
 
-The engine executes at once and its reply is handed to the gate together with the replication offset at that
-moment. A reply leaves when **both** hold:
+The engine executes a command at once, and the reply is submitted to the gate with the replication offset at
+that moment. A reply is released when **both** conditions hold:
 
 1. the log has committed that offset, so everything the reply shows survives the loss of an AZ;
 2. this node proves that it was still the leader *after* the engine had answered: its lease is valid now
-   (6.3 and 6.4.1), or a quorum has answered a round that was sent after the reply arrived (ReadIndex, 6.4).
+   (thesis 6.3 and 6.4.1), or a quorum has answered a round that was sent after the reply arrived (ReadIndex,
+   6.4).
 
-Rule 2 holds for writes as well: a batch mixes both, and the acks that commit a write renew the lease with it.
-Without rule 2 a paused leader that wakes up could count late acks and answer a read of a key that a newer
-leader has changed meanwhile (regressions 20–22).
+Rule 2 also applies to writes: a batch mixes reads and writes, and the acks that commit a write also renew the
+lease. Without rule 2, a paused leader that wakes up could count late acks and answer a read of a key that a
+newer leader has changed meanwhile (regressions 20–22).
 
-Replies leave in the order in which they came. A reply with a lower offset may wait behind one with a
-higher: that costs microseconds and keeps one queue. There is one exception:
+Replies are released in arrival order. A reply with a lower offset may wait behind one with a higher offset,
+which costs microseconds and needs only one queue. There is one exception:
 
-3. a read of one key, before which its client had nothing under way, waits for uncommitted changes of that key
-   only (uncommitted.py). Then rule 1 holds for all that it shows, though not for its offset; rule 2 holds as
-   for any other, by the lease. Keys are objects of their own, so a history in which each is linearizable is
-   so as a whole (Herlihy and Wing 1990), and what a transaction changed is in one entry.
+3. a single-key read from a client with no earlier command in flight waits only for uncommitted changes of
+   that key (uncommitted.py). Everything that it shows is then committed, although its offset is not, and the
+   lease satisfies rule 2. Keys are independent objects, so a history that is linearizable per key is
+   linearizable as a whole (Herlihy and Wing 1990), and all changes of a transaction are in one entry.
 """
 
 from collections import deque
@@ -30,7 +31,7 @@ from azimuth.cluster.types import Clock, Offset
 
 
 class LeadershipProof(Protocol):
-    """The part of a RaftNode that the gate asks."""
+    """The methods of `RaftNode` that the gate uses to prove leadership."""
 
     def lease_valid(self, now_us: int) -> bool: ...
     def read_round(self) -> int: ...
@@ -44,43 +45,49 @@ class ReplyGate:
         self._use_lease = use_lease
         self.committed = Offset(0)
         self._uncommitted = UncommittedKeys(keys_of)
-        self.is_clean: Callable[[bytes, Offset], bool] = self._uncommitted.is_clean  # or the borrower's
+        # Replaced by the native path's function during a handoff.
+        self.is_clean: Callable[[bytes, Offset], bool] = self._uncommitted.is_clean
         self._parked: deque[tuple[Offset, int | None, Callable[[], None], int, int]] = deque()
-        self.parked_bytes = 0  # of the replies that wait
-        self.waited = 0  # how many had to, and for how long in all
+        self.parked_bytes = 0  # total size of the waiting replies
+        self.waited = 0  # number of replies that had to wait; `waited_us` is their total wait
         self.waited_us = 0
 
     def __len__(self) -> int:
         return len(self._parked)
 
     def on_effects(self, data: bytes) -> None:
-        """The engine has executed these."""
+        """Record effects that the engine has executed, to track keys with uncommitted changes."""
         self._uncommitted.on_effects(data)
 
     def forget_effects(self) -> None:
-        """Those that are not committed: they are told again."""
+        """Forget the uncommitted effects after a handoff. The caller passes them to `on_effects` again."""
         self._uncommitted.reset(self.committed)
         self.is_clean = self._uncommitted.is_clean
 
     @property
     def tapped(self) -> Offset:
-        """How much of the stream we know."""
+        """The offset up to which the gate has received effects."""
         return self._uncommitted.tapped
 
     def shows_committed(self, key: bytes, offset: Offset) -> bool:
-        """Rule 3: may the reply to a read of this key, executed before `offset`, leave at once?"""
+        """Return whether a read of `key` that was executed before `offset` may be answered at once. That
+        requires a valid lease and no uncommitted change of the key."""
         leased = self._use_lease and self._proof.lease_valid(self._clock.now_us())
         return leased and self.is_clean(key, offset)
 
     def submit(self, offset: Offset, deliver: Callable[[], None], size: int = 0) -> None:
-        """The engine has answered at `offset`, in `size` bytes. `deliver` is called once, now or later, or
-        never (`abandon`)."""
+        """Queue a reply of `size` bytes that the engine produced at `offset`.
+
+        `deliver` is called once when the reply may be released, possibly right now. It is never called after
+        `abandon`.
+        """
         now_us = self._clock.now_us()
         leased = self._use_lease and self._proof.lease_valid(now_us)
         if leased and not self._parked and offset <= self.committed:
             deliver()
             return
-        # The round is drawn after the engine answered: a quorum that answers it proves leadership since then.
+        # The round starts after the engine answered, so a quorum that answers it proves leadership since
+        # then.
         round_ = None if leased else self._ask_round()
         self._parked.append((offset, round_, deliver, size, now_us))
         self.parked_bytes += size
@@ -88,7 +95,8 @@ class ReplyGate:
             self.advance(self.committed)
 
     def advance(self, committed: Offset) -> None:
-        """Let out what may leave. Call after every commit, every answer of a follower and every tick."""
+        """Release the replies that are committed and covered by a proof of leadership. Call it after every
+        commit, follower response and tick."""
         assert committed >= self.committed, "the committed offset never goes back"
         if committed > self.committed:
             self.committed = committed
@@ -113,30 +121,35 @@ class ReplyGate:
             deliver()
 
     def _take_rounds(self) -> None:
-        """The lease has run out under what was parked with it: now it takes a round, the same for all. Each
-        its own would let one reply leave a round trip, until there is a lease again, and if a round trip
-        takes longer than a lease lasts there never is."""
-        drawn = self._ask_round()
+        """Assign one shared ReadIndex round to all replies that were queued under a lease that has since
+        expired.
+
+        With a round each, only one reply would be released per round trip until the lease is renewed. If a
+        round trip takes longer than the lease, it never is.
+        """
+        shared_round = self._ask_round()
         self._parked = deque(
-            (offset, drawn if round_ is None else round_, deliver, size, since_us)
+            (offset, shared_round if round_ is None else round_, deliver, size, since_us)
             for offset, round_, deliver, size, since_us in self._parked
         )
 
     def _ask_round(self) -> int | None:
-        """None when leadership is gone already and the step-down is about to be noticed."""
+        """Start a ReadIndex round and return its number. Returns None if leadership is already lost and the
+        step-down has not been processed yet."""
         try:
             return self._proof.read_round()
         except NotLeader:
             return None
 
     def abandon(self) -> None:
-        """Leadership or the engine is gone: each waiting client is answered by the session, in doubt."""
+        """Drop all waiting replies after the loss of leadership or of the engine. The sessions answer their
+        clients with errors."""
         self._parked.clear()
         self.parked_bytes = 0
         self._uncommitted.reset(self.committed)
 
     def reset(self, committed: Offset) -> None:
-        """A new term of service starts at `committed`."""
+        """Restart the empty gate at offset `committed` when the node becomes primary."""
         assert not self._parked
         self.committed = committed
         self._uncommitted.reset(committed)

@@ -1,9 +1,9 @@
-"""To which member a leader hands over, and when it rather stays: rules for a leader whose own engine cannot
-serve.
+"""Decides whether a leader whose engine cannot serve transfers leadership, and to which member.
 
-Two that cannot serve would give leadership to each other for ever, and each new leader sends a snapshot anew
-to the member that could serve. So when all have had a turn, a leader stays for a while, each time a longer
-one. It does not stay for good: another may reach a member that can serve, and we not.
+Two members that cannot serve could pass leadership back and forth for ever, and each new leader would restart
+the snapshot transfer to the member that could serve. So once every candidate has had a turn, the leader keeps
+leadership for a while, with exponential backoff. It does not keep it for good, because another member may
+reach a node that this one cannot.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -19,7 +19,8 @@ TURN_US = 2_000_000
 
 
 class LeaderTransfer:
-    """`is_loading`: a peer says of itself that its engine is being filled."""
+    """The leadership transfer policy of one member. `is_loading` returns whether a peer reports that its
+    engine is loading."""
 
     def __init__(
         self,
@@ -30,12 +31,12 @@ class LeaderTransfer:
         log: Log,
     ) -> None:
         self.journals = journals  # members without an engine
-        self.next_us = 0  # not again before
+        self.next_us = 0  # earliest time of the next attempt
         self._raft = raft
         self._is_loading = is_loading
         self._clock = clock
         self._log = log
-        self._handed_to: set[NodeId] = set()  # since we last served: two that cannot must not take turns
+        self._handed_to: set[NodeId] = set()  # members that were tried since this node last served
         self._handed_over_us = self._elected_us = 0
         self._stays_until_us, self._stay_us = 0, STAY_US
 
@@ -48,8 +49,11 @@ class LeaderTransfer:
         self._stays_until_us, self._stay_us = 0, STAY_US
 
     def hand_over(self, to: NodeId | None, *, will_serve: bool, loads: bool) -> bool:
-        """To `to`, or to the best there is. `will_serve`: our own engine can, sooner or later; `loads`: it is
-        being filled. False if it stays."""
+        """Start a leadership transfer to `to`, or to the best candidate if `to` is None. Return whether it
+        started.
+
+        `will_serve` means that the local engine can serve eventually, and `loads` that it is loading now.
+        """
         if to is None and self._raft.is_leader and not self._may_hand_over(will_serve, loads):
             return False
         try:
@@ -57,7 +61,9 @@ class LeaderTransfer:
         except (ValueError, NotLeader) as error:
             self._log.info("handover_refused", reason=str(error))
             return False
-        if chosen in self._handed_to:  # all have had a turn. Without that, two that cannot serve would give
+        # Every candidate has had a turn, so start a new round. Otherwise two members that cannot serve would
+        # alternate for ever although a third could.
+        if chosen in self._handed_to:
             self._handed_to.clear()  # it to each other for ever, while a third could
         self._handed_to.add(chosen)
         self._handed_over_us = self._clock.now_us()
@@ -70,11 +76,12 @@ class LeaderTransfer:
         only_journals = self.journals.issuperset(successors)
         if will_serve:
             if only_journals:
-                return False  # our engine will serve, theirs never
+                return False  # the local engine will serve eventually; journal-only nodes never do
             if loads and self._all_load(successors):
-                return False  # ours as soon as theirs, and the first that is ready gets it then
+                return False  # no candidate is ahead; the first that is ready gets leadership
         if self._stays_until_us == 0 and now_us > self._handed_over_us + TURN_US:
-            self._handed_to.clear()  # long ago: members that could not serve then may do so now
+            # The last attempt was long ago, so those members may be able to serve now
+            self._handed_to.clear()
             self._stay_us = STAY_US
         if not self._handed_to.issuperset(successors) or not (raft.waits_for_snapshot or only_journals):
             return True
@@ -89,13 +96,18 @@ class LeaderTransfer:
         return True
 
     def _all_load(self, successors: Sequence[NodeId]) -> bool:
-        """After a cold start, say. Not for ever, as above."""
+        """Return whether every candidate is loading or journal-only, as after a cold start. Returns False
+        once `LOADING_TURN_US` has passed since the election, so that other members get a turn."""
         if not all(peer in self.journals or self._is_loading(peer) for peer in successors):
             return False
         return self._clock.now_us() - self._elected_us < LOADING_TURN_US
 
     def _avoided(self) -> Collection[NodeId]:
-        """Rather one that had a turn than one that loads, and that rather than one that never serves."""
+        """Return the members to avoid as transfer targets, leaving at least one candidate.
+
+        Journal-only members are the worst choice, then members that are loading, then those that have had a
+        turn.
+        """
         successors = self._raft.successors()
         unable = self.journals | {peer for peer in successors if self._is_loading(peer)}
         choices = (self._handed_to | unable, unable, self.journals)

@@ -1,9 +1,8 @@
-"""What one node may say to another: Raft's messages, gossip, users, and those that carry a snapshot or
-slots.
+"""The messages between nodes: Raft, gossip, users, members, functions, snapshot transfer and slot migration.
 
-A snapshot is pulled. The leader offers (`SnapshotOffer`) for as long as it cannot serve a follower from its
-log; the follower asks for one piece after another (`SnapshotFetch`) and is answered (`SnapshotChunk`). So the
-sender keeps no state, a transfer goes on where it was interrupted, and the receiver sets the pace.
+Followers pull snapshots. The leader repeats a `SnapshotOffer` while it cannot serve a follower from its log.
+The follower requests each chunk with `SnapshotFetch` and receives a `SnapshotChunk`. So the sender keeps no
+state, an interrupted transfer can resume, and the receiver sets the pace.
 """
 
 from dataclasses import dataclass
@@ -25,7 +24,7 @@ from azimuth.cluster.types import Index, Term
 
 @dataclass(frozen=True, slots=True)
 class SnapshotOffer:
-    """`manifest`: `Snapshot.encode()`. From a leader of `term`."""
+    """An offer of a snapshot from the leader of `term`. `manifest` is the result of `Snapshot.encode()`."""
 
     term: Term
     manifest: bytes
@@ -33,7 +32,7 @@ class SnapshotOffer:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFetch:
-    """`size` bytes from `position` of the data file of the snapshot that has this index and hash."""
+    """A request for `size` bytes at `position` in the data file of the snapshot with this index and hash."""
 
     index: Index
     sha256: str
@@ -43,7 +42,8 @@ class SnapshotFetch:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotChunk:
-    """`crc`: crc32c of `data`. No data: the sender has this snapshot no longer."""
+    """The reply to a `SnapshotFetch`. `crc` is the CRC-32C of `data`. Empty data means that the sender no
+    longer has the snapshot."""
 
     index: Index
     sha256: str

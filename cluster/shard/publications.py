@@ -1,8 +1,8 @@
-"""PUBLISH reaches the subscribers of the whole cluster, as in Redis Cluster, whatever sends it: a client, a
-transaction or a script.
+"""Extracts PUBLISH commands from the effect stream, so that they can be forwarded to other shards.
 
-The engine tells the subscribers of its own shard, on all its nodes: PUBLISH is in the effect stream. From
-there the primary takes it when it is committed, and tells the other shards' primaries, which say it to their
+As in Redis Cluster, a message reaches subscribers in the whole cluster, whether a client, a transaction or a
+script published it. PUBLISH is part of the effect stream, so the engines deliver it on all nodes of the same
+shard. Once it is committed, the primary forwards it to the other shards' primaries, which publish it on their
 engines.
 """
 
@@ -14,12 +14,13 @@ import hiredis
 
 from azimuth.cluster.shard.stream import HEADER_BYTES
 
-_PIECE_BYTES: Final = 16 << 10  # hiredis moves what is left of its buffer again and again
-_PUBLISH: Final = re.compile(rb"\*3\r\n\$7\r\n(?i:publish)\r\n")  # or a value that looks like it
+# Feed hiredis small pieces, because it repeatedly moves the rest of its buffer
+_PIECE_BYTES: Final = 16 << 10
+_PUBLISH: Final = re.compile(rb"\*3\r\n\$7\r\n(?i:publish)\r\n")  # a quick filter; values can match too
 
 
 def publications_in(payload: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Channel and message of each PUBLISH in an EFFECTS entry."""
+    """Yield the channel and message of each PUBLISH in an EFFECTS entry."""
     if _PUBLISH.search(payload) is None:
         return
     effects, reader = payload[HEADER_BYTES:], hiredis.Reader()

@@ -1,34 +1,31 @@
-"""One shard's replica on one node: a Raft member joined to an engine.
+"""A shard's replica on one node: a Raft member joined to an engine.
 
-It owns the answer to "may this node serve?", which is more than "is it the Raft leader?":
+It decides whether this node may serve clients, which takes more than being the Raft leader. The states are:
 
 * **replica**: the engine is fed committed effects only.
-* **promoting**: elected. The no-op of the new term commits, everything in the log is applied to the own
-  engine, then the engine is promoted and the tap opened at exactly the committed offset.
-* **primary**: the engine executes, the tap's effects are cut into entries, replies wait in the gate.
-* **demoting**: leadership is lost. Lanes are closed, each waiting write is in doubt. The engine says at which
-  offset it stands; if the committed log turns out to contain exactly what it executed, it is fed on from
-  there. Otherwise it holds effects that never happened: it is emptied and rebuilt from the log. Nothing is
-  served meanwhile.
-* **rebuilding**: the engine is being fed the log and has not reached what is known to be committed. Known
-  means: a leader has committed an entry of its own term, and has told how far. Before that a restarted node,
-  or a whole cluster, knows of no commit at all, and an empty engine would look up to date.
-* **journal**: no engine here (a member that only remembers). If it must lead, because it alone has the
-  newest log, it brings a member with an engine up to date and hands over.
+* **promoting**: the node was elected. The no-op of the new term commits, the engine applies the whole log,
+  and then the engine is promoted and the tap is opened at exactly the committed offset.
+* **primary**: the engine executes commands, its effects are batched into entries, and replies wait in the
+  gate.
+* **demoting**: leadership is lost. Lanes are closed, every waiting write is in doubt, and nothing is served.
+  The engine reports its offset. If everything that it executed turns out to be committed, the feed continues
+  from there. Otherwise the engine is emptied and rebuilt from the log.
+* **rebuilding**: the engine is being fed the log and has not reached the known commit index. That index is
+  known only once a leader has committed an entry of its own term and reported it. Before that a restarted
+  node or cluster knows of no commit, and an empty engine would appear up to date.
+* **journal**: a journal-only member, which has no engine. If it must lead because it alone has the newest
+  log, it brings a member with an engine up to date and transfers leadership.
 
-Rules that are kept here:
+Rules:
 1. The engine is fed committed bytes only, each once, in order.
 2. Commands reach the engine only in `PRIMARY` (or, read-only, in `REPLICA`).
-3. Nothing is proposed but what the tap delivered in this very term of service.
-4. An engine that executed anything uncommitted is never fed on; the decision is by (index, term), not by
-   offset.
-5. An engine is fed nothing that a newer one wrote (engine_version.py): it is taken out of service until the
-   node starts with another.
+3. Only effects that the tap delivered since the latest promotion are proposed.
+4. The feed never continues on an engine that executed uncommitted effects. This is decided by (index, term),
+   not by offset.
+5. An engine is never fed effects of a newer engine version (engine_version.py). It is taken out of service
+   until the node restarts with a newer engine.
 
-A rebuild begins with the newest snapshot, or with nothing while there is none (`start_from`).
-
-The file is long because Raft, the engine and the operator can each end any of these states: all of it has to
-be seen together.
+A rebuild starts from the newest snapshot, or from an empty engine if there is none (`start_from`).
 """
 
 from collections.abc import Callable, Sequence
@@ -68,7 +65,7 @@ SCAN_PAUSE_US = 100
 REBOOT_BACKOFF_US = 500_000
 DRAIN_LIMIT_US = 2_000_000
 DRAIN_POLL_US = 500
-STUCK_US = 1_000_000  # an engine that has applied nothing for so long, though it should
+STUCK_US = 1_000_000  # an engine that is behind and applies nothing for this long is stuck
 
 
 class ShardReplica:
@@ -86,14 +83,17 @@ class ShardReplica:
         start: Snapshot | None = None,
         has_databases: bool = False,
     ) -> None:
-        """`keys_of`: see `UncommittedKeys`. `journals`: members without an engine. `start`: everything up to
-        there is in this snapshot, and Raft hands out what follows. `has_databases`: clients may select others
-        than 0."""
+        """Create the replica. `engine` is None on a journal-only member.
+
+        `keys_of` returns the keys that an effect may change. `journals` are the members without an engine.
+        `start` is the snapshot after which Raft delivers entries. `has_databases` means that clients may
+        select databases other than 0.
+        """
         self.raft = raft
         self.engine = engine
         self.stream = CommittedStream(None if start is None else start.point)
         self._snapshot = start
-        self.filled_from: Snapshot | None = None  # what the engine was given, until it serves
+        self.filled_from: Snapshot | None = None  # the snapshot that the engine loads, until it serves
         self.leader_transfer = LeaderTransfer(raft, journals, host.is_loading, clock, log)
         self.gate = ReplyGate(clock, raft, keys_of, use_lease=use_lease)
         self.batcher = EffectBatcher(
@@ -105,38 +105,39 @@ class ShardReplica:
         self.serving = Serving.BOOTING if engine is not None else Serving.JOURNAL
         self.serving_since_us = clock.now_us()
         self.engine_version = ""
-        self.lost_because = ""  # why our clients are about to lose their connections, if it is one of them
+        self.lost_because = ""  # error text for clients when a client's command causes an engine restart
         self.undone_from: Offset | None = None  # set while lanes close: no effect from there on was proposed
-        self.outdated = ""  # rule 5, and why: there is no engine any more
+        self.outdated = ""  # why the engine was stopped as too old for the log; "" if it was not
         self.command_table: object = None
-        self.applied_offset = Offset(0)  # what the engine is known to hold
-        self.draining_to: NodeId | None = None  # the node that is to serve next; it may be this one
+        self.applied_offset = Offset(0)  # offset that the engine is known to have applied
+        self.draining_to: NodeId | None = None  # the next primary during a drain; may be this node
         self._when_drained: Callable[[], bool] = lambda: False
-        self._major_minor = UNKNOWN  # of the engine
+        self._major_minor = UNKNOWN  # version of the local engine
         self._has_databases = has_databases
         self._host = host
         self._clock = clock
         self._log = log
         self._feeding = False  # the feed is open and in step with `_fed_index`
         self._fed_index = Index(0)  # last committed entry handed to the feed
-        self._rebuild_index: Index | None = None  # known committed when the feed began; None: not known yet
-        self._rebuild_offset: Offset | None = None  # serve when this much is applied; None: not known yet
+        self._rebuild_index: Index | None = None  # commit index that the rebuild must reach, once known
+        self._rebuild_offset: Offset | None = None  # offset that the rebuild must reach, once known
         self._polling = False
         self._promote_sent = False
         self._drain_deadline_us = 0
-        self._moved_offset = Offset(0)  # how far the engine was last seen to come
-        self._moved_us = 0  # and when
-        self._leader_term: Term | None = None  # the term we lead, None while we don't
-        # Effects that this engine executed as primary and that were not committed when it stepped down:
-        # (index, term, end).
+        self._moved_offset = Offset(0)  # applied offset when progress was last observed
+        self._moved_us = 0  # time of that observation
+        self._leader_term: Term | None = None  # the term in which this node leads, or None
+        # Entries that this engine produced as primary and that were uncommitted at step-down, as (index,
+        # term, end offset).
         self._own_tail: list[tuple[Index, Term, Offset]] = []
-        self._left_index = Index(0)  # the end of the log when an engine of this term ended as primary
-        self._stepped_down_at = Offset(0)  # committed when it stepped down: up to here its effects are clean
-        self._demoted_at: Offset | None = None  # where the demoted engine stands, until its fate is decided
-        self._fed_offset = Offset(0)  # end of what was handed to the feed
+        self._left_index = Index(0)  # last log index when a primary engine was stopped in this term
+        self._stepped_down_at = Offset(0)  # committed offset at step-down; earlier effects are clean
+        # Offset of the demoted engine, until it is found clean or dirty
+        self._demoted_at: Offset | None = None
+        self._fed_offset = Offset(0)  # end offset of the effects written to the feed
         self._transferring = False
 
-    # -- life ------------------------------------------------------------------------------------------
+    # -- lifecycle --
 
     def start(self) -> None:
         if self.engine is not None:
@@ -152,7 +153,7 @@ class ShardReplica:
 
     @property
     def loads(self) -> bool:
-        """The engine starts, or is being filled."""
+        """Whether the engine is booting or being rebuilt."""
         return self.serving in (Serving.BOOTING, Serving.REBUILDING)
 
     def _enter(self, serving: Serving) -> None:
@@ -173,7 +174,10 @@ class ShardReplica:
     # -- from Raft -------------------------------------------------------------------------------------
 
     def on_committed(self, entries: Sequence[Entry]) -> None:
-        """Newly committed entries, in order. StreamDiverged stops the node."""
+        """Process newly committed entries in order: feed them to the engine, or release replies on a primary.
+
+        Raises StreamDiverged, which stops the node, if an entry does not continue the stream.
+        """
         for entry in entries:
             match entry.kind:
                 case EntryKind.EFFECTS:
@@ -185,7 +189,7 @@ class ShardReplica:
                 case EntryKind.PIECE:
                     self.stream.skip(entry.index, is_piece=True)
                 case EntryKind.LOAD:
-                    raise AssertionError("the node begins anew there")
+                    raise AssertionError("a LOAD entry is installed as a snapshot instead")
                 case _:
                     assert_never(entry.kind)
         if self.serving is Serving.PRIMARY:
@@ -200,23 +204,26 @@ class ShardReplica:
         self._maybe_promote()
         self._maybe_finish_drain()
         if self._leader_term is not None and (self.engine is None or self.outdated):
-            # It is known which member answers, and no engine will come.
+            # The commit shows which members respond, and this node will have no engine: transfer leadership
+            # now.
             self.leader_transfer.next_us = self._clock.now_us()
 
     @property
     def waiting_bytes(self) -> int:
-        """Of replies that wait for a commit, and of effects that have none yet."""
+        """The total size of replies waiting in the gate and of uncommitted effects; 0 unless this node is
+        primary."""
         if self.serving is not Serving.PRIMARY:
             return 0
         return self.gate.parked_bytes + self.batcher.tapped - self.stream.offset
 
     @property
     def awaits_progress(self) -> bool:
-        """`on_progress` may have an effect."""
+        """Whether replies or a drain are waiting, so that `on_progress` may have an effect."""
         return len(self.gate) > 0 or self.draining_to is not None
 
     def on_progress(self) -> None:
-        """A follower answered or time passed: leadership may be proven now."""
+        """Recheck the gate and the drain after a follower's response or a tick, which may have proven
+        leadership."""
         self.gate.advance(self.stream.offset)
         if self.draining_to is not None:
             self._maybe_finish_drain()
@@ -230,14 +237,15 @@ class ShardReplica:
             if self.serving is Serving.PRIMARY:
                 self.batcher.maybe_propose(
                     self._leader_term
-                )  # refused during a transfer that came to nothing
+                )  # retry a proposal refused during a failed transfer
                 self._check_oversized()
             else:
                 self._maybe_hand_over()
         if self.draining_to is not None:
             gave_up = self._transferring and self.raft.is_leader and self.raft.transferring_to is None
             late = not self._transferring and self._clock.now_us() > self._drain_deadline_us
-            if gave_up or late:  # a successor that has been told may be elected: let Raft give up first
+            # Once the transfer has started the target may be elected, so only Raft's timeout ends the drain.
+            if gave_up or late:
                 self._log.warning("drain_gave_up", parked=len(self.gate))
                 self._end_drain()
 
@@ -251,7 +259,7 @@ class ShardReplica:
         self._maybe_promote()
 
     def on_step_down(self) -> None:
-        """Leadership is gone. Each waiting write is in doubt; the engine may not execute for any client."""
+        """Stop serving as primary after the loss of leadership. Every waiting write is in doubt."""
         self._leader_term = None
         self.draining_to = None
         if self.serving is Serving.PRIMARY or (self.serving is Serving.PROMOTING and self._promote_sent):
@@ -263,9 +271,12 @@ class ShardReplica:
     # -- taking over -----------------------------------------------------------------------------------
 
     def _maybe_promote(self) -> None:
-        """Elected, and everything that other engines left in the log committed and applied, our own last one
-        included: promote the engine, once. What it then answers waits at the gate for the no-op of this
-        term."""
+        """Promote the engine once this node leads and all effects of earlier engines are committed and
+        applied.
+
+        That includes the effects of this node's previous engine. Replies of the promoted engine wait in the
+        gate for the no-op of this term.
+        """
         if self._leader_term is None or self.engine is None:
             return
         if self.serving is Serving.REPLICA:
@@ -277,7 +288,8 @@ class ShardReplica:
             return
         if self._has_databases and raft.term_at(raft.commit_index) != self._leader_term:
             # A promoted engine forgets which database the stream has selected, and relies on the next primary
-            # to say so. Before our no-op is committed, more effects of the last one may follow instead.
+            # to send SELECT. Until this term's no-op commits, more effects of the previous primary may follow
+            # instead.
             return
         if self.stream.index != raft.commit_index or self._fed_index != self.stream.index:
             return
@@ -290,7 +302,7 @@ class ShardReplica:
     def on_promoted(self, offset: Offset) -> None:
         assert self._promote_sent, "an engine promoted itself"
         if self._demoted_at is not None or self.serving is not Serving.PROMOTING:
-            return  # leadership was lost meanwhile; the demotion is under way
+            return  # leadership was lost meanwhile, and the demotion is in progress
         assert offset == self.stream.offset, f"promoted at {offset}, committed {self.stream.offset}"
         assert self._leader_term is not None
         self._feeding = False
@@ -301,17 +313,19 @@ class ShardReplica:
         self._enter(Serving.PRIMARY)
 
     def _maybe_hand_over(self) -> None:
-        """Leading without an engine that can serve: let a member lead that can, if there is one."""
+        """Try to transfer leadership if this node leads but its engine cannot serve."""
         now_us = self._clock.now_us()
         may_yet_serve = self.serving is Serving.PROMOTING and not self._is_stuck(now_us)
         if may_yet_serve or now_us < self.leader_transfer.next_us:
             return
         self.leader_transfer.next_us = now_us + RETRY_US
         if self.raft.term_at(self.raft.commit_index) == self._leader_term:
-            self._hand_over(None)  # else disks are slow; they would be for others, too
+            # Without a commit in this term the disks are slow, and another leader would do no better.
+            self._hand_over(None)
 
     def _is_stuck(self, now_us: int) -> bool:
-        """A client's script keeps it busy, say. It may take half a minute until it is given up."""
+        """Return whether the engine has applied nothing for `STUCK_US`. For example, a client's script can
+        block it for half a minute."""
         if self.applied_offset != self._moved_offset:
             self._moved_offset, self._moved_us = self.applied_offset, now_us
         return now_us - self._moved_us >= STUCK_US
@@ -326,9 +340,11 @@ class ShardReplica:
     # -- a planned failover ----------------------------------------------------------------------------
 
     def drain_and_transfer(self, to: NodeId) -> None:
-        """Planned failover: hold new commands back, let everything executed commit, then hand over.
+        """Start a planned failover: hold back new commands, let all executed commands commit, then transfer
+        leadership to `to`.
 
-        Raises ValueError with a clear text when this node is not a serving primary."""
+        Raises ValueError if this node is not the serving primary or is already draining.
+        """
         if self.serving is not Serving.PRIMARY:
             raise ValueError("this node is not the shard's primary")
         if self.draining_to is not None:
@@ -337,8 +353,11 @@ class ShardReplica:
         self.drain(to, partial(self._hand_over, to))
 
     def drain(self, to: NodeId, then: Callable[[], bool]) -> None:
-        """Of a primary that does not drain yet. `then` is called once no command is under way, if that is
-        soon. It says whether a transfer has begun."""
+        """Hold back new commands and call `then` once none is in flight, unless the drain times out first.
+
+        `then` returns whether it started a leadership transfer. The node must be primary and not draining
+        yet.
+        """
         self.raft.reclaim_log()
         self.draining_to, self._when_drained = to, then
         self._drain_deadline_us = self._clock.now_us() + DRAIN_LIMIT_US
@@ -350,7 +369,8 @@ class ShardReplica:
         self._drain_deadline_us = self._clock.now_us() + DRAIN_LIMIT_US
 
     def _follow_drain(self) -> None:
-        """Writes stand still, and no event tells when the last reply has left: a tick would be late."""
+        """Poll for the end of the drain. No event signals it, and waiting for a tick would block writes for
+        too long."""
         self._end_hold()
         self._maybe_finish_drain()
         if self.draining_to is not None and not self._transferring:
@@ -375,7 +395,8 @@ class ShardReplica:
     def _demote(self) -> None:
         assert self.engine is not None
         self._transferring = False
-        # Before on_promoted nothing was executed for anyone, and the cutter still holds an older service.
+        # Before on_promoted no command was executed, and the batcher still holds entries from an earlier
+        # term.
         self._own_tail = list(self.batcher.inflight) if self.serving is Serving.PRIMARY else []
         self._stepped_down_at = self.stream.offset
         self._promote_sent = False
@@ -386,7 +407,11 @@ class ShardReplica:
         self.engine.demote()
 
     def _decide_demotion(self) -> None:
-        """Is what the engine executed exactly a prefix of the committed stream? (rule 4)"""
+        """Continue the feed if everything that the demoted engine executed is committed, and rebuild the
+        engine otherwise.
+
+        The decision is postponed while the engine's last entry is in the log but not committed.
+        """
         offset = self._demoted_at
         assert offset is not None and self.engine is not None
         covering = next((entry for entry in self._own_tail if entry[2] >= offset), None)
@@ -395,10 +420,10 @@ class ShardReplica:
         elif covering is None or covering[2] != offset:
             clean = False  # it executed effects that were never even proposed
         elif covering[0] < self.raft.first_index:
-            clean = False  # it is no longer known
+            clean = False  # the entry was compacted, so its term is unknown
         elif self.stream.index < covering[0]:
             if self.raft.last_index >= covering[0] and self.raft.term_at(covering[0]) == covering[1]:
-                return  # the entry is still in our log: its fate is not known yet
+                return  # the entry is still in the log and may yet commit
             clean = False  # a newer leader has replaced it
         else:
             clean = self.raft.term_at(covering[0]) == covering[1]
@@ -415,7 +440,7 @@ class ShardReplica:
     def on_feed_requested(self, offset: Offset | None) -> None:
         self._feeding = False
         if self._promote_sent:
-            return  # it is on its way to primary: REPLICAOF NO ONE follows on another connection
+            return  # the engine is being promoted: REPLICAOF NO ONE follows on another connection
         if self.serving is Serving.DEMOTING and offset is not None:
             self._demoted_at = offset
             self._decide_demotion()
@@ -424,21 +449,23 @@ class ShardReplica:
             or self.serving in (Serving.BOOTING, Serving.DEMOTING)
             or offset > self.stream.offset
         ):
-            # A fresh engine, or one that holds what we cannot vouch for.
+            # The engine is empty, or its data cannot be verified against the log.
             self._restart_feed()
         else:
             self._continue_feed(offset)
 
     def start_from(self, snapshot: Snapshot | None) -> None:
-        """From now on an engine that has to be filled anew begins with this, which covers what was
-        committed. None: with the beginning of the log, which is there."""
+        """Set the snapshot from which future rebuilds start. It must cover only committed entries.
+
+        None means the start of the log, which must still be present.
+        """
         assert snapshot is None or snapshot.index <= self.stream.index, "a snapshot of what is not committed"
         self._snapshot = snapshot
 
     def _restart_feed(self) -> None:
         assert self.engine is not None
         snapshot = self.filled_from = self._snapshot
-        if snapshot is not None and not self._understands(major_minor_of(snapshot.engine_version)):
+        if snapshot is not None and not self._check_engine_version(major_minor_of(snapshot.engine_version)):
             return
         if snapshot is None:
             self.engine.feed_full(Offset(0), None)
@@ -450,7 +477,7 @@ class ShardReplica:
     def _continue_feed(self, offset: Offset) -> None:
         assert self.engine is not None
         index = self.stream.last_index_within(offset)
-        if index is None:  # before what the log still holds
+        if index is None:  # the log no longer reaches back to this offset
             self._restart_feed()
             return
         self.engine.feed_continue(offset)
@@ -480,7 +507,8 @@ class ShardReplica:
         if engine is None or not self._feeding:
             return
         if self._fed_index < self.raft.first_index - 1:
-            # It took nothing for as long as two snapshots took. The newest has what the log has not any more.
+            # The log was compacted past the feed while the engine stalled for two snapshots. Rebuild it from
+            # the newest.
             self._log.warning("engine_left_behind", fed_index=self._fed_index)
             self._replace_engine()
             return
@@ -491,7 +519,7 @@ class ShardReplica:
                 check_passable(entry)
                 if entry.kind is EntryKind.EFFECTS:
                     major_minor = major_minor_in(entry.payload)
-                    if major_minor != self._major_minor and not self._understands(major_minor):
+                    if major_minor != self._major_minor and not self._check_engine_version(major_minor):
                         return
                     effects.append(self._next_effects(entry.payload))
                 self._fed_index = entry.index
@@ -499,7 +527,7 @@ class ShardReplica:
                 engine.feed(b"".join(effects))
 
     def _next_effects(self, payload: bytes) -> bytes:
-        """What an entry adds to all that was fed."""
+        """Return the effects of an entry that have not been fed yet, and advance the fed offset."""
         start = int.from_bytes(payload[8:16], "little")
         skip = self._fed_offset - start  # > 0 when the engine resumed in the middle of an entry
         assert skip >= 0, "the feed would leave a gap"
@@ -510,8 +538,9 @@ class ShardReplica:
     # -- the engine's offset ---------------------------------------------------------------------------
 
     def poll_offset(self) -> None:
-        """Learn how far the engine is; also for a status request, at any time."""
-        # An engine that is still booting answers nothing, and one question at a time waits for its answer.
+        """Ask the engine for its applied offset. This is safe at any time, for example for a status
+        request."""
+        # A booting engine does not answer, and only one request may be outstanding.
         if self._feeding and not self._polling and self.engine is not None:
             self._polling = True
             self.engine.ask_offset()
@@ -523,7 +552,7 @@ class ShardReplica:
         if self._feeding:
             self.applied_offset = offset
         self._maybe_finish_rebuild()
-        self._maybe_promote()  # still polling for it: the next question is asked a moment later, see below
+        self._maybe_promote()  # `_polling` is still set, so the next poll comes from the timer below
         self._polling = False
         rebuilding = self.serving is Serving.REBUILDING and self._rebuild_index is not None
         if rebuilding or (self.serving is Serving.PROMOTING and not self._promote_sent):
@@ -557,8 +586,12 @@ class ShardReplica:
             self.batcher.on_effects(data, self._leader_term)
 
     def hand_off_stream(self, is_clean: Callable[[bytes, Offset], bool]) -> StreamEnd | None:
-        """Of a primary that nothing special is asked of; until `resume_stream`. `is_clean`: the borrower that
-        has the effects tells, as `UncommittedKeys` does."""
+        """Hand the end of the stream off to the native path until `resume_stream`. The gate uses `is_clean`
+        meanwhile.
+
+        Returns None if this node is not primary, is draining, has replies in the gate, or has too many
+        unproposed effects.
+        """
         if self.serving is not Serving.PRIMARY or self.draining_to is not None or len(self.gate):
             return None
         if not self.batcher.can_hand_off:
@@ -567,6 +600,8 @@ class ShardReplica:
         return self.batcher.hand_off()
 
     def resume_stream(self, end: StreamEnd) -> None:
+        """Take the end of the stream back from the native path, and restore the state of the batcher and the
+        gate."""
         raft = self.raft
         uncommitted = raft.entries(Index(self.stream.index + 1), raft.last_index, 1 << 62)
         ends = [(entry.index, entry.term, decode_header(entry.payload)[2]) for entry in uncommitted]
@@ -577,8 +612,12 @@ class ShardReplica:
         self.gate.on_effects(end.effects)
 
     def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
-        """A lane learned that whole commands end at `offset`. `is_awaited`: replies wait for them. The part
-        that has borrowed the log knows the offset, but not that."""
+        """Record a command boundary that a lane has learned. `is_awaited` means that replies wait for this
+        offset.
+
+        During a handoff the native path knows the offset already, but must be notified that replies are
+        waiting.
+        """
         if self.serving is Serving.PRIMARY and self._leader_term is not None:
             if self.batcher.is_handed_off:
                 if is_awaited and offset > self.gate.committed:
@@ -608,8 +647,8 @@ class ShardReplica:
             self.undone_from = None
 
     def _propose(self, payload: bytes) -> Index | None:
-        """None when this term of service is over, or a transfer is under way, and Raft says so first (rule
-        3)."""
+        """Propose an EFFECTS entry and return its index. Returns None if this node no longer leads in the
+        same term or is transferring leadership."""
         if not self.raft.is_leader or self.raft.term != self._leader_term:
             return None
         try:
@@ -627,7 +666,7 @@ class ShardReplica:
             self.batcher.flush(self._leader_term)
 
     def on_tap_lost(self) -> None:
-        """Effects may be missing: this engine is not primary any more, and dirty."""
+        """Replace the engine, because effects that it executed may never have reached the log."""
         self._log.warning("tap_lost")
         self._replace_engine()
 
@@ -635,8 +674,9 @@ class ShardReplica:
         self._log.warning("engine_died", reason=reason)
         self._replace_engine()
 
-    def _understands(self, major_minor: bytes) -> bool:
-        """Rule 5. If not, the engine is gone afterwards."""
+    def _check_engine_version(self, major_minor: bytes) -> bool:
+        """Return whether the engine can apply effects of this version. If it cannot, stop it and mark it as
+        outdated."""
         if can_apply(self._major_minor, major_minor):
             return True
         self._log.error("engine_too_old", engine=self.engine_version, stream=major_minor_text(major_minor))

@@ -1,4 +1,4 @@
-"""The states of a replica (replica.py explains them), and the node around it as the replica sees it."""
+"""The serving states of a replica (explained in replica.py) and its interface to the node."""
 
 from collections.abc import Callable
 from enum import Enum
@@ -31,35 +31,36 @@ TRANSITIONS: dict[Serving, frozenset[Serving]] = {
 
 
 class ReplicaHost(Protocol):
-    """What the replica asks of the node around it."""
+    """The services and callbacks that a replica needs from its node."""
 
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
 
     def on_serving_changed(self, serving: Serving) -> None:
-        """The state changed; lanes to the engine are gone unless it went REBUILDING → REPLICA or REPLICA →
-        PROMOTING."""
+        """Handle a change of the serving state. Lanes to the engine are gone, except after REBUILDING →
+        REPLICA and REPLICA → PROMOTING."""
         ...
 
     def on_own_effects(self, payload: bytes) -> None:
-        """An EFFECTS entry that our engine wrote as primary is committed."""
+        """Handle a committed EFFECTS entry that the local engine wrote as primary."""
         ...
 
     def is_loading(self, node: NodeId) -> bool:
-        """It says of itself that its engine is being filled."""
+        """Return whether `node` reports that its engine is loading."""
         ...
 
     def lanes_busy(self) -> bool:
-        """Commands are on their way to the engine, or their replies back, on lanes that all clients share."""
+        """Return whether commands or replies are in flight on the lanes that clients share."""
         ...
 
     def touch(self) -> None:
-        """Raft has something to hand out."""
+        """Notify the node that Raft has output to process."""
         ...
 
     def maybe_hand_off(self) -> bool:
-        """As `hand_off` of `EffectBatcher`."""
+        """Try to hand the log off to the native path. Returns True if the handoff has happened or is about
+        to."""
         ...
 
     def on_native_boundary(self, offset: Offset) -> None:
-        """Whole commands end there, and the borrower that has the end of the stream has to know."""
+        """Pass a command boundary to the native path, which currently owns the end of the stream."""
         ...

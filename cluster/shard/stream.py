@@ -1,16 +1,17 @@
-"""A shard's effect stream inside Raft entries: the header of an EFFECTS payload, and where each entry ends.
+"""A shard's effect stream inside Raft entries: the header of an EFFECTS payload, and the offset of each
+entry.
 
-An EFFECTS payload is a 16-byte header and then the effect bytes `[start, end)` exactly as the engine wrote
+An EFFECTS payload is a 16-byte header followed by the effect bytes `[start, end)` exactly as the engine wrote
 them:
 
     byte 0      format version (1)
-    bytes 1–3   series of the engine that wrote them (engine_version.py); zero: unknown
+    bytes 1–3   version of the engine that wrote them (engine_version.py); zero if unknown
     bytes 4–7   crc32c of the whole stream before `start`, little-endian
     bytes 8–15  start offset, little-endian
 
-The running checksum lets every replica verify, entry by entry, that the stream it applies is the one that the
-primary cut, and lets a snapshot be proven to equal a prefix of the log. Left out: compression (entries are
-small and already batched), encryption at rest (it belongs to the journal's files).
+With the running checksum every replica verifies, entry by entry, that it applies the stream that the primary
+produced. It also proves that a snapshot equals a prefix of the log. Left out: compression (entries are small
+and already batched) and encryption at rest (the WAL does that).
 """
 
 import struct
@@ -31,11 +32,11 @@ HEADER_BYTES = _HEADER.size
 
 
 class StreamDiverged(AssertionError):
-    """An entry does not continue the stream that this node holds. Never go on: some replica is wrong."""
+    """An entry does not continue this node's stream. The node must stop, because some replica is wrong."""
 
 
 def extend_crc(crc: int, data: bytes) -> int:
-    """crc32c of a stream whose checksum so far is `crc`, after `data`."""
+    """Return the running CRC-32C `crc` extended by `data`."""
     return int(google_crc32c.extend(crc, data))
 
 
@@ -44,14 +45,15 @@ def encode_effects(start: Offset, crc: int, data: bytes, major_minor: bytes = UN
 
 
 def major_minor_in(payload: bytes) -> bytes:
-    """Of the engine that wrote an EFFECTS entry."""
+    """Return the version of the engine that wrote an EFFECTS entry."""
     return payload[1 : 1 + ENGINE_VERSION_BYTES]
 
 
 def decode_header(payload: bytes) -> tuple[Offset, int, Offset]:
-    """`(start, crc of everything before start, end)` of an EFFECTS payload.
+    """Return `(start, checksum of the stream before start, end)` of an EFFECTS payload.
 
-    Raises StreamDiverged for a format that this version cannot read: an older node must stop, not guess."""
+    Raises StreamDiverged if the payload is empty or has an unknown format, so that an older node stops.
+    """
     if len(payload) <= HEADER_BYTES:
         raise StreamDiverged("an EFFECTS entry carries no effects")
     version, _, crc, start = _HEADER.unpack_from(payload)
@@ -61,17 +63,18 @@ def decode_header(payload: bytes) -> tuple[Offset, int, Offset]:
 
 
 def check_passable(entry: Entry) -> None:
-    """For whoever feeds an engine: rule 5 of shard/snapshot/bulk_load.py."""
+    """Raise WalFailed if `entry` is a LOAD, because no engine may be fed past one (see
+    snapshot/bulk_load.py)."""
     if entry.kind is EntryKind.LOAD:
         raise WalFailed(f"the snapshot of the restore at entry {entry.index} is gone: start the node again")
 
 
 class CommittedStream:
-    """The committed prefix of the stream: its length, its checksum, and which entry holds which offset.
+    """The committed prefix of the effect stream: its length, its checksum, and the end offset of each entry.
 
-    Begins behind a snapshot, or with nothing. Invariants: ends are strictly increasing; `offset` is the last
-    end (that of the snapshot before the first entry); `index` is the last committed log index, whatever its
-    kind, and `whole_index` the last that is no piece of a file.
+    It starts after a snapshot, or empty. Invariants: end offsets are strictly increasing; `offset` is the
+    last end (the snapshot's offset before the first entry); `index` is the last committed log index of any
+    kind; `whole_index` is the last one that is not a PIECE of a bulk load.
     """
 
     def __init__(self, start: StreamPoint | None = None) -> None:
@@ -83,7 +86,8 @@ class CommittedStream:
         self._entry_ends = array("Q")
 
     def extend(self, index: Index, payload: bytes) -> Offset:
-        """One more committed EFFECTS entry. Returns the new offset; StreamDiverged if it does not fit."""
+        """Append a committed EFFECTS entry and return the new offset. Raises StreamDiverged if the entry does
+        not continue the stream."""
         start, crc, end = decode_header(payload)
         if start != self.offset or crc != self.crc:
             raise StreamDiverged(
@@ -97,20 +101,23 @@ class CommittedStream:
         return end
 
     def skip(self, index: Index, *, is_piece: bool = False) -> None:
-        """One more committed entry that carries no effects."""
+        """Advance past a committed entry that carries no effects."""
         self.index = index
         if not is_piece:
             self.whole_index = index
 
     def offset_at(self, index: Index) -> Offset:
-        """Where the effects of the committed entries up to this one end; the beginning if that is no longer
-        known."""
+        """Return the stream offset after the committed entry `index`, or the oldest known offset if that
+        entry was forgotten."""
         position = bisect_right(self._entry_indexes, index)
         return Offset(self._entry_ends[position - 1]) if position else self._start[0]
 
     def last_index_within(self, offset: Offset) -> Index | None:
-        """The last entry that ends at or before `offset`: everything behind it is to be fed to an engine that
-        stands there. None if that is before the beginning."""
+        """Return the index of the last entry that ends at or before `offset`. An engine at that offset needs
+        the entries after it.
+
+        Returns None if `offset` is older than the known part of the stream.
+        """
         position = bisect_right(self._entry_ends, offset)
         if position:
             return Index(self._entry_indexes[position - 1])
@@ -118,8 +125,8 @@ class CommittedStream:
         return index if offset >= start else None
 
     def forget_before(self, point: StreamPoint) -> None:
-        """A snapshot covers everything up to `point`, which has been committed: no engine is fed from before
-        it."""
+        """Forget the offsets of entries up to the committed `point`. A snapshot covers them, so no engine is
+        fed from before it."""
         position = bisect_right(self._entry_indexes, point.index)
         del self._entry_indexes[:position], self._entry_ends[:position]
         self._start = (point.offset, point.index)

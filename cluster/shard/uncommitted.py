@@ -1,14 +1,16 @@
-"""Which keys have changes that the log has not committed yet. Pure.
+"""Tracks the keys that have uncommitted changes. Pure.
 
-A read waits for those alone (gate.py, rule 3), as in Amazon MemoryDB (SIGMOD 2024). What changed is read from
-the effect stream, not from clients' commands: so what a script changed is in it, an expiry, and a command
-whose client is gone. It is read only on demand: while no client reads, writes pay nothing for it.
+A single-key read waits only for changes of its own key (gate.py, rule 3), as in Amazon MemoryDB (SIGMOD
+2024). Changed keys are taken from the effect stream, not from clients' commands, so they include the writes
+of scripts, expiries and commands of disconnected clients. The stream is parsed only on demand, so writes pay
+nothing while no client reads.
 
-A key is known by its name alone, whatever its database: a read may also wait for a write to another key of
-that name, which is safe, and rare.
+Keys are tracked by name regardless of their database. A read may therefore wait for a write to a key of the
+same name in another database, which is safe and rare.
 
-Invariant: committed ≤ tapped. Of the stream up to `_read` every change is in `_until` or committed; `_unread`
-is the rest. Every offset that we are given is where a command ends, except for those of the tap.
+Invariants: committed ≤ tapped. Every change up to `_read` is committed or recorded in `_until`, and `_unread`
+holds the rest of the stream. All offsets that callers pass are command boundaries; only the tap's data may
+end mid-command.
 """
 
 from collections import deque
@@ -19,21 +21,22 @@ import hiredis
 
 from azimuth.cluster.types import Offset
 
-LOOK_BYTES_MAX: Final = 256 << 10  # 6 ms; beyond that a read waits for the next commit, as others do
-KEYS_MAX: Final = 4096  # beyond that the committed ones are looked for and forgotten
+PARSE_BYTES_MAX: Final = 256 << 10  # about 6 ms of parsing; with a larger backlog a read waits for the commit
+KEYS_MAX: Final = 4096  # above this many tracked keys, the committed ones are pruned
 KeysOf = Callable[[list[bytes]], Sequence[bytes] | None]
 
 
 class UncommittedKeys:
     def __init__(self, keys_of: KeysOf) -> None:
-        """`keys_of`: the keys that an effect may change; None if that may be any."""
+        """Create an empty tracker. `keys_of` returns the keys that an effect may change, or None if it may
+        change any key."""
         self._keys_of = keys_of
         self._unread: deque[bytes] = deque()
-        self._until: dict[bytes, Offset] = {}  # the commit that a key waits for; it may be over
+        self._until: dict[bytes, Offset] = {}  # offset that each key waits for; may be committed already
         self.reset(Offset(0))
 
     def reset(self, offset: Offset) -> None:
-        """Everything before `offset` is committed, and there is no more."""
+        """Forget all changes and continue at `offset`, up to which the stream is committed."""
         self.tapped = self._committed = self._read = self._all_until = offset
         self._reader = hiredis.Reader()
         self._keys_max = KEYS_MAX
@@ -41,7 +44,7 @@ class UncommittedKeys:
         self._until.clear()
 
     def on_effects(self, data: bytes) -> None:
-        """Cut anywhere."""
+        """Append effects from the tap. `data` may end in the middle of a command."""
         self._unread.append(data)
         self.tapped = Offset(self.tapped + len(data))
 
@@ -54,7 +57,8 @@ class UncommittedKeys:
             self._skip(offset)
 
     def _skip(self, offset: Offset) -> None:
-        """What no read has asked about, except perhaps for the beginning of a command."""
+        """Discard the unparsed effects before the committed `offset`, and any partial command in the
+        parser."""
         size = offset - self._read
         unread = self._unread
         while size >= len(unread[0]):
@@ -65,16 +69,19 @@ class UncommittedKeys:
         self._until.clear()
 
     def is_clean(self, key: bytes, offset: Offset) -> bool:
-        """Is every change of the key before `offset` committed? False as well if that cannot be told: the tap
-        has not yet brought everything before it, or too much to look at."""
-        if offset > self.tapped or self.tapped - self._read > LOOK_BYTES_MAX:
+        """Return whether every change of `key` before `offset` is committed.
+
+        Also returns False if the tap has not reached `offset` yet, or if too many effects are unparsed.
+        """
+        if offset > self.tapped or self.tapped - self._read > PARSE_BYTES_MAX:
             return False
         if self._unread:
-            self._look()
+            self._parse_unread()
         return max(self._all_until, self._until.get(key, 0)) <= self._committed
 
-    def _look(self) -> None:
-        """At what the tap has brought. A key waits for the end of all that: a little more than its own."""
+    def _parse_unread(self) -> None:
+        """Parse the unread effects and record their keys. Each key waits for the end of all these effects,
+        which may be slightly later than its own change."""
         end = self._read = self.tapped
         reader = self._reader
         for data in self._unread:

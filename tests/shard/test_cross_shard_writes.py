@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from azimuth.cluster.shard.cross_shard_writes import LOOK_BYTES_MAX, CrossShardWrites
+from azimuth.cluster.shard.cross_shard_writes import PARSE_BYTES_MAX, CrossShardWrites
 from azimuth.cluster.shard.stream import encode_effects
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.types import Offset
@@ -82,7 +82,7 @@ def test_a_client_that_has_been_answered_is_forgotten(stage: Stage) -> None:
 
 
 def test_what_a_script_writes_without_end_is_not_all_looked_at(stage: Stage) -> None:
-    effects = [[b"SET", b"ours", b"x" * 1000]] * (LOOK_BYTES_MAX // 1000 + 1)
+    effects = [[b"SET", b"ours", b"x" * 1000]] * (PARSE_BYTES_MAX // 1000 + 1)
     guilty, data = stage.execute(*effects, [b"SET", b"theirs", b"1"])
     stage.commit(data)
     assert guilty.refusal == b""

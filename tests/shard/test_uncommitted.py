@@ -51,7 +51,7 @@ def test_a_large_backlog_is_not_looked_at() -> None:
     """It would take longer than a lease lasts, for one read."""
     keys = UncommittedKeys(keys_of)
     effect = set_("a") * 20_000
-    assert len(effect) > uncommitted.LOOK_BYTES_MAX
+    assert len(effect) > uncommitted.PARSE_BYTES_MAX
     keys.on_effects(effect)
     assert not keys.is_clean(b"b", Offset(len(effect)))
     keys.on_committed(Offset(len(effect)))

@@ -1,6 +1,6 @@
-"""What both sides of a move work on: the shard's record of slots, and the node around it.
+"""State shared by both sides of a slot move: the shard's slot record and the interface to the node.
 
-Only a primary changes the record, one change after the other, each by an entry in its log.
+Only the primary changes the record, one change at a time, each through an entry in its log.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -20,57 +20,63 @@ from azimuth.cluster.types import NodeId, Offset, ShardId, Slot, Term
 
 
 class Settling(Protocol):
+    """A pending wait for in-flight commands to finish and commit."""
+
     def look(self) -> None:
-        """Call it every tick."""
+        """Check whether the commands have finished. Call it on every tick."""
         ...
 
 
 class SlotsHost(Protocol):
     @property
     def orphans(self) -> frozenset[Slot]:
-        """Of shards that are gone: given away long ago (shard/routing/member_directory.py)."""
+        """The initial slots of removed shards, all of which have new owners (routing/member_directory.py)."""
         ...
 
     def now_us(self) -> int: ...
     def primary_of(self, shard: ShardId) -> NodeId | None:
-        """As far as we know."""
+        """Return the last known primary of `shard`, or None."""
         ...
 
     def send_slots(self, to: NodeId, message: SlotMessage) -> None:
-        """It may get lost."""
+        """Send a migration message to a node. Delivery is not guaranteed."""
         ...
 
     def broadcast(self, news: SlotUpdate) -> None: ...
 
     def served_term(self) -> Term | None:
-        """The term in which we are our shard's primary; None if we aren't, or hand over."""
+        """Return the term in which this node serves as primary, or None if it does not or is handing over."""
         ...
 
     def execute(self, words: Sequence[bytes], on_reply: Callable[[bytes], None]) -> None:
-        """With every right. The reply comes when it is committed, or never."""
+        """Execute a command with all permissions. `on_reply` is called after the commit, or never."""
         ...
 
     def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None: ...
 
     def propose_slots(self, record: bytes) -> None:
-        """An entry of kind SLOTS. Raises NotLeader."""
+        """Propose a SLOTS entry. Raises NotLeader if this node does not lead."""
         ...
 
     def settle(self, slots: frozenset[Slot], on_settled: Callable[[bool], None]) -> Settling:
-        """Whatever clients have sent for these slots, and what may change any key, comes to its end and is
-        committed. False: the engine refuses to say. Never called at once."""
+        """Wait until in-flight commands for `slots`, and those that may change any key, have finished and
+        committed.
+
+        `on_settled` is never called synchronously. It gets False if the engine refuses to answer.
+        """
         ...
 
     def offsets(self) -> tuple[Offset, Offset]:
-        """Of the effect stream: committed, and applied by our engine."""
+        """Return the committed offset of the effect stream and the offset that the local engine has
+        applied."""
         ...
 
     def on_slots_given(self, slots: frozenset[Slot]) -> None:
-        """They are another shard's from now on."""
+        """Handle the commit that gives `slots` to another shard."""
         ...
 
     def on_route_changed(self) -> None:
-        """Commands that wait may go on."""
+        """Retry the commands that are waiting for a route."""
         ...
 
 
@@ -80,11 +86,12 @@ class SlotLedger:
         self.shard_map = shard_map
         self.own = own
         self.record = SlotRecord()
-        self.unclaimed: frozenset[Slot] = frozenset()  # ours, and our log does not say so yet
-        self._proposed = (Term(0), 0)  # a change under way: its term and version
+        self.unclaimed: frozenset[Slot] = frozenset()  # slots given to this shard but not in its log yet
+        self._proposed = (Term(0), 0)  # term and version of the last proposed change
 
     def change(self, **fields: Any) -> bool:
-        """Put a record with these fields into our log. False if that cannot be now: try again."""
+        """Propose a slot record with these fields replaced. Returns False if the node is not serving or
+        another change is pending; retry later."""
         term = self.host.served_term()
         if term is None or (self._proposed[0] == term and self._proposed[1] > self.record.version):
             return False
@@ -97,12 +104,13 @@ class SlotLedger:
         return True
 
     def give(self, slots: frozenset[Slot], to: ShardId) -> bool:
-        """The decision: from the commit of this record on they are another shard's."""
+        """Propose giving `slots` to shard `to`, which owns them once the record commits. Return whether it
+        was proposed."""
         given = self.record.ownership.merged(self.shard_map.ownership).given(slots, to)
         return self.change(ownership=given, leftovers=self.record.leftovers | slots)
 
     def owned(self) -> Iterable[str]:
-        """Our slots as our log has them, as ranges: for a manifest."""
+        """Return the slot ranges that this shard owns according to its own log, formatted for a manifest."""
         logged = ShardMap(self.shard_map.topology)
         logged.learn_slots(self.record.ownership)
         return [f"{first}-{last}" for first, last in logged.slots_of(self.own)]

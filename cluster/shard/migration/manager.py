@@ -1,14 +1,14 @@
-"""Slots move between shards: what one node of a shard knows, holds back and does about it.
+"""Coordinates slot moves on one node.
 
-The protocol is in source.py (the source) and target.py (the target), the record that a shard's log
-keeps in shard/routing/slot_ownership.py and context.py. This module drives both sides, and owns:
+The protocol is in source.py and target.py. The record in the shard's log is defined in
+routing/slot_ownership.py and context.py. This module drives both sides and owns:
 
-* **what is held back** (`held`): slots that are being copied away; and slots that are ours, as others have
-  told us, while our own log does not say so, or our engine has not yet applied all that it says;
-* **the news**: every node learns the owners of slots, at once from the primary that commits it, later by
-  gossip;
-* **the leftovers**: keys of slots that are not the shard's, after a move from it or one to it that was given
-  up. Its primary finds and deletes them, through its engine and so on all replicas.
+* **held slots** (`held`), whose commands wait: slots that are being copied to another shard, and slots that
+  were given to this shard while its log does not record that yet or its engine has not caught up;
+* **ownership updates**: every node learns the new owner at once from the primary that commits the change, or
+  later by gossip;
+* **leftovers**: keys in slots that the shard does not own, after an outgoing move or an aborted incoming
+  move. The primary deletes them through its engine, and so on all replicas.
 """
 
 from collections.abc import Iterable
@@ -36,7 +36,7 @@ from azimuth.cluster.shard.routing.slot_ownership import (
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Slot
 
-SLOTS_MAX: Final = 1_024  # of one move: the names of their keys are kept in memory
+SLOTS_MAX: Final = 1_024  # per move, because the names of their keys are kept in memory
 HOLD_US: Final = 500_000
 HOLD_US_MAX: Final = 60_000_000
 
@@ -45,12 +45,12 @@ class SlotMoves(SlotLedger):
     def __init__(self, host: SlotsHost, shard_map: ShardMap, own: ShardId, log: Log) -> None:
         super().__init__(host, shard_map, own)
         self.export: Export | None = None
-        self.last: Export | None = None  # the last move from here that has ended
+        self.last: Export | None = None  # the last outgoing move that has ended
         self.held: frozenset[Slot] = frozenset()
         self._log = log
-        self._number = host.now_us()  # of the last move: another in each life of the node
+        self._number = host.now_us()  # number of the last move; differs between incarnations of the node
         self._behind: tuple[frozenset[Slot], Offset | None] | None = (
-            None  # new ones, when our engine is there
+            None  # newly owned slots, and the offset that the engine must reach to serve them
         )
         self._sweeping: object = None
         self.incoming = Import(self, self.learn_update)
@@ -58,8 +58,10 @@ class SlotMoves(SlotLedger):
     # -- the record ------------------------------------------------------------------------------------
 
     def learn(self, data: bytes) -> None:
-        """A committed entry, or what a manifest holds. ValueError, which ends the node, if a newer version
-        wrote it."""
+        """Apply an encoded slot record from a committed entry or a manifest.
+
+        Raises ValueError, which stops the node, if a newer format wrote the record.
+        """
         record = decode_record(data)
         if record.version <= self.record.version:
             return
@@ -85,12 +87,14 @@ class SlotMoves(SlotLedger):
             self.host.on_slots_given(given)
 
     def _owned(self, slot: Slot, since: Since | None) -> bool:
-        """Was it ours then?"""
+        """Return whether this shard owned `slot` according to `since`. None stands for the initial
+        assignment."""
         owner = self.shard_map.topology.shard_of_slot(slot).id if since is None else since.shard
         return owner == self.own
 
     def on_committed(self, *, leads: bool) -> None:
-        """After `learn`, when the rest of what was committed with it has been seen to."""
+        """Advance the moves, and on the leader broadcast the slot owners. Call it after `learn`, once the
+        other entries of the same commit are processed."""
         if self._behind is not None:
             self._catch_up()
         if leads:
@@ -99,10 +103,11 @@ class SlotMoves(SlotLedger):
                 self.export.on_record()
             self.incoming.on_record()
 
-    # -- slot owners -- ---------------------------------------------------------------------------------
+    # -- slot owners --
 
     def learn_update(self, ownership: Ownership) -> None:
-        """From any peer: committed facts."""
+        """Merge committed slot ownership received from a peer, and claim slots that were given to this
+        shard."""
         if self.shard_map.learn_slots(ownership):
             held = self.held
             self.update_held()
@@ -111,7 +116,8 @@ class SlotMoves(SlotLedger):
         self._claim()
 
     def _claim(self) -> None:
-        """Rule 3 of target.py."""
+        """Record newly received slots in this shard's log, unless some of their keys are still being written
+        to the engine."""
         if self.unclaimed and not self.incoming.executing:
             self.change(ownership=self.record.ownership.merged(self.shard_map.ownership))
 
@@ -119,7 +125,7 @@ class SlotMoves(SlotLedger):
         news = self.shard_map.ownership.news(self.record.ownership)
         ours = (change for change in news if change.since.shard == self.own)
         self.unclaimed = frozenset(slot for change in ours for slot in change.slots)
-        # Ours only because no peer has told us yet whose they are.
+        # Orphans appear to belong to the first shard only until a peer reports their real owner.
         held = self.unclaimed | {
             slot for slot in self.host.orphans if self.shard_map.ownership.since(slot) is None
         }
@@ -133,23 +139,25 @@ class SlotMoves(SlotLedger):
 
     @property
     def holds_whole(self) -> bool:
-        """Commands wait that may change any key."""
+        """Whether commands that may change any key must wait."""
         return (self.export is not None and bool(self.export.step)) or self.incoming.holds_whole
 
     @property
     def shard_numbers_named(self) -> int:
-        """The highest, be it of a shard that is gone. Our log may name it long after others know better."""
+        """The highest shard number that any ownership record names, including removed shards. The local log
+        may name a shard long after its removal."""
         runs = (*self.record.ownership.runs, *self.shard_map.ownership.runs)
         return max((int(run.since.shard) for run in runs), default=0)
 
     @property
     def busy(self) -> bool:
-        """Something is not yet as it will be."""
+        """Whether a move is in progress, slots are held, or leftovers remain to be deleted."""
         record = self.record
         return bool(self.export or record.incoming or record.leftovers or self.held)
 
     def _catch_up(self) -> None:
-        """A replica shows a slot only when its engine has all of it."""
+        """Release newly owned slots once the engine has applied all their keys, so that a replica never
+        serves part of a slot."""
         assert self._behind is not None
         slots, offset = self._behind
         committed, applied = self.host.offsets()
@@ -161,7 +169,7 @@ class SlotMoves(SlotLedger):
     # -- moves -----------------------------------------------------------------------------------------
 
     def start(self, slots: Iterable[Slot], to: ShardId, hold_us: int = HOLD_US) -> Export:
-        """Give these slots to another shard. ValueError says why not."""
+        """Start moving `slots` to shard `to`. Raises ValueError with the reason if the move cannot start."""
         wanted = frozenset(slots)
         term = self.host.served_term()
         if term is None:
@@ -192,8 +200,10 @@ class SlotMoves(SlotLedger):
         self.update_held()
 
     def forget(self, *, is_primary: bool) -> None:
-        """Our engine's connections are gone, or it serves no client any more. Only of a decision that may
-        still be committed its own primary waits for the end."""
+        """Abort migration work after the engine's connections were lost or it stopped serving.
+
+        An outgoing move continues only if this node is still primary and the move's decision may yet commit.
+        """
         self._sweeping = None
         self.incoming.forget()
         if self.export is not None and (self.export.can_stop or not is_primary):
@@ -225,7 +235,8 @@ class SlotMoves(SlotLedger):
             self.host.send_slots(sender, SlotUpdate(self.shard_map.ownership.encode()))
 
     def _on_question(self, sender: NodeId, move: MoveId) -> None:
-        """Rule 4 of target.py."""
+        """Reply to a target's question with `MoveOver` if the move has ended. Only a primary whose term is at
+        least the move's can know that."""
         term = self.host.served_term()
         if term is None or term < move.term or (self.export is not None and self.export.move == move):
             return
@@ -251,7 +262,8 @@ class SlotMoves(SlotLedger):
     # -- leftovers -------------------------------------------------------------------------------------
 
     def _sweep(self, slots: frozenset[Slot]) -> None:
-        """No command for these slots gets to the engine, so what is found now is all there is."""
+        """Delete all keys in `slots`, then remove the slots from the leftovers. No client command for them
+        reaches the engine, so one scan finds every key."""
         sweep = self._sweeping = object()
 
         def scan(cursor: bytes) -> None:
@@ -261,7 +273,7 @@ class SlotMoves(SlotLedger):
             if self._sweeping is not sweep:
                 return
             if reply[:1] == b"-":
-                self._sweeping = None  # a script keeps the engine busy: the next tick begins again
+                self._sweeping = None  # a script keeps the engine busy; retry on the next tick
                 return
             cursor, keys = parsed(reply)
             found = [key for key in keys if key_slot(key) in slots]
@@ -274,13 +286,13 @@ class SlotMoves(SlotLedger):
             if reply[:1] != b"-":
                 go_on(cursor)
             elif self._sweeping is sweep:
-                self._sweeping = None  # as above: they are still there
+                self._sweeping = None  # the keys were not deleted; retry on the next tick
 
         def go_on(cursor: bytes) -> None:
             if self._sweeping is not sweep:
                 return
             if self.host.served_term() is None:
-                self._sweeping = None  # a planned failover waits until nothing is on its way to the engine
+                self._sweeping = None  # stop, because a planned failover waits for an idle engine
             elif cursor != b"0":
                 scan(cursor)
             elif self.change(leftovers=self.record.leftovers - slots):

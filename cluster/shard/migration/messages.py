@@ -1,8 +1,7 @@
-"""What two shards say to each other while slots move (source.py, target.py).
+"""The messages between two shards during a slot move (source.py, target.py).
 
-The source asks, one request after the other, and says each again until it is answered: the node that is the
-target's primary by then answers it. `number` counts the requests of one move, so a late one is known for
-what it is.
+The source sends one request at a time and resends it until the target's current primary answers. `number`
+counts the requests of a move, so that delayed requests are recognised.
 """
 
 from dataclasses import dataclass
@@ -13,37 +12,38 @@ from azimuth.cluster.types import Slot
 
 
 class Item(NamedTuple):
-    """A key on its way."""
+    """A key that is being moved, with its expiry time and serialised value."""
 
     key: bytes
-    expires_ms: int  # since 1970; 0: never
-    value: bytes  # of DUMP
+    expires_ms: int  # Unix time; 0 if the key does not expire
+    value: bytes  # payload of DUMP
 
 
 @dataclass(frozen=True, slots=True)
 class MoveOffer:
-    """Will you take these? Answered once the target's log says that they may come."""
+    """A request to accept slots. It is answered once the target's log records them as incoming."""
 
     slots: frozenset[Slot]
 
 
 @dataclass(frozen=True, slots=True)
 class MovePiece:
-    """Keys of slots that the source holds back. Answered once they are committed in the target."""
+    """A batch of keys from held slots. It is answered once the target has committed the keys."""
 
     items: tuple[Item, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class MoveGiven:
-    """The source has committed that some slots are the target's. Answered once its own log says so, too."""
+    """A notice that the source has committed slots to the target. It is answered once the target's log
+    records that too."""
 
     ownership: bytes  # all moved slots, encoded
 
 
 @dataclass(frozen=True, slots=True)
 class MoveOver:
-    """Nothing more comes. What has not been given by now stays with the source."""
+    """A notice that the move has ended. Slots that were not given by now stay with the source."""
 
     ownership: bytes
 
@@ -51,7 +51,7 @@ class MoveOver:
 @dataclass(frozen=True, slots=True)
 class MoveRequest:
     move: MoveId
-    number: int  # from 1; 0: the answer to a MoveQuestion
+    number: int  # starts at 1; 0 in the reply to a MoveQuestion
     body: MoveOffer | MovePiece | MoveGiven | MoveOver
 
 
@@ -59,19 +59,19 @@ class MoveRequest:
 class MoveAnswer:
     move: MoveId
     number: int
-    error: str  # why the target does not do it; "": it is done
+    error: str  # why the target refuses; "" on success
 
 
 @dataclass(frozen=True, slots=True)
 class MoveQuestion:
-    """Is this move over? From the target, which has not heard from the source for a while."""
+    """The target's question whether a move has ended, sent when the source has been silent for a while."""
 
     move: MoveId
 
 
 @dataclass(frozen=True, slots=True)
 class SlotUpdate:
-    """Where the slots are that have moved, as the sender knows it: committed facts only."""
+    """The committed owners of all moved slots, as far as the sender knows them."""
 
     ownership: bytes
 

@@ -1,26 +1,26 @@
-"""The source of a move: gives slots to another shard, some at a time, each time as a whole.
+"""The source side of a slot move, which gives slots to another shard in atomic steps.
 
     OFFER ─> FIND ─> HOLD ─> COPY ─> DECIDE ─> TELL ─> END ─> over
        │      │   ^   │       │                 │  ^
        │      │   └───┼───────┼─────────────────┘  │
        └──────┴───────┴───────┴── gives up ────────┘
 
-1. The target agrees to take the slots (OFFER). The keys are found while all of them are served (FIND): SCAN
-   names those that were there, the effect stream those that came since. Where an effect does not tell its
-   keys (a newer engine's command), SCAN is asked again before the copy.
-2. Then, for a few slots at a time: new commands for them wait (HOLD) until the engine has executed, and the
-   log has committed, all that came before. So what is copied is all there is, and no client can change it.
-3. Each piece is committed in the target before the next one leaves (COPY).
-4. One record in the source's own log gives the slots away (DECIDE). That is the only decision: before it,
-   giving up is always safe; once it is proposed, neither shard may give up any more, for it may be committed.
-5. A waiting client is sent to the target when that has committed the record, too (TELL); if that takes long,
-   at once.
-6. A move is a thing of one primary in one term. If it loses its role the move is over, and the target asks
-   the next one what has become of it.
+1. The target agrees to take the slots (OFFER). Their keys are collected while the slots are still served
+   (FIND): SCAN finds the existing keys, and the effect stream shows new ones. If an effect's keys are unknown
+   (a newer engine's command), SCAN runs again before the copy.
+2. Then, for a few slots at a time, new commands wait (HOLD) until all earlier ones are executed and
+   committed. So the copy is complete, and no client can change the keys.
+3. The target commits each piece before the next one is sent (COPY).
+4. One record in the source's log gives the slots away (DECIDE). This is the only decision point. Before it,
+   aborting is always safe. Once it is proposed, neither shard may abort, because it may commit.
+5. Waiting clients are redirected once the target has committed the record too (TELL), or after a short
+   timeout.
+6. A move belongs to one primary in one term. If that node loses its role the move ends, and the target asks
+   the next primary for the outcome.
 
-A step holds as many slots as have `STEP_KEYS` keys together, one at least. If it cannot be copied within
-`hold_us` the move is given up, and the source serves on. Left out: copying a slot while it is served, and
-then only what has changed. Its clients would wait for less time where it is very large.
+A step holds as many slots as fit into `STEP_KEYS` keys, and at least one. If a step cannot be copied within
+`hold_us`, the move is aborted and the source keeps serving. Left out: copying a slot while it is served and
+then copying only the changes, which would shorten the wait for very large slots.
 """
 
 from collections import deque
@@ -45,17 +45,18 @@ from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.types import ShardId, Slot
 
-AGAIN_US: Final = 100_000  # to say a request again
-OFFER_US: Final = 60_000_000  # the target may have to clean up first
-TELL_US: Final = 300_000  # for which clients wait for the target
+RESEND_US: Final = 100_000  # interval for resending a request
+OFFER_US: Final = 60_000_000  # timeout of the offer; the target may have to delete leftovers first
+TELL_US: Final = 300_000  # how long clients wait for the target to commit the new ownership
 END_US: Final = 5_000_000
 STEP_KEYS: Final = 500
 SCAN_KEYS: Final = 1_000
 BATCH_KEYS: Final = 50
 PIECE_BYTES: Final = 1 << 20
-VALUE_BYTES_MAX: Final = 64 << 20  # what one entry of the target's log may hold, with some room
-DELETING: Final = frozenset({b"DEL", b"UNLINK", b"HDEL"})  # also by expiry, which happens on both sides
-_FEED_BYTES: Final = 16 << 10  # hiredis moves what is left of its buffer again and again
+VALUE_BYTES_MAX: Final = 64 << 20  # must fit into one entry of the target's log, with a margin
+# Also caused by expiry, which happens on both sides
+DELETING: Final = frozenset({b"DEL", b"UNLINK", b"HDEL"})
+_FEED_BYTES: Final = 16 << 10  # feed hiredis small pieces, because it repeatedly moves the rest of its buffer
 
 
 class Phase(Enum):
@@ -97,29 +98,30 @@ class Export:
         self.slots = slots
         self.left = set(slots)  # not given away yet
         self.phase = Phase.OFFER
-        self.trouble = ""  # why it ended before all was given
-        self.gave_up = False  # and not because we lost our role
-        self.step: frozenset[Slot] = frozenset()  # what is held back
+        self.trouble = ""  # why the move ended before all slots were given
+        self.gave_up = False  # the move was aborted for a reason other than losing the primary role
+        self.step: frozenset[Slot] = frozenset()  # the slots whose commands are held back
         self._ledger = ledger
         self._host = ledger.host
         self._on_step_changed, self._on_over = on_step_changed, on_over
         self._hold_us = hold_us
         self._keys: dict[Slot, dict[bytes, None]] = {}
-        self._missed = False  # an effect did not say which keys it changes
+        self._missed = False  # the keys of some effect were unknown
         self._to_copy: deque[bytes] = deque()
         self._pieces: deque[tuple[Item, ...]] = deque()
         self._settling: Settling | None = None
         self._proposed = False
         self._number = 0
-        self._request: MoveRequest | None = None  # not answered yet
+        self._request: MoveRequest | None = None  # the unanswered request
         self._on_answer: Callable[[], None] = lambda: None
-        self._again_us = 0
+        self._resend_us = 0
         self._until_us = self._host.now_us() + OFFER_US
         self._ask(MoveOffer(slots), self._find)
 
     @property
     def can_stop(self) -> bool:
-        """No decision of it may still be committed."""
+        """Whether the move can be aborted safely, which is the case unless a decision is proposed and may
+        still commit."""
         return not self._proposed
 
     def _enter(self, phase: Phase) -> None:
@@ -132,10 +134,10 @@ class Export:
         self._number += 1
         self._request = MoveRequest(self.move, self._number, body)
         self._on_answer = on_answer
-        self._say()
+        self._send_request()
 
-    def _say(self) -> None:
-        self._again_us = self._host.now_us() + AGAIN_US
+    def _send_request(self) -> None:
+        self._resend_us = self._host.now_us() + RESEND_US
         primary = self._host.primary_of(self.to)
         if primary is not None and self._request is not None:
             self._host.send_slots(primary, self._request)
@@ -151,8 +153,8 @@ class Export:
 
     def on_tick(self) -> None:
         now_us = self._host.now_us()
-        if self._request is not None and now_us >= self._again_us:
-            self._say()
+        if self._request is not None and now_us >= self._resend_us:
+            self._send_request()
         match self.phase:
             case Phase.OFFER if now_us > self._until_us:
                 self.give_up(f"shard {self.to} did not take them in time")
@@ -177,14 +179,14 @@ class Export:
                 pass
 
     def give_up(self, why: str) -> None:
-        """Before the decision: the source serves on."""
+        """Abort the move, resume serving the held slots and notify the target. No decision may be pending."""
         assert self.can_stop
         self.trouble, self.gave_up = why, True
         self._release()
         self._end()
 
     def stop(self, why: str) -> None:
-        """At once, without a word to the target."""
+        """End the move at once without notifying the target."""
         self.trouble = self.trouble or why
         self._request = None
         self._proposed = False
@@ -197,7 +199,7 @@ class Export:
         self._until_us = self._host.now_us() + END_US
         self._ask(MoveOver(self._ledger.shard_map.ownership.encode()), lambda: self.stop(""))
 
-    # -- which keys there are --------------------------------------------------------------------------
+    # -- finding keys --
 
     def _find(self) -> None:
         self._enter(Phase.FIND)
@@ -211,7 +213,7 @@ class Export:
         if self.phase not in (Phase.FIND, Phase.COPY):
             return
         if reply[:1] == b"-":
-            self.give_up(f"the engine says {_text(reply)}")
+            self.give_up(f"the engine replied {_text(reply)}")
             return
         cursor, keys = parsed(reply)
         self._note(keys)
@@ -229,7 +231,7 @@ class Export:
                 self._keys.setdefault(slot, {})[key] = None
 
     def on_effects(self, payload: bytes) -> None:
-        """An EFFECTS entry of ours is committed."""
+        """Collect the keys of moving slots from a committed EFFECTS entry of this primary."""
         if self.phase is Phase.OFFER:
             return
         effects, reader = payload[HEADER_BYTES:], hiredis.Reader()
@@ -240,10 +242,11 @@ class Export:
                 self._missed = self._missed or keys is None
                 self._note(keys or ())
                 if self.phase in (Phase.COPY, Phase.DECIDE) and self.can_stop:
-                    self._mind(effect[0].upper(), keys or ())
+                    self._abort_if_held_key_written(effect[0].upper(), keys or ())
 
-    def _mind(self, command: bytes, keys: Sequence[bytes]) -> None:
-        """Clients' commands for these slots wait. A script can write what it does not name."""
+    def _abort_if_held_key_written(self, command: bytes, keys: Sequence[bytes]) -> None:
+        """Abort the move if an effect wrote a key of a held slot. Commands for these slots wait, but a script
+        can write keys that it did not declare."""
         if command not in DELETING and any(key_slot(key) in self.step for key in keys):
             self.give_up("a script has written a key of these slots that it did not name")
 
@@ -273,7 +276,7 @@ class Export:
             self.give_up("the engine is busy with a script")
             return
         self._enter(Phase.COPY)
-        if self._missed:  # nothing of these slots changes now, so this finds all
+        if self._missed:  # the held slots cannot change now, so this scan finds every key
             self._missed = False
             self._scan(b"0")
         else:
@@ -307,7 +310,7 @@ class Export:
         size = 0
         for key, dumped, expires in zip(keys, replies[::2], replies[1::2], strict=True):
             if dumped[:1] != b"$" or expires[:1] != b":":
-                self.give_up(f"the engine says {_text(dumped)}")
+                self.give_up(f"the engine replied {_text(dumped)}")
                 return
             if dumped[:2] == b"$-" or expires == b":-2\r\n":
                 continue  # it has expired, or was deleted before
@@ -325,12 +328,12 @@ class Export:
         self._copy()
 
     def _decide(self) -> None:
-        """Everything of the step is committed in the target."""
+        """Propose giving away the step's slots. The target must have committed all their keys."""
         if not self._proposed:
             self._proposed = self._ledger.give(self.step, self.to)
 
     def on_record(self) -> None:
-        """Our log says something new about slots."""
+        """Notify the target if the newly committed slot record gives it the step's slots."""
         ownership = self._ledger.record.ownership
         owners = {None if (since := ownership.since(slot)) is None else since.shard for slot in self.step}
         if self.phase is not Phase.DECIDE or owners != {self.to}:
@@ -341,21 +344,21 @@ class Export:
             self._keys.pop(slot, None)
         self._enter(Phase.TELL)
         self._until_us = self._host.now_us() + TELL_US
-        self._ask(MoveGiven(ownership.encode()), self._on_told)
+        self._ask(MoveGiven(ownership.encode()), self._on_target_committed)
 
-    def _on_told(self) -> None:
+    def _on_target_committed(self) -> None:
         self._release()
         self._next_step()
 
     def _release(self) -> None:
-        """Releases the clients that wait for these slots."""
+        """Release the clients that wait for the held slots."""
         if self.step:
             self.step = frozenset()
             self._on_step_changed()
 
 
 def parsed(reply: bytes) -> tuple[bytes, list[bytes]]:
-    """Of SCAN: cursor and keys."""
+    """Return the cursor and keys of a SCAN reply."""
     reader = hiredis.Reader()
     reader.feed(reply)
     cursor, keys = reader.gets()

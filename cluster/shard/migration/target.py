@@ -1,17 +1,19 @@
-"""The target of a move: takes slots that another shard gives.
+"""The target side of a slot move, which receives slots from another shard.
 
-1. Before the first key comes, the log says that these slots are on their way here (`SlotRecord.incoming`).
-   So every later primary knows whose keys these may be, and deletes none before it knows the end of the move.
-2. What has come is never shown: clients are sent to the source until the log says that a slot is ours.
-3. It says so once the source has committed that it gave the slot away, whichever node tells us, and no
-   earlier: and not while a key of the move is still on its way into the engine, which could undo what a
-   client writes.
-4. A target that hears nothing of a move for a while asks the source's primary. That one knows the end, if it
-   serves in a term no older than the move's: everything that was ever decided is in its log.
-5. What was not given in the end is deleted (manager.py), before any of these slots is taken again.
-6. A command that may change any key (FLUSHALL, a script without keys) waits from the first key on until the
-   fate of the slots is known: it must not take half of what has come. Scripts that say FLUSHALL are refused
-   (front/protocol/command_table.py).
+1. Before the first key arrives, the log records the slots as incoming (`SlotRecord.incoming`). So every later
+   primary knows where these keys come from, and deletes none until it knows the outcome of the move.
+2. Received keys are not served: clients are redirected to the source until the log records that this shard
+   owns the slot.
+3. The log records that only after some node reports that the source has committed giving the slot away. It
+   also waits while keys of the move are still being written to the engine, because they could overwrite a
+   client's write.
+4. If the source is silent for a while, the target asks the source's primary. A primary whose term is at least
+   the move's knows the outcome, because every decision is in its log.
+5. Keys of slots that were not given in the end are deleted (manager.py) before those slots are accepted
+   again.
+6. A command that may change any key (FLUSHALL, a script without keys) waits from the first key until the
+   outcome is known, so that it never affects only part of the received keys. Scripts that call FLUSHALL are
+   refused (front/protocol/command_table.py).
 """
 
 from collections.abc import Callable
@@ -32,12 +34,13 @@ from azimuth.cluster.shard.routing.slot_ownership import Incoming, MoveId, Owner
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import NodeId
 
-SILENCE_US: Final = 1_000_000  # of the source, before we ask
-ASK_AGAIN_US: Final = 300_000
+SILENCE_US: Final = 1_000_000  # ask the source after it has been silent for this long
+QUESTION_INTERVAL_US: Final = 300_000
 
 
 class Import:
-    """Of the primary: what a log need not remember. Another one begins with nothing."""
+    """The primary's in-memory state of an incoming move. It is not replicated, so a new primary starts
+    without it."""
 
     def __init__(self, ledger: SlotLedger, learn_update: Callable[[Ownership], None]) -> None:
         self._learn_update = learn_update
@@ -46,25 +49,28 @@ class Import:
         self.forget()
 
     def forget(self) -> None:
-        """Our engine serves no client any more. The next primary may find keys in it that have come."""
-        self._done: tuple[MoveId, int] | None = None  # the last piece that is committed here
-        self._last: tuple[NodeId, MoveRequest] | None = None  # what is not answered yet
-        self._ask_us = self._host.now_us() + ASK_AGAIN_US
-        self.executing = 0  # keys on their way into the engine
-        self._settling: Settling | None = None  # before the first key: what may still change any key
-        self._has_keys = True  # rule 6
-        self._knows = False  # since when: not if another primary took the first of them
+        """Reset the state when the engine stops serving. The next primary must assume that keys have already
+        arrived."""
+        self._done: tuple[MoveId, int] | None = None  # the last piece that was committed here
+        self._last: tuple[NodeId, MoveRequest] | None = None  # the unanswered request and its sender
+        self._ask_us = self._host.now_us() + QUESTION_INTERVAL_US
+        self.executing = 0  # number of keys being written to the engine
+        # Wait for commands that may change any key, before the first key
+        self._settling: Settling | None = None
+        self._has_keys = True  # the engine may hold keys of slots that are not owned yet
+        self._saw_offer = False  # this primary accepted the offer, so it has seen every piece
 
     @property
     def holds_whole(self) -> bool:
-        """Rule 6."""
+        """Whether commands that may change any key must wait, because the engine may hold keys of an
+        undecided move."""
         return self._has_keys and self._ledger.record.incoming is not None
 
     # -- from the source -------------------------------------------------------------------------------
 
     def on_request(self, sender: NodeId, request: MoveRequest) -> None:
         if self._host.served_term() is None:
-            return  # it will be said again
+            return  # the source will resend the request
         incoming = self._ledger.record.incoming
         if incoming is not None and incoming.move == request.move:
             self._ask_us = self._host.now_us() + SILENCE_US
@@ -83,12 +89,13 @@ class Import:
                 self._on_over(request, request.body)
 
     def _is_newest(self, request: MoveRequest) -> bool:
-        """All keys that have come are of slots that are ours now."""
+        """Return whether `request` follows every piece received, so that all received keys belong to slots
+        that are owned now."""
         late = self._done is not None and self._done[0] == request.move and self._done[1] > request.number
-        return self._knows and not late and not self.executing and self._settling is None
+        return self._saw_offer and not late and not self.executing and self._settling is None
 
     def on_record(self) -> None:
-        """Our log says something new: what was asked for may be so now."""
+        """Retry the unanswered request after the slot record has changed, because it may be satisfied now."""
         if self._last is not None and not isinstance(self._last[1].body, MovePiece):
             self.on_request(*self._last)
 
@@ -105,9 +112,9 @@ class Import:
         elif any(self._ledger.shard_map.owner(slot) == self._ledger.own for slot in offer.slots):
             self._answer("it owns some of them already")
         elif record.incoming is None and not record.leftovers & offer.slots:
-            self._knows = self._ledger.change(incoming=Incoming(request.move, offer.slots))
-            self._has_keys = self._has_keys and not self._knows
-        # Else the end of another move has to be known first, or its leftovers have to go.
+            self._saw_offer = self._ledger.change(incoming=Incoming(request.move, offer.slots))
+            self._has_keys = self._has_keys and not self._saw_offer
+        # Otherwise another move must end first, or its leftovers must be deleted.
 
     def _on_piece(self, sender: NodeId, request: MoveRequest, piece: MovePiece) -> None:
         incoming = self._ledger.record.incoming
@@ -165,7 +172,7 @@ class Import:
             left = {slot for slot in incoming.slots if ledger.shard_map.owner(slot) != ledger.own}
             ledger.change(incoming=None, leftovers=ledger.record.leftovers | left)
 
-    # -- by itself -------------------------------------------------------------------------------------
+    # -- timers --
 
     def on_tick(self) -> None:
         now_us = self._host.now_us()
@@ -173,7 +180,7 @@ class Import:
             self._settling.look()
         incoming = self._ledger.record.incoming
         if incoming is not None and now_us >= self._ask_us:
-            self._ask_us = now_us + ASK_AGAIN_US
+            self._ask_us = now_us + QUESTION_INTERVAL_US
             primary = self._host.primary_of(incoming.move.source)
             if primary is not None:
                 self._host.send_slots(primary, MoveQuestion(incoming.move))

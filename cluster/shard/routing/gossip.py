@@ -1,11 +1,10 @@
-"""Which node leads which shard, as nodes tell each other: pushed on change, exchanged now and then. The
-highest term wins; `ShardMap.learn` holds the rule.
+"""Gossip messages, which spread the leader of each shard. They are pushed on a change and exchanged
+periodically. The highest term wins (`ShardMap.learn`).
 
-Leaderships are a hint, never a proof: a node that wrongly believes itself primary is stopped by its lease and
-its log, not by this.
+Gossiped leadership is only a hint. A node that wrongly believes itself primary is stopped by its lease and
+its log.
 
-Here too: what else nodes of different shards say to each other (messages of PUBLISH, changes of functions,
-users).
+The other messages between shards are also defined here: PUBLISH, function changes, users and members.
 """
 
 from dataclasses import dataclass
@@ -15,26 +14,31 @@ from azimuth.cluster.types import NodeId, ShardId, Term
 
 
 class ParameterChange(NamedTuple):
-    """A parameter that a client has set (node/parameters.py). Of one name the greatest counts."""
+    """A parameter that a client has set (node/parameters.py). Of the changes to one name, the greatest tuple
+    wins."""
 
     name: str
     version: int
-    is_over: bool  # cluster.toml says something newer
+    is_over: bool  # a newer value in cluster.toml overrides the change
     value: str
 
 
 @dataclass(frozen=True, slots=True)
 class Gossip:
-    """Pushed on a change, and exchanged with one random peer twice a second.
+    """A node's view of the cluster, pushed on a change and exchanged with one random peer twice a second.
 
-    Leaderships the sender knows of, each `(shard, term, leader)`; at most one a shard, sorted by shard.
-    `access_version`: of the record of users that it has. A peer that has a newer one answers with it.
-    `members`: likewise of the members of each shard where they have changed, `(shard, version)`; a peer that
-    has an older one sends its own Gossip back, to be told. `slots_digest`: of the moved slots that it knows
-    of (slot_ownership.py). A peer that knows others tells them. `loading`: the sender, `silent`: each node
-    that is, in the shard that it leads (health.py). `parameters`: all that clients have set. `grace_us`: for
-    so long the sender may be silent (node/grace.py). `scripts`: an encoded update of the script cache,
-    between members of one shard (node/script_replication.py).
+    * `leaderships`: the known `(shard, term, leader)`, at most one per shard, sorted by shard.
+    * `access_version`: the version of the sender's access record. A peer with a newer record replies with it.
+    * `members`: `(shard, version)` of each shard whose members have changed. A peer with a newer record
+      replies with it, and a peer with an older one replies with its own Gossip to get the update.
+    * `slots_digest`: the digest of the moved slots (slot_ownership.py). A peer with another digest sends its
+      own slots.
+    * `loading`: whether the sender's engine is loading.
+    * `silent`: the unresponsive nodes of the shard that the sender leads (health.py).
+    * `parameters`: all parameters that clients have set.
+    * `grace_us`: the grace period for which the sender may be silent (node/grace.py).
+    * `scripts`: an encoded update of the script cache, between members of one shard
+      (node/script_replication.py).
     """
 
     leaderships: tuple[tuple[ShardId, Term, NodeId], ...]
@@ -50,7 +54,7 @@ class Gossip:
 
 @dataclass(frozen=True, slots=True)
 class Publication:
-    """PUBLISH was executed in another shard; from there to the leader of ours. It may get lost."""
+    """A PUBLISH that is forwarded to the leader of another shard. Delivery is not guaranteed."""
 
     channel: bytes
     message: bytes
@@ -58,8 +62,8 @@ class Publication:
 
 @dataclass(frozen=True, slots=True)
 class FunctionsRequest:
-    """A client's command that changes functions, for the sequencer (shard/functions.py). `number` is the
-    asking node's."""
+    """A client's command that changes functions, forwarded to the sequencer (shard/functions.py). The
+    requesting node assigns `number`."""
 
     number: int
     words: tuple[bytes, ...]
@@ -73,7 +77,7 @@ class FunctionsReply:
 
 @dataclass(frozen=True, slots=True)
 class FunctionsChange:
-    """All functions that the sequencer has now, as a command that puts them in place of ours."""
+    """The sequencer's complete set of functions, as a command that replaces the receiver's functions."""
 
     term: Term
     number: int
@@ -84,20 +88,19 @@ class FunctionsChange:
 class FunctionsChanged:
     term: Term
     number: int
-    error: bytes  # as the engine said it, "ERR …"; b"": it is committed
+    error: bytes  # the engine's error text, "ERR …"; b"" if the change is committed
 
 
 @dataclass(frozen=True, slots=True)
 class AccessRecord:
-    """A record of users (shard/acl.py), encoded. The leader of a shard that has an older one puts it into its
-    log."""
+    """An encoded access record (shard/acl.py). A leader whose record is older appends this one to its log."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class MembersRecord:
-    """The members of a shard from its log entry `version` on (members.py), encoded."""
+    """The encoded members of a shard, as of its log entry `version` (members.py)."""
 
     shard: ShardId
     version: int

@@ -1,7 +1,7 @@
-"""Which nodes can answer clients, as far as is known: `CLUSTER SLOTS` sends no client to the others.
+"""Tracks which nodes can answer clients, so that `CLUSTER SLOTS` does not list the others.
 
-Each node says of itself whether its engine is still being filled. A silent node is missed by the
-leader of its shard, and the leader says so. Both go with gossip, and to all nodes at once when they change.
+Each node reports whether its own engine is loading, and each leader reports the unresponsive members of its
+shard. Both travel by gossip and are broadcast at once when they change.
 """
 
 from collections.abc import Collection, Iterable
@@ -10,11 +10,11 @@ from typing import Final
 
 from azimuth.cluster.types import NodeId, ShardId
 
-SILENT_US: Final = 5_000_000  # a busy node must not come and go
+SILENT_US: Final = 5_000_000  # long enough that a busy node does not flap
 
 
 class Health(Enum):
-    """In the words of CLUSTER SHARDS."""
+    """A node's health, with the values that CLUSTER SHARDS uses."""
 
     ONLINE = "online"
     LOADING = "loading"
@@ -35,30 +35,31 @@ class KnownHealth:
         return node in self._loading
 
     def hear_loading(self, node: NodeId, loading: bool) -> None:
-        """A node says it of itself."""
+        """Record a node's own report of whether its engine is loading."""
         if loading:
             self._loading.add(node)
         else:
             self._loading.discard(node)
 
     def hear_silent(self, shard: ShardId, silent: Iterable[NodeId]) -> None:
-        """The shard's leader says it of the others."""
+        """Record the unresponsive members that the leader of `shard` reports."""
         self._silent[shard] = frozenset(silent)
 
 
 class Roll:
-    """Of a leader: the members that have not answered for `SILENT_US`."""
+    """A leader's tracker of the members that have not answered for `SILENT_US`."""
 
     def __init__(self) -> None:
         self._answered_us: dict[NodeId, int] = {}
 
     def forget(self) -> None:
-        """A new term: every member has just answered, for all we know."""
+        """Reset the tracker for a new term, as if every member had just answered."""
         self._answered_us.clear()
 
     def call(
         self, now_us: int, members: Iterable[NodeId], answering: Collection[NodeId]
     ) -> tuple[NodeId, ...]:
+        """Record which members are answering now, and return those that have been silent for `SILENT_US`."""
         silent = []
         for node in members:
             if node in answering:

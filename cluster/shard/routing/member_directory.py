@@ -1,20 +1,19 @@
-"""The members of each shard, and where they are, as far as this node knows.
+"""This node's view of the members of each shard and their addresses.
 
-It begins with the cluster's description. Then two things change it:
+The view starts from the cluster's configuration and has two sources of updates:
 
-1. For the node's own shard, the newest membership in its log, committed or not: Raft goes by that, and has to
-   find every member in it.
-2. Records of what is committed (`MembersRecord`), from its own log and, of all shards, by gossip. The highest
-   version wins. One of its own shard that is newer than its log helps a node that was away for long: it may
-   know no member's current address.
+1. For the node's own shard, the newest membership in its log, committed or not. Raft uses that membership and
+   must be able to reach every member in it.
+2. Committed records (`MembersRecord`), from the node's own log and, for all shards, from gossip. The highest
+   version wins. A record of the own shard that is newer than the log helps a node that was down for long and
+   may know no member's current address.
 
-A record of a shard that is not described is one of a **new shard**, which owns no slots yet; one without
-nodes says that the shard is **gone**, which owns none any more. The slots that such a one had at first fall
-to the first shard, as far as the description goes: in truth each has long been given to another shard
-(slot_ownership.py).
+A record of a shard that is not configured announces a **new shard**, which owns no slots yet. A record
+without nodes announces a **removed shard**, which owns none any more. In the topology its initial slots fall
+to the first shard, although each of them has already moved to some other owner (slot_ownership.py).
 
-A node that is not in the newest record of its own shard **was removed**. It keeps itself in its picture,
-hidden from clients, so that it can still say which node it is.
+A node that is missing from the newest record of its own shard **was removed**. It keeps itself in its view,
+hidden from clients, so that it can still identify itself.
 """
 
 from dataclasses import replace
@@ -32,35 +31,41 @@ class Roster:
         self.topology = topology
         self._me = topology.node(node_id)
         self._log = log
-        self._described = topology.shard(self._me.shard).nodes
+        self._configured = topology.shard(self._me.shard).nodes
         self._records: dict[ShardId, MembersRecord] = {}
-        self._own: tuple[Index, tuple[NodeSpec, ...]] = (Index(0), self._described)  # what our log says
+        # The index and the nodes of the newest membership in the local log.
+        self._own: tuple[Index, tuple[NodeSpec, ...]] = (Index(0), self._configured)
         self._followed: Membership | None = None
         self.was_removed = False
-        self.orphans: frozenset[Slot] = frozenset()  # of shards that are gone: given away long ago
+        self.orphans: frozenset[Slot] = frozenset()  # initial slots of removed shards; all have new owners
 
     def described_membership(self) -> Membership:
-        """Of our shard, from the description."""
-        return Membership(voters=frozenset(node.id for node in self._described if not node.joining))
+        """Return the membership of this node's shard according to the configuration."""
+        return Membership(voters=frozenset(node.id for node in self._configured if not node.joining))
 
     def members(self, membership: Membership) -> Members:
-        """What `membership`, the newest in our log, says of its members. A node that is to come, as far as
-        the description goes, was none yet: or it would seem to come for the second time."""
+        """Return the member details of `membership`, or the configured nodes if it has none.
+
+        Nodes that are configured as joining are left out. Otherwise they would seem to join for a second
+        time.
+        """
         if membership.details:
             return decode_nodes(membership.details)
-        return members_of(node for node in self._described if not node.joining)
+        return members_of(node for node in self._configured if not node.joining)
 
     def follow(self, membership: Membership, index: Index) -> None:
-        """Our log says so now."""
+        """Update the view with the newest membership in the local log, committed or not."""
         if membership is self._followed:
             return
         self._followed = membership
         self._own = index, in_membership(self.members(membership), membership)
-        self._draw()
+        self._rebuild_topology()
 
     def on_committed(self, index: Index, membership: Membership) -> MembersRecord | None:
-        """Our log says so for good; the record for the other shards. None in the middle of a change: its end
-        follows at once."""
+        """Record a committed membership and return the record for the other shards.
+
+        Returns None for a joint configuration, because the final one follows at once.
+        """
         if membership.outgoing:
             return None
         nodes = in_membership(self.members(membership), membership)
@@ -70,14 +75,15 @@ class Roster:
         return record
 
     def hear(self, record: MembersRecord) -> None:
-        """That shard's log has committed these members."""
+        """Update the view with a shard's committed members, unless a newer record is known."""
         known = self._records.get(record.shard)
         if known is None or known.version < record.version:
             self._records[record.shard] = record
-            self._draw()
+            self._rebuild_topology()
 
     def voters(self) -> tuple[Membership, Index] | None:
-        """Of our shard, and since when, if a peer has told us."""
+        """Return the voters in the newest committed record of this node's shard, and the record's index.
+        Returns None if there is no record."""
         record = self._records.get(self._me.shard)
         if record is None:
             return None
@@ -86,22 +92,22 @@ class Roster:
 
     @property
     def shard_numbers_used(self) -> int:
-        """The highest that any shard has or had, as far as we know."""
+        """The highest number of any current or removed shard that this node knows of."""
         return max(int(shard) for shard in {*self._records, *(one.id for one in self.topology.shards)})
 
     def versions(self) -> tuple[tuple[ShardId, int], ...]:
-        """For gossip."""
+        """Return `(shard, version)` of each known record, for gossip."""
         return tuple((shard, self._records[shard].version) for shard in sorted(self._records))
 
     def is_behind(self, versions: tuple[tuple[ShardId, int], ...]) -> bool:
-        """Does a peer with these versions know what we don't?"""
+        """Return whether a peer with these versions has a record that this node lacks."""
         return any(
             shard not in self._records or self._records[shard].version < version
             for shard, version in versions
         )
 
     def newer_than(self, versions: tuple[tuple[ShardId, int], ...]) -> list[MembersRecord]:
-        """What a peer with these versions lacks."""
+        """Return the records that a peer with these versions lacks."""
         known = dict(versions)
         return [
             self._records[shard]
@@ -109,27 +115,28 @@ class Roster:
             if self._records[shard].version > known.get(shard, 0)
         ]
 
-    def _draw(self) -> None:
-        """`topology` anew, from the newest that is known of each shard."""
+    def _rebuild_topology(self) -> None:
+        """Rebuild `topology` from the newest known members of each shard."""
         own = self._records.get(self._me.shard)
         if own is not None and own.version >= self._own[0]:
             self.was_removed = self._is_without_us(decode_nodes(own.data))
-        drawn = [replace(shard, nodes=self._nodes(shard)) for shard in self.topology.shards]
-        described = {shard.id for shard in drawn}
-        new = [ShardSpec(shard, (), ()) for shard in self._records if shard not in described]
-        drawn += [replace(shard, nodes=self._nodes(shard)) for shard in new]
-        orphans = tuple(slots for shard in drawn if not shard.nodes for slots in shard.slots)
+        updated = [replace(shard, nodes=self._nodes(shard)) for shard in self.topology.shards]
+        configured = {shard.id for shard in updated}
+        new = [ShardSpec(shard, (), ()) for shard in self._records if shard not in configured]
+        updated += [replace(shard, nodes=self._nodes(shard)) for shard in new]
+        orphans = tuple(slots for shard in updated if not shard.nodes for slots in shard.slots)
         self.orphans |= {Slot(slot) for low, high in orphans for slot in range(low, high + 1)}
-        first, *others = sorted((shard for shard in drawn if shard.nodes), key=lambda shard: shard.id)
+        first, *others = sorted((shard for shard in updated if shard.nodes), key=lambda shard: shard.id)
         shards = (replace(first, slots=(*first.slots, *orphans)), *others)
         if shards != self.topology.shards:
             try:
                 self.topology = replace(self.topology, shards=shards)
-            except ConfigError as error:  # what we know of one shard may be older than of another
+            except ConfigError as error:  # the records of two shards may differ in age and conflict
                 self._log.warning("members_contradict", reason=str(error))
 
     def _is_without_us(self, members: Members) -> bool:
-        """Was this node removed? A node with a higher number than any that they knew is still to come."""
+        """Return whether `members` shows that this node was removed. A node whose number is higher than any
+        used so far has yet to join."""
         known = members_of(members.nodes, members.numbers_used).numbers_used
         is_to_come = bool(members.nodes) and number_of(self._me.id) > known
         return not is_to_come and all(node.id != self._me.id for node in members.nodes)

@@ -1,24 +1,23 @@
-"""The nodes of a shard and where they are, as its log carries them, and the way from one set to the next.
+"""The members of a shard as its log stores them, and the steps of a membership change.
 
-What Raft's membership (cluster/raft/membership.py) says in names, its `details` say in full: one `NodeSpec`
-for each member. So a node that has the log can find every member in it, also one that came an hour ago at an
-address that stands in no description. The other shards are told by gossip.
+Raft's membership (cluster/raft/membership.py) holds only node ids. Its `details` add one `NodeSpec` per
+member, so a node that has the log can reach every member, even one whose address is in no configuration file.
+Other shards learn the members by gossip.
 
-A **version** is the index of the log entry that the record comes from: it only rises, also across leaders.
+A record's **version** is the index of its log entry, so it only increases, also across leaders.
 
-`next_step` takes a node's place in a shard without a moment in which fewer disks than before would do:
+`next_step` replaces a node without ever reducing the number of disks that a commit needs:
 
-    newcomer learns ──> has caught up ──> both majorities count ──> the newcomer's counts alone, the other is
-    out
+    new node is a learner ──> has caught up ──> joint consensus ──> new voters only, old node removed
 
-Several come and go in one such change. One after the other, three members would become five by way of four,
-of which some zone has half.
+Several nodes can join and leave in one change. One at a time, three members would grow to five by way of
+four, and some zone would hold half of those four.
 
-It says what is next from what the log says now, and remembers nothing. So the caller may ask again at any
-time, of any leader, and a change that was interrupted goes on where it was.
+`next_step` keeps no state and works from the current log. So the caller may retry at any time and on any
+leader, and an interrupted change resumes.
 
-Ids are never used again (regression 17): a node that comes back after years, with the vote of an earlier life
-on its disk, must not be taken for its successor. `numbers_used` is the highest that any member ever had.
+Ids are never reused (regression 17): a node that returns with an old vote on its disk must not be mistaken
+for its successor. `numbers_used` is the highest number that any member ever had.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -38,8 +37,8 @@ MEMBERS_MAX: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    nodes: tuple[NodeSpec, ...]  # in the order of their ids
-    numbers_used: int  # the highest of them all, and of those that were here before
+    nodes: tuple[NodeSpec, ...]  # sorted by id
+    numbers_used: int  # the highest number of any current or former member
 
     def encode(self) -> bytes:
         rows = [
@@ -60,7 +59,8 @@ class Members:
 
 
 def decode_nodes(data: bytes) -> Members:
-    """ValueError if it is no such record. b"" is the empty record of a group that never changed."""
+    """Decode a members record; b"" is the empty record of a group that never changed. Raises ValueError if
+    the data is malformed."""
     if not data:
         return Members((), 0)
     try:
@@ -78,7 +78,7 @@ def decode_nodes(data: bytes) -> Members:
 def _node(*row: Any) -> NodeSpec:
     node_id, shard, az, host, port, peer_port, journal_only, joining = row
     if not all(isinstance(text, str) for text in (node_id, shard, az, host)):
-        raise ValueError("a name is no text")
+        raise ValueError("a name is not a string")
     return NodeSpec(
         NodeId(node_id),
         ShardId(shard),
@@ -92,23 +92,23 @@ def _node(*row: Any) -> NodeSpec:
 
 
 def number_of(node: NodeId) -> int:
-    """3 of "0001-003"."""
+    """Return a node's number within its shard: 3 for "0001-003"."""
     return int(node.rpartition("-")[2])
 
 
 def shard_of(node: NodeId) -> ShardId:
-    """0001 of "0001-003"."""
+    """Return the shard of a node id: "0001" for "0001-003"."""
     return ShardId(node.rpartition("-")[0])
 
 
 def members_of(nodes: Iterable[NodeSpec], numbers_used: int = 0) -> Members:
-    """The record of these."""
+    """Build a members record from `nodes`, sorted by id and with `joining` cleared."""
     found = tuple(sorted((replace(node, joining=False) for node in nodes), key=lambda node: node.id))
     return Members(found, max([numbers_used, *(number_of(node.id) for node in found)]))
 
 
 def in_membership(members: Members, membership: Membership) -> tuple[NodeSpec, ...]:
-    """Those that belong to the shard now; learners are `joining`."""
+    """Return the nodes of `members` that are in `membership`, with learners marked as `joining`."""
     return tuple(
         replace(node, joining=node.id in membership.learners)
         for node in members.nodes
@@ -118,10 +118,10 @@ def in_membership(members: Members, membership: Membership) -> tuple[NodeSpec, .
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What is next on the way to a change. All empty: it is done."""
+    """The next step of a membership change. If both fields are empty, the change is complete."""
 
-    wanted: Membership | None = None  # to be proposed now
-    waits_for: str = ""  # for people
+    wanted: Membership | None = None  # the membership to propose now
+    waits_for: str = ""  # what the change is waiting for, as text for the operator
 
 
 def next_step(
@@ -133,8 +133,12 @@ def next_step(
     comes: Sequence[NodeSpec],
     goes: Collection[NodeId],
 ) -> Step:
-    """`membership` and `members`: the newest in the leader's log; `decided`: that is committed.
-    `is_ready`: all of `comes` have caught up, and could serve. ConfigError if it cannot be."""
+    """Return the next step of a change that adds the nodes `comes` and removes the nodes `goes`.
+
+    `membership` and `members` are the newest in the leader's log, and `decided` means that they are
+    committed. `is_ready` means that all new nodes have caught up and could serve. Raises ConfigError if the
+    change is not possible.
+    """
     came, gone = frozenset(node.id for node in comes), frozenset(goes)
     new = [node for node in comes if node.id not in membership.members]
     names = ", ".join(sorted(came))
@@ -175,6 +179,6 @@ def _check_newcomer(members: Members, comes: NodeSpec, coming: int) -> None:
 
 
 def newcomer_like(gone: NodeSpec, numbers_used: int, *, host: str, port: int, peer_port: int) -> NodeSpec:
-    """One to take its place, in the same AZ."""
+    """Return the specification of a replacement for `gone`, in the same AZ and with the next unused id."""
     node = NodeId(f"{gone.shard}-{numbers_used + 1:03}")
     return replace(gone, id=node, host=host, port=port, peer_port=peer_port, joining=False)

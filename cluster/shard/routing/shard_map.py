@@ -1,19 +1,18 @@
-"""Which shard owns a slot, and which node leads a shard, as far as this node knows.
+"""This node's view of which shard owns each slot and which node leads each shard.
 
-Owners come from the topology until slots move. Leaders are learned: from the node's own Raft group, and by
-gossip from others. Rules:
+Owners come from the topology until slots move. Leaders are learned from the node's own Raft group and from
+gossip. Rules:
 
 1. The highest term wins. A term that is not above the known one changes nothing, so gossip may arrive late,
    twice and in any order.
-2. One term has one leader (3.2). A peer that claims otherwise is not believed; the first word stands.
-   (Our own Raft core asserts the same; here the claim comes from outside, so it is no assertion.)
-3. A leader that is lost (`lose`) stays known as the last one, until a higher term names another or a peer
-   hears from it again in the same term.
+2. A term has one leader (thesis 3.2). A conflicting claim is ignored, and the first one stands. The Raft core
+   asserts the same, but here the claim comes from outside, so there is no assertion.
+3. A lost leader (`lose`) stays known as the last leader, until a higher term names another or a peer reports
+   it again in the same term.
+4. A moved slot belongs to the shard with the highest epoch for it (slot_ownership.py). All other slots are
+   assigned by the topology.
 
-4. Slots that have moved belong to the shard that the highest epoch names (slot_ownership.py); all others are
-   where the topology has them.
-
-Left out: config epochs of slots. To clients a shard's config epoch is its term.
+Left out: config epochs of slots. Clients see a shard's term as its config epoch.
 """
 
 from collections.abc import Callable, Iterator
@@ -35,18 +34,20 @@ class _Known:
 
 
 class ShardMap:
-    """See the module."""
+    """The known owner of each slot and the known leader of each shard."""
 
     def __init__(self, topology: Topology) -> None:
         self.topology = topology
         self.health = KnownHealth()
         self.on_slots_moved: Callable[[], None] = lambda: None
         self._known: dict[ShardId, _Known] = {}
-        self.ownership = Ownership()  # all that we have heard of; it may be newer than any log here
-        self._ranges: tuple[tuple[object, ...], dict[ShardId, list[SlotRange]]] | None = None  # made of what
+        self.ownership = Ownership()  # merged from all sources; may be newer than the local log
+        # Cache for `slots_of`: the topology and ownership that it was computed from, and the ranges.
+        self._ranges: tuple[tuple[object, ...], dict[ShardId, list[SlotRange]]] | None = None
 
     def learn(self, shard: ShardId, term: Term, leader: NodeId) -> bool:
-        """A peer says that `leader` leads `shard` in `term`. True if that was news; nonsense is ignored."""
+        """Record that `leader` leads `shard` in `term`, and return whether the map changed. Invalid or
+        outdated claims are ignored."""
         node = self._member(shard, leader)
         if node is None or term < 1:
             return False
@@ -60,7 +61,7 @@ class ShardMap:
         return False
 
     def lose(self, shard: ShardId) -> bool:
-        """The shard has no leader that is known to live. True if that was news."""
+        """Mark the leader of `shard` as lost, and return whether the map changed."""
         known = self._known.get(shard)
         if known is None or known.lost:
             return False
@@ -68,27 +69,27 @@ class ShardMap:
         return True
 
     def leader(self, shard: ShardId) -> NodeSpec | None:
-        """The leader, unless none is known or it was lost."""
+        """Return the leader of `shard`, or None if it is unknown or lost."""
         known = self._known.get(shard)
         return None if known is None or known.lost else known.leader
 
     def last_leader(self, shard: ShardId) -> NodeSpec | None:
-        """The leader, or the last known one."""
+        """Return the last known leader of `shard`, even if it is lost. Returns None if none is known."""
         known = self._known.get(shard)
         return None if known is None else known.leader
 
     def term(self, shard: ShardId) -> Term:
-        """The term of `last_leader`; 0 if none is known."""
+        """Return the term of the shard's last known leader, or 0 if none is known."""
         known = self._known.get(shard)
         return Term(0) if known is None else known.term
 
     def owner(self, slot: Slot) -> ShardId:
-        """Whose the slot is now."""
+        """Return the shard that currently owns `slot`."""
         since = self.ownership.since(slot) if self.ownership.runs else None
         return self.topology.shard_of_slot(slot).id if since is None else since.shard
 
     def slots_of(self, shard: ShardId) -> list[SlotRange]:
-        """What a shard owns now, ascending; nothing if all of it was moved away."""
+        """Return the slot ranges that `shard` currently owns, in ascending order. The list may be empty."""
         if not self.ownership.runs:
             return sorted(self.topology.shard(shard).slots)
         rules = self.topology, self.ownership
@@ -104,7 +105,7 @@ class ShardMap:
         return self._ranges[1].get(shard, [])
 
     def _owners(self) -> Iterator[tuple[SlotRange, ShardId]]:
-        """Every slot, ascending."""
+        """Yield ranges that cover all slots in ascending order, each with its owner."""
         first = 0
         bounds = {slots.last + 1 for shard in self.topology.shards for slots in shard.slots}
         for run in self.ownership.runs:
@@ -114,14 +115,15 @@ class ShardMap:
             first = following
 
     def learn_slots(self, ownership: Ownership) -> bool:
-        """A peer's committed record of moved slots. True if that was news."""
+        """Merge a committed record of moved slots, and return whether the map changed."""
         before, self.ownership = self.ownership, self.ownership.merged(ownership)
         if self.ownership is not before:
             self.on_slots_moved()
         return self.ownership is not before
 
     def config_epoch(self, shard: ShardId) -> int:
-        """Grows with every change that clients of the shard must hear of."""
+        """Return the config epoch that clients see for `shard`. It is the term, so it grows with every change
+        of leader."""
         return self.term(shard)
 
     @property
@@ -130,7 +132,7 @@ class ShardMap:
         return max((known.term for known in self._known.values()), default=0)
 
     def snapshot(self) -> tuple[KnownLeader, ...]:
-        """Everything that is known, in the order of the shards' ids; what a peer needs to `learn` it."""
+        """Return `(shard, term, leader)` for every known leader, sorted by shard, for a peer to `learn`."""
         return tuple(
             (shard, self._known[shard].term, self._known[shard].leader.id) for shard in sorted(self._known)
         )

@@ -1,17 +1,17 @@
-"""Which shard owns which slot since when, and what a shard's log remembers of slots on their way. Pure data.
+"""The owner and epoch of each moved slot, and the slot record that a shard keeps in its log. Pure data.
 
-The description of the cluster (`Topology`) says which shard owned a slot in the beginning, with epoch 0. Each
-move gives the slot to another shard with the next epoch. Rules:
+The cluster's configuration (`Topology`) assigns each slot its first owner, with epoch 0. Each move gives the
+slot to another shard with the next epoch. Rules:
 
-1. Only the owner gives a slot away: it commits that in its own log, once. So an epoch of a slot names one
-   shard, for ever.
-2. Per slot the highest epoch wins, wherever it is met: in a log, in a snapshot's manifest, in gossip. So what
-   is learned late, twice or in any order changes nothing (`Ownership.merged`).
-3. A `SlotRecord` is all that one shard's log says about slots. It replaces the one before it, and has the
-   next version: so an old entry that is read again changes nothing, and a manifest holds one record.
+1. Only the owner gives a slot away, and it commits that once in its own log. So each epoch of a slot names
+   exactly one shard.
+2. For each slot the highest epoch wins, whether it comes from a log, a snapshot's manifest or gossip. So
+   updates may arrive late, twice or in any order (`Ownership.merged`).
+3. A `SlotRecord` is the complete slot state of one shard's log. It replaces the previous record and has the
+   next version. So replaying an old entry changes nothing, and a manifest needs only one record.
 
-A record also names the slots whose keys may be here although the shard does not own them. While `incoming` is
-set they belong to a move that has not been decided, as far as we know: no node may delete them. Those in
+A record also names the slots whose keys may be present although the shard does not own them. The slots in
+`incoming` belong to a move whose outcome is not known yet, and no node may delete their keys. The keys of
 `leftovers` are to be deleted.
 """
 
@@ -31,14 +31,14 @@ FORMAT_VERSION: Final = 1
 
 
 class Since(NamedTuple):
-    """Which shard owns a slot, and since which of its epochs. The higher one is true."""
+    """The owner of a slot and the epoch in which it became the owner. The higher epoch wins."""
 
     epoch: int
     shard: ShardId
 
 
 class MoveId(NamedTuple):
-    """A move of slots: by the primary of `source` in `term`, its `number`-th."""
+    """The identity of a slot move: the source shard, its primary's term and a sequence number."""
 
     source: ShardId
     term: Term
@@ -46,7 +46,7 @@ class MoveId(NamedTuple):
 
 
 class Run(NamedTuple):
-    """Neighbouring slots of one owner, in one epoch."""
+    """A range of consecutive slots with the same owner and epoch."""
 
     first: Slot
     last: Slot
@@ -54,12 +54,12 @@ class Run(NamedTuple):
 
 
 class Change(NamedTuple):
-    """Slots of which one `Ownership` knows more than another."""
+    """A range of slots for which one `Ownership` is newer than another."""
 
     first: Slot
     last: Slot
     since: Since
-    before: Since | None  # None: they had not moved yet
+    before: Since | None  # None if the slots had not moved before
 
     @property
     def slots(self) -> Iterable[Slot]:
@@ -67,12 +67,13 @@ class Change(NamedTuple):
 
 
 class Ownership:
-    """Where the slots are that have moved. Immutable. Slots move in ranges, so there are few runs."""
+    """An immutable map from moved slots to their owners. Slots move in ranges, so it holds few runs."""
 
     __slots__ = ("_data", "_firsts", "runs")
 
     def __init__(self, runs: Iterable[Run] = ()) -> None:
-        """`runs` ascending, and none within another."""
+        """Create the map from `runs`, which must be ascending and must not overlap. Equal neighbours are
+        merged."""
         joined: list[Run] = []
         for run in runs:
             if joined and joined[-1].last + 1 == run.first and joined[-1].since == run.since:
@@ -90,12 +91,12 @@ class Ownership:
         return self.digest
 
     def since(self, slot: Slot) -> Since | None:
-        """None if it has not moved."""
+        """Return the owner and epoch of `slot`, or None if it has never moved."""
         place = bisect_right(self._firsts, slot) - 1
         return self.runs[place].since if place >= 0 and slot <= self.runs[place].last else None
 
     def news(self, before: "Ownership") -> list[Change]:
-        """What is here and not there, or newer here (rule 2)."""
+        """Return the slot ranges that are missing from `before` or have a lower epoch there."""
         if self.runs == before.runs:
             return []
         return [
@@ -105,7 +106,8 @@ class Ownership:
         ]
 
     def merged(self, other: "Ownership") -> "Ownership":
-        """Rule 2. The same object if that is nothing new."""
+        """Merge both maps, keeping the highest epoch of each slot. Returns `self` if `other` has nothing
+        newer."""
         if not other.news(self):
             return self
         newest = (
@@ -116,7 +118,7 @@ class Ownership:
         return Ownership(Run(*run) for run in newest)
 
     def given(self, slots: Iterable[Slot], to: ShardId) -> "Ownership":
-        """Rule 1: these belong to another shard from now on."""
+        """Return a copy in which `slots` belong to shard `to`, each with its next epoch."""
         runs = []
         for slot in sorted(slots):
             since = self.since(slot)
@@ -130,12 +132,13 @@ class Ownership:
 
     @property
     def digest(self) -> int:
-        """A node that has another one does not know the same; 0 if no slot has ever moved."""
+        """A checksum with which nodes detect that their maps differ; 0 if no slot has ever moved."""
         return zlib.crc32(self.encode()) if self.runs else 0
 
 
 def _compared(a: Sequence[Run], b: Sequence[Run]) -> Iterator[tuple[Slot, Slot, Since | None, Since | None]]:
-    """First, last, and what each says of the slots between them."""
+    """Split the slots at all run boundaries, and yield `(first, last, owner in a, owner in b)` for each
+    range."""
     bounds = sorted({bound for run in (*a, *b) for bound in (run.first, run.last + 1)})
     at_a = at_b = 0
     for first, following in pairwise(bounds):
@@ -152,7 +155,7 @@ NOTHING_MOVED: Final = Ownership()
 
 
 def decode_ownership(data: bytes) -> Ownership:
-    """ValueError if it is none. The sender is not trusted: slots, epochs and names are as we make them."""
+    """Decode and validate an ownership map from an untrusted sender. Raises ValueError if it is malformed."""
     try:
         runs: list[Run] = []
         following = 0
@@ -170,7 +173,7 @@ def decode_ownership(data: bytes) -> Ownership:
 
 @dataclass(frozen=True, slots=True)
 class Incoming:
-    """A move to this shard whose end we have not heard of."""
+    """A move to this shard whose outcome is not known yet."""
 
     move: MoveId
     slots: frozenset[Slot]
@@ -179,7 +182,7 @@ class Incoming:
 @dataclass(frozen=True, slots=True)
 class SlotRecord:
     version: int = 0
-    ownership: Ownership = NOTHING_MOVED  # what concerns this shard is complete
+    ownership: Ownership = NOTHING_MOVED  # complete for the moves that involve this shard
     incoming: Incoming | None = None
     leftovers: frozenset[Slot] = frozenset()
 
@@ -194,7 +197,7 @@ class SlotRecord:
 
 
 def decode_record(data: bytes) -> SlotRecord:
-    """ValueError if it is no record of this version."""
+    """Decode a slot record. Raises ValueError if it is malformed or has another format version."""
     try:
         format_version, version, ownership, incoming, leftovers = msgpack.unpackb(data)
         if format_version != FORMAT_VERSION:

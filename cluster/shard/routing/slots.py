@@ -1,9 +1,9 @@
-"""Slots: which one a key hashes to, and how ranges of them are written and divided.
+"""Hashes keys to slots, and parses and checks slot ranges.
 
-The hash is CRC16/XMODEM modulo 16384, over the part of the key between the first `{` and the next `}` if
-there is something in between (the hash tag), else over the whole key. `binascii.crc_hqx` is that CRC, in C.
+The hash is CRC16/XMODEM modulo 16384. It covers the hash tag, which is the text between the first `{` and the
+next `}`, or the whole key if the tag is missing or empty. `binascii.crc_hqx` implements that CRC in C.
 
-A range is written `0-5460` or `42`, as in CLUSTER NODES. Ownership is `shard_map`'s business.
+A range is written `0-5460` or `42`, as in CLUSTER NODES. For ownership see shard_map.py.
 """
 
 import binascii
@@ -33,7 +33,7 @@ __all__ = [
 
 
 def key_slot(key: bytes) -> Slot:
-    """The slot of a key, hash tags observed."""
+    """Return the slot of a key, honouring hash tags."""
     opening = key.find(b"{")
     if opening >= 0:
         closing = key.find(b"}", opening + 1)
@@ -43,21 +43,22 @@ def key_slot(key: bytes) -> Slot:
 
 
 def key_slots(keys: Sequence[bytes]) -> Sequence[int]:
-    """The slot of each; several times faster where none has a tag."""
+    """Return the slot of each key. This is several times faster than `key_slot` if no key has a hash tag."""
     if b"{" in b"".join(keys):
         return [key_slot(key) for key in keys]
     return [_crc(key, 0) & _MASK for key in keys]
 
 
 def tag_prefix(key: bytes) -> bytes:
-    """Up to the end of its hash tag: every key that begins so has the same slot. Empty if it has no tag."""
+    """Return the key up to the end of its hash tag, or b"" if it has none. All keys with this prefix share a
+    slot."""
     opening = key.find(b"{")
     closing = key.find(b"}", opening + 1)
     return key[: closing + 1] if 0 <= opening < closing - 1 else b""
 
 
 def parse_slot_range(text: str) -> SlotRange:
-    """`0-5460` or `42`. ConfigError (one line) otherwise."""
+    """Parse a slot range such as `0-5460` or `42`. Raises ConfigError if it is invalid."""
     found = _RANGE.fullmatch(text)
     if found is None:
         raise ConfigError(f"{text!r} is not a slot range; write 0-5460 or 42")
@@ -69,7 +70,7 @@ def parse_slot_range(text: str) -> SlotRange:
 
 
 def ranges_of(slots: Iterable[int]) -> list[SlotRange]:
-    """The fewest ranges that hold exactly these slots, ascending."""
+    """Return the fewest ranges that cover exactly `slots`, in ascending order."""
     ranges: list[SlotRange] = []
     for slot in sorted(set(slots)):
         if ranges and ranges[-1].last + 1 == slot:
@@ -80,7 +81,7 @@ def ranges_of(slots: Iterable[int]) -> list[SlotRange]:
 
 
 def check_coverage(ranges: Sequence[SlotRange]) -> None:
-    """ConfigError unless every slot is in exactly one of the ranges."""
+    """Raise ConfigError unless every slot is in exactly one of the ranges."""
     expected = 0
     for first, last in sorted(ranges):
         if first > last:

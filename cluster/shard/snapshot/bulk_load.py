@@ -1,19 +1,21 @@
-"""A data file takes the place of a running shard's data, far faster than its keys could be written. Pure.
+"""Replaces a running shard's data with a data file, which is far faster than writing its keys. Pure.
 
     PIECE, PIECE, … PIECE, LOAD        entries of the log; LOAD holds the file's manifest
 
-The file goes through the log, so it is as durable as any write, and a shard has all of it or none.
+The file goes through the log, so it is as durable as any write, and a shard gets all of it or none.
 
-1. It replaces only what the caller has seen: the primary takes it while the stream stands at the offset that
-   the caller names, and as long as no other entry comes between. Pieces without a LOAD mean nothing.
-2. The primary ends its engine when it proposes the LOAD: what that one did next would be behind the LOAD in
-   the log, and not in the data. It drains first, as for a planned failover, so no reply is in doubt.
-3. A member that is handed a committed LOAD takes no entry behind it. It writes the pieces to a file, which is
-   its snapshot at that entry, and begins anew from there (`Node._load`).
-4. No snapshot ends among pieces (`CommittedStream.whole_index`): those before it could be cut away.
-5. No engine is fed past a LOAD. Only a node that has lost that snapshot would try, and its next life makes it
-   again.
-6. Commands wait for the engines, however short their usual wait is; but not for ever (`patience_us`).
+1. A load replaces only data that the caller has seen. The primary accepts it only if the stream is at the
+   offset that the caller names and no other entry is appended in between. Pieces without a LOAD are ignored.
+2. The primary stops its engine when it proposes the LOAD, because later effects of that engine would follow
+   the LOAD in the log without being based on its data. It drains first, as for a planned failover, so no
+   reply is in doubt.
+3. A member that receives a committed LOAD applies no later entry. It writes the pieces to a file and installs
+   that as its snapshot at the LOAD's index (`Node._load`).
+4. No snapshot ends among the pieces (`CommittedStream.whole_index`), because the earlier pieces could then be
+   compacted away.
+5. No engine is fed past a LOAD. Only a node that has lost that snapshot would try, and it recreates the
+   snapshot after a restart.
+6. Commands wait for the engines to load even beyond their usual timeout, but not for ever (`patience_us`).
 """
 
 import hashlib
@@ -33,34 +35,35 @@ from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode
 from azimuth.cluster.types import Index, NodeId, Offset
 
 _INDEX_BYTES = 8
-_PIECES_AHEAD = 4  # of the commit, so that a large file does not wait in memory
-_ANEW_US = 30_000_000  # for a new engine and an election …
-_LOADED_BYTES_US = 2  # … and so slowly a file may be written and loaded
+_PIECES_AHEAD = 4  # uncommitted pieces allowed, so that a large file does not pile up in memory
+_ANEW_US = 30_000_000  # time allowed for an engine restart and an election
+_LOADED_BYTES_US = 2  # lowest expected rate of writing and loading a file, in bytes per microsecond
 
 
 def patience_us(size: int) -> int:
-    """After which a shard that has taken a file of that size should serve again."""
+    """Return the time within which a shard should serve again after accepting a file of `size` bytes."""
     return _ANEW_US + size // _LOADED_BYTES_US
 
 
 def decode_load(payload: bytes) -> tuple[Index, Snapshot]:
-    """The index of the first piece, and the manifest."""
+    """Return the index of the first piece and the manifest from the payload of a LOAD entry."""
     return Index(int.from_bytes(payload[:_INDEX_BYTES], "little")), decode(payload[_INDEX_BYTES:])
 
 
 class Upload:
-    """The primary's part. Each step raises ValueError if the file cannot be taken, with the reason; then the
-    shard's data are as they were."""
+    """The primary's side of a bulk load. Each step raises ValueError with the reason if the file cannot be
+    accepted, and the shard's data is then unchanged."""
 
     def __init__(self, raft: RaftNode, replica: ShardReplica, manifest: Snapshot, seen: Offset) -> None:
-        """`manifest` gets its place in log and stream here."""
+        """Begin a load at stream offset `seen`. The manifest's offset and stream checksum are assigned
+        here."""
         raft.reclaim_log()
-        self.is_proposed = False  # the LOAD
+        self.is_proposed = False  # whether the LOAD entry has been proposed
         self._raft = raft
         self._replica = replica
         self._term = raft.term
         self._first = Index(raft.last_index + 1)
-        self._last = replica.stream.index  # so all that is in the log is committed
+        self._last = replica.stream.index  # so `_check` requires that the whole log is committed
         self._manifest = replace(manifest, offset=seen + manifest.size, stream_crc32c=manifest.crc32c)
         self._size, self._sha256, self._crc = 0, hashlib.sha256(), 0
         self._check()
@@ -68,7 +71,8 @@ class Upload:
             raise ValueError("a client has written to the shard")
 
     def _check(self, draining_to: NodeId | None = None) -> None:
-        """Rule 1."""
+        """Raise ValueError unless this node is still the serving primary and no other entry has been
+        appended."""
         raft, replica = self._raft, self._replica
         raft.reclaim_log()
         serves = replica.serving is Serving.PRIMARY and replica.draining_to == draining_to
@@ -79,7 +83,8 @@ class Upload:
 
     @property
     def is_ahead(self) -> bool:
-        """Of the commit, so far that the next step should wait. Clients would, for the last pieces."""
+        """Whether so many pieces are uncommitted that the next step should wait. After the last piece all
+        must commit, or clients would wait for them during the drain."""
         leads = self._raft.is_leader and self._raft.term == self._term
         allowed = _PIECES_AHEAD if self._size < self._manifest.size else 0
         return leads and self._last - self._raft.commit_index > allowed
@@ -93,8 +98,11 @@ class Upload:
         self._sha256.update(piece)
 
     def finish(self) -> None:
-        """When the drain is over, see `is_proposed`. It holds if it is committed: then it is the next
-        primary's snapshot."""
+        """Verify the file and start the drain that ends with proposing the LOAD.
+
+        After the drain, `is_proposed` shows the result. The load takes effect only if the LOAD commits; the
+        file is then the next primary's snapshot.
+        """
         self._check()
         wanted = self._manifest
         if (self._size, self._sha256.hexdigest(), self._crc) != (wanted.size, wanted.sha256, wanted.crc32c):
@@ -108,13 +116,14 @@ class Upload:
             return False
         manifest = replace(self._manifest, index=self._last + 1, term=self._term)
         self._raft.propose(EntryKind.LOAD, self._first.to_bytes(_INDEX_BYTES, "little") + manifest.encode())
-        self._replica.restart_engine()  # rule 2
+        self._replica.restart_engine()  # no effect of this engine may follow the LOAD
         self.is_proposed = True
         return False
 
 
 class Assembly:
-    """Rule 3: from a member's own log to its snapshots. If the disk refuses, WalFailed ends the node."""
+    """A task that writes the pieces in the local log to a snapshot file. A disk error raises WalFailed, which
+    stops the node."""
 
     def __init__(
         self, load: Entry, raft: RaftNode, files: store.SnapshotFiles, on_done: Callable[[Snapshot], None]
@@ -126,7 +135,8 @@ class Assembly:
         self._on_done = on_done
 
     def start(self) -> None:
-        """It may take the room that is kept for the log: without it the node could not go on at all."""
+        """Start writing the file. It may use the space reserved for the log, because the node cannot continue
+        without it."""
         self._files.run(partial(store.begin_part, snapshot=self._snapshot), self._go_on)
 
     def _go_on(self, result: object) -> None:

@@ -1,21 +1,21 @@
-"""Makes one snapshot off-box: in a short-lived engine, from the last snapshot and the committed log. Pure.
+"""Creates one snapshot off-box: in a short-lived engine, from the last snapshot and the committed log. Pure.
 
-    BOOT ─> FILL ─> DIGEST ─> DUMP ─> SEAL ─> REHEARSE ─> PUBLISH ─> done
-      └────────┴────────┴───────┴───────┴─────────┴──────────┴─────> failed
+    BOOT ─> FILL ─> DIGEST ─> DUMP ─> CHECKSUM ─> REHEARSE ─> PUBLISH ─> done
+      └───────┴────────┴────────┴─────────┴───────────┴──────────┴─────> failed
 
-1. The engine that serves is never asked for anything, and never forks.
-2. What is fed is checked entry by entry against the running checksum that the primary cut into the log
-   (`CommittedStream`): the engine got exactly the log's prefix, or the job fails.
-3. The dump counts only after a second life of the engine has loaded it, with the offset and the digest of the
-   first: a restore that was rehearsed. What fails there is put into quarantine and reported.
-4. One job at a time, paced: a slice of the log is read, then others have their turn.
-5. A job that fails removes what it wrote. What one that was aborted left behind, the next one removes before
-   it begins.
-6. An engine that says nothing for `STALL_US` has failed: a job that never ends would be the last one.
-7. From the first byte on a timer checks whether the log has room (`has_free_space`); if not, the job has
-   failed.
+1. The serving engine is not involved and never forks.
+2. Each entry is checked against the running checksum that the primary wrote into the log (`CommittedStream`).
+   The engine gets exactly a prefix of the log, or the job fails.
+3. The dump is valid only after a restarted engine has loaded it and reported the same offset and digest
+   (REHEARSE). A file that fails this test is quarantined and reported.
+4. One job runs at a time, and it pauses after each slice of the log so that other work can run.
+5. A failed job removes its files. The files of an aborted job are removed by the next job before it starts.
+6. A job that makes no progress for `STALL_US` fails, because a job that never ends would block all later
+   ones.
+7. Once data is being fed, a timer checks that the log has enough free space (`has_free_space`). If not, the
+   job fails.
 
-Left out: going on with a job after a restart of the node (it begins again).
+Left out: resuming a job after a restart of the node. It starts over.
 """
 
 from collections.abc import Callable, Sequence
@@ -43,8 +43,9 @@ SLICE_BYTES = 256 << 10
 SLICE_PAUSE_US = 1_000
 OFFSET_POLL_US = 5_000
 REBOOT_PAUSE_US = 50_000
-ROOM_POLL_US = 50_000  # in which a fast disk takes less than the log has in reserve
-STALL_US = 1_800_000_000  # loading, digest and dump of a large data set are silent, and take minutes
+FREE_SPACE_POLL_US = 50_000  # even a fast disk cannot use up the log's reserve in this interval
+# Loading, digesting and dumping a large data set take minutes and report no progress
+STALL_US = 1_800_000_000
 
 
 class Phase(Enum):
@@ -60,18 +61,21 @@ class Phase(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Whose snapshot it is."""
+    """The cluster, shard and slots that a snapshot belongs to."""
 
     cluster_id: str
     shard: str
     slots: tuple[str, ...]
-    moves: str = ""  # as a manifest has it
+    moves: str = ""  # the slot record in hex, as in a manifest
 
 
 class SnapshotJob(EngineEvents):
-    """`read` is `RaftNode.entries`; `members` and `access` as a manifest has them; `has_free_space`: is there
-    room on the disk for so many bytes besides the log? `on_done` gets the snapshot, or None and the reason in
-    one line."""
+    """A task that creates and verifies one snapshot.
+
+    `read` is `RaftNode.entries`. `members` and `access` provide the manifest's fields of those names.
+    `has_free_space` returns whether a number of bytes fits on the disk besides the log's reserve. `on_done`
+    gets the snapshot, or None and a one-line reason.
+    """
 
     def __init__(
         self,
@@ -95,9 +99,9 @@ class SnapshotJob(EngineEvents):
         self.target = target
         self.base = base
         self.failed_in: Phase | None = None
-        self.lacked_space = False  # from the start …
-        self.outgrew_space = False  # … or when it took more than the one before
-        self.done_bytes = 0  # of the effect stream, fed so far
+        self.lacked_space = False  # there was too little disk space to start
+        self.outgrew_space = False  # disk space ran out while the job was running
+        self.done_bytes = 0  # bytes of the effect stream fed so far
         self.total_bytes = target.offset - (0 if base is None else base.offset)
         self._origin = origin
         self._read = read
@@ -115,45 +119,45 @@ class SnapshotJob(EngineEvents):
         self._version = ""
         self._major_minor = UNKNOWN
         self._temporary = store.temporary_name(target.index)
-        self._snapshot: Snapshot | None = None  # once it is known what will be published
+        self._snapshot: Snapshot | None = None  # the manifest, once the file is checksummed
         self._feeding = False
         self._pumping = False
         self._publishing = False
-        self._offset = Offset(0)  # the last one that the engine said
+        self._offset = Offset(0)  # the last offset that the engine reported
 
     def start(self) -> None:
         self._files.run(store.sweep, self._on_swept)
         self._watch()
 
     def _on_swept(self, result: Exception | None) -> None:
-        if not self.over:  # also if that failed: it is not what matters here
+        if not self.over:  # a failed sweep does not prevent the job
             self._engine.boot()
 
     def abort(self) -> None:
-        """Without a word."""
+        """Stop the job and its engine without calling `on_done`."""
         self.phase = Phase.OVER
         self._engine.kill()
 
     def _watch(self) -> None:
-        """Rule 6."""
+        """Fail the job if it makes no progress for `STALL_US`."""
         before = (self.phase, self.done_bytes, self._offset)
 
-        def look() -> None:
+        def check() -> None:
             if self.over:
                 return
             if (self.phase, self.done_bytes, self._offset) == before:
-                self._fail("it does not get on")
+                self._fail("it made no progress for 30 minutes")
             else:
                 self._watch()
 
-        self._call_later(STALL_US, look)
+        self._call_later(STALL_US, check)
 
-    def _watch_room(self) -> None:
-        """Rule 7."""
+    def _watch_free_space(self) -> None:
+        """Poll the free disk space, and fail the job if it falls below the log's reserve."""
         if self.over:
             return
         if self._has_free_space(0):
-            self._call_later(ROOM_POLL_US, self._watch_room)
+            self._call_later(FREE_SPACE_POLL_US, self._watch_free_space)
         else:
             self.outgrew_space = True
             self._fail("it took the disk space that the log needs")
@@ -171,12 +175,13 @@ class SnapshotJob(EngineEvents):
             self._on_done(None, reason)
 
     def _clean_up(self, directory: Directory) -> None:
-        """Rule 5."""
+        """Remove the files that the failed job wrote."""
         self._withdraw(directory)
         store.sweep(directory)
 
     def _withdraw(self, directory: Directory) -> None:
-        """It may have been published, in part at least, and no callback reports it."""
+        """Remove the snapshot if publishing has begun, because it may be partly or fully published without
+        being reported."""
         if self._publishing and self._snapshot is not None:
             store.remove(directory, self._snapshot)
 
@@ -201,13 +206,13 @@ class SnapshotJob(EngineEvents):
             self._engine.feed_full(Offset(self.target.offset), self._temporary)
             self._ask_offset()
             return
-        # Not earlier: what dead engines left has just been removed.
+        # Checked only now, because the files of dead engines have just been removed.
         if not self._has_free_space(0 if self.base is None else self.base.size):
             self.lacked_space = True
             self._fail("the disk has no room for it beside the log")
             return
         self.phase = Phase.FILL
-        self._watch_room()
+        self._watch_free_space()
         if self.base is None:
             self._engine.feed_full(Offset(0), None)
         else:
@@ -218,7 +223,7 @@ class SnapshotJob(EngineEvents):
         self._pump()
 
     def _pump(self) -> None:
-        """Feed a slice; go on in a later turn."""
+        """Feed one slice of the log to the engine, and schedule the next slice."""
         if self.phase is not Phase.FILL or self._pumping or self._engine.feed_full_up():
             return
         if self._stream.index >= self.target.index:
@@ -275,7 +280,7 @@ class SnapshotJob(EngineEvents):
         if self.over:
             return
         if offset != self.target.offset:
-            self._fail(f"the engine stands at {offset}, not at {self.target.offset}")
+            self._fail(f"the engine is at offset {offset}, not at {self.target.offset}")
         elif self.phase is Phase.DIGEST:
             self._digest = digest
             self.phase = Phase.DUMP
@@ -337,7 +342,7 @@ class SnapshotJob(EngineEvents):
         if digest != self._digest:
             self._log.error("snapshot_quarantined", index=snapshot.index, digest=digest, wanted=self._digest)
             self._set_aside()
-            self._fail("loaded again, its data differ")
+            self._fail("its data differ after reloading it")
             return
         self.phase = Phase.PUBLISH
         self._publishing = True
@@ -350,7 +355,7 @@ class SnapshotJob(EngineEvents):
         self._files.run(lambda directory: store.set_aside(directory, self._temporary), self._on_cleaned_up)
 
     def _on_published(self, result: Exception | None) -> None:
-        if self.over:  # aborted, and too late
+        if self.over:  # the job was aborted while publishing
             self._files.run(self._withdraw, self._on_cleaned_up)
             return
         if isinstance(result, Exception):
@@ -366,7 +371,7 @@ class SnapshotJob(EngineEvents):
         )
         self._on_done(self._snapshot, "")
 
-    # -- what must not happen ----------------------------------------------------------------------------
+    # -- failures and unexpected events --
 
     def on_feed_lost(self) -> None:
         if self.phase in (Phase.FILL, Phase.REHEARSE):
@@ -375,7 +380,7 @@ class SnapshotJob(EngineEvents):
     def on_died(self, reason: str) -> None:
         snapshot = self._snapshot
         if self.phase is Phase.REHEARSE and snapshot is not None:
-            # Also if it is the engine's fault and not the file's: unproven is as good as wrong.
+            # The engine may be at fault rather than the file, but an unverified snapshot must not be used.
             self._log.error("snapshot_quarantined", index=snapshot.index, reason=reason)
             self._set_aside()
         self._fail(f"the engine died: {reason}")

@@ -1,29 +1,30 @@
-"""A node's snapshots: when one is made, what is kept, what the log may forget, which peer gets one. Pure.
+"""Manages a node's snapshots: scheduling, retention, log compaction and transfer to peers. Pure.
 
-1. A snapshot is due when the log behind the last one is so long that a restart would be busier with it than
-   with loading the snapshot, or when the last one is old and something has happened (`SnapshotPolicy`). Each
-   node makes its own, from its own log; nodes are spread a little, since on a laptop they share the disk.
-   While the node's engine loads, a snapshot waits until the log is twice as long, if there is room for that.
-2. Two are kept. The log is cut behind the **older** one: so a node whose newest snapshot turns out damaged
-   starts from the other, and a follower that was away for less than one snapshot's time needs no transfer.
-3. The log is cut only after the log itself says, durably, that a verified snapshot covers what goes. Before
-   that, a snapshot is one too many, and replaces none.
-4. A leader offers its newest to every follower whose next entry is gone (transfer.py). If damage has left it
-   none to offer, it transfers leadership to another member.
-5. What a follower is fetching stays, and the log behind it, or on a slow link no transfer would ever be of
-   use; but not at any price (`SENDING_FACTOR`). What a job begins from stays with its log, too.
-6. A snapshot that a job could not begin from, that a follower fetched in vain, or with which the node's own
-   engine died, is read again; if it is damaged, it goes into quarantine, and the one before it takes its
-   place.
-7. If an engine dies and nothing is left to fill it from, neither a snapshot nor the beginning of the log, the
-   node ends: its next life begins as a member that lost its disk (cluster/raft/recovery.py). In a shard
-   too small for that it stays, without an engine, because its vote and its log are needed.
-8. A snapshot must not cost the log the space that it needs next (`reserve_bytes`), or it would end the node
-   that it is to help. So none is begun without room for one like the last, and one that takes more gives it
-   back, whether it is made here or received.
-9. While room is short one is kept instead of two, and the log behind it, if the other members could make up
-   for it. And as soon as there is room again the one that had none is begun: the log has grown meanwhile, and
-   would soon take all of it.
+1. A snapshot is due when replaying the log after the last one would take longer than loading that snapshot,
+   or when the last one is old and data has changed (`SnapshotPolicy`). Each node creates its own from its own
+   log. Nodes are staggered slightly, because on a laptop they share a disk. While the node's engine is
+   loading, the log may grow twice as long first, if disk space allows.
+2. Two snapshots are kept, and the log is compacted up to the **older** one. So a node whose newest snapshot
+   is damaged can start from the other, and a follower that was down for less than one snapshot interval needs
+   no transfer.
+3. The log is compacted only after it durably records that a verified snapshot covers the removed entries.
+   Until then a new snapshot does not replace an older one.
+4. A leader offers its newest snapshot to every follower whose next entry was compacted (transfer.py). If
+   damage has left it none to offer, it transfers leadership to another member.
+5. A snapshot that a follower is fetching is kept with the log after it, or no transfer over a slow link would
+   ever be useful. `SENDING_FACTOR` limits that log. The base snapshot of a running job is kept with its log
+   too.
+6. A snapshot is verified again if a job could not load it, a follower had to fetch it again, or the node's
+   engine died loading it. A damaged snapshot is quarantined, and the previous one takes its place.
+7. If the engine dies and neither a snapshot nor the start of the log is left to rebuild it from, the node
+   exits. It restarts as a member that lost its disk (cluster/raft/recovery.py). In a shard that is too small
+   for such a recovery it keeps running without an engine, because its vote and its log are needed.
+8. A snapshot must not use the disk space reserved for the log (`reserve_bytes`), because a full disk stops
+   the node. A job starts only if a snapshot as large as the last one fits. A snapshot that runs into the
+   reserve is deleted, whether it was created here or received.
+9. While disk space is low, only one snapshot and the log after it are kept, provided that the node could
+   recover from the other members. A snapshot that lacked space is retried as soon as there is enough, because
+   the growing log would soon use it up.
 """
 
 from collections.abc import Callable, Sequence
@@ -58,35 +59,37 @@ from azimuth.cluster.wal.format import Directory
 OFFER_US = 200_000
 APPLIED_POLL_US = 1_000
 ROOM_RETRY_US = 1_000_000
-SENDING_US = 30_000_000  # a follower that asks for nothing for so long has given up
-SENDING_FACTOR = 8  # times the log that makes one due: so much of it stays for a follower that is fetching
-ENTRY_BYTES = 64  # what an entry costs a log besides its effects
+SENDING_US = 30_000_000  # a follower that requests nothing for this long has given up
+SENDING_FACTOR = 8  # log kept for a fetching follower, as a multiple of the log size that triggers a snapshot
+ENTRY_BYTES = 64  # overhead of a log entry besides its effects
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotPolicy:
-    """When a snapshot is due. All tiny in the simulator."""
+    """The thresholds and limits for snapshots. The simulator uses tiny values."""
 
-    log_bytes: int = 64 << 20  # of log behind the last one, at least
-    size_fraction: float = 0.5  # … and this part of its size: reading a log costs about twice a load
-    age_us: int = 3_600_000_000  # … or this old, if anything happened since
-    retry_us: int = 30_000_000  # after one that failed
-    retries_failed: bool = False  # also if none is due: the node reports the failure until one succeeds
+    log_bytes: int = 64 << 20  # a snapshot is due after at least this much new log
+    # And this fraction of the last snapshot's size; replay is about half as fast as a load
+    size_fraction: float = 0.5
+    age_us: int = 3_600_000_000  # or after this much time, if data has changed
+    retry_us: int = 30_000_000  # delay after a failure
+    # Retry even if none is due, because the node reports the failure until one succeeds
+    retries_failed: bool = False
     chunk_bytes: int = 256 << 10
     note_bytes: int = 16 << 20
     rate_bytes_s: int = 200 << 20
-    reserve_bytes: int = 128 << 20  # of free disk space that belong to the log: two segments
+    reserve_bytes: int = 128 << 20  # free disk space reserved for the log: two segments
 
 
 class SnapshotsHost(Protocol):
-    """What this asks of the node around it."""
+    """The services that the snapshot manager needs from its node."""
 
     def now_us(self) -> int: ...
     def wall_ms(self) -> int: ...
     def free_bytes(self) -> int: ...
     @property
     def access_record(self) -> str:
-        """The record of users, as a manifest has it."""
+        """The access record in hex, as a manifest stores it."""
         ...
 
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
@@ -96,7 +99,7 @@ class SnapshotsHost(Protocol):
     def compact(self, up_to: Index) -> None: ...
     def transfer(self, to: NodeId | None) -> NodeId: ...
     def install_snapshot(self, snapshot: Snapshot) -> None:
-        """A snapshot was received: this node's log and engine are to begin from it."""
+        """Restart this node's log and engine from a received snapshot."""
         ...
 
 
@@ -114,7 +117,8 @@ class ShardSnapshots:
         spread: float,
         log: Log,
     ) -> None:
-        """`found`: oldest first. `spread` in [0, 1): this node's place in the row of those that make one."""
+        """Create the manager with the snapshots in `found`, oldest first. `spread` in [0, 1) staggers this
+        node's snapshots against those of other nodes."""
         self.kept = list(found)
         self.job: SnapshotJob | None = None
         self.failures = 0
@@ -123,7 +127,7 @@ class ShardSnapshots:
         self.made = 0
         self._host = host
         self._files = files
-        self.origin = origin  # of the next snapshot: it changes when slots move
+        self.origin = origin  # origin of the next snapshot; changes when slots move
         self._policy = policy
         self._raft = raft
         self._replica = replica
@@ -131,17 +135,18 @@ class ShardSnapshots:
         self._log = log
         self._last_us = host.now_us()
         self._not_before_us = 0
-        self._lacked_room = False  # the last job
-        self._next_takes = 1  # times what the newest snapshot takes, at most
+        self._lacked_room = False  # the last job failed for lack of disk space
+        self._next_takes = 1  # expected size of the next snapshot, as a multiple of the newest
         self._next_offer_us = 0
         self._next_transfer_us = 0
         self._wanted: list[Callable[[Snapshot | None, str], None]] = []
         self._joining: list[Callable[[Snapshot | None, str], None]] = []
         self._held: dict[str, int] = {}
-        self._marked = 0  # the log says durably that a snapshot covers everything up to here
-        self._sending: dict[str, int] = {}  # name -> when a follower last asked for a piece of it
-        self._sent_all: set[tuple[NodeId, str]] = set()  # which peer asked for the last piece of which
-        self._doubted: str | None = None  # it is being read again
+        self._marked = 0  # the log durably records that a snapshot covers this index
+        self._sending: dict[str, int] = {}  # snapshot name -> time of a follower's last fetch
+        # (peer, snapshot name) whose last chunk was requested
+        self._sent_all: set[tuple[NodeId, str]] = set()
+        self._reverifying: str | None = None  # name of the snapshot that is being verified again
         self._stopped = False
         self.receiver = SnapshotReceiver(
             self,
@@ -158,8 +163,7 @@ class ShardSnapshots:
         return self.kept[-1] if self.kept else None
 
     def stop(self) -> None:
-        """Each request that waits for a snapshot is told that there will be none; what comes later has no
-        effect."""
+        """Abort the running job and transfer, and fail all waiting requests. Later requests fail at once."""
         self._stopped = True
         if self.job is not None:
             self.job.abort()
@@ -167,21 +171,21 @@ class ShardSnapshots:
         self.receiver.abort()
         self._joining += self._wanted
         self._wanted = []
-        self._tell(None, "the node stops, or begins anew")
+        self._notify_waiters(None, "the node is shutting down or installing a snapshot")
 
     def forget(self, snapshots: Sequence[Snapshot]) -> None:
-        """These are of no use any more."""
+        """Delete the files of `snapshots` in the background."""
         for snapshot in snapshots:
             self._files.run(partial(_remove, snapshot), self._on_removed)
 
-    # -- making one --------------------------------------------------------------------------------------
+    # -- creating snapshots --
 
     def on_tick(self) -> None:
         now_us = self._host.now_us()
         if self._raft.is_leader and now_us >= self._next_offer_us:
             self._next_offer_us = now_us + OFFER_US
             self._offer()
-            self._prune()  # what was held for a while
+            self._prune()  # a snapshot that was in use may be free now
         receiving = self.receiver.snapshot
         if receiving is not None and receiving.index <= self._raft.commit_index:
             self.receiver.drop()  # the log has caught up
@@ -198,7 +202,7 @@ class ShardSnapshots:
 
     def _is_due(self, now_us: int) -> bool:
         if self._replica.outdated:
-            return False  # nor would an engine for a snapshot understand what has to go into it
+            return False  # a snapshot engine of the same version could not apply the log either
         newest, spread = self.newest, 1 + self._spread / 4
         if self._replica.stream.offset <= (0 if newest is None else newest.offset):
             return False
@@ -212,7 +216,8 @@ class ShardSnapshots:
         return now_us - self._last_us >= self._policy.age_us * spread
 
     def _behind(self, snapshot: Snapshot | None) -> int:
-        """Bytes of log behind it."""
+        """Estimate the size in bytes of the committed log after `snapshot`, or of the whole log if it is
+        None."""
         stream = self._replica.stream
         offset, index = (0, 0) if snapshot is None else (snapshot.offset, snapshot.index)
         return stream.offset - offset + ENTRY_BYTES * (stream.index - index)
@@ -223,16 +228,18 @@ class ShardSnapshots:
         return max(policy.log_bytes, policy.size_fraction * (0 if newest is None else newest.size))
 
     def take(self, on_done: Callable[[Snapshot | None, str], None]) -> None:
-        """One that covers everything committed now. It stays until `release`; None, reason if there is none
-        to be had. May be answered at once."""
+        """Request a snapshot that covers everything committed now. It is kept until `release` is called.
+
+        `on_done` gets the snapshot, or None and a reason. It may be called synchronously.
+        """
         if self._stopped:
-            on_done(None, "the node stops, or begins anew")
+            on_done(None, "the node is shutting down or installing a snapshot")
             return
         self._wanted.append(on_done)
         self.on_tick()
 
     def release(self, snapshot: Snapshot) -> None:
-        """Of one that `take` gave: it may go when its time has come."""
+        """Release a snapshot obtained from `take`, so that it can be pruned."""
         left = self._held.get(snapshot.name, 0) - 1
         if left > 0:
             self._held[snapshot.name] = left
@@ -246,17 +253,17 @@ class ShardSnapshots:
         index = stream.whole_index
         self._joining, self._wanted = self._wanted, []
         if newest is not None and newest.index >= index:
-            self._tell(newest, "")
+            self._notify_waiters(newest, "")
             return
         if index == 0:
-            self._tell(None, "nothing has been committed yet")
+            self._notify_waiters(None, "nothing has been committed yet")
             return
         if (0 if newest is None else newest.index) < self._raft.first_index - 1:
             reason = "the log does not continue any snapshot that is left"
             self._log.error("snapshot_failed", reason=reason)
             self._count_failure(reason)
             self._not_before_us = self._host.now_us() + self._policy.retry_us
-            self._tell(None, reason)
+            self._notify_waiters(None, reason)
             return
         term = Term(self._raft.term_at(index))
         self.job = SnapshotJob(
@@ -277,7 +284,10 @@ class ShardSnapshots:
         self.job.start()
 
     def adopt(self, manifest: Snapshot) -> Snapshot:
-        """Of a file from elsewhere, as one of ours at what is committed now. ValueError if it cannot be."""
+        """Return the manifest of an external file with this shard's identity, users, members and slot record.
+
+        Raises ValueError if the file has other slots or does not fit on the disk.
+        """
         origin = self.origin
         if [*map(parse_slot_range, manifest.slots)] != [*map(parse_slot_range, origin.slots)]:
             raise ValueError("the shard has other slots")
@@ -294,15 +304,16 @@ class ShardSnapshots:
         return (encode_membership(membership).hex(), since) if since else ("", 0)
 
     def has_free_space(self, size: int = 0) -> bool:
-        """Rule 8: for so many bytes more."""
+        """Return whether `size` more bytes fit on the disk without using the log's reserve."""
         return self._host.free_bytes() - size >= self._policy.reserve_bytes
 
     @property
     def load_bytes_max(self) -> int:
-        """Of a file that comes through the log (bulk_load.py), and so is here twice."""
+        """The size limit for a bulk load (bulk_load.py). The file is stored twice: in the log and as a
+        snapshot."""
         return max(0, self._host.free_bytes() - self._policy.reserve_bytes) // 2
 
-    def _tell(self, snapshot: Snapshot | None, reason: str) -> None:
+    def _notify_waiters(self, snapshot: Snapshot | None, reason: str) -> None:
         joining, self._joining = self._joining, []
         if snapshot is not None and joining:
             self._held[snapshot.name] = self._held.get(snapshot.name, 0) + len(joining)
@@ -313,7 +324,7 @@ class ShardSnapshots:
         job, self.job = self.job, None
         assert job is not None
         now_us = self._host.now_us()
-        # Without one to measure by it would be begun again and again.
+        # Without an earlier snapshot to estimate the size from, the job would be retried again and again.
         self._lacked_room = job.lacked_space or (job.outgrew_space and self.newest is not None)
         self._next_takes = 2 if job.outgrew_space else 1
         if snapshot is None:
@@ -322,14 +333,14 @@ class ShardSnapshots:
             if self._lacked_room:
                 self._prune()
             if job.base is not None and job.failed_in is Phase.FILL:
-                self._doubt(job.base)
-            self._tell(None, reason)
+                self._reverify(job.base)
+            self._notify_waiters(None, reason)
             return
         self.made += 1
         self.failures_in_a_row = 0
         self._last_us = now_us
         self._keep(snapshot)
-        self._tell(snapshot, "")
+        self._notify_waiters(snapshot, "")
 
     def _count_failure(self, reason: str) -> None:
         self.failures += 1
@@ -337,7 +348,7 @@ class ShardSnapshots:
         self.last_failure = reason
 
     def _keep(self, snapshot: Snapshot) -> None:
-        """It has been published; say so in the log."""
+        """Add a published snapshot to `kept` and record it in the log."""
         others = [one for one in self.kept if one.index != snapshot.index]
         self.kept = sorted([*others, snapshot], key=lambda one: one.index)
         mark = SnapshotMark(Index(snapshot.index), Term(snapshot.term))
@@ -345,7 +356,7 @@ class ShardSnapshots:
         self._host.mark_snapshot(mark, partial(self._on_marked, snapshot.index))
 
     def _on_marked(self, index: int) -> None:
-        """The log knows of it: rule 3."""
+        """Allow compaction up to `index`, now that the log durably records the snapshot."""
         self._marked = max(self._marked, index)
         if not self._stopped:
             self._begin_engines_from_newest()
@@ -358,7 +369,12 @@ class ShardSnapshots:
             self._replica.start_from(usable[-1] if usable else None)
 
     def _prune(self) -> None:
-        """Rules 2, 3, 5 and 9."""
+        """Delete surplus snapshots that are not in use, and compact the log up to the oldest one still
+        needed.
+
+        Only snapshots recorded in the log count. Two are kept, or one if disk space is low and peers could
+        restore this node.
+        """
         settled = [one for one in self.kept if one.index <= self._marked]
         can_recover = len(self._raft.membership.voters) >= VOTERS_MIN
         keeps = 1 if can_recover and not self._has_room_for_next() else store.KEPT
@@ -378,7 +394,8 @@ class ShardSnapshots:
             self._host.compact(Index(oldest.index))
 
     def _is_in_use(self, snapshot: Snapshot) -> bool:
-        """Rule 5."""
+        """Return whether a job starts from `snapshot`, or a follower that is not too far behind is fetching
+        it."""
         if self.job is not None and self.job.base == snapshot:
             return True
         asked_us = self._sending.get(snapshot.name)
@@ -389,29 +406,34 @@ class ShardSnapshots:
     def kept_as(self, name: str) -> Snapshot | None:
         return next((one for one in self.kept if one.name == name), None)
 
-    def _doubt(self, snapshot: Snapshot) -> None:
-        """Rule 6."""
-        if self._doubted is None and not self._stopped:
-            self._doubted = snapshot.name
+    def _reverify(self, snapshot: Snapshot) -> None:
+        """Verify a suspect snapshot in the background, and quarantine it if it is damaged."""
+        if self._reverifying is None and not self._stopped:
+            self._reverifying = snapshot.name
             self._files.run(partial(_check, snapshot), partial(self._on_checked, snapshot))
 
     def on_engine_died(self) -> None:
-        """The node's own; before its replica hears of it. What it was being filled from may be the reason."""
+        """Verify the snapshot that the node's engine was loading when it died. Call this before the replica
+        is notified.
+
+        Raises WalCorrupt if nothing is left to rebuild the engine from and the node can recover from its
+        peers.
+        """
         filled_from = self._replica.filled_from
         if filled_from in self.kept:
-            self._doubt(filled_from)
+            self._reverify(filled_from)
         elif all(one.index < self._raft.first_index - 1 for one in self.kept) and self._raft.first_index > 1:
-            reason = "the log continues no snapshot that is left, and the engine has to be filled anew"
+            reason = "the log continues no snapshot that is left, and the engine has to be rebuilt"
             self._log.error("engine_lost", reason=reason)
             if len(self._raft.membership.voters) >= VOTERS_MIN:
-                raise WalCorrupt(reason)  # rule 7
+                raise WalCorrupt(reason)  # the node restarts and recovers from its peers
 
-    def _on_checked(self, snapshot: Snapshot, trouble: str | Exception) -> None:
-        self._doubted = None
-        if isinstance(trouble, Exception):
-            self._log.warning("snapshot_not_read", index=snapshot.index, reason=str(trouble))
-        elif trouble:
-            self._log.error("snapshot_quarantined", index=snapshot.index, reason=trouble)
+    def _on_checked(self, snapshot: Snapshot, damage: str | Exception) -> None:
+        self._reverifying = None
+        if isinstance(damage, Exception):
+            self._log.warning("snapshot_not_read", index=snapshot.index, reason=str(damage))
+        elif damage:
+            self._log.error("snapshot_quarantined", index=snapshot.index, reason=damage)
             self.kept = [one for one in self.kept if one != snapshot]
             self._begin_engines_from_newest()
 
@@ -419,7 +441,7 @@ class ShardSnapshots:
         if isinstance(result, Exception):
             self._log.warning("snapshot_not_removed", reason=str(result))
 
-    # -- giving one to a follower, and getting one from a leader -----------------------------------------
+    # -- sending and receiving snapshots --
 
     def _offer(self) -> None:
         newest = self.newest
@@ -430,9 +452,10 @@ class ShardSnapshots:
             self._host.send(peer, SnapshotOffer(self._raft.term, newest.encode()))
 
     def _transfer_if_follower_waits(self) -> None:
-        """Transfers leadership if a follower needs a snapshot, which this leader can neither send nor make.
+        """Transfer leadership if a follower needs a snapshot that this leader can neither send nor create.
 
-        The interval between attempts limits the failovers if the next leader has no snapshot either."""
+        The interval between attempts limits the failovers if the next leader has no snapshot either.
+        """
         now_us = self._host.now_us()
         if self._raft.waits_for_snapshot and now_us >= self._next_transfer_us:
             with suppress(ValueError):  # no other member can lead at the moment
@@ -456,20 +479,20 @@ class ShardSnapshots:
             return
         self._sending[snapshot.name] = self._host.now_us()
         transfer = (sender, snapshot.name)
-        if fetch.position == 0 and transfer in self._sent_all:  # it had everything, and begins anew
+        if fetch.position == 0 and transfer in self._sent_all:  # the follower rejected the complete file
             self._sent_all.remove(transfer)
-            self._doubt(snapshot)
+            self._reverify(snapshot)
         if fetch.position + fetch.size >= snapshot.size:
             self._sent_all.add(transfer)
-        self._sender.answer(sender, fetch, snapshot, partial(self._doubt, snapshot))
+        self._sender.answer(sender, fetch, snapshot, partial(self._reverify, snapshot))
 
     def _on_offer(self, sender: NodeId, offer: SnapshotOffer) -> None:
         raft = self._raft
         if offer.term != raft.term or raft.leader != sender:
-            return  # of an older leader, or one we have not heard of yet: it will say so again
+            return  # from an old leader, or from a new one that will repeat the offer
         snapshot = decoded_offer(offer, self.origin.cluster_id, self.origin.shard, self._log)
         if snapshot is None or snapshot.index <= raft.commit_index:
-            return  # what it covers we have: heartbeats tell the leader
+            return  # already committed here, which the leader learns from heartbeat responses
         self.receiver.on_offer(sender, snapshot)
 
     def now_us(self) -> int:
@@ -486,7 +509,7 @@ class ShardSnapshots:
             self._host.install_snapshot(snapshot)
         elif snapshot.index <= self._replica.stream.index:
             self._keep(snapshot)  # the log caught up meanwhile
-        else:  # its mark would reach the disk before the entries, and make the log begin anew
+        else:  # Wait: the snapshot's mark would reach the disk before the entries and reset the log.
             self._host.call_later(APPLIED_POLL_US, partial(self.on_received, snapshot))
 
 

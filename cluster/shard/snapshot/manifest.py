@@ -1,11 +1,15 @@
-"""A snapshot of one shard: what its manifest says, and which one a node may start from.
+"""The manifest of a shard's snapshot: its fields, encoding and validation.
 
-A snapshot is two files: `NAME.rdb`, the data set as any Valkey loads it, and `NAME.json`, the manifest. It
-counts once the manifest has its name; the data file is on the disk before that. The manifest ties the data to
-the log three times over: by position (`index`, `term`, `offset`), by `stream_crc32c`, the running checksum of
-the shard's whole effect stream up to `offset`, which proves that the snapshot equals that prefix of the log,
-and by `digest`, which an engine that was fed that prefix gave, and one that loaded the file gave again. The
-manifest carries a checksum of its own: a node that believed a flipped digit would take its log for another's.
+A snapshot is two files: `NAME.rdb`, which any Valkey can load, and the manifest `NAME.json`. The snapshot
+exists once the manifest has its final name, and the data file is durable before that. The manifest ties the
+data to the log in three ways:
+
+* by position: `index`, `term` and `offset`;
+* by `stream_crc32c`, the running checksum of the effect stream up to `offset`, which proves that the snapshot
+  equals that prefix of the log;
+* by `digest`, which both the engine that was fed the prefix and an engine that loaded the file reported.
+
+The manifest also has its own checksum, because a flipped digit could make a node reject its own log.
 
 Source: MemoryDB paper (SIGMOD 2024) 4.2, off-box snapshots and their verification; Raft thesis 5.
 """
@@ -23,7 +27,7 @@ from azimuth.cluster.types import Index, Offset, Term
 FORMAT_VERSION = 1
 MANIFEST_BYTES_MAX = 1 << 20
 CHECKSUM = "manifest_sha256"
-NO_DIGEST = "f" * 40  # of a file that a restore has put together; such a snapshot stays within its shard
+NO_DIGEST = "f" * 40  # placeholder for a file built by a restore; such a snapshot stays within its shard
 DATA_SUFFIX, MANIFEST_SUFFIX = ".rdb", ".json"
 _HEX40, _HEX64 = re.compile(r"[0-9a-f]{40}"), re.compile(r"[0-9a-f]{64}")
 _HEX = re.compile(r"([0-9a-f]{2})*")
@@ -31,7 +35,7 @@ _HEX = re.compile(r"([0-9a-f]{2})*")
 
 @dataclass(frozen=True, slots=True)
 class StreamPoint:
-    """A place in a shard's log and in its effect stream: everything up to it, and nothing behind it."""
+    """A position in a shard's log, with the matching offset and checksum of its effect stream."""
 
     index: Index
     term: Term
@@ -41,29 +45,29 @@ class StreamPoint:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A manifest. Sizes in bytes; digests in lower-case hex."""
+    """A snapshot's manifest. Sizes are in bytes, and digests in lower-case hex."""
 
     cluster_id: str
     shard: str
     slots: tuple[str, ...]  # "0-8191", "9000"
-    index: int  # of the last log entry it covers
-    term: int  # of that entry
-    offset: int  # of the effect stream
-    stream_crc32c: int  # of the effect stream up to `offset`
+    index: int  # the last log entry that the snapshot covers
+    term: int  # the term of that entry
+    offset: int  # the effect stream's offset after that entry
+    stream_crc32c: int  # checksum of the effect stream up to `offset`
     digest: str  # DEBUG DIGEST of the data set
     engine_version: str
-    size: int  # of the data file
-    sha256: str  # of the data file: a receiver checks it
-    crc32c: int  # of the same: what its own node checks when it starts, in a quarter of the time
-    created_ms: int = 0  # wall clock, since 1970; for people
-    access: str = ""  # the cluster's record of users (shard/acl.py) in hex; it may be newer than `index`
-    members: str = ""  # the membership at `index` (raft/membership.py) in hex; "": it had never changed
-    members_index: int = 0  # of the log entry that says so
+    size: int  # size of the data file
+    sha256: str  # hash of the data file, checked by the receiver of a transfer
+    crc32c: int  # checksum of the data file, checked at startup; four times faster than SHA-256
+    created_ms: int = 0  # Unix time, for display only
+    access: str = ""  # the cluster's access record (shard/acl.py) in hex; may be newer than `index`
+    members: str = ""  # the membership at `index` (raft/membership.py) in hex; "" if it never changed
+    members_index: int = 0  # index of the entry that set this membership
     moves: str = ""  # the shard's record of moved slots (shard/routing/slot_ownership.py) in hex
 
     @property
     def name(self) -> str:
-        """Without a suffix; sorts by index."""
+        """The file name without its suffix. Names sort by index."""
         return snapshot_name(self.index)
 
     @property
@@ -77,10 +81,10 @@ class Snapshot:
 
 
 def checksum(record: dict[str, Any], but: str) -> str:
-    """SHA-256 of a JSON object without the key that holds it, in one canonical form, so that it survives
-    being printed anew."""
-    plain = {name: value for name, value in record.items() if name != but}
-    return hashlib.sha256(json.dumps(plain, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
+    """Return the SHA-256 of a JSON object without the key `but`. The object is serialised canonically, so
+    reformatting does not change the result."""
+    content = {name: value for name, value in record.items() if name != but}
+    return hashlib.sha256(json.dumps(content, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 
 def snapshot_name(index: int) -> str:
@@ -88,7 +92,7 @@ def snapshot_name(index: int) -> str:
 
 
 def decode(data: bytes) -> Snapshot:
-    """Raises SnapshotInvalid with one line that says what is wrong."""
+    """Parse and validate a manifest. Raises SnapshotInvalid with a one-line reason if it is invalid."""
     try:
         record = json.loads(data)
     except (ValueError, RecursionError):
@@ -101,7 +105,8 @@ def decode(data: bytes) -> Snapshot:
     if record.get(CHECKSUM) != checksum(record, CHECKSUM):
         raise SnapshotInvalid("the manifest was altered: its checksum is not that of its text")
     del record["format"], record[CHECKSUM]
-    for name, empty in (("members", ""), ("members_index", 0), ("moves", "")):  # not in older ones
+    # Older manifests lack these fields.
+    for name, empty in (("members", ""), ("members_index", 0), ("moves", "")):
         record.setdefault(name, empty)
     for name, kind in _KINDS.items():
         if type(record.get(name)) is not kind:

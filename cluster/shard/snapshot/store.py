@@ -1,16 +1,16 @@
-"""The snapshots in a node's directory: every step that must survive a power cut, in the order it must have.
+"""Crash-safe file operations on the snapshots in a node's directory.
 
-All functions do blocking input and output on a `Directory` (wal/format.py), real or simulated.
-Call them where blocking is allowed (`SnapshotFiles`). Errors are OSError, and
-`SnapshotInvalid` for what must not be used.
+All functions do blocking I/O on a real or simulated `Directory` (wal/format.py), so call them only where
+blocking is allowed (`SnapshotFiles`). They raise OSError, or `SnapshotInvalid` for a file that must not be
+used.
 
-    NAME.rdb, NAME.json      a snapshot; the manifest comes last, and makes it one
-    NAME.tmp                 data under way from an engine
-    NAME.part, NAME.note     data under way from a peer, and how much of it is on the disk
-    *.bad                    quarantined: never used, kept for a look at it, the newest one only
+    NAME.rdb, NAME.json      a snapshot; it exists once the manifest is written, which comes last
+    NAME.tmp                 data that an engine is writing
+    NAME.part, NAME.note     data being received from a peer, and how much of it is durable
+    *.bad                    quarantined: never used, only the newest is kept for inspection
 
-Data without a manifest, and a *.tmp or *.moving that no job works on, is left over from work that failed or
-was interrupted: `sweep` removes it. A part stays, because its transfer may go on.
+Data without a manifest, and a *.tmp or *.moving file that no job is using, is left over from failed or
+interrupted work, and `sweep` removes it. A *.part file stays, because its transfer may resume.
 """
 
 import errno
@@ -38,25 +38,30 @@ from azimuth.cluster.wal.format import Directory, File
 
 READ_BYTES = 1 << 20
 BAD_SUFFIX, PART_SUFFIX, NOTE_SUFFIX, TEMPORARY_SUFFIX = ".bad", ".part", ".note", ".tmp"
-MOVING_SUFFIX = ".moving"  # an engine's file on its way from another file system
-KEPT = 2  # the newest, and the one before it: it covers the log that is kept, should the newest be damaged
+MOVING_SUFFIX = ".moving"  # an engine's file that is being moved from another file system
+KEPT = 2  # the newest snapshot, and the previous one as a fallback in case the newest is damaged
 _SILENT = NullLog()
 _T = TypeVar("_T")
 
 
 class SnapshotFiles(Protocol):
-    """Where work on the snapshot directory is done without blocking the node."""
+    """An executor that runs work on the snapshot directory without blocking the node."""
 
     def run(self, work: Callable[[Directory], _T], on_done: Callable[[_T | Exception], None]) -> None:
-        """Do `work` with the directory, one after another in the order of the calls; then, back on the loop,
-        `on_done` with what it returned, or with the OSError or SnapshotInvalid that it raised."""
+        """Run `work` on the directory after all earlier work has finished.
+
+        `on_done` is then called on the event loop with the result, or with the OSError or SnapshotInvalid
+        that `work` raised.
+        """
         ...
 
 
 def load(directory: Directory, events: Log = _SILENT) -> list[Snapshot]:
-    """All that count, oldest first. Removes what is left of work that was interrupted, also of a transfer
-    that no transfer needs any more, and puts a snapshot whose files do not fit together into quarantine,
-    which `events` is told."""
+    """Return the published snapshots, oldest first, and remove leftover files and obsolete partial transfers.
+
+    A snapshot whose manifest is invalid or does not match its data file is quarantined and logged to
+    `events`.
+    """
     names = set(directory.list())
     found: list[Snapshot] = []
     for name in sorted(names):
@@ -86,7 +91,7 @@ def _report(events: Log, name: str, reason: str) -> None:
 
 
 def _drop_parts(directory: Directory, newest: Snapshot) -> None:
-    """Of transfers that are no longer needed."""
+    """Delete partial transfers of snapshots that are not newer than `newest`."""
     for name in directory.list():
         stem = name.removesuffix(PART_SUFFIX).removesuffix(NOTE_SUFFIX)
         if stem != name and stem <= newest.name:
@@ -94,7 +99,7 @@ def _drop_parts(directory: Directory, newest: Snapshot) -> None:
 
 
 def sweep(directory: Directory) -> None:
-    """Remove what is left of an engine's work and of publishing. Not while an engine writes."""
+    """Delete temporary files and data files without a manifest. Do not call it while an engine is writing."""
     names = set(directory.list())
     for name in sorted(names):
         half = name.endswith(DATA_SUFFIX) and name.removesuffix(DATA_SUFFIX) + MANIFEST_SUFFIX not in names
@@ -105,8 +110,11 @@ def sweep(directory: Directory) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """What a starting node finds. `start`: begin from it; None: from the beginning of the log. `install`: it
-    is not in the log yet, and must be marked there first."""
+    """The snapshots that a node finds at startup.
+
+    The node starts from `start`, or from the beginning of the log if that is None. `install` means that the
+    log does not contain `start` yet, so it must be marked there first.
+    """
 
     snapshots: list[Snapshot]  # oldest first; `start` is the last
     start: Snapshot | None
@@ -116,10 +124,12 @@ class Opened:
 def open_store(
     directory: Directory, log: LogStorage, cluster_id: str, shard: str, events: Log = _SILENT
 ) -> Opened:
-    """Which snapshot a node starts from: the newest that can be proven undamaged. All that is published is a
-    prefix of what was committed, so one that the log does not hold (its installation was interrupted, or the
-    log was lost) takes the log's place. WalCorrupt if the log begins behind all of them. `events` is told of
-    each that goes into quarantine."""
+    """Choose the snapshot that a node starts from: the newest one that passes verification.
+
+    Every published snapshot is a prefix of the committed log. So a snapshot that the local log does not
+    contain (after an interrupted installation or the loss of the log) replaces the log. Quarantined snapshots
+    are logged to `events`. Raises WalCorrupt if no snapshot covers the entries before the start of the log.
+    """
     snapshots = []
     for snapshot in load(directory, events):
         if (snapshot.cluster_id, snapshot.shard) == (cluster_id, shard):
@@ -130,9 +140,9 @@ def open_store(
     while snapshots:
         start = snapshots[-1]
         if start.index < log.first_index - 1:
-            break  # older than anything in the log: of no use
-        if trouble := check(directory, start):
-            _report(events, start.name, trouble)
+            break  # the log does not continue this snapshot
+        if damage := check(directory, start):
+            _report(events, start.name, damage)
             snapshots.pop()
             continue
         held = start.index <= log.last_index and log.term(Index(start.index)) == start.term
@@ -143,7 +153,7 @@ def open_store(
 
 
 def checksum_and_sync(directory: Directory, name: str) -> tuple[int, str, int]:
-    """Size, SHA-256 and CRC-32C of a file, which is on the disk when this returns."""
+    """Sync a file to disk and return its size, SHA-256 and CRC-32C."""
     file = directory.open(name)
     try:
         file.sync()
@@ -157,9 +167,12 @@ def checksum_and_sync(directory: Directory, name: str) -> tuple[int, str, int]:
 
 
 def publish(directory: Directory, temporary: str, snapshot: Snapshot) -> None:
-    """Make a sealed file the data of `snapshot`, which counts from now on. If it fails, it is unknown whether
-    it will count: `remove` it. Of transfers that bring no newer one nothing is kept."""
-    if snapshot.name + MANIFEST_SUFFIX in directory.list():  # of the same index, and of another content
+    """Publish the synced file `temporary` as the data of `snapshot`, and delete partial transfers that are
+    not newer.
+
+    After a failure the snapshot may or may not exist, so the caller must `remove` it.
+    """
+    if snapshot.name + MANIFEST_SUFFIX in directory.list():  # same index, but different content
         directory.unlink(snapshot.name + MANIFEST_SUFFIX)
         directory.sync_dir()
     directory.rename(temporary, snapshot.name + DATA_SUFFIX)
@@ -169,8 +182,8 @@ def publish(directory: Directory, temporary: str, snapshot: Snapshot) -> None:
 
 
 def verify(directory: Directory, snapshot: Snapshot) -> None:
-    """Is the data file what was published? Raises SnapshotInvalid, also if it is not there, or the disk
-    cannot read it."""
+    """Check the data file's size and checksum against the manifest. Raises SnapshotInvalid if it differs, is
+    missing or cannot be read."""
     name = snapshot.name + DATA_SUFFIX
     if name not in directory.list():
         raise SnapshotInvalid(f"{name} is missing")
@@ -188,7 +201,8 @@ def verify(directory: Directory, snapshot: Snapshot) -> None:
 
 @contextmanager
 def _unreadable_is_invalid(name: str) -> Iterator[None]:
-    """A bad sector is damage like any other. What else the disk refuses says nothing about the file."""
+    """Convert EIO to SnapshotInvalid, because a bad sector is damage. Other OS errors do not imply damage and
+    propagate."""
     try:
         yield
     except OSError as error:
@@ -198,7 +212,7 @@ def _unreadable_is_invalid(name: str) -> Iterator[None]:
 
 
 def check(directory: Directory, snapshot: Snapshot) -> str:
-    """ "", or why it was put into quarantine."""
+    """Verify a snapshot and quarantine it if it is damaged. Return the reason, or "" if it is intact."""
     try:
         verify(directory, snapshot)
     except SnapshotInvalid as error:
@@ -208,13 +222,13 @@ def check(directory: Directory, snapshot: Snapshot) -> str:
 
 
 def quarantine(directory: Directory, stem: str) -> None:
-    """Never to be used again. Of older ones nothing is kept."""
-    # The manifest first: without it there is no snapshot.
+    """Rename a snapshot's files to *.bad so that they are never used, and delete older quarantined files."""
+    # The manifest goes first, because without it there is no snapshot.
     set_aside(directory, stem + MANIFEST_SUFFIX, stem + DATA_SUFFIX)
 
 
 def set_aside(directory: Directory, *names: str) -> None:
-    """Quarantine for those of these files that are there, in this order."""
+    """Delete all *.bad files, then add that suffix to those of `names` that exist, in the given order."""
     there = directory.list()
     for name in there:
         if name.endswith(BAD_SUFFIX):
@@ -226,7 +240,7 @@ def set_aside(directory: Directory, *names: str) -> None:
 
 
 def remove(directory: Directory, snapshot: Snapshot) -> None:
-    """The manifest first, as in `quarantine`."""
+    """Delete a snapshot. The manifest goes first, so a crash never leaves a manifest without its data."""
     for suffix in (MANIFEST_SUFFIX, DATA_SUFFIX):
         if snapshot.name + suffix in directory.list():
             directory.unlink(snapshot.name + suffix)
@@ -241,12 +255,15 @@ def read_chunk(directory: Directory, snapshot: Snapshot, position: int, size: in
         file.close()
 
 
-# -- data that comes from a peer ---------------------------------------------------------------------------
+# -- receiving data from a peer --
 
 
 def begin_part(directory: Directory, snapshot: Snapshot, *, has_free_space: bool = True) -> int:
-    """Where to go on: how much of its data file is here, from an earlier life perhaps. Of any other snapshot
-    that was under way nothing is kept. OSError if it has to be begun and there is no room for it."""
+    """Create or reopen the partial file of `snapshot`, and return the position from which to fetch.
+
+    Partial files of other snapshots are deleted. Raises OSError if a new file is needed and there is no space
+    for it.
+    """
     part, note = snapshot.name + PART_SUFFIX, snapshot.name + NOTE_SUFFIX
     names = set(directory.list())
     for name in sorted(names):
@@ -264,7 +281,7 @@ def begin_part(directory: Directory, snapshot: Snapshot, *, has_free_space: bool
     try:
         directory.create(part, snapshot.size).close()
     except OSError:
-        if part in directory.list():  # a full disk: give back at once what of it was reserved
+        if part in directory.list():  # the disk is full: release the allocated space at once
             directory.unlink(part)
         raise
     directory.sync_dir()
@@ -272,7 +289,8 @@ def begin_part(directory: Directory, snapshot: Snapshot, *, has_free_space: bool
 
 
 def write_part(directory: Directory, snapshot: Snapshot, position: int, data: bytes, *, note: bool) -> None:
-    """`note`: make everything up to here durable, and write down that it is."""
+    """Write `data` to the partial file. If `note` is set, sync the file and record the position for
+    resuming."""
     file = directory.open(snapshot.name + PART_SUFFIX)
     try:
         file.write(position, data)
@@ -286,8 +304,11 @@ def write_part(directory: Directory, snapshot: Snapshot, position: int, data: by
 
 
 def finish_part(directory: Directory, snapshot: Snapshot) -> None:
-    """Everything has come: check it and publish it. SnapshotInvalid: it is not what was offered, and gone.
-    OSError: it is a part again, if the disk allows that, and a transfer can go on with it."""
+    """Verify and publish a completely received file.
+
+    Raises SnapshotInvalid, and deletes the file, if it does not match the manifest. After an OSError it is a
+    partial file again if the disk allows, so the transfer can resume.
+    """
     part = snapshot.name + PART_SUFFIX
     if checksum_and_sync(directory, part) != (snapshot.size, snapshot.sha256, snapshot.crc32c):
         drop_part(directory, snapshot)
@@ -296,12 +317,12 @@ def finish_part(directory: Directory, snapshot: Snapshot) -> None:
         publish(directory, part, snapshot)
     except OSError:
         with suppress(OSError):
-            _take_back(directory, snapshot)
+            _unpublish(directory, snapshot)
         raise
 
 
-def _take_back(directory: Directory, snapshot: Snapshot) -> None:
-    """What was being published, and may have been."""
+def _unpublish(directory: Directory, snapshot: Snapshot) -> None:
+    """Undo a failed `publish`: delete the manifest and rename the data back to a partial file."""
     names = directory.list()
     if snapshot.name + MANIFEST_SUFFIX in names:
         directory.unlink(snapshot.name + MANIFEST_SUFFIX)
@@ -311,7 +332,7 @@ def _take_back(directory: Directory, snapshot: Snapshot) -> None:
 
 
 def drop_part(directory: Directory, snapshot: Snapshot) -> None:
-    """Of its transfer nothing is needed any more."""
+    """Delete the partial file of `snapshot` and its progress note."""
     names = directory.list()
     for suffix in (NOTE_SUFFIX, PART_SUFFIX):
         if snapshot.name + suffix in names:
@@ -320,17 +341,17 @@ def drop_part(directory: Directory, snapshot: Snapshot) -> None:
 
 
 def temporary_name(index: int) -> str:
-    """Where an engine writes the data of the snapshot up to `index`."""
+    """Return the name of the file to which an engine dumps the snapshot at `index`."""
     return snapshot_name(index) + TEMPORARY_SUFFIX
 
 
 def _resumed_at(directory: Directory, snapshot: Snapshot) -> int | None:
-    """None: what is there cannot be gone on with."""
+    """Return the position at which the partial file can be resumed, or None if it is unusable."""
     part, note = snapshot.name + PART_SUFFIX, snapshot.name + NOTE_SUFFIX
     try:
         with _unreadable_is_invalid(note):
             position = _noted(_read_all(directory, note, MANIFEST_BYTES_MAX), snapshot)
-            _read_all(directory, part, 1)  # an encrypted file whose head is damaged takes nothing more
+            _read_all(directory, part, 1)  # an encrypted file with a damaged header cannot be written to
             return position if _size(directory, part) == snapshot.size else None
     except SnapshotInvalid:
         return None

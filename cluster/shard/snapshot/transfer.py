@@ -1,23 +1,23 @@
-"""A snapshot's way from a leader to a follower that the log cannot serve any more. Pure; both ends.
+"""Both sides of a snapshot transfer from a leader to a follower that its log can no longer serve. Pure.
 
     follower   IDLE ──offer──> OPENING ──> FETCHING ──all here──> CHECKING ──> installed
                 ^                 └───────────┴── gone, damaged, disk full ──────┘
                 └────────────────────────────────────┘
 
-1. **Pulled.** The follower asks for piece after piece, `WINDOW` at a time, and asks again when nothing comes:
-   less and less often, and more patiently if a piece then came twice, so that a slow link is not filled with
-   what came already. The leader keeps no state, so nothing on its side grows or must be cleaned up.
-2. **Never half-applied.** Pieces go to a file beside everything else. Only when all of it is there, with the
-   manifest's SHA-256, does it become a snapshot of this node; and only then does the node begin anew from it.
-3. **Resumed.** How much is on the disk is noted now and then: after a lost link, another leader with the same
-   snapshot, or a restart of the process it goes on from there.
-4. **Bounded.** A window of pieces in memory, and no more than `rate_bytes_s` from the wire.
-5. **No loop.** A follower that cannot write waits before it begins again, and a file that was not what its
-   manifest says is not fetched from the same leader again for a while.
-6. A newer offer does not interrupt a transfer from the same leader, or on a slow link none would ever end.
-   When the leader has the old one no longer, it says so.
+1. **Pulled.** The follower requests chunks, `WINDOW` at a time, and retries with exponential backoff. It also
+   lengthens its timeout when a chunk arrives twice, so that duplicates do not fill a slow link. The leader
+   keeps no state, so it has nothing to clean up.
+2. **Never half-applied.** Chunks go to a separate file. Only when that is complete and has the manifest's
+   SHA-256 does the node publish and install it.
+3. **Resumable.** The durable position is recorded periodically. The transfer resumes there after a lost link,
+   with another leader that has the same snapshot, or after a restart.
+4. **Bounded.** At most one window of chunks is in memory, and the rate is limited to `rate_bytes_s`.
+5. **No busy loop.** A follower that cannot write pauses before it retries. A file that did not match its
+   manifest is not fetched from the same leader again for a while.
+6. A newer offer does not interrupt a transfer from the same leader, or no transfer over a slow link would
+   ever finish. The leader reports when it no longer has the old snapshot.
 
-Source: Raft thesis 5.2, with the direction of asking turned round.
+Source: Raft thesis 5.2, but the follower pulls instead of the leader pushing.
 """
 
 from collections.abc import Callable
@@ -35,14 +35,14 @@ from azimuth.cluster.wal.format import Directory
 
 CHUNK_BYTES = 256 << 10
 WINDOW = 4
-NOTE_BYTES = 16 << 20  # so much may have to be fetched again after a restart
+NOTE_BYTES = 16 << 20  # at most this much is fetched again after a restart
 RETRY_US = 500_000
-PACE_US = 1_000  # no timer is finer than that
-MAKE_UP_US = 100_000  # of late timers and of waits for the disk: else a transfer gets half of its rate
+PACE_US = 1_000  # the resolution of timers
+MAKE_UP_US = 100_000  # credit for late timers and disk waits; without it a transfer gets half its rate
 RETRY_US_MAX = 4_000_000
-GIVE_UP_US = 10_000_000  # without a piece from the sender
-PAUSE_US = 1_000_000  # after trouble with the own disk
-REFUSE_MAX_US = 30_000_000  # what was not what it should be, for as long as it took to get it
+GIVE_UP_US = 10_000_000  # timeout without a chunk from the sender
+PAUSE_US = 1_000_000  # delay after a local disk error
+REFUSE_MAX_US = 30_000_000  # a corrupt snapshot is refused for as long as its transfer took, up to this limit
 RATE_BYTES_S = 200 << 20
 ANSWER_BYTES_MAX = 4 * CHUNK_BYTES
 
@@ -52,16 +52,16 @@ class InstallHost(Protocol):
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
     def send(self, to: NodeId, message: SnapshotMessage) -> None: ...
     def has_free_space(self, size: int = 0) -> bool:
-        """Is enough of the disk free for the log, and so many bytes more?"""
+        """Return whether `size` more bytes fit on the disk without using the log's reserve."""
         ...
 
     def on_received(self, snapshot: Snapshot) -> None:
-        """It is on the disk, checked and published."""
+        """Handle a snapshot that has been received, verified and published."""
         ...
 
 
 class SnapshotReceiver:
-    """The follower's side: one transfer at a time."""
+    """The follower's side of a snapshot transfer. It runs one transfer at a time."""
 
     def __init__(
         self,
@@ -79,43 +79,44 @@ class SnapshotReceiver:
         self._chunk_bytes = min(chunk_bytes, ANSWER_BYTES_MAX)
         self._note_bytes = note_bytes
         self._rate = rate_bytes_s
-        self._transfer = 0  # tells a callback of an earlier one
+        self._transfer = 0  # generation number, used to ignore callbacks of earlier transfers
         self._source: NodeId | None = None
-        self._heard_us = 0
-        self._opened = False  # it is known where to begin
-        self._begun_at = 0  # pieces begin at multiples of `chunk_bytes` behind it
-        self._asked = 0  # position behind what was asked for
-        self._asked_us = 0  # when that was
-        self._noted = 0  # position up to which all is on the disk
+        self._received_us = 0
+        self._opened = False  # the partial file is open, so the start position is known
+        self._begun_at = 0  # start position; chunks begin at multiples of `chunk_bytes` after it
+        self._asked = 0  # end of the requested range
+        self._asked_us = 0  # time of the last request
+        self._noted = 0  # position up to which the data is durable
         self._writing = False
         self._checking = False
-        self._retry_us = RETRY_US  # asked again after that much silence
-        self._retries = 0  # since something came
-        self._paced_us = 0  # when the next piece may be asked for
-        self._pacing = False  # a timer waits for it
+        self._retry_us = RETRY_US  # timeout before chunks are requested again
+        self._retries = 0  # retries since the last chunk arrived
+        self._paced_us = 0  # earliest time of the next request
+        self._pacing = False  # a pacing timer is pending
         self._pause_until_us = 0
         self._refused: tuple[NodeId, int, str] | None = None  # leader, index and hash
         self._refused_until_us = 0
         self._began_us = 0
-        self._waiting: dict[int, bytes] = {}  # pieces that came and are not written yet, by position
-        self.snapshot: Snapshot | None = None  # under way
-        self.position = 0  # everything before it has come and is written
+        self._waiting: dict[int, bytes] = {}  # received chunks that are not written yet, by position
+        self.snapshot: Snapshot | None = None  # the snapshot being received
+        self.position = 0  # everything before this position is written
 
     @property
     def busy(self) -> bool:
         return self.snapshot is not None
 
     def on_offer(self, leader: NodeId, snapshot: Snapshot) -> None:
-        """The leader of our term says what it has, because we need it."""
+        """Handle an offer from the current leader: start a transfer, continue the current one, or ignore the
+        offer."""
         now_us = self._host.now_us()
         current = self.snapshot
         if current is not None:
             same = (current.index, current.sha256) == (snapshot.index, snapshot.sha256)
             if same and self._source != leader:
-                self._source = leader  # another leader with the same file: go on with it
-                self._heard_us = now_us
+                self._source = leader  # resume from a new leader that has the same file
+                self._received_us = now_us
                 self._ask_again()
-            silent = now_us - self._heard_us > GIVE_UP_US
+            silent = now_us - self._received_us > GIVE_UP_US
             if same or self._checking or (self._source == leader and not silent):
                 return
             self._log.info("snapshot_transfer_replaced", index=current.index, by=snapshot.index)
@@ -126,13 +127,14 @@ class SnapshotReceiver:
         self._begin(leader, snapshot)
 
     def abort(self) -> None:
-        """Leave what has come where it is, for the next life."""
+        """Stop the transfer but keep the partial file, so that it can be resumed later."""
         self.snapshot = None
         self._transfer += 1
         self._waiting.clear()
 
     def drop(self) -> None:
-        """It is not needed any more. Not while it is checked: then it is nearly there."""
+        """Cancel the transfer and delete the partial file. Do nothing if the file is already being
+        verified."""
         snapshot = self.snapshot
         if snapshot is not None and not self._checking:
             self._log.info("snapshot_transfer_dropped", index=snapshot.index)
@@ -147,13 +149,14 @@ class SnapshotReceiver:
     def _begin(self, leader: NodeId, snapshot: Snapshot) -> None:
         self._transfer += 1
         self._source, self.snapshot = leader, snapshot
-        self._began_us = self._heard_us = self._host.now_us()
+        self._began_us = self._received_us = self._host.now_us()
         self.position = self._asked = self._noted = self._begun_at = 0
         self._opened = self._checking = self._writing = False
         self._retry_us, self._retries = RETRY_US, 0
         self._waiting.clear()
         self._log.info("snapshot_transfer_began", leader=leader, index=snapshot.index, bytes=snapshot.size)
-        # Asked first: other nodes may live on this disk, and a log that finds it full ends its node.
+        # Check before allocating: other nodes may share this disk, and a node stops if its log finds the disk
+        # full.
         has_free_space = self._host.has_free_space(snapshot.size)
         self._run(
             lambda directory: store.begin_part(directory, snapshot, has_free_space=has_free_space),
@@ -161,7 +164,8 @@ class SnapshotReceiver:
         )
 
     def _run(self, work: Callable[[Directory], object], on_done: Callable[[object], None]) -> None:
-        """Work on the disk for this transfer; if another has begun meanwhile, no callback runs."""
+        """Run disk work for the current transfer. `on_done` is skipped if that transfer has ended
+        meanwhile."""
         transfer = self._transfer
 
         def done(result: object) -> None:
@@ -174,38 +178,39 @@ class SnapshotReceiver:
         if not isinstance(result, int):
             self._give_up(f"no room for it: {result}", pause_us=PAUSE_US)
             return
-        if not self._host.has_free_space():  # all of it is reserved by now
+        if not self._host.has_free_space():  # the whole file is allocated by now
             self._drop_part()
             self._give_up("no room for it beside the log", pause_us=PAUSE_US)
             return
         self._opened = True
         self.position = self._asked = self._noted = self._begun_at = result
-        self._heard_us = self._paced_us = self._host.now_us()
+        self._received_us = self._paced_us = self._host.now_us()
         if result:
             self._log.info("snapshot_transfer_resumed", position=result)
         self._after_write()
         self._host.call_later(RETRY_US, self._watch(self._transfer))
 
     def _watch(self, transfer: int) -> Callable[[], None]:
-        """Ask again for what did not come; give up on a source that is silent."""
+        """Return a periodic timer callback that requests missing chunks again and gives up on a silent
+        source."""
 
-        def look() -> None:
+        def check() -> None:
             if transfer != self._transfer or self.snapshot is None or self._checking:
                 return
             now_us = self._host.now_us()
-            if now_us - self._heard_us > GIVE_UP_US:
+            if now_us - self._received_us > GIVE_UP_US:
                 self._give_up("the leader does not answer")
                 return
-            silence_us = now_us - max(self._heard_us, self._asked_us)
+            silence_us = now_us - max(self._received_us, self._asked_us)
             if silence_us >= self._retry_us << self._retries and not self._writing:
                 self._retries += 1
                 self._ask_again()
-            self._host.call_later(RETRY_US, look)
+            self._host.call_later(RETRY_US, check)
 
-        return look
+        return check
 
     def _ask_again(self) -> None:
-        """For everything from here on that has not come."""
+        """Request again all chunks in the window that have not arrived."""
         self._asked = self.position
         self._ask()
 
@@ -228,7 +233,8 @@ class SnapshotReceiver:
             self._asked += size
 
     def _ask_later(self, delay_us: int) -> None:
-        """One timer at most, or each piece would leave one behind."""
+        """Schedule the next request unless a timer is pending. Otherwise timers would pile up, one per
+        chunk."""
 
         def ask() -> None:
             self._pacing = False
@@ -253,22 +259,23 @@ class SnapshotReceiver:
             return
         if google_crc32c.value(chunk.data) != chunk.crc:
             self._log.warning("snapshot_chunk_damaged", position=chunk.position)
-            return  # as if it were lost
+            return  # treat the chunk as lost
         if not chunk.data:
             self._give_up("the leader has it no longer")
             return
-        self._heard_us = self._host.now_us()
+        self._received_us = self._host.now_us()
         self._retries = 0
         position = chunk.position
         written = position < self.position or (position == self.position and self._writing)
         if written or position in self._waiting:
-            self._retry_us = min(self._retry_us * 2, RETRY_US_MAX)  # we were asking too soon
+            self._retry_us = min(self._retry_us * 2, RETRY_US_MAX)  # a duplicate: the timeout was too short
         elif position < self._window_end and self._fits(snapshot, chunk):
             self._waiting[position] = chunk.data
             self._write()
 
     def _fits(self, snapshot: Snapshot, chunk: SnapshotChunk) -> bool:
-        """Is it a piece as we ask for them? One of an earlier life may not be."""
+        """Return whether `chunk` has a position and size that this transfer requests. A reply to an earlier
+        incarnation may not."""
         if chunk.position >= snapshot.size or (chunk.position - self._begun_at) % self._chunk_bytes:
             return False
         return len(chunk.data) == self._piece_size(snapshot, chunk.position)
@@ -319,11 +326,11 @@ class SnapshotReceiver:
             self._give_up(f"it cannot be published: {result}", pause_us=PAUSE_US)
             return
         self._log.info("snapshot_received", index=snapshot.index, bytes=snapshot.size)
-        self.abort()  # over
+        self.abort()  # the transfer is complete
         self._host.on_received(snapshot)
 
     def _give_up(self, reason: str, *, pause_us: int = 0) -> None:
-        """Until the next offer."""
+        """Log the reason and end the transfer. The next offer after `pause_us` starts a new one."""
         assert self.snapshot is not None
         self._log.warning("snapshot_transfer_ended", index=self.snapshot.index, reason=reason)
         self._pause_until_us = self._host.now_us() + pause_us
@@ -331,17 +338,19 @@ class SnapshotReceiver:
 
 
 class SnapshotSender:
-    """The leader's side: it offers what it has, and answers for it. Keeps nothing."""
+    """The leader's side of a snapshot transfer. It answers fetch requests and keeps no state."""
 
     def __init__(self, host: InstallHost, files: SnapshotFiles) -> None:
         self._host = host
         self._files = files
 
     def answer(
-        self, to: NodeId, fetch: SnapshotFetch, snapshot: Snapshot | None, on_trouble: Callable[[], None]
+        self, to: NodeId, fetch: SnapshotFetch, snapshot: Snapshot | None, on_read_error: Callable[[], None]
     ) -> None:
-        """`snapshot`: the one asked for, if this node has it. `on_trouble`: its file is not what it should
-        be."""
+        """Send the requested chunk of `snapshot`, or an empty chunk if this node does not have it.
+
+        `on_read_error` is called if the file cannot be read or is too short.
+        """
 
         def reply(data: bytes) -> None:
             crc = int(google_crc32c.value(data))
@@ -352,20 +361,21 @@ class SnapshotSender:
             return
         size = min(fetch.size, ANSWER_BYTES_MAX, snapshot.size - fetch.position)
         if size <= 0:
-            return  # nothing that we could have been asked for
+            return  # the request is out of range
 
         def done(result: object) -> None:
             if isinstance(result, bytes) and len(result) == size:
                 reply(result)
             else:
                 reply(b"")
-                on_trouble()
+                on_read_error()
 
         self._files.run(lambda directory: store.read_chunk(directory, snapshot, fetch.position, size), done)
 
 
 def decoded_offer(offer: SnapshotOffer, cluster_id: str, shard: str, log: Log) -> Snapshot | None:
-    """The manifest in it, if it is one and of this shard."""
+    """Return the manifest in `offer`. Logs a warning and returns None if it is invalid or belongs to another
+    shard."""
     try:
         snapshot = decode(offer.manifest)
         if (snapshot.cluster_id, snapshot.shard) != (cluster_id, shard):

@@ -291,7 +291,7 @@ def test_a_sound_dump_of_other_data_is_found_by_the_rehearsal() -> None:
     bench.engine_kind = Forgetful
     for target in (290, 300):
         bench.run(bench.job(target=target))
-        assert failed(bench) == "loaded again, its data differ"
+        assert failed(bench) == "its data differ after reloading it"
         bench.done.clear()
     assert bench.log.errors == ["snapshot_quarantined"] * 2
     assert bench.disk.list() == ["snapshot-000000000300.tmp.bad"]  # the newest only
@@ -350,7 +350,7 @@ def test_an_engine_that_says_nothing_any_more_does_not_hold_the_place_for_ever()
     job = bench.job()
     bench.run(job, lambda: job.phase is Phase.DIGEST)
     bench.world.run_until(bench.world.now + 3 * STALL_US)
-    assert failed(bench) == "it does not get on"
+    assert failed(bench) == "it made no progress for 30 minutes"
 
 
 def test_leftovers_of_an_earlier_job_are_gone_before_the_engine_writes() -> None:

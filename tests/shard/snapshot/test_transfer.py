@@ -121,9 +121,9 @@ class Leader:
 
     def on_message(self, sender: NodeId, message: SnapshotMessage) -> None:
         assert isinstance(message, SnapshotFetch)
-        self.sender.answer(sender, message, self.has.get(message.index), self.on_trouble)
+        self.sender.answer(sender, message, self.has.get(message.index), self.on_read_error)
 
-    def on_trouble(self) -> None:
+    def on_read_error(self) -> None:
         self.troubles += 1
 
 
