@@ -1,8 +1,5 @@
-"""The `azimuth` command. It only parses arguments (with click) and prints results (with rich).
+"""The `azimuth` command. This package only parses arguments (with click) and prints results (with rich).
 
-    main      the commands, and how errors become one line
-    views     tables and live views, out of plain data
-
-What the commands do is in cluster/control and cluster/live. Nothing here decides about
-the cluster.
+`main` is the entry point and turns errors into exit codes, `commands` lists all commands, and the subpackages
+define them by topic. The logic behind the commands is in cluster/control and cluster/live.
 """

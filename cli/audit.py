@@ -1,6 +1,6 @@
-"""Every command that changes a cluster leaves a line (cluster/control/audit.py).
+"""Wraps commands so that each run is written to the audit log (cluster/control/audit.py).
 
-One place decides: all commands are acts but those that are known to change nothing here.
+Every command is audited unless it is listed in CHANGE_NOTHING.
 """
 
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ from azimuth.cli.options import DEFAULT_DIRECTORY
 from azimuth.cluster.control.audit import act
 from azimuth.cluster.runtime.logs.audit import without_secrets
 
-# By full name, or by that of a whole group. `node run` is a node, not a person.
+# Full names of commands or of whole groups. `node run` is listed because it is a node, not an administrator.
 CHANGE_NOTHING: Final = frozenset(
     {"bench", "chaos", "check", "compile", "cost", "demo", "events", "example", "logs", "metrics", "node run"}
     | {
@@ -66,7 +66,7 @@ def _noted(full_name: str, callback: Any) -> Any:
 
 
 def _given(context: click.Context) -> dict[str, object]:
-    """What was said on the command line, as text. Files that hold passwords are only named."""
+    """Return the options given on the command line, without secrets. A password file appears only by name."""
     return {
         name: _text(value)
         for name, value in context.params.items()

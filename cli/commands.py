@@ -10,7 +10,7 @@ import click
 from azimuth import __version__
 from azimuth.cli.audit import audit_commands
 
-PLACES: Final = {  # module and name there; the last module that adds something to a group
+PLACES: Final = {  # "module:attribute"; for a group, the last module that adds commands to it
     "acl": "security.users:acl_group",
     "az": "cluster.operations:az",
     "bench": "testing.bench:bench",

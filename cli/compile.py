@@ -5,9 +5,9 @@ import click
 
 @click.command("compile")
 def compile_() -> None:
-    """Do nothing: what gains from compiling is compiled at installation.
+    """Do nothing: the native code is compiled at installation.
 
-    `azimuth status` says whether nodes run the native path.
+    `azimuth status` shows whether nodes run the native path.
 
     \b
     Examples:

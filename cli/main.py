@@ -1,11 +1,11 @@
 """The entry point of `azimuth`, and the one place where an error becomes a line on stderr and an exit code.
 
-Exit codes: 0 done (also when there was nothing to do); 1 it could not be done; 2 the command line is wrong;
-130 Ctrl-C, 143 SIGTERM, 129 SIGHUP. `demo` exits 1 if a promise was broken, `bench` only if it could not
-measure. Never a traceback, unless AZIMUTH_DEBUG is set.
+Exit codes: 0 success (also when there was nothing to do), 1 failure, 2 usage error, 130 Ctrl-C, 143 SIGTERM,
+129 SIGHUP. `demo` exits with 1 if a guarantee was violated, `bench` only if it could not measure. No
+traceback is printed unless AZIMUTH_DEBUG is set.
 
-The commands (cli/commands.py) take a while to import. So nothing is imported here at the top that is not in
-every interpreter, and a signal that comes meanwhile is obeyed as soon as they are there.
+Importing the commands (cli/commands.py) is slow. So this module imports only built-in modules at the top, and
+a signal that arrives during the import takes effect right after it.
 """
 
 import io
@@ -24,11 +24,11 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Ending:
-    """What ends a command from outside: an exception, so that whatever is under way is undone on the way out.
+    """A signal handler that turns SIGINT, SIGTERM and SIGHUP into exceptions, so that cleanup code runs.
 
-    1. Only the first signal counts. Those of an impatient user behind it do not disturb the undoing.
-    2. After `quiet_s` the next one counts again: an exception can get lost, in a callback of C code say.
-    3. A signal that was ignored when we were started stays so (`nohup`).
+    1. Only the first signal raises. Further ones are ignored, so that they do not interrupt the cleanup.
+    2. After `quiet_s`, a signal raises again, because an exception can get lost, for example in a C callback.
+    3. A signal that was ignored when the process started stays ignored (`nohup`).
     """
 
     def __init__(self) -> None:
@@ -38,19 +38,20 @@ class Ending:
         self._came: int | None = None
 
     def listen(self) -> None:
-        """From now on nothing is lost."""
+        """Install the signal handlers. Until `ready` is called, a signal is only remembered."""
         for number in SIGNALS:
             if signal.getsignal(number) not in (signal.SIG_IGN, None):
                 signal.signal(number, self.on_signal)
 
     def ready(self) -> None:
-        """From now on a signal raises; one that came before does so at once."""
+        """Let signals raise from now on, and raise at once for one that arrived earlier."""
         self._ready = True
         if self._came is not None:
             self.on_signal(self._came, None)
 
     def over(self) -> None:
-        """The cleanup is done. Further signals must not change the exit code."""
+        """Ignore further signals if one has arrived, so that they cannot change the exit code after the
+        cleanup."""
         if self._came is not None:
             for number in SIGNALS:
                 signal.signal(number, signal.SIG_IGN)
@@ -76,17 +77,18 @@ def notes_of(error: BaseException | None) -> str:
 
 
 def open_what_is_closed() -> None:
-    """After `>&-` what is said goes nowhere. Otherwise the next file that is opened would take its place."""
+    """Open /dev/null for each closed standard stream (`>&-`). Otherwise the next file opened would get its
+    descriptor."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
-            setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115  # for good
+            setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115  # stays open until exit
 
 
 def set_up_output() -> None:
     """Use UTF-8 in any locale: containers often have ASCII, and readers of our JSON expect UTF-8."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            # Names of files are bytes. What is piped comes line by line, as on a terminal.
+            # surrogateescape, because file names are bytes; line-buffered in pipes, as on a terminal
             stream.reconfigure(encoding="utf-8", errors="surrogateescape", line_buffering=True)
 
 
@@ -128,8 +130,7 @@ def run_command(ending: Ending) -> int:
         complain(error.format_message())
         return error.exit_code
     except BrokenPipeError:
-        # The reader of our output has left (`| head`): nothing to say, and nothing may be said at exit
-        # either.
+        # The reader closed the pipe (`| head`). Redirect stdout, so that the flush at exit does not fail too.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_FAILED
     except (AzimuthError, OSError) as error:

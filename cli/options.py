@@ -17,8 +17,11 @@ DEFAULT_DIRECTORY = Path(".azimuth")
 
 
 class GivenPath(click.Path):
-    """A Path; `~` and `$HOME` work behind a `=` and in an environment file, too, where no shell sees them.
-    Not an empty one: `--dir "$UNSET"` does not mean the current directory."""
+    """A path option that expands `~` and `$HOME` itself, because no shell does so after `=` or in an
+    environment file.
+
+    An empty path is rejected, so that `--dir "$UNSET"` does not mean the current directory.
+    """
 
     def __init__(self, **options: Any) -> None:
         super().__init__(path_type=Path, **options)
@@ -30,7 +33,7 @@ class GivenPath(click.Path):
 
 
 class GivenFile(click.File):
-    """To be read; of its path the same is true. `-` is the standard input."""
+    """An input file option whose path is expanded like `GivenPath`. `-` is standard input."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         return super().convert(expanded(value), param, ctx)
@@ -48,7 +51,8 @@ dir_option = click.option(
 
 
 def complete(names: Callable[[Topology], Iterable[str]]) -> Callable[..., list[str]]:
-    """For the shell: what of the cluster in question may stand here. It asks no node, and never fails."""
+    """Return a shell completion callback that offers `names(topology)`. It reads only cluster.toml and never
+    fails."""
 
     def matching(context: click.Context, parameter: click.Parameter, begun: str) -> list[str]:
         try:
@@ -80,12 +84,12 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print one JS
 
 
 def split_zones(context: click.Context, param: click.Parameter, text: str | None) -> tuple[str, ...] | None:
-    """For `--azs`."""
+    """Parse the comma-separated value of `--azs`."""
     return None if text is None else tuple(az.strip() for az in text.split(","))
 
 
 def split_timeout(context: click.Context, param: click.Parameter, text: str | None) -> tuple[int, int] | None:
-    """For `--election-timeout-ms`."""
+    """Parse the value of `--election-timeout-ms` into (min, max)."""
     if text is None:
         return None
     low, _, high = text.partition(",")

@@ -1,4 +1,4 @@
-"""The output of commands: JSON for programs, tables for people, and progress of long work."""
+"""The output of commands: JSON for programs, tables for people, and progress of long operations."""
 
 import json
 from collections.abc import Callable, Iterator
@@ -19,7 +19,8 @@ def print_json(value: object) -> None:
 
 
 def make_console() -> Console:
-    """Standard output; wide enough for every table when it is not a terminal."""
+    """Return a console for standard output. If that is not a terminal, the console is wide enough for every
+    table."""
     console = Console()
     return console if console.is_terminal else Console(width=PIPED_COLUMNS)
 
@@ -33,8 +34,8 @@ def two_columns() -> Table:
 
 @contextmanager
 def progress(text: str) -> Iterator[Callable[[str], None]]:
-    """A spinner with a changing text on stderr, if that is a terminal; a bar and an estimate once it is known
-    how far the work is."""
+    """Show a spinner on stderr if it is a terminal, and yield a callback that updates the text. A `Part` adds
+    a bar and a time estimate."""
     console = Console(stderr=True, soft_wrap=True)  # commands printed above the bar stay one line
     if not console.is_terminal:
         yield lambda text: None

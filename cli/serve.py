@@ -64,7 +64,7 @@ def serve(
 ) -> None:
     """Serve a console for the browser, and the API of Amazon MemoryDB, until Ctrl-C.
 
-    It manages the clusters that it makes, and those of `azimuth up`. They go on without it: stop it and start
+    It manages the clusters that it makes, and those of `azimuth up`. They run without it: stop it and start
     it again whenever you like.
 
     Only this machine reaches it and its clusters. With another --host it needs --certificate, --key and
@@ -119,7 +119,7 @@ def serve(
             ) from None
         scheme = "https" if certificate else "http"
         shown = f"[{host}]" if ":" in host else host
-        if not given():  # else the first page would wait for it
+        if not given():  # measure now, or the first page load would wait for it
             threading.Thread(target=measured, daemon=True).start()
         ready = f"{scheme}://{shown}:{listener.getsockname()[1]}  (clusters in {service.root})"
         Server(config, service, lambda: click.echo(ready)).run(sockets=[listener])
@@ -128,7 +128,8 @@ def serve(
 
 
 def clusters_of_up() -> list[Path]:
-    """What `azimuth up` has made: the cluster of this directory, and those that run."""
+    """Return the directories of clusters created by `azimuth up`: the default directory's, and all that are
+    running."""
     from azimuth.cluster.service.registry import running_clusters
 
     directory = Path(os.environ.get("AZIMUTH_DIR") or DEFAULT_DIRECTORY)
@@ -137,8 +138,11 @@ def clusters_of_up() -> list[Path]:
 
 
 def host_of_clusters(host: str, names: tuple[str, ...]) -> str:
-    """Where new clusters listen if others reach us. "every address" tells no client where to go: then it is
-    one of the names."""
+    """Return the address on which new clusters listen when the service is reachable from other machines.
+
+    Clients cannot connect to a wildcard address, so one of `names` is used in its place. Raises ConfigError
+    if none is local.
+    """
     from azimuth.cluster.control.local.ports import is_here
 
     found = next((each for each in (host, *names) if each not in EVERY_ADDRESS and is_here(each)), "")
@@ -151,7 +155,7 @@ def host_of_clusters(host: str, names: tuple[str, ...]) -> str:
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Before anything else, so that a taken port is said at once."""
+    """Open the listening socket. Call this first, so that a port in use is reported at once."""
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         return socket.create_server((host, port), family=family, backlog=128)

@@ -1,4 +1,4 @@
-"""Renders tables and live views from plain data."""
+"""Renders the tables of `azimuth status` and `azimuth bench`, and the endpoints that `azimuth up` prints."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -15,8 +15,8 @@ STATE_STYLES = {"paused": "yellow", "silent": "yellow", "dead": "red"}
 VERDICT_STYLES = {"ok": "bold green", "degraded": "bold yellow", "down": "bold red"}
 STATUS_COLUMNS = ("shard", "node", "AZ", "role", "term", "commit", "applied", "lag", "address")
 NUMBERS = ("term", "commit", "applied", "lag")
-WIDE = 1000  # columns: more than any table takes
-FIRST_TO_GO = ("term", "commit", "applied")  # on a narrow terminal: the lag is their difference
+WIDE = 1000  # a console width that fits any table
+FIRST_TO_GO = ("term", "commit", "applied")  # dropped on a narrow terminal; the lag column summarizes them
 ROLE_STYLES = {"primary": "bold green", "replica": "cyan", "journal": "dim"}
 
 
@@ -25,7 +25,7 @@ def dash(value: object) -> str:
 
 
 def status_view(overview: Mapping[str, Any], console: Console) -> RenderableType:
-    """The verdict, and then one line a node, with as many columns as the console has room for."""
+    """Render the cluster's verdict and one row per node, dropping columns if the console is too narrow."""
     verdict = Text(f"{overview['verdict']}: {overview['reason']}", style=VERDICT_STYLES[overview["verdict"]])
     table = status_table(overview, STATUS_COLUMNS)
     if console.measure(table, options=console.options.update(width=WIDE)).maximum > console.width:
@@ -34,7 +34,8 @@ def status_view(overview: Mapping[str, Any], console: Console) -> RenderableType
 
 
 def status_table(overview: Mapping[str, Any], columns: Sequence[str]) -> Table:
-    """Narrow: the slots stand under the shard, the engine in the caption."""
+    """Return the table of nodes. To save width, slots go below the shard's id and the engine goes in the
+    caption."""
     table = Table(title=f"{overview['name']} ({overview['cluster_id']})", box=None, padding=(0, 1, 0, 0))
     table.title_justify = table.caption_justify = "left"
     for name in columns:
@@ -79,7 +80,7 @@ def status_table(overview: Mapping[str, Any], columns: Sequence[str]) -> Table:
 
 
 def storage_notes(node: Mapping[str, Any]) -> list[str]:
-    """What its disk keeps it busy with."""
+    """Return notes for a node that is downloading a snapshot or recovering from a lost log."""
     notes = []
     if node["installing"] is not None:
         notes.append(f"{node['id']} is getting a snapshot, {node['installing']:.0%}")
@@ -89,7 +90,7 @@ def storage_notes(node: Mapping[str, Any]) -> list[str]:
 
 
 def role_text(node: Mapping[str, Any]) -> Text:
-    """What a node is to clients; of one that says nothing, why."""
+    """Render a node's role, or its process state if it did not answer."""
     role = node["role"]
     if role is None:
         return Text(node["state"], style=STATE_STYLES[node["state"]])
@@ -97,7 +98,8 @@ def role_text(node: Mapping[str, Any]) -> Text:
 
 
 def endpoints_text(topology: Topology, certificates: Path | None = None, *, plain: bool = False) -> str:
-    """What to connect to, ready to paste. `certificates`: where they are, in a cluster with TLS."""
+    """Return the cluster's endpoints and a `redis-cli` command to try. `certificates` is the certificate
+    directory of a cluster with TLS."""
     encrypted = "" if certificates is None else f" --tls --cacert {certificates / 'ca.crt'}"
     clients = [node for node in topology.nodes if not node.journal_only]
     ports = ", ".join(str(node.port) for node in clients)

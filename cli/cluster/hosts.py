@@ -30,7 +30,7 @@ from azimuth.cluster.runtime.security.tls import caller
 from azimuth.cluster.types import Az, NodeId
 
 READY_TIMEOUT_S = 3.0
-# As root. The unit stays where it was copied to.
+# Shell commands to run as root. The systemd unit is enabled where it was copied.
 PREPARE = "useradd --system azimuth; chown -R azimuth /etc/azimuth"
 START = f"{PREPARE}; systemctl enable --now /etc/azimuth/azimuth*.service"
 START_RESTORED = START.replace(PREPARE, f"{PREPARE} {DATA}")
@@ -51,7 +51,7 @@ def say_how_to_start(launcher: Launcher, node: NodeSpec) -> None:
     launcher.mark_supervised(node.id)
     packed = pack(launcher.config_path, node.host)
     start = f"{PREPARE}; systemctl enable --now /etc/azimuth/{unit_name(node.id)}"
-    print(  # not click.echo: a progress bar has taken the place of stderr, and would paint over the lines
+    print(  # not click.echo: the progress bar has replaced stderr, and would overwrite these lines
         f"{node.id} is to run on {node.host}. Without systemd, start it with `azimuth node run "
         f"--node {node.id}`. With systemd, type in another terminal:\n"
         f"    ssh root@{node.host} mkdir -p /etc/azimuth\n"
@@ -62,7 +62,8 @@ def say_how_to_start(launcher: Launcher, node: NodeSpec) -> None:
 
 
 def last_steps(launcher: Launcher, gone: Iterable[NodeSpec]) -> list[str]:
-    """What to type after members have changed, where systemd runs the nodes."""
+    """Return the shell commands that disable the removed nodes and distribute cluster.toml, for nodes under
+    systemd."""
     described = quote(str(launcher.config_path))
     hosts = sorted({node.host for node in launcher.topology.nodes})
     return [
@@ -91,10 +92,12 @@ def say_last_steps(lines: Sequence[str]) -> None:
 )
 @click.option("--no-tls", is_flag=True, help="Neither encryption nor users: only for a network of your own.")
 @click.option(
-    "--out", type=GivenPath(), help="Write everything there, with a directory to copy to each host."
+    "--out", type=GivenPath(), help="Write all files to this directory, with one folder to copy to each host."
 )
-@click.option("--restore", metavar="SNAPSHOT", help="Begin with the data of this snapshot.")
-@click.option("--store", envvar="AZIMUTH_STORE", help="Where it is: a directory or s3://BUCKET/PREFIX.")
+@click.option("--restore", metavar="SNAPSHOT", help="Start with the data of this snapshot.")
+@click.option(
+    "--store", envvar="AZIMUTH_STORE", help="The snapshot's store: a directory or s3://BUCKET/PREFIX."
+)
 @json_option
 def plan(
     places: tuple[str, ...],
@@ -108,7 +111,7 @@ def plan(
     store: str | None,
     as_json: bool,
 ) -> None:
-    """Describe a new cluster over several hosts: every shard gets a node in each zone.
+    """Plan a new cluster on several hosts: every shard gets a node in each zone.
 
     Without --out it prints only cluster.toml. A shard forms when all its nodes have started, however late
     that is.
@@ -154,7 +157,7 @@ def write_restored(config: ClusterConfig, out: Path, name: str, store: str) -> t
 
 
 @click.command("run")
-@click.option("--config", type=GivenPath(), required=True, help="The cluster's description (TOML).")
+@click.option("--config", type=GivenPath(), required=True, help="The cluster's configuration file (TOML).")
 @click.option(
     "--node",
     "node_id",
@@ -164,7 +167,7 @@ def write_restored(config: ClusterConfig, out: Path, name: str, store: str) -> t
 @click.option(
     "--data",
     type=GivenPath(),
-    help="Where its data are.  [default: nodes/ID beside the config]",
+    help="The node's data directory.  [default: nodes/ID beside the config]",
 )
 @click.option("--new", is_flag=True, help="Ignored. A new shard forms by itself when all its nodes run.")
 def run_node(config: Path, node_id: str | None, data: Path | None, new: bool) -> None:
@@ -202,18 +205,18 @@ def _record_supervised(config: Path, node: NodeId, data: Path) -> None:
 
 
 @click.command("ready")
-@click.option("--config", type=GivenPath(), required=True, help="The cluster's description (TOML).")
+@click.option("--config", type=GivenPath(), required=True, help="The cluster's configuration file (TOML).")
 @click.option(
     "--node",
     "node_id",
     metavar="ID",
-    help="Which node is asked.  [default: the one whose host is this machine]",
+    help="The node to check.  [default: the one whose host is this machine]",
 )
 @json_option
 def ready(config: Path, node_id: str | None, as_json: bool) -> None:
-    """Say whether a node has all data and serves, for the probe of a supervisor: 0 if it does, else 1.
+    """Check whether a node has all data and serves. Exits with 0 or 1, for use as a readiness probe.
 
-    It asks with the node's own certificate, so it needs no other file than the node.
+    It uses the node's own certificate, so it needs only the files that the node has.
 
     \b
     Example:

@@ -225,7 +225,7 @@ def status(watch: bool, wait_s: float | None, directory: Path, as_json: bool) ->
                 while True:
                     time.sleep(WATCH_INTERVAL_S)
                     live.update(status_view(collect(launcher, admin), console), refresh=True)
-        elif watch:  # into a file or a pipe: one table after the other
+        elif watch:  # to a file or pipe: print each table in full
             while True:
                 console.print(status_view(collect(launcher, admin), console))
                 time.sleep(WATCH_INTERVAL_S)
@@ -236,7 +236,9 @@ def status(watch: bool, wait_s: float | None, directory: Path, as_json: bool) ->
 
 
 def wait_until_healthy(look: Callable[[], dict[str, Any]], wait_s: float) -> tuple[dict[str, Any], bool]:
-    """The last look, and whether all is well then: every replica has all that was committed at the first."""
+    """Poll the status until the cluster is healthy or `wait_s` has passed. Returns the last status and
+    whether it is healthy, which includes that every replica has applied what was committed at the first
+    poll."""
     deadline, targets = time.monotonic() + wait_s, dict[str, int]()
     with progress("waiting") as say:
         while True:

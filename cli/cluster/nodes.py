@@ -1,7 +1,7 @@
 """`azimuth az` and `azimuth node`: kill, pause, start, isolate, replace and run nodes.
 
-What a supervisor runs (`node run`) can be isolated and replaced from here, but only the supervisor starts and
-ends it. Commands say so, with exit code 1.
+Supervised nodes (`node run`) can be isolated and replaced from here, but only their supervisor starts and
+stops them. A command that would do so fails with exit code 1.
 """
 
 from collections.abc import Callable, Sequence
@@ -46,11 +46,12 @@ def node() -> None:
 
 @dataclass(frozen=True, slots=True)
 class Acted:
-    """What a command did to some nodes. Those of a supervisor are its own to `kill` and `pause`."""
+    """The result of an action on nodes. If a node in `not_ours` is supervised, the command fails after
+    printing the result."""
 
     did: str
     nodes: Sequence[NodeId]
-    nothing: str  # to say if there are none
+    nothing: str  # the message if `nodes` is empty
     not_ours: Sequence[NodeId] = ()
     held: Sequence[NodeId] = ()  # paused, so they cannot start
 
@@ -97,12 +98,12 @@ NODE_ACTIONS: dict[str, tuple[Callable[[Launcher, str, Sequence[NodeId]], Acted]
     "kill": (kill_nodes, "Kill {} at once, with SIGKILL. Nothing is flushed."),
     "start": (start_nodes, "Start {}, and wait until it serves. Running nodes are left alone."),
     "pause": (pause_nodes, "Stop {} with SIGSTOP. All connections stay open."),
-    "resume": (resume_nodes, "Let {} go on after `pause`."),
+    "resume": (resume_nodes, "Resume {} after `pause`."),
 }
 
 
 def add_node_action(name: str) -> None:
-    """The same action for a zone and for a node."""
+    """Register the action `name` as a command of both `azimuth az` and `azimuth node`."""
     text = NODE_ACTIONS[name][1]
 
     @az.command(
@@ -133,7 +134,7 @@ for action in NODE_ACTIONS:
 @dir_option
 @json_option
 def isolate(zone: str, directory: Path, as_json: bool) -> None:
-    """Cut all links between a zone and the others. Its processes go on, and clients still reach them.
+    """Cut all links between a zone and the others. Its processes keep running, and clients still reach them.
 
     \b
     Example:
@@ -151,7 +152,7 @@ def isolate(zone: str, directory: Path, as_json: bool) -> None:
 @dir_option
 @json_option
 def heal(zone: str, directory: Path, as_json: bool) -> None:
-    """Mend the links of an isolated zone.
+    """Restore the links of an isolated zone.
 
     \b
     Example:
@@ -167,25 +168,25 @@ def heal(zone: str, directory: Path, as_json: bool) -> None:
 @node.command("replace")
 @node_argument
 @click.option(
-    "--undo", is_flag=True, help="Give up an interrupted replacement: delete the new node, keep NODE."
+    "--undo", is_flag=True, help="Cancel an interrupted replacement: delete the new node, keep NODE."
 )
 @click.option(
     "--host",
     help="The host on which you start the new node, under a supervisor.  [default: it is started here]",
 )
-@click.option("--dry-run", is_flag=True, help="Only say which node would come.")
+@click.option("--dry-run", is_flag=True, help="Only show which node would be added.")
 @dir_option
 @json_option
 def replace_command(
     node_id: str, undo: bool, host: str | None, dry_run: bool, directory: Path, as_json: bool
 ) -> None:
-    """Replace a node by a new one at a new address, while clients go on working.
+    """Replace a node by a new one at a new address, while clients keep working.
 
     The old node may run, be dead, or have lost its disk. The new one first copies all data. Then the old one
     leaves its shard and is deleted. If the command is interrupted, run it again.
 
-    With --host the command adds the new node to cluster.toml, says how to start it there, and waits for it.
-    Then it says what to type to stop the old node, and to give all hosts the new cluster.toml.
+    With --host the command adds the new node to cluster.toml, prints how to start it there, and waits for it.
+    Then it prints the commands that stop the old node and give all hosts the new cluster.toml.
 
     \b
     Examples:

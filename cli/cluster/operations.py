@@ -1,5 +1,5 @@
-"""What an operator does to a running cluster while clients work: `azimuth failover`, `az drain`;
-and what happened to it: `azimuth events`."""
+"""Commands for a running cluster: `azimuth failover`, `az drain`, `az undrain`, `replica`, `upgrade` and
+`events`."""
 
 import re
 import time
@@ -37,7 +37,7 @@ def failover(shard: str, to: str | None, directory: Path, as_json: bool) -> None
     """Make another node the primary of a shard, without an error for any client.
 
     The old primary holds new writes back until all before them are safe, and then hands over. The command
-    says how long writes stood still, at most. If the new node cannot take over, the old one goes on.
+    prints an upper bound of the write pause. If the new node cannot take over, the old one stays primary.
 
     \b
     Examples:
@@ -78,7 +78,7 @@ def say_moved(done: FailedOver) -> None:
 def drain(zone: str, directory: Path, as_json: bool) -> None:
     """Stop a whole zone for maintenance, without an error for writing clients.
 
-    First every shard must be able to go on without the zone. Then primaries move to other zones, and the
+    First every shard must be able to serve without the zone. Then primaries move to other zones, and the
     zone's nodes stop, one shard after another. If the command is interrupted, run it again.
 
     Supervised nodes are not stopped: their primaries move away, and you stop the nodes on their hosts.
@@ -132,8 +132,8 @@ def undrain(zone: str, directory: Path, as_json: bool) -> None:
 
 
 class Since(click.ParamType[str]):
-    """`15m`, or a moment such as `2026-05-04T10:00`, here if it names no zone. Becomes UTC, as events have
-    it."""
+    """An option type for an age such as `15m` or a time such as `2026-05-04T10:00` (local if it has no
+    offset). The value is converted to UTC, as events use."""
 
     name = "time"
     _ago = re.compile(r"(\d+)([smhd])")
@@ -152,14 +152,14 @@ class Since(click.ParamType[str]):
 
 @click.command()
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new events, until Ctrl-C.")
-@click.option("--since", type=Since(), metavar="TIME", help="Only what is newer: 15m, 2h, 2026-05-04T10:00.")
+@click.option("--since", type=Since(), metavar="TIME", help="Only newer events: 15m, 2h, 2026-05-04T10:00.")
 @dir_option
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object a line instead.")
 def events(follow: bool, since: str | None, directory: Path, as_json: bool) -> None:
-    """Tell what happened to the cluster, in order: failovers, lost and recovered nodes and zones, changed
+    """Show the cluster's history, oldest first: failovers, lost and recovered nodes and zones, changed
     members, moved slots, snapshots.
 
-    Every node remembers what it has seen, also after a restart: some thousand events. The events of an
+    Every node keeps its last few thousand events, also across restarts. The events of an
     unreachable node on another host are missing until it returns.
 
     \b
@@ -173,7 +173,7 @@ def events(follow: bool, since: str | None, directory: Path, as_json: bool) -> N
     told: set[Event] = set()
     while True:
         history = read_history(launcher)
-        # What has just happened may not be known yet by the nodes that were asked earlier.
+        # Hold back the newest events: nodes that were polled earlier may not have reported them yet.
         settled = (datetime.now(UTC) - SETTLED).isoformat() if follow else "9"
         for event in history:
             if event not in told and (since or "") <= event.at < settled:
@@ -186,7 +186,7 @@ def events(follow: bool, since: str | None, directory: Path, as_json: bool) -> N
 
 @click.group("replica")
 def replica_group() -> None:
-    """Give shards more replicas or fewer, while clients go on working.
+    """Add or remove replicas, while clients keep working.
 
     \b
     Examples:
@@ -196,7 +196,7 @@ def replica_group() -> None:
 
 
 def replica_command(name: str, by: Literal[1, -1], text: str) -> None:
-    """`add` and `remove` differ in little else than words."""
+    """Register `replica add` (`by` = 1) or `replica remove` (-1), with the help `text`."""
 
     @replica_group.command(name, help=text)
     @click.argument("shard", metavar="[SHARD]", required=False, shell_complete=complete_shard)
@@ -273,10 +273,10 @@ replica_command(
     1,
     """Add a replica to a shard, up to 5.
 
-    The new node copies all data first. Members that only keep the log come and go by themselves, so that the
+    The new node copies all data first. Journal-only nodes are added and removed automatically, so that the
     shard always survives the loss of a zone. If the command is interrupted, run it again: it finishes.
 
-    Where a supervisor runs the nodes, it says what to type to start each new member, and waits for it.
+    Where a supervisor runs the nodes, it prints the commands that start each new member, and waits for it.
 
     \b
     Examples:
@@ -287,7 +287,7 @@ replica_command(
 replica_command(
     "remove",
     -1,
-    """Take one replica from a shard, and delete its node. The primary always stays.
+    """Remove one replica from a shard, and delete its node. The primary always stays.
 
     A shard without replicas loses nothing either: two members in other zones keep its log. But its clients
     wait until its only engine is back when that is lost.
@@ -310,10 +310,10 @@ replica_command(
 @dir_option
 @json_option
 def upgrade(engine: str | None, all_nodes: bool, restart: str | None, directory: Path, as_json: bool) -> None:
-    """Restart node after node with the version that is installed now, while clients go on working.
+    """Restart the nodes one at a time with the installed version, while clients keep working.
 
     Install the new version first. Replicas restart first. Each primary hands over before its turn. If the
-    command is interrupted, run it again: it goes on with the nodes that are left. A step back to an older
+    command is interrupted, run it again: it continues with the remaining nodes. A downgrade to an older
     version or engine is refused.
 
     \b

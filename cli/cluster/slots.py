@@ -92,7 +92,7 @@ def described(owners: ShardMap) -> list[dict[str, Any]]:
     shell_complete=complete_shard,
     help="The shard that receives the slots.",
 )
-@click.option("--dry-run", is_flag=True, help="Only say how many slots would move, and from where.")
+@click.option("--dry-run", is_flag=True, help="Only show how many slots would move, and from where.")
 @pause_option
 @dir_option
 @json_option
@@ -131,7 +131,7 @@ def move(
 
 
 def say_move(owners: ShardMap, wanted: Sequence[Slot], shard: ShardId, *, as_json: bool) -> None:
-    """What would be done."""
+    """Print how many of the `wanted` slots would move to `shard` from each shard, for --dry-run."""
     sources = Counter(owner for slot in sorted(set(wanted)) if (owner := owners.owner(slot)) != shard)
     if as_json:
         print_json(

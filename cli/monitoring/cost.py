@@ -1,4 +1,4 @@
-"""`azimuth cost`: what the cluster would cost a month as a managed service."""
+"""`azimuth cost`: estimates the cluster's monthly cost as a managed service."""
 
 from dataclasses import asdict
 from pathlib import Path
@@ -23,7 +23,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 @dir_option
 @json_option
 def cost(seconds: float, prices: Path | None, directory: Path, as_json: bool) -> None:
-    """Say what this cluster would cost a month as Amazon MemoryDB, and as ElastiCache.
+    """Estimate this cluster's monthly cost on Amazon MemoryDB and on ElastiCache.
 
     It measures the traffic for some seconds, and assumes the same for the whole month. The prices are in a
     small file, which says where they come from and how old they are.

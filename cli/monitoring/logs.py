@@ -1,4 +1,4 @@
-"""`azimuth logs`: what one node reports, and the slow, engine and audit log of the whole cluster."""
+"""`azimuth logs`: one node's own log, or the slow, engine and audit logs of the whole cluster."""
 
 import json
 import os
@@ -36,7 +36,7 @@ RETRY_S = 5.0
 )
 @click.option("--slow", is_flag=True, help="The slow commands of all nodes.")
 @click.option("--engine", is_flag=True, help="The engine logs of all nodes.")
-@click.option("--audit", is_flag=True, help="Administrative acts and refused logins, of all nodes.")
+@click.option("--audit", is_flag=True, help="Administrative commands and refused logins, of all nodes.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines, until Ctrl-C.")
 @click.option(
     "-n", "--lines", type=click.IntRange(min=0), default=50, show_default=True, help="How many lines."
@@ -52,7 +52,7 @@ RETRY_S = 5.0
     type=click.IntRange(min=1),
     default=100,
     show_default=True,
-    help="Begin another file at this size; five older ones are kept.",
+    help="Rotate the file at this size; five older ones are kept.",
 )
 @click.option("--endpoint-url", metavar="URL", help="A compatible server in place of Amazon CloudWatch Logs.")
 @dir_option
@@ -124,7 +124,7 @@ def show_node(launcher: Launcher, node: str, *, follow: bool, lines: int) -> Non
         time.sleep(FOLLOW_INTERVAL_S)
         size = path.stat().st_size if path.exists() else 0
         if size < position:
-            position = 0  # a new file
+            position = 0  # the file was replaced
         if size > position:
             with open(path, "rb") as file:
                 file.seek(position)
@@ -152,7 +152,7 @@ def say_silent(reader: "Reader", known: "set[NodeId]") -> None:
 
 
 class Sent:
-    """How far the logs have been sent to one place."""
+    """The persistent positions up to which the logs have been sent to one destination."""
 
     def __init__(self, path: Path, place: str) -> None:
         self._path = path
@@ -167,7 +167,8 @@ class Sent:
         return {}
 
     def save(self) -> None:
-        new = self._path.with_suffix(f".{os.getpid()}.new")  # another one may send to another place
+        # Another process may be sending to another destination
+        new = self._path.with_suffix(f".{os.getpid()}.new")
         new.write_text(json.dumps({**self._all(), self._place: self.positions}), encoding="utf-8")
         new.replace(self._path)
 
@@ -175,7 +176,10 @@ class Sent:
 def deliver(
     reader: "Reader", send: "Callable[[list[dict[str, object]]], None]", sent: Sent, *, follow: bool
 ) -> None:
-    """If the first time fails, something is wrong with how we were called; later it is tried again."""
+    """Send the unsent log lines and save the positions. With `follow`, keep sending new lines.
+
+    A failure of the first send is raised, because it suggests wrong options. Later failures are retried.
+    """
     from azimuth.cluster.control.aws import NotSent
 
     found = reader.read()

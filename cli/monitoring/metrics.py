@@ -1,4 +1,4 @@
-"""`azimuth metrics`: the cluster's figures for Prometheus and for CloudWatch."""
+"""`azimuth metrics`: the cluster's metrics for Prometheus and CloudWatch."""
 
 import threading
 import time
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from azimuth.cluster.control.monitoring.poller import Watcher
 
 HOST = "127.0.0.1"
-PERIOD_S = 60.0  # MemoryDB's own
+PERIOD_S = 60.0  # the same as MemoryDB's
 
 
 @click.command()
@@ -45,12 +45,12 @@ def metrics(
     once: bool,
     directory: Path,
 ) -> None:
-    """Print the figures of all nodes and engines, in Prometheus' text format.
+    """Print the metrics of all nodes and engines, in Prometheus' text format.
 
-    Beside Azimuth's own there are those of MemoryDB, under their names: memorydb_CurrItems of each node,
-    memorydb_cluster_CurrItems of the cluster.
+    MemoryDB's metrics are included under their own names, such as memorydb_CurrItems for each node and
+    memorydb_cluster_CurrItems for the cluster.
 
-    boto3 finds credentials and region for CloudWatch as it always does.
+    boto3 finds credentials and region for CloudWatch in its usual way.
 
     \b
     Examples:
@@ -67,7 +67,7 @@ def metrics(
         raise click.UsageError(f"{given[0]} needs --cloudwatch")
     if cloudwatch and port is not None:
         raise click.UsageError("--cloudwatch and --port do not go together: run two of them")
-    _ = Launcher(directory).topology  # or say that there is no cluster
+    _ = Launcher(directory).topology  # raises if there is no cluster
     watcher = Watcher(directory)
     if cloudwatch:
         send(watcher, endpoint_url, namespace, period_s or PERIOD_S, once=once)
@@ -99,7 +99,10 @@ def show(watcher: "Watcher", port: int | None) -> None:
 def send(
     watcher: "Watcher", endpoint_url: str | None, namespace: str | None, period_s: float, *, once: bool
 ) -> None:
-    """If the first time fails, something is wrong with how we were called; later it is the network."""
+    """Send metrics to CloudWatch every `period_s`, or for one period with `once`.
+
+    A failure of the first send is raised, because it suggests wrong options. Later failures are only printed.
+    """
     from azimuth.cluster.control.aws import NotSent
     from azimuth.cluster.control.monitoring.cloudwatch import NAMESPACE, CloudWatch
 

@@ -120,7 +120,8 @@ def delete_key(key: str, directory: Path, as_json: bool) -> None:
 
 
 def _tell_clusters(directory: Path, name: str, key: IamKey | None) -> None:
-    """If the directory is that of `azimuth serve`."""
+    """Propagate a new or deleted access key to the service's clusters, if `directory` belongs to `azimuth
+    serve`."""
     if (directory / RECORDS_NAME).is_file():
         from azimuth.cluster.service.access import pass_key_on
 

@@ -23,7 +23,7 @@ stores_option = click.option(
 
 @click.group("keys")
 def keys_group() -> None:
-    """Encrypt what is on the disks, and change the key.
+    """Encrypt the data on disk, and rotate the master key.
 
     Every file has a key of its own. The keys of a node's files are wrapped by a master key, which is not on
     the cluster's disks: in a key file, a KMS, or behind a command. Without it no node starts, and no snapshot
@@ -94,9 +94,9 @@ def keys_rotate(
 @dir_option
 @json_option
 def keys_enable(key: str, directory: Path, as_json: bool) -> None:
-    """Encrypt a running cluster: node after node restarts, while clients work.
+    """Encrypt a running cluster: the nodes restart one at a time, while clients work.
 
-    Where supervisors run the nodes, it says what to copy to which host before you restart them.
+    Where supervisors run the nodes, it prints what to copy to which host before you restart them.
 
     Snapshots that were made before stay as they are. Delete them when you no longer need them.
 

@@ -1,4 +1,4 @@
-"""`azimuth network`: from where clients may connect."""
+"""`azimuth network`: the networks from which clients may connect."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -32,7 +32,7 @@ def network_group() -> None:
 
 def _change(directory: Path, change: Callable[[Networks], Networks], *, as_json: bool) -> None:
     launcher = Launcher(directory)
-    _ = launcher.config  # or say that there is no cluster
+    _ = launcher.config  # raises if there is no cluster
     with progress("changing") as say, launcher.locked(say):
         allow = change(launcher.config.network_allow or ())
         launcher.change(replace(launcher.config, network_allow=allow))
@@ -93,7 +93,7 @@ def network_deny(networks: tuple[str, ...], directory: Path, as_json: bool) -> N
 @dir_option
 @json_option
 def network_list(directory: Path, as_json: bool) -> None:
-    """Show from where clients may connect.
+    """Show the networks from which clients may connect.
 
     \b
     Examples:

@@ -22,7 +22,7 @@ from azimuth.cluster.front.engine.users import DEFAULT
 from azimuth.cluster.shard.acl import ALL_USERS, BY_TOKEN, OPEN_ACCESS, Access
 
 Command = TypeVar("Command", bound=Callable[..., Any])
-PASSWORD_CHARS = (16, 128)  # as MemoryDB wants them
+PASSWORD_CHARS = (16, 128)  # MemoryDB's limits
 
 
 def password_options(command: Command) -> Command:
@@ -51,7 +51,8 @@ def hashes_of(passwords: list[str]) -> list[str]:
 
 
 def ask_passwords(file: Any, no_password: bool, iam: bool) -> list[str]:
-    """Hashes; from a prompt if nothing else was said."""
+    """Return the password hashes that the options select, prompting for a password if none of them is
+    given."""
     if no_password + iam + (file is not None) > 1:
         raise click.UsageError("--no-password, --password-file and --iam exclude each other")
     if iam:
@@ -75,7 +76,8 @@ def carry_out(
     *,
     as_json: bool,
 ) -> None:
-    """`said`: the line for people, or what makes it out of the record as it is now."""
+    """Apply a change of users or ACLs and print the result. `said` is the success message, or a function that
+    builds it from the new state."""
     changed = change_access(Launcher(directory), action, fields)
     if changed.behind:
         late = ", ".join(changed.behind)
@@ -87,7 +89,8 @@ def carry_out(
 
 
 def admission(access: Access, name: str) -> str:
-    """Whether an existing user can log in, and whether the login needs the name."""
+    """Return a message that states whether the user `name` can log in, and whether a login is required at
+    all."""
     if access.is_open:
         end = f"`azimuth acl apply {ALL_USERS}` changes that"
         return f"made, but {OPEN_ACCESS} is in force, so no login is required: {end}"
@@ -99,7 +102,7 @@ def admission(access: Access, name: str) -> str:
 
 
 def nameless_note(access: Access) -> str:
-    """Empty if every client must give a name or a password."""
+    """Return a warning if clients can connect without logging in, otherwise ""."""
     default = access.admitted().get(DEFAULT)
     if access.is_open:
         return "no login is required"

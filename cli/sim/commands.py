@@ -1,7 +1,7 @@
-"""`azimuth sim`: run seeds in the simulator, sweep over many, make a failing one small, prove determinism.
+"""`azimuth sim`: run a seed in the simulator, sweep many seeds, shrink a failing run, and check determinism.
 
-Everything that is measured with a clock on the wall is measured in these commands; the simulator has none.
-They end like all others (cli/main.py): 0 if every promise was kept, 1 if one was broken, 130 after Ctrl-C.
+All wall clock times are measured in these commands, because the simulator has no real clock. The exit code
+(cli/main.py) is 0 if every guarantee held, 1 if one was violated, and 130 after Ctrl-C.
 """
 
 import time
@@ -66,12 +66,12 @@ for command in (sweep, shrink, determinism):
 
 @dataclass(frozen=True, slots=True)
 class RunChoice:
-    """Which run, and how it is called on the command line."""
+    """The simulation to run, and the command line options that select it."""
 
     seed: int
     scenario: Scenario | None = None
-    config: "SimConfig | None" = None  # of a replay
-    options: tuple[str, ...] = ()  # that name it
+    config: "SimConfig | None" = None  # set for a replay
+    options: tuple[str, ...] = ()
 
     def drawn(self) -> "SimConfig":
         if self.config is not None:
@@ -102,7 +102,7 @@ class RunChoice:
 class Done:
     outcome: "Outcome"
     wall_s: float
-    listener: "Listener | None" = None  # what a report needs
+    listener: "Listener | None" = None  # the events collected for a report
 
 
 @sim_group.command()
@@ -175,7 +175,8 @@ def run(
 
 
 def read_wanted(seed: int | None, scenario: str | None, replay: Path | None) -> tuple[RunChoice, str]:
-    """The run that the options name, and the subject that a replay names."""
+    """Return the run that the options select, and its default subject. A replay file names its own
+    subject."""
     if replay is not None:
         if seed is not None or scenario is not None:
             raise click.UsageError("--replay cannot be used with --seed or --scenario")
@@ -204,7 +205,7 @@ def load_replay(path: Path) -> "tuple[SimConfig, str]":
 
 
 def run_one(wanted: RunChoice, subject: str, trace_to: Console | None, *, reported: bool) -> Done:
-    """Timed; with every event printed if there is a console to print to."""
+    """Run and time one simulation. If `trace_to` is given, every event is printed to it."""
     sink = None if trace_to is None else make_sink(trace_to)
     listener = None
     if reported:
@@ -235,10 +236,11 @@ def write_report(wanted: RunChoice, done: dict[str, Done], directory: Path, cons
 
 
 def make_sink(console: Console) -> "Sink":
-    """Times count from the start of the run while the cluster boots, then from the start of the workloads."""
+    """Return a trace sink that prints each event. Times count from the start of the run during boot, and then
+    from the start of the workloads."""
     from azimuth.cli.sim.views import trace_line
 
-    origin = first = 1_000_000  # where a world's clock starts
+    origin = first = 1_000_000  # the simulated clock's initial value
 
     def sink(when: int, source: str, what: str) -> None:
         nonlocal origin

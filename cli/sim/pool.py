@@ -1,10 +1,11 @@
-"""A pool of worker processes for sweeps. Each gets one task at a time, and closing the pool ends them all.
+"""A pool of worker processes for sweeps. Each gets one task at a time, and closing the pool kills them all.
 
-Not `concurrent.futures`: its workers share pipes, so they outlive a parent that is killed, and they hear the
-terminal's Ctrl-C, too. Here each worker has pipes of its own, whose end is its end, and a process group of
-its own, so only the parent hears Ctrl-C. It then kills them: a run under way is worth nothing.
+`concurrent.futures` does not fit: its workers share pipes, so they outlive a killed parent, and they also
+receive the terminal's Ctrl-C. Here each worker has its own pipes and exits when they close. It also has its
+own process group, so only the parent receives Ctrl-C. The parent then kills the workers, since a partial run
+is useless.
 
-Each gets its PYTHONHASHSEED, if one is wanted: two workers with two of them must tell the same of one seed.
+A pool can set its workers' PYTHONHASHSEED, to check that a seed's result does not depend on it.
 """
 
 import os
@@ -44,7 +45,8 @@ class Worker:
             raise self._ended() from None
 
     def finish(self) -> Summary:
-        """Wait for the answer. AzimuthError if the process has ended instead."""
+        """Wait for the current task's summary and return it. Raises AzimuthError if the process has
+        exited."""
         assert self.process.stdout is not None
         try:
             answer: Summary = pickle.load(self.process.stdout)
@@ -61,7 +63,8 @@ class Worker:
 
 
 class Pool:
-    """`with Pool(jobs) as pool: for summary in pool.run(tasks): …`"""
+    """A pool of simulator processes. Use it as `with Pool(jobs) as pool: for summary in pool.run(tasks):
+    …`"""
 
     def __init__(self, jobs: int, *, hash_seed: int | None = None) -> None:
         self._jobs = jobs
@@ -72,7 +75,7 @@ class Pool:
         return self
 
     def __exit__(self, *error: Any) -> None:
-        """End all workers, whatever they are doing."""
+        """Kill and reap all workers, busy or not."""
         for worker in self._workers:
             worker.process.kill()
         for worker in self._workers:
@@ -82,12 +85,12 @@ class Pool:
                     if pipe is not None:
                         pipe.close()
                 except BrokenPipeError:
-                    pass  # what it was told last was still in our buffer
+                    pass  # the last task was still in the write buffer
         self._workers.clear()
 
     def run(self, tasks: Iterable[Task]) -> Iterator[Summary]:
-        """The answers, as they come; with one job in the order of the tasks. The next task is
-        under way before an answer is handed out."""
+        """Run `tasks` and yield their summaries as they finish, which is in task order if there is one job. A
+        worker gets its next task before its summary is yielded."""
         waiting = iter(tasks)
         with selectors.DefaultSelector() as selector:
             for task in waiting:

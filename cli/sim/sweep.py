@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Tally:
-    """How far a sweep has come."""
+    """The running totals of a sweep."""
 
     asked: int
     seeds: int = 0
@@ -56,7 +56,7 @@ class Tally:
     failures: "list[Summary]" = field(default_factory=list)
     began: float = field(default_factory=time.perf_counter)
     wall_s: float = 0.0
-    cpu_s: float = 0.0  # of the worker processes, their start included; known when they have ended
+    cpu_s: float = 0.0  # CPU time of the workers, including start-up; known only after they exit
 
     def add(self, summary: "Summary") -> None:
         self.seeds += 1
@@ -130,7 +130,7 @@ def sweep(
         def call_again(summary: "Summary", subject: str = subject) -> str:
             return repeat(called(summary.seed, scenario), (subject,))
 
-        interrupted = 0  # the exit code then
+        interrupted = 0  # the exit code, if a signal interrupts the sweep
         try:
             with closing(sweeping(seeds, jobs or os.cpu_count() or 1, subject, loaded, tally)) as summaries:
                 for summary in summaries:
@@ -160,7 +160,8 @@ def sweep(
 def sweeping(
     seeds: Sequence[int], jobs: int, subject: str, scenario: Scenario | None, tally: Tally
 ) -> "Generator[Summary]":
-    """Run all of them in worker processes, under a progress bar; none is left when the loop ends."""
+    """Run `seeds` in worker processes under a progress bar, and yield each summary. Closing the generator
+    kills the workers."""
     from azimuth.cli.sim.pool import Pool
 
     tasks = ((seed, subject, scenario) for seed in seeds)
@@ -182,7 +183,8 @@ def ended_workers_cpu_s() -> float:
 
 @contextmanager
 def sweep_progress(tally: Tally) -> "Iterator[Callable[[Summary], None]]":
-    """On stderr: a bar if that is a terminal, and a line for each seed that fails."""
+    """Yield a callback that prints each failing seed to stderr, and updates a progress bar if stderr is a
+    terminal."""
     console = Console(stderr=True)
     with Progress(
         TextColumn("sweeping"),
@@ -325,7 +327,8 @@ def determinism(
 def comparing(
     seeds: Sequence[int], subject: str, scenario: Scenario | None
 ) -> "Iterator[list[dict[str, Any]]]":
-    """For each seed how its two runs differ; an empty list if they don't."""
+    """Run each seed under two hash seeds, and yield a list with the runs' difference, which is empty if they
+    agree."""
     from azimuth.cli.sim.pool import Pool
 
     tasks = [(seed, subject, scenario) for seed in seeds]
@@ -335,6 +338,6 @@ def comparing(
 
 
 def difference(first: "Summary", second: "Summary") -> dict[str, Any]:
-    """What two runs of one seed do not have in common."""
+    """Return the seed, and both values of each field in which two of its runs differ."""
     one, two = asdict(first), asdict(second)
     return {"seed": first.seed, **{key: [one[key], two[key]] for key in one if one[key] != two[key]}}

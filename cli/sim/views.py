@@ -1,4 +1,4 @@
-"""Renders the output of `azimuth sim` from plain data."""
+"""Renders the output of `azimuth sim`."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -24,7 +24,7 @@ REPLY_CHARS_MAX = 100
 
 
 def config_view(title: str, config: SimConfig) -> RenderableType:
-    """What was drawn or given before the run."""
+    """Render a run's configuration, whether it was drawn from the seed or given."""
     facts = two_columns()
     for name, value in config.summary().items():
         if isinstance(value, dict):
@@ -34,7 +34,7 @@ def config_view(title: str, config: SimConfig) -> RenderableType:
 
 
 def faults_view(faults: Sequence[tuple[int, str]]) -> RenderableType:
-    """Times count from the moment when the workloads begin."""
+    """Render the faults of a run, with times relative to the start of the workloads."""
     table = Table(box=None, show_header=False, padding=(0, 2, 0, 2))
     table.add_column(justify="right", style="dim", no_wrap=True)
     table.add_column(style="yellow")
@@ -44,7 +44,7 @@ def faults_view(faults: Sequence[tuple[int, str]]) -> RenderableType:
 
 
 def trace_line(when_us: int, source: str, what: str) -> Text:
-    """One event. Of an exception in a node it is several lines."""
+    """Render one trace event. An exception in a node takes several lines."""
     if source == "phase":
         return Text(f"── {what} ──", "bold")
     style = {"fault": "yellow", "checker": "bold red"}.get(source, "")
@@ -52,7 +52,7 @@ def trace_line(when_us: int, source: str, what: str) -> Text:
 
 
 def outcome_view(outcome: Outcome, wall_s: float) -> RenderableType:
-    """The verdict, what proves it, and the figures."""
+    """Render a run's verdict, the operations that prove each violation, and its statistics."""
     parts: list[RenderableType] = [verdict_text(outcome)]
     for violation in outcome.violations[:VIOLATIONS_SHOWN_MAX]:
         parts.append(violation_text(violation))
@@ -128,7 +128,7 @@ def op_json(op: Op, origin_us: int) -> dict[str, Any]:
 
 
 def subjects_table(outcomes: Sequence[Outcome]) -> Table:
-    """The same run against each: which of them kept its promises?"""
+    """Render a table that compares the outcomes of the same run on several subjects."""
     table = Table(box=None, padding=(0, 2, 0, 0))
     table.add_column("subject", no_wrap=True, style="bold")
     for name in ("acknowledged", "lost", "stale reads", "unavailable", "in doubt"):
@@ -148,7 +148,7 @@ def subjects_table(outcomes: Sequence[Outcome]) -> Table:
 
 
 def zero_text(count: int) -> Text:
-    """A number that should be 0."""
+    """Render a count that should be 0: green if it is, red otherwise."""
     return Text(f"{count:,}", style="green" if count == 0 else "bold red")
 
 
@@ -156,7 +156,7 @@ def zero_text(count: int) -> Text:
 
 
 def shrunk_view(shrunk: Shrunk, outcome: Outcome, history: Sequence[Op]) -> RenderableType:
-    """What is left of a run: its faults, its operations, and what they break."""
+    """Render a shrunk run: its configuration, and its remaining faults and operations."""
     config = shrunk.config
     clients = [op for op in history if not op.final]
     parts: list[RenderableType] = [
@@ -175,7 +175,7 @@ def shrunk_view(shrunk: Shrunk, outcome: Outcome, history: Sequence[Op]) -> Rend
 
 
 def planned_view(config: SimConfig) -> RenderableType:
-    """The faults as they stand in the configuration; what they hit is said when they begin."""
+    """Render the faults as planned in the configuration. Their targets are chosen only when they start."""
     table = Table(box=None, padding=(0, 2, 0, 2), header_style="dim")
     for name in ("at", "lasts", "pick", "amount"):
         table.add_column(name, justify="right", no_wrap=True)

@@ -17,9 +17,9 @@ Task = tuple[int, str, Scenario | None]  # seed, subject, scenario
 
 def main(answer: Callable[[int, str, Scenario | None], Summary] = run_summarized) -> None:
     answers = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)  # whatever a library prints is no answer
-    # A run makes millions of short-lived objects, all of which die with it: looking for cycles meanwhile took
-    # a seventh of the time.
+    os.dup2(2, 1)  # keep stray prints out of the result pipe
+    # A run creates millions of short-lived objects that all die with it. Collecting cycles during the run
+    # would take a seventh of its time.
     gc.disable()
     gc.freeze()
     while True:

@@ -1,9 +1,8 @@
-"""`azimuth snapshot`: a cluster's data under a name, out of it and into it again.
+"""`azimuth snapshot`: create, inspect, copy, export and restore named snapshots of a cluster.
 
-A store is a directory or `s3://BUCKET/PREFIX`; without --store it is that of cluster.toml, `snapshots` in the
-cluster's directory if it names none.
-What can take long shows a progress bar on stderr if that is a terminal. Errors and exit codes as everywhere
-(cli/main.py).
+A store is a directory or `s3://BUCKET/PREFIX`. The default is the store in cluster.toml, or else `snapshots`
+in the cluster's directory. Long operations show a progress bar on stderr if it is a terminal. cli/main.py
+describes errors and exit codes.
 """
 
 import json
@@ -46,7 +45,7 @@ def snapshot_group() -> None:
     """
 
 
-# -- making and looking ------------------------------------------------------------------------------------
+# -- creating and inspecting -------------------------------------------------------------------------------
 
 
 @snapshot_group.command()
@@ -79,7 +78,7 @@ def create(name: str | None, automatic: bool, directory: Path, store: str | None
     if name:
         check_name(name)
     launcher = Launcher(directory)
-    launcher.config  # noqa: B018  # no cluster: say so before anything else
+    launcher.config  # noqa: B018  # fail first if there is no cluster
     repository = open_store(store, directory)
     begin, now = time.monotonic(), datetime.now(UTC)
     with launcher.admin() as admin, bar() as report:
@@ -239,7 +238,7 @@ def verify(name: str, engine: str | None, directory: Path, store: str | None, as
     click.echo(f"snapshot {name} is whole")
 
 
-# -- out of a store, into a cluster ------------------------------------------------------------------------
+# -- exporting ---------------------------------------------------------------------------------------------
 
 
 @snapshot_group.command()
@@ -252,7 +251,7 @@ def export(name: str, target: Path, directory: Path, store: str | None, as_json:
     """Write a snapshot as RDB files, one for each shard.
 
     Valkey and Redis load them from version 7.2 on. Files with hash fields that expire need Valkey 9.
-    Functions that say `server.…`, which only Valkey knows, are written with `redis.…`; the command warns.
+    Functions that call `server.…`, which only Valkey knows, are written with `redis.…`; the command warns.
 
     \b
     Example:
@@ -297,7 +296,7 @@ def export(name: str, target: Path, directory: Path, store: str | None, as_json:
         )
 
 
-# -- words -------------------------------------------------------------------------------------------------
+# -- formatting --------------------------------------------------------------------------------------------
 
 
 def created_text(created_ms: int) -> str:

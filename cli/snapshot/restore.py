@@ -1,4 +1,4 @@
-"""`azimuth snapshot restore` and `import`: out of a store or a file, into a cluster."""
+"""`azimuth snapshot restore` and `import`: load a snapshot or an RDB file into a cluster."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -30,11 +30,11 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 def new_cluster_options(command: Command) -> Command:
-    """Those of `azimuth up`."""
+    """Add the options of `azimuth up` that describe a new cluster to `command`."""
     for option in reversed(
         (
             click.option("--shards", type=int, help="How many shards the new cluster has."),
-            click.option("--replicas", type=int, help="Replicas a shard, besides its primary."),
+            click.option("--replicas", type=int, help="Replicas per shard, besides its primary."),
             click.option("--azs", callback=split_zones, help="Availability zones, comma-separated."),
             click.option("--port", type=int, help="First client port; nodes count up from it."),
             click.option("--engine", help="Another Valkey or Redis server binary."),
@@ -45,10 +45,15 @@ def new_cluster_options(command: Command) -> Command:
                 help="As for `azimuth up`.",
             ),
             click.option(
-                "--retention-days", type=int, help="Make a snapshot every day, and keep it for so many days."
+                "--retention-days",
+                type=int,
+                help="Make a snapshot every day, and keep it for this many days.",
             ),
             click.option(
-                "--plain", is_flag=True, default=None, help="One Redis for programs that know no cluster."
+                "--plain",
+                is_flag=True,
+                default=None,
+                help="Act as a single Redis, for clients without cluster support.",
             ),
             click.option("--tls", is_flag=True, default=None, help="Encrypt all connections."),
             encrypt_option,
@@ -59,7 +64,7 @@ def new_cluster_options(command: Command) -> Command:
     return command
 
 
-dry_run_option = click.option("--dry-run", is_flag=True, help="Only say what would be written, and where.")
+dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be written, and where.")
 
 
 def running_cluster_options(command: Command) -> Command:
@@ -80,7 +85,7 @@ def running_cluster_options(command: Command) -> Command:
     "directory",
     type=GivenPath(),
     required=True,
-    help="Where the new cluster will live, or the empty one is.",
+    help="The directory of the new cluster, or of an existing empty one.",
 )
 @click.option(
     "--store",
@@ -137,7 +142,8 @@ def restore(
 
 
 def wanted_cluster(launcher: Launcher, options: dict[str, Any]) -> UpOptions | None:
-    """The new one; None if there is one already."""
+    """Return the options for a new cluster, or None if the cluster exists. Raises UsageError if it exists and
+    such options were given."""
     if not launcher.exists():
         return UpOptions(**options)
     if any(value not in (None, False) for value in options.values()):
@@ -200,7 +206,8 @@ def import_command(
 def say_would_write(
     what: str, size: int, launcher: Launcher, wanted: UpOptions | None, as_json: bool
 ) -> None:
-    """`wanted`: the cluster that would be made for it."""
+    """Print what a restore or import would write, for --dry-run. `wanted` describes the cluster that it would
+    create, if any."""
     default = 1 if wanted and wanted.plain else DEFAULT_SHARDS
     shards = (wanted.shards or default) if wanted else len(launcher.topology.shards)
     if as_json:

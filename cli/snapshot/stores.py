@@ -26,13 +26,14 @@ store_option = click.option(
 
 
 def key_provider(directory: Path) -> str:
-    """Of the cluster there, if there is one."""
+    """Return the key provider of the cluster in `directory`, or "" if there is no encrypted cluster."""
     launcher = Launcher(directory)
     return launcher.config.encryption if launcher.exists() else ""
 
 
 def open_store(store: str | None, directory: Path) -> SnapshotRepository:
-    """The one that was named, or that of the cluster in `directory`, which need not be there any more."""
+    """Open `store`, or by default the store of the cluster in `directory`. The cluster itself may have been
+    deleted."""
     if store is None:
         launcher = Launcher(directory)
         settings = launcher.config.snapshots if launcher.exists() else SnapshotSettings()
@@ -52,7 +53,7 @@ def size_text(size: int) -> str:
 
 @contextmanager
 def bar() -> Iterator[Report]:
-    """One bar a step on stderr, if that is a terminal."""
+    """Yield a progress callback that shows one bar per step on stderr, if that is a terminal."""
     screen = Console(stderr=True)
     if not screen.is_terminal:
         yield lambda what, done, total: None

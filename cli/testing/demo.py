@@ -39,7 +39,7 @@ def demo(directory: Path | None, as_json: bool) -> None:
         azimuth demo --json | jq .lost
     """
     console = make_console()
-    plain = not as_json and not console.is_terminal  # a CI log, `| tee`: a line for each event
+    plain = not as_json and not console.is_terminal  # in a CI log or a pipe, print one line per event
     run = Demo(directory, on_event=say_event if plain else None)
     if as_json:
         result = run.run()
@@ -110,5 +110,5 @@ def demo_table(result: DemoResult) -> Table:
 
 
 def count_text(count: int) -> Text:
-    """A number that should be 0."""
+    """Render a count that should be 0: green if it is, red otherwise."""
     return Text(f"{count:,}", style="bold green" if count == 0 else "bold red")

@@ -1,7 +1,7 @@
-"""Shared by the commands of `azimuth sim`: options, messages, and the command that repeats a run.
+"""Options, messages and repeat commands shared by the commands of `azimuth sim`.
 
-Nothing here, and nothing at the top of the commands' modules, imports the simulator itself: `azimuth status`
-must not wait for it.
+Neither this module nor the command modules import the simulator at the top, so that other commands start
+quickly.
 """
 
 import shlex
@@ -35,7 +35,7 @@ def parse_seeds_option(context: click.Context, option: click.Parameter, value: s
 
 
 class NumberRange(click.FloatRange):
-    """Without NaN, which is neither below nor above anything."""
+    """A float range that also rejects NaN, which would pass any bounds check."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         found = super().convert(value, param, ctx)
@@ -72,12 +72,12 @@ jobs_option = click.option(
 
 
 def called(seed: int, scenario: str | None) -> tuple[str, ...]:
-    """The options that name a run."""
+    """Return the command line options that select the run with this seed and scenario."""
     return ("--seed", str(seed), *(("--scenario", scenario) if scenario is not None else ()))
 
 
 def repeat(options: Sequence[str], subjects: Sequence[str]) -> str:
-    """The command that does it again."""
+    """Return the `azimuth sim run` command that repeats a run."""
     words = ["azimuth", "sim", "run", *options]
     for subject in subjects if tuple(subjects) != ("azimuth",) else ():
         words += ["--subject", subject]
@@ -85,7 +85,8 @@ def repeat(options: Sequence[str], subjects: Sequence[str]) -> str:
 
 
 def check_writable(path: Path | None) -> None:
-    """Better said now than after an hour of work."""
+    """Raise ConfigError if the directory of the output file `path` is missing, so that a long run does not
+    fail at its end."""
     if path is not None and not path.parent.is_dir():
         raise ConfigError(f"{one_line(str(path))}: there is no directory {one_line(str(path.parent))}")
 
@@ -100,10 +101,10 @@ def counted(number: int, thing: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """What goes to stderr while something takes long."""
+    """Callbacks that report the progress of a long operation on stderr."""
 
-    say: Callable[[str], None]  # beside the spinner, if that is a terminal
-    line: Callable[[str], None]  # a line that stays
+    say: Callable[[str], None]  # sets the spinner's text, if stderr is a terminal
+    line: Callable[[str], None]  # prints a permanent line
 
 
 @contextmanager

@@ -1,11 +1,10 @@
-"""`azimuth scenario`: find scenario files, read them, say what they do.
+"""`azimuth scenario`: finds, lists, shows and checks scenario files.
 
-A scenario is called by a path or by its name. A name is looked for in `./scenarios` and then among those that
-come with Azimuth (the package `azimuth.scenarios`).
-Files are read here, because `azimuth.cluster.sim` is pure.
+A scenario is selected by path or by name. Names are looked up in `./scenarios`, and then among the bundled
+scenarios (the package `azimuth.scenarios`). Files are read here because `azimuth.cluster.sim` does no I/O.
 
-The commands end like all others (cli/main.py), except that `check` prints the error of each file as it is,
-`FILE:LINE: …`, so that an editor can jump there.
+Errors are reported as in cli/main.py, except that `check` prints each file's error as `FILE:LINE: …`, so that
+an editor can jump to it.
 """
 
 from collections.abc import Sequence
@@ -27,7 +26,7 @@ from azimuth.cluster.sim.scenario.schema import ACTIONS, Expect, Scenario, Step,
 from azimuth.cluster.strict_toml import read_file
 
 BESIDE_PACKAGE: Final = Path(__file__).resolve().parents[2] / "scenarios"
-FILE_BYTES_MAX: Final = 64 << 10  # the longest of ours has 4 kB
+FILE_BYTES_MAX: Final = 64 << 10  # the largest bundled scenario has 4 kB
 BAR_CELLS: Final = 36
 EXIT_FAILED: Final = 1
 RUNS_ON: Final = "simulator, processes"  # every action is possible on both
@@ -38,7 +37,7 @@ RUNS_ON: Final = "simulator, processes"  # every action is possible on both
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A file and what it says, or why it says nothing."""
+    """A scenario file with its parsed contents, or with the error that prevented parsing."""
 
     path: Path
     scenario: Scenario | None
@@ -46,12 +45,13 @@ class Found:
 
 
 def folders() -> list[Path]:
-    """Where names are looked for, first one first."""
+    """Return the directories in which scenario names are looked up, in search order."""
     return [folder for folder in (Path("scenarios"), BESIDE_PACKAGE) if folder.is_dir()]
 
 
 def known_files() -> list[Path]:
-    """The file of every name, by name. One that stands in two folders is the first."""
+    """Return the file for every scenario name, sorted by name. If a name is in two directories, the first
+    wins."""
     found: dict[str, Path] = {}
     for folder in folders():
         for path in sorted(folder.glob("*.toml")):
@@ -60,7 +60,7 @@ def known_files() -> list[Path]:
 
 
 def find(name_or_path: str) -> Path:
-    """The file that is meant. ConfigError, one line, if there is none."""
+    """Return the scenario file for a name or path. Raises ConfigError if there is none."""
     path = Path(name_or_path)
     try:
         if path.exists() and not path.is_dir():
@@ -78,7 +78,8 @@ def find(name_or_path: str) -> Path:
 
 
 def load(path: Path) -> Scenario:
-    """Read one file. ConfigError, one line that begins with the path, if it is no scenario."""
+    """Read and parse a scenario file. Raises ConfigError, with one line that starts with the path, if it is
+    invalid."""
     return parse_scenario(read_file(path, FILE_BYTES_MAX, "scenario"), str(path))
 
 
@@ -173,7 +174,7 @@ def check_one(name: str) -> Found:
 
 
 def end_with_errors(context: click.Context, found: Sequence[Found]) -> None:
-    """Each file's error on a line of its own, and then exit code 1; nothing if there is none."""
+    """If any file has an error, print one line per error and exit with code 1."""
     errors = [each.error for each in found if each.error]
     for error in errors:
         click.echo(error, err=True)
@@ -181,7 +182,7 @@ def end_with_errors(context: click.Context, found: Sequence[Found]) -> None:
         context.exit(EXIT_FAILED)
 
 
-# -- words -------------------------------------------------------------------------------------------------
+# -- formatting --------------------------------------------------------------------------------------------
 
 
 def seconds(ms: int) -> str:
@@ -226,7 +227,7 @@ def list_table(scenarios: Sequence[Scenario]) -> Table:
 
 
 def scenario_view(scenario: Scenario) -> RenderableType:
-    """Everything in the file, to be read from top to bottom."""
+    """Render a whole scenario: its story, cluster, timeline and expectations."""
     story = " ".join(scenario.story.split())
     return Group(
         Text.assemble((scenario.name, "bold"), "  ", scenario.title),
@@ -264,7 +265,8 @@ def facts(scenario: Scenario) -> Table:
 
 
 def timeline(scenario: Scenario) -> Table:
-    """One line a step. Where its time is known, a bar shows when it begins, and when it is over by itself."""
+    """Render one row per step. A step with a fixed start time gets a bar that shows its start and
+    duration."""
     end = seconds(scenario.duration_ms)
     table = Table(box=None, padding=(0, 2, 0, 0))
     table.add_column("line", justify="right", style="dim", no_wrap=True)
@@ -285,7 +287,7 @@ def begins(step: Step) -> str:
 
 
 def doing(step: Step) -> str:
-    """The step after its action, in words."""
+    """Return the step's target, options and timing as text, to follow its action's name."""
     parts = [str(step.target)] if step.target is not None else []
     times: list[str] = []
     for key, option in ACTIONS[step.action].options.items():
@@ -304,7 +306,8 @@ def doing(step: Step) -> str:
 
 
 def bar(scenario: Scenario, step: Step) -> str:
-    """`●` where a repetition begins, `━` until it is over by itself; empty if a condition decides."""
+    """Return a step's timeline bar: `●` where a repetition starts and `━` while it lasts. Returns "" if a
+    condition triggers the step."""
     if step.trigger.at_ms is None:
         return ""
     cells = [" "] * (BAR_CELLS + 1)

@@ -1,7 +1,7 @@
 """Runs live scenarios in parallel. Each run is a separate `azimuth scenario run` with its own ports.
 
-Only the parent hears the terminal's Ctrl-C. It then asks the runs to end and waits for them: each takes away
-what it has started. A run whose parent was killed ends by itself when it is over.
+Only the parent receives the terminal's Ctrl-C. It then terminates the runs and waits while each removes its
+cluster. A run whose parent was killed finishes normally.
 """
 
 import json
@@ -20,7 +20,8 @@ COMMAND: Final = (sys.executable, "-P", "-m", "azimuth.cli.main", "scenario", "r
 
 
 class LivePool:
-    """`with LivePool(jobs) as pool: for number, result in pool.run(commands): …`"""
+    """A pool of scenario processes. Use it as `with LivePool(jobs) as pool: for number, result in
+    pool.run(commands): …`"""
 
     def __init__(self, jobs: int) -> None:
         self._threads = ThreadPoolExecutor(jobs)
@@ -35,7 +36,7 @@ class LivePool:
         return self
 
     def __exit__(self, *error: object) -> None:
-        """Returns when nothing runs any more."""
+        """Terminate all runs and wait for them to exit."""
         with uninterrupted():
             with self._lock:
                 self._closed = True
@@ -44,8 +45,8 @@ class LivePool:
             self._threads.shutdown(cancel_futures=True)
 
     def run(self, commands: Sequence[Sequence[str]]) -> Iterator[tuple[int, dict[str, Any] | str]]:
-        """The words after `azimuth scenario run`, each for one run. Which one has ended, and its JSON, or in
-        one line why there is none; as they come."""
+        """Run `azimuth scenario run` with each argument list in `commands`. As each run ends, yield its index
+        and its JSON result, or a one-line error."""
         numbers = {
             self._threads.submit(self._run_one, command): number for number, command in enumerate(commands)
         }

@@ -1,6 +1,6 @@
-"""`azimuth scenario run` and `azimuth chaos`: scenario files on real processes, or in the simulator.
+"""`azimuth scenario run` and `azimuth chaos`: run scenarios on real processes or in the simulator.
 
-Nothing at the top imports what runs them: `azimuth status` must not wait for it.
+The runners are imported inside functions, so that other commands start quickly.
 """
 
 import json
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from azimuth.cluster.runtime.config import Durability
 
 DEFAULT_SEED: Final = 1
-CHAOS_MINUTES_MAX: Final = 15  # of one cluster and one history
+CHAOS_MINUTES_MAX: Final = 15  # maximum per cluster and checked history
 SIMULATED: Final = ("seed", "acked", "lost", "in_doubt", "failed", "stale_reads", "unavailable_ms")
-# Figures over time are for the report; a script wants the verdict.
+# Time series and details go into the report only. `--json` prints the verdict.
 LEFT_TO_REPORT: Final = frozenset(
     {
         "timeline",
@@ -53,14 +53,14 @@ LEFT_TO_REPORT: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class RunSettings:
-    """In which way scenarios are run."""
+    """The options that apply to every run of one command."""
 
     on: str = "live"
     compare: str | None = None
     report: Path | None = None
     netns: bool = False
-    quiet: bool = False  # nothing is told on the terminal
-    ports: range | None = None  # where nodes listen for clients; None: anywhere
+    quiet: bool = False  # print no progress or summary
+    ports: range | None = None  # the range of the nodes' client ports; None for any
 
 
 def parse_ports(context: click.Context, option: click.Parameter, value: str | None) -> range | None:
@@ -182,7 +182,7 @@ class Run:
     seed: int
 
     def failed(self, how: RunSettings, error: str) -> dict[str, Any]:
-        """What stands for the result of a run that has none."""
+        """Print `error` and return a result row that marks this run as failed."""
         click.echo(f"{self.scenario.name}, seed {self.seed}: {one_line(error)}", err=True)
         return {"scenario": self.scenario.name, "on": how.on, "seed": self.seed, "ok": False, "error": error}
 
@@ -198,7 +198,8 @@ def run_in_turn(runs: Sequence[Run], how: RunSettings) -> list[dict[str, Any]]:
 
 
 def run_together(runs: Sequence[Run], how: RunSettings, jobs: int) -> list[dict[str, Any]]:
-    """In the order of `runs`; told in a line each, as they end."""
+    """Execute `runs` in `jobs` parallel processes, printing a line as each ends. Returns the results in the
+    order of `runs`."""
     from azimuth.cli.testing.scenario_pool import LivePool
 
     rows: dict[int, dict[str, Any]] = {}
@@ -209,13 +210,14 @@ def run_together(runs: Sequence[Run], how: RunSettings, jobs: int) -> list[dict[
             if "error" in row:
                 continue
             for result in results_of(row):
-                if not (how.quiet and result["ok"]):  # it may take hours until the JSON comes
+                # With --json, print failures now: the JSON may take hours
+                if not (how.quiet and result["ok"]):
                     click.echo(f"{len(rows)}/{len(runs)}  {in_one_line(result)}", err=how.quiet)
     return [rows[number] for number in range(len(runs))]
 
 
 def arguments_for(each: Run, how: RunSettings) -> list[str]:
-    """The arguments with which `scenario run` does this one."""
+    """Return the arguments with which `azimuth scenario run` executes the run `each`."""
     words = [str(each.path), "--on", how.on, "--seed", str(each.seed)]
     words += ["--compare", how.compare] if how.compare is not None else []
     words += ["--netns"] if how.netns else []
@@ -237,7 +239,8 @@ def tell_all(rows: Sequence[dict[str, Any]], ok: bool, as_json: bool) -> None:
 
 
 def check_all(scenarios: Sequence[tuple[Path, Scenario]], *, netns: bool, compare: str | None) -> None:
-    """Whatever cannot be done is said before the first cluster starts."""
+    """Raise ConfigError if any scenario cannot run with these options, so that this is known before a cluster
+    starts."""
     from azimuth.cluster.live.harness.cluster import fault_tools_for
 
     for _, scenario in scenarios:
@@ -257,7 +260,8 @@ def make_report_directory(report: Path | None) -> None:
 
 
 def run_one(each: Run, how: RunSettings) -> dict[str, Any]:
-    """One run, told on the terminal. Its JSON; when comparing, one of each subject."""
+    """Execute one run, print its summary and return its JSON result. With `--compare`, the result has one
+    entry per subject."""
     scenario, seed = each.scenario, each.seed
     if how.on == "sim":
         row = run_in_simulator(scenario, seed)
@@ -309,7 +313,7 @@ def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSe
     subject = "" if durability == "journal" else f"-{durability}"
     name = f"{stem(scenario.name, seed)}{subject}-logs"
     passing = how.report is None
-    # Made at the end of the run.
+    # The directory is created at the end of the run.
     aside = Path(tempfile.gettempdir()) / f"azimuth-{name}-{secrets.token_hex(4)}"
     keep = aside if how.report is None else how.report / name
     live = LiveRun(
@@ -327,13 +331,14 @@ def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSe
         click.echo(f"the logs of clients and nodes are in {keep}", err=True)
         raise
     finally:
-        if passing:  # nothing went wrong, or no logs are wanted
+        if passing:  # the run passed and no report was requested
             shutil.rmtree(keep, ignore_errors=True)
 
 
 @contextmanager
 def watching(live: "LiveRun", title: str, quiet: bool) -> Iterator[None]:
-    """A progress bar on stderr; without a terminal, a line for whatever happens."""
+    """Show the progress of `live` on stderr during the block: a line per event, and a progress bar on a
+    terminal."""
     console = Console(stderr=True)
     told = 0
 
@@ -367,7 +372,7 @@ def watching(live: "LiveRun", title: str, quiet: bool) -> Iterator[None]:
         yield
 
 
-# -- what comes out of it ----------------------------------------------------------------------------------
+# -- results -----------------------------------------------------------------------------------------------
 
 
 def results_of(row: dict[str, Any]) -> list[dict[str, Any]]:
@@ -389,7 +394,7 @@ def stem(name: str, seed: int) -> str:
 
 
 def write_reports(row: dict[str, Any], directory: Path, name: str, seed: int) -> Path:
-    """Returns the page."""
+    """Write the JSON and HTML reports of a run to `directory`, and return the path of the HTML page."""
     from azimuth.cluster.live.report.page import write_report
 
     page = directory / f"{stem(name, seed)}.html"

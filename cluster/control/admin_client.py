@@ -1,11 +1,14 @@
-"""The command line's side of the Admin service (proto/admin.proto): ask nodes, many at once, and never hang.
-Times to answer are those of a quiet machine; a slow one gets more (slowness.py).
+"""Synchronous client of the Admin service (proto/admin.proto). It calls many nodes in parallel, with
+timeouts.
 
-Synchronous on purpose: commands and the demo have no event loop. A node that does not answer is an answer too
-(dead, paused, starting), so the plural calls leave it out and the single ones raise `Unreachable`.
+The timeouts suit an unloaded machine and are scaled up on a slow one (slowness.py). The client is synchronous
+because commands and the demo have no event loop.
 
-gRPC runs in a thread of the client's own. Ctrl-C and SIGTERM raise in the main thread, and an exception that
-lands inside gRPC leaves a channel that can never be closed (seen with 1.85: `Channel.close` waits for ever).
+A node may be dead, paused or starting. Calls to several nodes omit such a node from their result, and calls
+to a single node raise `Unreachable`.
+
+gRPC runs in a dedicated thread. Ctrl-C and SIGTERM raise in the main thread, and an exception inside gRPC
+leaves a channel that can never be closed (seen with 1.85: `Channel.close` blocks forever).
 """
 
 import json
@@ -21,7 +24,7 @@ from queue import SimpleQueue
 from types import TracebackType
 from typing import Any
 
-# Left to itself, gRPC's C core writes its own lines to our terminal.
+# By default, gRPC's C core logs to the user's terminal.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 import grpc
@@ -39,13 +42,13 @@ from azimuth.cluster.types import NodeId, ShardId
 CLOSE_TIMEOUT_S = 2.0
 WATCH_S = 1.0
 
-# A node that was killed is tried again at once when it is back, not after gRPC's two minutes.
+# Reconnect to a restarted node at once, instead of after gRPC's default backoff of up to two minutes.
 _CHANNEL_OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     (
         "grpc.min_reconnect_backoff_ms",
         5_000,
-    ),  # for one attempt, TLS included; one that is refused ends at once
+    ),  # timeout of one attempt, including TLS; a refused connection fails at once
     ("grpc.max_reconnect_backoff_ms", 200),
     ("grpc.enable_http_proxy", 0),
     ("grpc.use_local_subchannel_pool", 1),
@@ -58,7 +61,7 @@ class Unreachable(AzimuthError):
 
 
 class _CallThread:
-    """Runs functions one after the other in a daemon thread."""
+    """A daemon thread that runs submitted functions one at a time."""
 
     def __init__(self) -> None:
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = SimpleQueue()
@@ -66,7 +69,8 @@ class _CallThread:
 
     def begin(self, function: Callable[[], Any]) -> "Future[Any]":
         answer: Future[Any] = Future()
-        self._jobs.put((partial(copy_context().run, function), answer))  # it says on whose behalf (audit.py)
+        # The context names the acting user (audit.py)
+        self._jobs.put((partial(copy_context().run, function), answer))
         return answer
 
     def call(self, function: Callable[[], Any], timeout_s: float | None = None) -> Any:
@@ -85,12 +89,10 @@ class _CallThread:
 
 
 class AdminClient:
-    """Connections to the admin services of some nodes, made when first needed. Not for several threads at
-    once.
-    """
+    """Connections to the Admin services of a set of nodes, opened on first use. Not thread-safe."""
 
     def __init__(self, nodes: Iterable[NodeSpec], identity: Identity | None = None) -> None:
-        """`identity`: the caller's certificate, in a cluster with TLS."""
+        """Create a client for `nodes`. In a cluster with TLS, `identity` is the caller's certificate."""
         self._identity = identity
         self._addresses = {node.id: f"{node.host}:{node.peer_port}" for node in nodes}
         self._channels: dict[NodeId, grpc.Channel] = {}
@@ -98,7 +100,7 @@ class AdminClient:
         self._thread: _CallThread | None = None
 
     def learn(self, nodes: Iterable[NodeSpec]) -> None:
-        """They may have come since."""
+        """Record the addresses of nodes that may have been added since the client was created."""
         self._addresses |= {node.id: f"{node.host}:{node.peer_port}" for node in nodes}
 
     def __enter__(self) -> "AdminClient":
@@ -110,7 +112,7 @@ class AdminClient:
         self.close()
 
     def close(self) -> None:
-        """Idempotent. Waits at most CLOSE_TIMEOUT_S for a call that was under way."""
+        """Close all channels, waiting at most CLOSE_TIMEOUT_S for a call in progress. Idempotent."""
         if self._thread is not None:
             with suppress(TimeoutError):
                 self._thread.call(self._close_channels, CLOSE_TIMEOUT_S)
@@ -126,48 +128,51 @@ class AdminClient:
     def statuses(
         self, nodes: Sequence[NodeId], timeout_s: float = 1.0
     ) -> dict[NodeId, admin_pb2.StatusReply]:
-        """Status of every node that answers."""
+        """Return the status of each of `nodes` that answers."""
         return self._ask_all(nodes, lambda stub: stub.Status, admin_pb2.StatusRequest(), timeout_s)
 
     def engine_reports(
         self, nodes: Sequence[NodeId], timeout_s: float = 2.0
     ) -> dict[NodeId, admin_pb2.EngineInfoReply]:
-        """Engine and machine of every node that answers."""
+        """Return the engine's INFO and the host's statistics for each of `nodes` that answers."""
         return self._ask_all(nodes, lambda stub: stub.EngineInfo, admin_pb2.EngineInfoRequest(), timeout_s)
 
     def events(self, nodes: Sequence[NodeId], timeout_s: float = 5.0) -> dict[NodeId, bytes]:
-        """What every node that answers has seen, as lines of JSON."""
+        """Return the event log, as JSON lines, of each of `nodes` that answers."""
         answers = self._ask_all(nodes, lambda stub: stub.Events, admin_pb2.EventsRequest(), timeout_s)
         return {node: reply.lines for node, reply in answers.items()}
 
     def logs(
         self, log: str, after: Mapping[NodeId, str], timeout_s: float = 5.0
     ) -> dict[NodeId, admin_pb2.LogsReply]:
-        """What a log of each of these nodes has gained since a position; of those that answer."""
+        """Return the lines of `log` that follow each node's position in `after`. Omits unreachable nodes."""
         requests = {node: admin_pb2.LogsRequest(log=log, after=position) for node, position in after.items()}
         return self._ask_each(requests, lambda stub: stub.Logs, timeout_s)
 
     def keys(
         self, nodes: Sequence[NodeId], provider: str = "", timeout_s: float = 60.0
     ) -> dict[NodeId, admin_pb2.KeysReply]:
-        """How every node that answers keeps its key; with `provider` it is wrapped anew."""
+        """Return the encryption key state of each node that answers. With `provider`, the nodes first wrap
+        their keys again with that provider."""
         request = admin_pb2.KeysRequest(provider=provider)
         return self._ask_all(nodes, lambda stub: stub.Keys, request, timeout_s)
 
     def digests(
         self, nodes: Sequence[NodeId], timeout_s: float = 30.0
     ) -> dict[NodeId, admin_pb2.DigestReply]:
-        """Digest of every node that answers and has an engine."""
+        """Return the data digest of each of `nodes` that answers and has an engine."""
         return self._ask_all(nodes, lambda stub: stub.Digest, admin_pb2.DigestRequest(), timeout_s)
 
     def isolate(self, node: NodeId, azs: Sequence[str], timeout_s: float = 2.0) -> None:
-        """Cut this node's links to and from the nodes of these AZs, heal all others. Raises Unreachable."""
+        """Cut the links between `node` and the nodes in `azs`, and heal its other links. Raises
+        Unreachable."""
         self._ask(node, lambda stub: stub.Isolate, admin_pb2.IsolateRequest(azs=sorted(azs)), timeout_s)
 
     def transfer(
         self, node: NodeId, to: NodeId | None = None, timeout_s: float = 5.0
     ) -> admin_pb2.TransferReply:
-        """Ask a leader to hand over, to the most caught-up node if `to` is None. Raises Unreachable."""
+        """Ask the leader `node` to transfer leadership to `to`, by default the most caught-up node. Raises
+        Unreachable."""
         reply: admin_pb2.TransferReply = self._ask(
             node, lambda stub: stub.Transfer, admin_pb2.TransferRequest(to_node=to or ""), timeout_s
         )
@@ -176,7 +181,8 @@ class AdminClient:
     def access(
         self, node: NodeId, action: str = "", fields: dict[str, Any] | None = None, timeout_s: float = 15.0
     ) -> admin_pb2.AccessReply:
-        """Users and ACLs as a node knows them; with an action, changed so. Raises Unreachable."""
+        """Return the users and ACLs that `node` knows, after applying `action` if one is given. Raises
+        Unreachable."""
         request = admin_pb2.AccessRequest(action=action, fields=json.dumps(fields or {}).encode())
         reply: admin_pb2.AccessReply = self._ask(node, lambda stub: stub.Access, request, timeout_s)
         return reply
@@ -190,7 +196,8 @@ class AdminClient:
         can_serve: bool,
         timeout_s: float = 5.0,
     ) -> admin_pb2.ChangeMembersReply:
-        """Let a shard's leader go on to take `comes` in place of `goes`. Raises Unreachable."""
+        """Ask the leader `node` to advance the membership change that adds `comes` and removes `goes`. Raises
+        Unreachable."""
         request = admin_pb2.ChangeMembersRequest(
             comes=members_of(comes).encode() if comes else b"", goes=goes, can_serve=can_serve
         )
@@ -200,7 +207,7 @@ class AdminClient:
         return reply
 
     def introduce(self, node: NodeId, record: MembersRecord, timeout_s: float = 5.0) -> None:
-        """Tell a node of a shard that is new, or gone. Raises Unreachable."""
+        """Notify `node` that a shard was added or removed. Raises Unreachable."""
         request = admin_pb2.IntroduceRequest(shard=record.shard, version=record.version, members=record.data)
         self._ask(node, lambda stub: stub.Introduce, request, timeout_s)
 
@@ -211,26 +218,29 @@ class AdminClient:
     def move_slots(
         self, node: NodeId, slots: Sequence[str], to: ShardId, hold_ms: int = 0, timeout_s: float = 5.0
     ) -> admin_pb2.MoveSlotsReply:
-        """Begin to give slots of this primary's shard to another one. Raises Unreachable."""
+        """Ask the primary `node` to start moving `slots` to shard `to`. Raises Unreachable."""
         request = admin_pb2.MoveSlotsRequest(slots=slots, to_shard=to, hold_ms=hold_ms)
         reply: admin_pb2.MoveSlotsReply = self._ask(node, lambda stub: stub.MoveSlots, request, timeout_s)
         return reply
 
     def slots(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, admin_pb2.SlotsReply]:
-        """Where the moved slots are, as every node knows it that answers."""
+        """Return the slot ownership and the state of slot moves from each of `nodes` that answers."""
         return self._ask_all(nodes, lambda stub: stub.Slots, admin_pb2.SlotsRequest(), timeout_s)
 
     def load(self, node: NodeId, step: Mapping[str, Any], timeout_s: float = 15.0) -> bool:
-        """One step of giving a data file to this primary. False if it refuses, or does not answer."""
+        """Send one step of a data file import to the primary `node`. Returns False if the node refuses or
+        does not answer."""
         answers = self._ask_all([node], lambda stub: stub.Load, admin_pb2.LoadRequest(**step), timeout_s)
         return node in answers and answers[node].accepted
 
     def snapshot(
         self, node: NodeId, on_reply: Callable[[admin_pb2.SnapshotReply], None], silent_s: float = 600.0
     ) -> None:
-        """Let a node make a snapshot of its shard. `on_reply` is given each reply, in a thread of ours, and
-        ends the call by raising. Raises Unreachable when the node is gone, will not, or says nothing for
-        `silent_s` seconds. An exception in the calling thread, such as Ctrl-C, cancels the call.
+        """Ask `node` to take a snapshot of its shard, and pass each streamed reply to `on_reply`.
+
+        `on_reply` runs in the client's thread and can end the call by raising. An exception in the calling
+        thread, such as Ctrl-C, cancels the call. Raises Unreachable if the node is down, refuses, or sends
+        nothing for `silent_s` seconds.
         """
         request = admin_pb2.SnapshotRequest()
         self._stream(node, lambda stub: stub.Snapshot, request, on_reply, silent_s, "makes no snapshot")
@@ -238,7 +248,8 @@ class AdminClient:
     def check(
         self, node: NodeId, on_reply: Callable[[admin_pb2.CheckReply], None], silent_s: float = 30.0
     ) -> None:
-        """Let a primary compare its shard's members. Calls `on_reply` and raises as `snapshot` does."""
+        """Ask the primary `node` to compare its shard's members. Calls `on_reply` and raises like
+        `snapshot`."""
         request = admin_pb2.CheckRequest()
         self._stream(node, lambda stub: stub.Check, request, on_reply, silent_s, "did not finish the check")
 
@@ -251,7 +262,8 @@ class AdminClient:
         silent_s: float,
         failure: str,
     ) -> None:
-        """Pass each reply of a streaming call to `on_reply`. `failure` begins the text of Unreachable."""
+        """Pass each reply of a streaming call to `on_reply`. Raises Unreachable with `failure` in its
+        text."""
         calls: list[Any] = []
         heard = time.monotonic()
 
@@ -277,7 +289,8 @@ class AdminClient:
                 call.cancel()
 
     def _call_watched(self, function: Callable[[], None], alive: Callable[[], bool]) -> None:
-        """Raises TimeoutError once `alive` says no."""
+        """Run `function` in the call thread and wait for it. Raises TimeoutError once `alive` returns
+        False."""
         if self._thread is None:
             self._thread = _CallThread()
         answer = self._thread.begin(function)

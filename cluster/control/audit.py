@@ -1,11 +1,12 @@
-"""Which user administers a cluster from here: the command line's side of cluster/runtime/logs/audit.py.
+"""Audit logging of administrative commands: the caller's side of cluster/runtime/logs/audit.py.
 
-A command that changes something is an act. It leaves one line in `audit.jsonl` beside cluster.toml when it is
-over, however it ended. The nodes that it asks write down what they were asked for, with the act's number, so
-that a reader can put them together (cluster/control/monitoring/logs.py), and with the name of its user.
+Each command that changes something is one audit event. When the command ends, successfully or not, it appends
+a line to `audit.jsonl` next to cluster.toml. The nodes that it calls log each request with the event's id
+(the field `act`) and the user's name, so that a reader can correlate the lines
+(cluster/control/monitoring/logs.py).
 
-`azimuth serve` acts for others (`on_behalf`), in many threads at once. So the acting user belongs to the
-context.
+`azimuth serve` acts for other users (`on_behalf`) in many threads at once, so the acting user is a context
+variable.
 """
 
 import getpass
@@ -26,15 +27,15 @@ from azimuth.cluster.runtime.logs.audit import ACT, BY, without_secrets
 from azimuth.cluster.runtime.logs.events import AUDIT_BYTES_MAX, AUDIT_NAME
 from azimuth.cluster.runtime.logs.rotating_file import LineFile
 
-RECORDS_NAME: Final = "service.db"  # of `azimuth serve`
-KEEPERS: Final = ("cluster.toml", RECORDS_NAME)  # where one of these is, acts are written down
+RECORDS_NAME: Final = "service.db"  # the database of `azimuth serve`
+KEEPERS: Final = ("cluster.toml", RECORDS_NAME)  # a directory with one of these files gets an audit log
 
 
 @dataclass(frozen=True, slots=True)
 class Asker:
-    """The user that requested the current act."""
+    """The user who requested the current operation, and the id of its audit event."""
 
-    by: str = ""  # "": the user of this machine
+    by: str = ""  # empty for the local user
     address: str = ""
     act: str = ""
 
@@ -44,7 +45,7 @@ _present: ContextVar[Asker] = ContextVar("asker", default=Asker())  # noqa: B039
 
 @cache
 def user() -> str:
-    """Of this machine: alice@laptop. With `sudo` the calling user, and over SSH from where."""
+    """Return the local user as `name@host`. Under `sudo`, the name is that of the invoking user."""
     try:
         name = os.environ.get("SUDO_USER") or getpass.getuser()
     except (OSError, KeyError):  # a container without a list of users
@@ -53,13 +54,13 @@ def user() -> str:
 
 
 def asker() -> Asker:
-    """To go on for later, in another thread or after a restart."""
+    """Return the acting user, so that work can continue for them in another thread or after a restart."""
     return _present.get()
 
 
 @contextmanager
 def on_behalf(of: Asker) -> Iterator[None]:
-    """Acts inside this block are logged under another user."""
+    """Attribute the audit events inside the block to the user `of`."""
     before = _present.set(of)
     try:
         yield
@@ -68,7 +69,7 @@ def on_behalf(of: Asker) -> Iterator[None]:
 
 
 def metadata() -> tuple[tuple[str, str | bytes], ...]:
-    """For each call of a node."""
+    """Return the gRPC metadata that identifies the acting user and the audit event to a node."""
     now = _present.get()
     by = f"{now.by} from {now.address}" if now.by else user()
     return (BY, by.encode()), *([(ACT, now.act)] if now.act else [])
@@ -76,8 +77,11 @@ def metadata() -> tuple[tuple[str, str | bytes], ...]:
 
 @contextmanager
 def act(directory: Path, what: str, given: Mapping[str, object]) -> Iterator[None]:
-    """What happens inside is one act, or a part of one. `directory`: of the cluster; without one there is
-    nothing to write to. `given`: what the user has said."""
+    """Log the block as the audit event `what`, with the user's arguments `given`, however the block ends.
+
+    A nested block shares the event id of the outer one. Nothing is written unless `directory` holds a cluster
+    or a service.
+    """
     now = _present.get()
     with on_behalf(replace(now, act=now.act or secrets.token_hex(8))):
         refused = "interrupted"

@@ -1,6 +1,6 @@
-"""AWS' services through boto3. Any compatible server will do.
+"""Clients for AWS services, or for compatible servers, through boto3.
 
-boto3 finds credentials and region as it always does.
+boto3 finds the credentials and the region in its usual way.
 """
 
 from collections.abc import Iterator
@@ -11,11 +11,12 @@ from azimuth.cluster.errors import AzimuthError, ConfigError, one_line
 
 
 class NotSent(AzimuthError):
-    """The service did not take it; the text is one line."""
+    """The service did not accept the data. The message is one line."""
 
 
 def aws_client(service: str, endpoint_url: str | None) -> Any:
-    """ConfigError if boto3 is not there, or knows no region, or takes this for no address."""
+    """Return a boto3 client. Raises ConfigError if boto3 is missing, no region is set, or the endpoint URL is
+    invalid."""
     try:
         import boto3
         import botocore.exceptions
@@ -29,7 +30,7 @@ def aws_client(service: str, endpoint_url: str | None) -> Any:
 
 @contextmanager
 def told(client: Any) -> Iterator[None]:
-    """boto3's errors as `NotSent`."""
+    """Convert boto3 errors raised in the block to `NotSent`."""
     import botocore.exceptions
 
     try:

@@ -1,7 +1,7 @@
-"""Making the certificates of a cluster, and saying when they end. What they say is in
-runtime/security/tls.py.
+"""Issues a cluster's TLS certificates and reports their expiry. runtime/security/tls.py describes their
+contents.
 
-Files of an authority of one's own fit as well, if they have these names, in the directory and inside.
+Certificates from the user's own authority also work, if they have the same file names and subject names.
 """
 
 import ipaddress
@@ -27,8 +27,10 @@ CLOCKS_APART: Final = timedelta(hours=1)
 
 
 def ensure_certificates(directory: Path, topology: Topology, *, renew: bool = False) -> list[str]:
-    """Make what is missing or cannot be used, and what ends within RENEW_DAYS; with `renew` all but
-    the authority's. Returns whose were made. Raises ConfigError."""
+    """Issue the certificates that are missing, unusable or expire within RENEW_DAYS, and return their names.
+
+    With `renew`, reissue all except the authority's. Raises ConfigError.
+    """
     wanted = [ADMIN, *(node.id for node in topology.nodes)]
     soon = datetime.now(UTC) + timedelta(days=RENEW_DAYS)
     nodes = {node.id: node for node in topology.nodes}
@@ -51,7 +53,8 @@ def ensure_certificates(directory: Path, topology: Topology, *, renew: bool = Fa
 
 
 def _is_good(directory: Path, name: str, subject: str, until: datetime) -> bool:
-    """Is there one, of this cluster, that holds so long, with its key, and of the authority that is here?"""
+    """Return whether certificate `name` exists, is valid for `subject` until `until`, matches its private
+    key, and was signed by the authority in `directory`."""
     path, key = directory / f"{name}.crt", directory / f"{name}.key"
     if not path.exists() or not key.exists():
         return False
@@ -71,13 +74,14 @@ def _is_good(directory: Path, name: str, subject: str, until: datetime) -> bool:
 def _fits(key: Path, certificate: x509.Certificate) -> bool:
     try:
         private = serialization.load_pem_private_key(key.read_bytes(), None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):  # nonsense, or with a password
+    except (ValueError, TypeError, UnsupportedAlgorithm):  # malformed or password-protected
         return False
     return private.public_key() == certificate.public_key()
 
 
 def _is_signed(chain: Sequence[x509.Certificate], authority: Path) -> bool:
-    """By an authority of that file, or by one in between that comes with the certificate."""
+    """Return whether a certificate in the file `authority` signed `chain`, directly or through the chain's
+    intermediates."""
     authorities = load_chain(authority) if authority.exists() else []
     for certificate, above in zip_longest(chain, chain[1:]):
         if any(_is_issued_by(certificate, one) for one in authorities):
@@ -96,7 +100,10 @@ def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bo
 
 
 def ensure_authority(directory: Path, name: str) -> None:
-    """One that signs for several clusters: each gets a copy of it before it is made. ConfigError."""
+    """Create a certificate authority in `directory` unless it has one. Raises ConfigError.
+
+    The authority signs for several clusters, each of which gets a copy before it is created.
+    """
     make_directories(directory)
     try:
         _authority(directory, name)
@@ -105,7 +112,7 @@ def ensure_authority(directory: Path, name: str) -> None:
 
 
 def _authority(directory: Path, cluster_id: str) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    """The one that is there, or a new one."""
+    """Load the certificate and key of the authority in `directory`, or create them if there are none."""
     path = directory / f"{AUTHORITY}.key"
     if path.exists():
         try:
@@ -175,7 +182,7 @@ def _make_leaf(
 
 
 def _addresses(host: str) -> list[x509.GeneralName]:
-    """Under which clients know the node. On loopback also by its usual names."""
+    """Return the subject alternative names for a node on `host`. A loopback address adds `localhost`."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
@@ -203,7 +210,8 @@ def _builder(
 def _write_pair(
     directory: Path, name: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey
 ) -> None:
-    """Each file whole or not at all; the key first, so that a certificate always has one."""
+    """Write a key and its certificate, each atomically. The key comes first, so a certificate always has
+    one."""
     private = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -212,14 +220,15 @@ def _write_pair(
 
 
 def expiries(directory: Path, topology: Topology) -> dict[str, datetime]:
-    """When the certificates end, of those that are here."""
+    """Return the expiry time of each of the cluster's certificates that exists in `directory`."""
     names: Sequence[str] = [AUTHORITY, ADMIN, *(node.id for node in topology.nodes)]
     paths = {name: directory / f"{name}.crt" for name in names}
     return {name: load_certificate(path).not_valid_after_utc for name, path in paths.items() if path.exists()}
 
 
 def what_ended(directory: Path, names: Iterable[str]) -> str:
-    """What to say if a certificate of these does not hold any more; "" if all do, or are not here."""
+    """Return an error message if one of the named certificates has expired, otherwise "". Ignores missing
+    files."""
     paths = [directory / f"{name}.crt" for name in names]
     first = min((load_certificate(path).not_valid_after_utc for path in paths if path.exists()), default=None)
     if first is None or first > datetime.now(UTC):

@@ -1,4 +1,4 @@
-"""What long work says of itself: words, and where it is known also how far it is."""
+"""Progress reports of long operations: a text, and the amount done if it is known."""
 
 from collections.abc import Callable
 
@@ -6,7 +6,7 @@ Progress = Callable[[str], None]
 
 
 class Part(str):
-    """Words about work of which so much is done."""
+    """A progress text that also carries the amount done and the total."""
 
     __slots__ = ("done", "total")
     done: float
@@ -19,8 +19,11 @@ class Part(str):
 
 
 def within(say: Progress, name: str, done: int, total: int) -> Progress:
-    """For one of several steps: what it says of itself, and how far the whole is."""
-    share = 0.01  # to have begun counts: an estimate needs a first point
+    """Return the progress callback for the step `name`, which follows `done` of `total` steps.
+
+    The callback prefixes the step's text with its name, and passes the overall progress to `say`.
+    """
+    share = 0.01  # non-zero at the start, because a time estimate needs a first data point
 
     def tell(text: str) -> None:
         nonlocal share

@@ -1,8 +1,8 @@
-"""How many times slower than a quiet laptop this machine is.
+"""The factor by which this machine is slower than an idle laptop.
 
-Commands give a node a second or two to answer, and a cluster elects a new leader within a third of one. On a
-slow or busy machine living nodes need longer, so such times are multiplied by `slowness()`. The variable
-AZIMUTH_SLOWNESS sets it; without it, it is measured when a process first needs it.
+Commands give a node a second or two to answer, and a cluster elects a new leader within a third of a second.
+Healthy nodes need longer on a slow or busy machine, so such timeouts are multiplied by `slowness()`. The
+variable AZIMUTH_SLOWNESS sets the factor. Otherwise it is measured when a process first needs it.
 """
 
 import os
@@ -18,17 +18,17 @@ from azimuth.cluster.runtime.config import ClusterConfig
 VARIABLE = "AZIMUTH_SLOWNESS"
 MOST = 100.0
 STARTS = 3
-QUIET_START_S = 0.02  # of an interpreter that does nothing
+QUIET_START_S = 0.02  # start-up time of a bare interpreter on an idle machine
 MEASURED_MOST = 20.0
 
 
 def slowness() -> float:
-    """At least 1. ConfigError if the variable is no such number."""
+    """Return the factor for timeouts, at least 1. Raises ConfigError if AZIMUTH_SLOWNESS is invalid."""
     return given() or measured()
 
 
 def given() -> float | None:
-    """What the variable says; None if it is not set."""
+    """Return the value of AZIMUTH_SLOWNESS, or None if it is not set."""
     text = os.environ.get(VARIABLE)
     if not text:
         return None
@@ -43,7 +43,8 @@ def given() -> float | None:
 
 @cache
 def measured() -> float:
-    """By starting processes: that takes what nodes need too, processor, scheduler and disk."""
+    """Measure the slowness factor by timing process starts, which need CPU, scheduler and disk as nodes
+    do."""
     begin = time.monotonic()
     for _ in range(STARTS):
         subprocess.run([sys.executable, "-I", "-S", "-c", ""], stdin=subprocess.DEVNULL, check=False)
@@ -51,7 +52,8 @@ def measured() -> float:
 
 
 def patient(config: ClusterConfig, factor: float) -> ClusterConfig:
-    """The same cluster, which does not take a leader for dead, nor a shard for lost, because all is slow."""
+    """Return `config` with its timeouts multiplied by `factor`, so that a slow machine causes no false
+    elections or unavailability errors."""
     raft, limits = config.raft, config.limits
     return replace(
         config,

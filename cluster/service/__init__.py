@@ -1,16 +1,20 @@
-"""`azimuth serve`: any number of clusters under one directory, a console and MemoryDB's API in front of them.
+"""`azimuth serve`: manages the clusters under one directory, with a web console and MemoryDB's API.
 
-    app.py        one port: access checks, and where a request goes
-    server.py     uvicorn, and how it ends
-    guards.py     Host, Origin, token, login
-    registry.py   which clusters there are
-    service.py    the registry, and the jobs that change its clusters
-    records.py    what is remembered, in SQLite
-    jobs.py       long work, one piece after the other for a cluster
-    operations.py       what that work is: functions of cluster/control/ under a name
-    api/          MemoryDB's operations
-    console/      the page
+    app.py            the ASGI application: access checks and routing on one port
+    server.py         uvicorn and its shutdown
+    guards.py         checks of Host, Origin, token and login
+    registry.py       the set of clusters
+    service.py        the registry, and the jobs that change its clusters
+    records.py        persistent state in SQLite
+    status_cache.py   each cluster's cached status
+    jobs.py           background jobs, one at a time for each cluster
+    operations.py     the kinds of jobs, built on cluster/control/
+    access.py         copies users and ACLs into clusters
+    audit.py          logs executed and refused requests
+    kms_keys.py       key files for KMS key ids
+    api/              MemoryDB's operations
+    console/          the web console
 
-The service owns nothing that a cluster needs. It may die at any moment: nodes are processes of their own, a
-cluster's directory says what it is, and the records say what was being done, which then goes on.
+The service owns nothing that a cluster needs, so it may die at any time. Nodes are separate processes, each
+cluster's directory holds its configuration, and unfinished jobs resume from the records.
 """

@@ -1,8 +1,9 @@
-"""The service's users and ACLs in a cluster's own record of them.
+"""Copies the service's users and ACLs into its clusters.
 
-Here they belong to no single cluster, as at MemoryDB, and a cluster names one ACL. There each cluster has
-a record of its own (cluster/shard/acl.py), which this brings in line. Users that were made there with
-`azimuth user` stay; they are on no list of ours, so they cannot log in.
+In the service, as in MemoryDB, users and ACLs belong to no single cluster, and each cluster names one ACL.
+Each cluster also stores its own users and ACLs (cluster/shard/acl.py), which this module updates. Users that
+were created in a cluster with `azimuth user` remain, but cannot log in because no ACL of the service lists
+them.
 """
 
 from collections.abc import Iterable
@@ -21,7 +22,7 @@ from azimuth.cluster.shard.acl import OPEN_ACCESS
 
 
 def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[str]) -> None:
-    """From now on only the users on the list may log in. Can be repeated."""
+    """Put the service's ACL `acl` in force in a cluster, and delete the users in `gone`. Idempotent."""
     known = read_access(launcher)
     if acl == OPEN_ACCESS:
         if not known.is_open:
@@ -45,13 +46,14 @@ def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[s
 
 
 def _let_tokens_in(registry: Registry, launcher: Launcher) -> None:
-    """Keys that may sign requests to us may sign tokens for our clusters."""
+    """Copy the service's access keys to a cluster, so that they can also sign its identity tokens."""
     with iam_keys.changing(registry.root) as ours, iam_keys.changing(launcher.directory) as theirs:
         theirs.update(ours)
 
 
 def pass_key_on(root: Path, name: str, key: IamKey | None) -> None:
-    """The service in `root` has a new access key, or with None has it no more: so have its clusters."""
+    """Add the access key `name` to the clusters of the service in `root` that use an ACL. If `key` is None,
+    remove it from all of them."""
     with closing(Records(root / RECORDS_NAME)) as records:
         clusters = [each for each in records.clusters() if Launcher(each.directory).exists()]
     for cluster in clusters:

@@ -1,4 +1,5 @@
-"""One port: MemoryDB's API at `POST /`, the console everywhere else, and a guard before both."""
+"""The ASGI application: MemoryDB's API at `POST /`, the console on other paths, and access checks before
+both."""
 
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
@@ -31,5 +32,5 @@ async def _healthy(request: Request) -> Response:
 
 
 async def _explain(request: Request, error: Exception) -> Response:
-    """What the command line would say in one line."""
+    """Convert an AzimuthError to a JSON response with its one-line message."""
     return JSONResponse({"error": str(error)}, 404 if isinstance(error, NoSuchCluster) else 409)

@@ -1,9 +1,10 @@
-"""The requests that the service carried out, and those that it refused: `audit.jsonl` and `refused.jsonl` in
-its directory. What came of it in a cluster is in that cluster's audit log, with the same number
+"""The service's audit logs: `audit.jsonl` for executed requests and `refused.jsonl` for refused ones.
+
+A request's effect on a cluster is in that cluster's audit log, under the same event id
 (cluster/control/audit.py).
 
-An access key and a login are what the request says; as long as the service has no keys and no password,
-they are not checked.
+The logged access key or login is the one that the request claims. It is not verified while the service has no
+keys and no password.
 """
 
 import base64
@@ -21,7 +22,7 @@ from azimuth.cluster.runtime.logs.audit import without_secrets
 from azimuth.cluster.runtime.logs.events import AUDIT_BYTES_MAX, REFUSED_NAME
 from azimuth.cluster.runtime.logs.rotating_file import LineFile
 
-ASKED: Final = "asked"  # among the arguments of long work: the requesting user
+ASKED: Final = "asked"  # the job argument that holds the requesting user
 ITEMS_MAX: Final = 50
 
 
@@ -39,7 +40,8 @@ def address_of(client: Address | None) -> str:
 
 
 def login_of(authorization: str) -> tuple[str, bytes]:
-    """User and password of HTTP's basic authentication; both empty if there is none."""
+    """Return the user and password of an HTTP basic authentication header. Both are empty if there is
+    none."""
     kind, _, told = authorization.partition(" ")
     try:
         user, _, password = base64.b64decode(told, validate=True).partition(b":")
@@ -49,7 +51,8 @@ def login_of(authorization: str) -> tuple[str, bytes]:
 
 
 def without_passwords(given: Any) -> Any:
-    """What a client has sent, fit to be kept. What was not said is left out."""
+    """Return request parameters in a form that is safe to log: secrets masked, None values dropped and lists
+    truncated."""
     match given:
         case Mapping():
             told = {str(name): value for name, value in given.items() if value is not None and name != ASKED}
@@ -66,7 +69,8 @@ def without_passwords(given: Any) -> Any:
 
 
 def note_refused(root: Path, asker: Asker, why: str) -> None:
-    """Not synced: a client that tries a thousand times is not to keep our disk busy."""
+    """Append a refused login to `refused.jsonl`. The file is not synced, so that repeated attempts cannot
+    keep the disk busy."""
     line = {
         "event": "login_refused",
         "by": asker.by,

@@ -1,11 +1,10 @@
-"""Access checks. A browser on this machine shows pages of strangers, and any of them can send
-requests here.
+"""Access checks for every request. Any web page open in a browser on this machine can send requests here.
 
-1. `Host` must be a name of ours. A stranger's name that suddenly leads to 127.0.0.1 is not.
-2. `Origin`, which browsers send with every request that may change something, must be our own.
-3. A change needs what no stranger's page can send: the console's token in a header, or an AWS signature.
-4. Beyond loopback every client must log in, by HTTP's basic authentication; an AWS signature counts as a
-   login, since it is checked there (api/signing.py).
+1. `Host` must be one of the service's names. This prevents DNS rebinding.
+2. `Origin`, which browsers send with every request that may change something, must be the service's own.
+3. A change needs a header that a cross-origin page cannot send: the console's token or an AWS signature.
+4. Beyond loopback, every client must log in with HTTP basic authentication. API requests are exempt, because
+   their signature is verified instead (api/signing.py).
 """
 
 import hashlib
@@ -33,7 +32,7 @@ class Entry:
 
     token: str
     names: Collection[str] = LOOPBACK_NAMES
-    password_sha256: str = ""  # "": only this machine reaches us
+    password_sha256: str = ""  # empty if the service listens only on loopback
 
 
 def is_api(method: str, path: str) -> bool:
@@ -41,7 +40,7 @@ def is_api(method: str, path: str) -> bool:
 
 
 def refusal(entry: Entry, method: str, path: str, headers: Headers) -> tuple[int, str] | None:
-    """Status and reason; None: come in."""
+    """Return the HTTP status and reason with which to refuse a request, or None if it is allowed."""
     host = headers.get("host", "")
     if host_name(host) not in entry.names:
         return 403, f"no such host here: {host[:80]!r} (`azimuth serve --name` allows another name)"
@@ -49,7 +48,7 @@ def refusal(entry: Entry, method: str, path: str, headers: Headers) -> tuple[int
     if origin is not None and origin.partition("://")[2].lower() != host.lower():
         return 403, "a request from another page"
     if is_api(method, path):
-        return None  # its own protocol says what is wrong with a signature
+        return None  # the API checks the signature and reports errors in its own format
     if entry.password_sha256 and not _knows_password(entry, headers.get("authorization", "")):
         return 401, "log in with the password of `azimuth serve`"
     if method not in _READS and not hmac.compare_digest(
@@ -60,7 +59,7 @@ def refusal(entry: Entry, method: str, path: str, headers: Headers) -> tuple[int
 
 
 def host_name(host: str) -> str:
-    """Without its port; of an IPv6 address without brackets."""
+    """Return the name in a `Host` header in lower case, without the port or IPv6 brackets."""
     if host.startswith("["):
         return host[1:].partition("]")[0].lower()
     return host.partition(":")[0].lower()
@@ -72,10 +71,10 @@ def _knows_password(entry: Entry, authorization: str) -> bool:
 
 
 class Guard:
-    """Middleware around everything that is served."""
+    """ASGI middleware that applies the access checks to every request."""
 
     def __init__(self, app: ASGIApp, entry: Entry, root: Path) -> None:
-        """`root`: where refused logins are written down."""
+        """Wrap `app`. Refused logins are logged in the directory `root`."""
         self._app = app
         self._entry = entry
         self._root = root
@@ -90,7 +89,8 @@ class Guard:
             await self._app(scope, receive, send)
             return
         status, reason = found
-        if status == 401 and (told := headers.get("authorization")):  # browsers first come without
+        # A browser's first request has no credentials
+        if status == 401 and (told := headers.get("authorization")):
             client = Address(*scope["client"]) if scope.get("client") else None
             note_refused(self._root, by_login(told, client), "wrong password")
         extra = {"www-authenticate": 'Basic realm="azimuth", charset="UTF-8"'} if status == 401 else None

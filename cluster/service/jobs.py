@@ -1,7 +1,7 @@
-"""Long work on clusters: in the background, one piece after the other for each cluster, remembered.
+"""Persistent background jobs, run one at a time for each cluster.
 
-A job is a row before it begins. If the service dies, the next one finds the row and does the work again from
-the start. That is right because everything in operations.py can be repeated: what is done is not done twice.
+A job is stored before it starts. If the service dies, its next run finds the job and starts it again from the
+beginning. That is safe because everything in operations.py is idempotent.
 """
 
 import logging
@@ -15,12 +15,13 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.service.records import Job, Records
 
 RETRY_S: Final = 5.0
-SAY_EVERY_S: Final = 0.25  # progress comes more often than it is read
+SAY_EVERY_S: Final = 0.25  # minimum interval between progress writes
 log = logging.getLogger(__name__)
 
 Progress = Callable[[str], None]
-Do = Callable[[Job, Progress], None]  # raises AzimuthError with one line
-OnOver = Callable[[Job, str], None]  # with that line, or ""; what it writes down comes with the job's end
+Do = Callable[[Job, Progress], None]  # raises AzimuthError with a one-line message
+# Gets the error or ""; its writes commit in the transaction that ends the job
+OnOver = Callable[[Job, str], None]
 
 
 class Jobs:
@@ -28,22 +29,23 @@ class Jobs:
         self._records = records
         self._do = do
         self._on_over = on_over
-        self._busy: set[str] = set()  # clusters with a thread that works; under the lock of the records
+        self._busy: set[str] = set()  # clusters that have a worker thread; guarded by the records' lock
         self._over = threading.Condition()
 
     def go_on(self) -> None:
-        """With what an earlier service has left."""
+        """Resume the jobs that an earlier run of the service left unfinished."""
         for cluster in sorted({job.cluster for job in self._records.jobs(unfinished=True, last=-1)}):
             self._wake(cluster)
 
     def begin(self, cluster: str, work: str, arguments: Mapping[str, Any]) -> int:
-        """Returns its number at once."""
+        """Queue a job and return its number without waiting for it."""
         number = self._records.add_job(cluster, work, arguments)
         self._wake(cluster)
         return number
 
     def wait(self, number: int, timeout_s: float) -> Job | None:
-        """When it is over, or as it is after the time. None if its cluster is gone."""
+        """Wait up to `timeout_s` for job `number` to end and return it, finished or not. Returns None if its
+        cluster was deleted."""
         deadline = time.monotonic() + timeout_s
         with self._over:
             while True:
@@ -57,7 +59,7 @@ class Jobs:
             if cluster in self._busy:
                 return
             self._busy.add(cluster)
-        # A daemon: the service's shutdown need not wait, since the work goes on next time.
+        # A daemon thread: shutdown need not wait, because the job resumes at the next start.
         threading.Thread(target=self._work, args=(cluster,), name=f"work-{cluster}", daemon=True).start()
 
     def _work(self, cluster: str) -> None:
@@ -65,7 +67,7 @@ class Jobs:
             with self._records.lock:
                 try:
                     waiting = self._records.jobs(cluster, unfinished=True, last=-1)
-                except AzimuthError:  # the service ends, or its file cannot be read any more
+                except AzimuthError:  # the service is stopping, or its database is unreadable
                     waiting = []
                 if not waiting:
                     self._busy.discard(cluster)
@@ -74,7 +76,8 @@ class Jobs:
                 time.sleep(RETRY_S)
 
     def _run(self, job: Job) -> bool:
-        """Whether it is written down how it ended. If not (a full disk), it has to be done again."""
+        """Run `job` and store its outcome. Returns False if storing fails (a full disk), in which case the
+        job must run again."""
         said_at = 0.0
 
         def say(text: str) -> None:
@@ -90,7 +93,7 @@ class Jobs:
             trouble = ""
         except AzimuthError as error:
             trouble = str(error) or type(error).__name__
-        except Exception as error:  # the service goes on, and the record says what happened
+        except Exception as error:  # keep the service running, and record the error in the job
             log.exception("%s of %s", job.work, job.cluster)
             trouble = f"this is a bug: {type(error).__name__}: {error}"
         try:

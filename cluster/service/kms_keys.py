@@ -1,8 +1,8 @@
-"""`KmsKeyId`: with it the API's clients ask for encryption, and name a key of KMS.
+"""Maps the API's `KmsKeyId`, with which clients request encryption, to local key files.
 
-Here each such name stands for a key file of its own, called after it. So the key provider is all that a
-cluster's description and a snapshot's manifest have to hold, and tells the name again. A file outlives the
-clusters: their snapshots need it.
+Each key id has its own key file, named after the id. So cluster.toml and snapshot manifests need to store
+only the key provider, from which the id can be recovered. A key file outlives its clusters, because their
+snapshots need it.
 """
 
 from pathlib import Path
@@ -18,7 +18,7 @@ _PREFIX: Final = "kms-"
 
 
 def provider_for_key(key_id: str) -> str:
-    """As cluster.toml has it; its file is there when this returns. Raises ConfigError."""
+    """Return the key provider for a KMS key id, creating its key file if needed. Raises ConfigError."""
     path = default_path(_PREFIX + quote(key_id, safe=""))
     if len(path.name) > FILE_NAME_CHARS_MAX:
         raise ConfigError(f"KmsKeyId: {key_id[:80]!r}… is too long.")
@@ -28,7 +28,7 @@ def provider_for_key(key_id: str) -> str:
 
 
 def key_of(provider: str) -> str | None:
-    """None if no key was named."""
+    """Return the KMS key id that `provider` stands for, or None if it has none."""
     kind, _, rest = provider.partition(":")
     if kind == "kms":
         return rest

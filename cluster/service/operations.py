@@ -1,6 +1,7 @@
-"""What can be done to a cluster in the background: functions of cluster/control/ under a name.
+"""The background jobs that can run on a cluster. Each wraps functions of cluster/control/.
 
-Rule: each can be done again after the service has died in the middle, and then finishes what was begun.
+Every job must be idempotent: run again after the service died midway, it finishes what was started.
+Docstrings name a job's arguments, the keys of `Task.arguments`.
 """
 
 import shutil
@@ -26,18 +27,18 @@ from azimuth.cluster.service.access import apply_acl
 from azimuth.cluster.service.registry import Registry
 from azimuth.cluster.types import ShardId, Slot
 
-HOLD_MS: Final = 500  # as `azimuth slots rebalance`
+HOLD_MS: Final = 500  # the same as in `azimuth slots rebalance`
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """What a function here is given."""
+    """The arguments and context of a running job."""
 
     registry: Registry
-    target: str  # a cluster's name; of work on snapshots alone, SNAPSHOTS
+    target: str  # a cluster's name, or SNAPSHOTS for a job that involves only snapshots
     arguments: Mapping[str, Any]
     say: Callable[[str], None]
-    begun_ms: int = 0  # wall clock, when it was asked for
+    begun_ms: int = 0  # wall clock time of the request
 
     def launcher(self) -> Launcher:
         return self.registry.cluster(self.target).launcher()
@@ -47,19 +48,19 @@ class Task:
 
 
 class Work(NamedTuple):
-    title: str  # in events
+    title: str  # the job's name in events
     do: Callable[[Task], None]
-    status: str = "updating"  # of the cluster meanwhile
+    status: str = "updating"  # the cluster's status while the job runs
 
 
-SNAPSHOTS: Final = "/snapshots"  # no cluster has such a name
+SNAPSHOTS: Final = "/snapshots"  # not a valid cluster name
 
 
-# -- from the first day to the last ------------------------------------------------------------------------
+# -- lifecycle ---------------------------------------------------------------------------------------------
 
 
 def options_of(told: Mapping[str, Any]) -> UpOptions:
-    """Out of JSON, which has no tuples."""
+    """Rebuild `UpOptions` from JSON, converting lists back to tuples."""
     fields: dict[str, Any] = {
         key: tuple(value) if isinstance(value, list) else value for key, value in told.items()
     }
@@ -67,10 +68,11 @@ def options_of(told: Mapping[str, Any]) -> UpOptions:
 
 
 def create(task: Task) -> None:
-    """`options` as of `azimuth up`; `snapshot` to begin with; `acl`, `parameters`, `days`: as below."""
+    """Create a cluster with the `options` of `azimuth up`, restoring `snapshot` if given. Then apply `days`,
+    `parameters` and `acl` as their own jobs do."""
     launcher, registry = task.launcher(), task.registry
     options = options_of(task.arguments["options"])
-    if launcher.exists() and launcher.half_restored:  # we were killed meanwhile
+    if launcher.exists() and launcher.half_restored:  # the service was killed during the restore
         down(launcher, wipe=True)
     if launcher.exists():
         up(launcher, options, task.say)
@@ -93,7 +95,8 @@ def create(task: Task) -> None:
 
 
 def like_snapshot(options: UpOptions, snapshot: SnapshotSet) -> UpOptions:
-    """What was not said is as it was. So what was encrypted stays so."""
+    """Return `options` with the shard count and encryption defaulting to the snapshot's, so encrypted data
+    stay encrypted."""
     encrypt = options.encrypt or (snapshot.key.provider if snapshot.key else None)
     return replace(options, shards=options.shards or len(snapshot.pieces), encrypt=encrypt)
 
@@ -111,7 +114,8 @@ def stop(task: Task) -> None:
 
 
 def delete(task: Task) -> None:
-    """`snapshot`: the name of a last one, without which nothing is deleted."""
+    """Delete a cluster and its daily snapshots. If `snapshot` names a final snapshot, nothing is deleted
+    unless that succeeds."""
     cluster = task.registry.cluster(task.target)
     launcher = cluster.launcher()
     if launcher.exists():
@@ -126,7 +130,8 @@ def delete(task: Task) -> None:
 
 
 def delete_daily_snapshots(registry: Registry, cluster_id: str) -> None:
-    """They go with their cluster, as at MemoryDB; those that a user made stay."""
+    """Delete a cluster's automatic snapshots, as MemoryDB does with a deleted cluster. Manual snapshots are
+    kept."""
     store = open_repository(str(registry.snapshots))
     if registry.snapshots.is_dir():
         for each in list_sets(store).sets:
@@ -138,14 +143,14 @@ def delete_daily_snapshots(registry: Registry, cluster_id: str) -> None:
 
 
 def failover(task: Task) -> None:
-    """`shard`, and `to` if a certain node is wanted."""
+    """Fail over `shard`, to the node `to` if given."""
     launcher = task.launcher()
     with launcher.admin() as admin:
         fail_over(launcher, admin, task.arguments["shard"], task.say, task.arguments.get("to"))
 
 
 def shards(task: Task) -> None:
-    """Until there are `count`, all with equally many slots."""
+    """Add or remove shards until there are `count`, and balance the slots over them."""
     launcher, count = task.launcher(), task.arguments["count"]
     while len(launcher.topology.shards) < count or is_half_added(launcher):
         add_shard(launcher, task.say)
@@ -170,12 +175,12 @@ def rebalance(launcher: Launcher, without: list[ShardId], task: Task) -> None:
 
 
 def balance(task: Task) -> None:
-    """`without`: shards that are to have no slots."""
+    """Balance the slots over all shards except those in `without`."""
     rebalance(task.launcher(), [ShardId(shard) for shard in task.arguments.get("without", ())], task)
 
 
 def move(task: Task) -> None:
-    """Slots from `first` to `last`, to the shard `to`."""
+    """Move the slots from `first` to `last` to the shard `to`."""
     launcher = task.launcher()
     wanted = [Slot(slot) for slot in range(task.arguments["first"], task.arguments["last"] + 1)]
     with launcher.admin() as admin:
@@ -190,7 +195,7 @@ def move(task: Task) -> None:
 
 
 def replicas(task: Task) -> None:
-    """Until each shard (or only `shard`) has `count`."""
+    """Add or remove replicas until each shard, or only `shard` if given, has `count`."""
     launcher, count = task.launcher(), task.arguments["count"]
     only = task.arguments.get("shard")
     for shard in [only] if only else [shard.id for shard in launcher.topology.shards]:
@@ -224,19 +229,20 @@ def undrain_zone(task: Task) -> None:
 
 
 def set_parameters(task: Task) -> None:
-    """`parameters`: all that differ from their defaults. The nodes take them over within some seconds."""
+    """Save `parameters`, the complete set of non-default engine parameters. The nodes apply them within a few
+    seconds."""
     launcher = task.launcher()
     with launcher.locked(task.say):
         launcher.change(replace(launcher.config, engine_parameters=dict(task.arguments["parameters"])))
 
 
 def set_access(task: Task) -> None:
-    """`acl`: a list that the service knows; `gone`: deleted users."""
+    """Apply the service's ACL `acl` to the cluster, and delete the users in `gone`."""
     apply_acl(task.registry, task.launcher(), task.arguments["acl"], task.arguments.get("gone", ()))
 
 
 def set_retention(task: Task) -> None:
-    """`days` that daily snapshots are kept, made from `daily_at` on."""
+    """Configure daily snapshots, taken from `daily_at` and kept for `days`."""
     launcher, told = task.launcher(), task.arguments
     with launcher.locked(task.say):
         settings = replace(
@@ -252,26 +258,27 @@ def set_retention(task: Task) -> None:
 
 
 def make_snapshot(task: Task) -> None:
-    """Under the name `snapshot`; `encryption`: with another key than the cluster's."""
+    """Take a snapshot named `snapshot`. `encryption` selects a key provider other than the cluster's."""
     launcher, name = task.launcher(), task.arguments["snapshot"]
     store = open_repository(str(task.registry.snapshots))
     made = next((each for each in list_sets(store).sets if each.name == name), None)
     ours = made is not None and made.cluster_id == launcher.topology.cluster_id
     if made is not None and ours and made.created_ms >= task.begun_ms:
-        return  # we were killed before it was written down
+        return  # the snapshot finished, but the service died before recording that
     with launcher.admin() as admin:
         encryption = task.arguments.get("encryption") or ""
         create_set(store, name, launcher, admin, task.report, datetime.now(UTC), encryption)
 
 
 def copy_snapshot(task: Task) -> None:
-    """`source` as `snapshot`, in the same place or in the store `to`; `encryption`: with a key of its own."""
+    """Copy the snapshot `source` to the name `snapshot`, in the same store or in the store `to`. `encryption`
+    gives the copy its own key."""
     store = open_repository(str(task.registry.snapshots))
     target = open_repository(task.arguments["to"]) if task.arguments.get("to") else store
     source = load_set(store, task.arguments["source"])
     wanted = task.arguments["snapshot"], source.cluster_id, source.created_ms
     if any((each.name, each.cluster_id, each.created_ms) == wanted for each in list_sets(target).sets):
-        return  # we were killed before it was written down
+        return  # the copy finished, but the service died before recording that
     copy_set(
         store,
         task.arguments["source"],

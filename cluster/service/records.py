@@ -1,7 +1,7 @@
-"""What the service remembers: clusters, what is being done to them, and things that have no process.
+"""The service's persistent state: clusters, jobs, events, and resources such as users and groups.
 
-One SQLite file, in which each change is durable when the function returns. Several threads use it; a change
-of several rows is one transaction (`with records.changing()`).
+The state is one SQLite file, and each change is durable when its method returns. The class is thread-safe.
+`with records.changing()` makes several changes one transaction.
 """
 
 import json
@@ -39,7 +39,7 @@ CREATE TABLE IF NOT EXISTS events (
 
 
 class RecordsError(AzimuthError):
-    """The file cannot be read or written: a full disk, say. Nothing was changed."""
+    """The database cannot be read or written, for example on a full disk. Nothing was changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,20 +48,20 @@ class ClusterRecord:
     directory: Path
     created_ms: int
     status: str  # "creating", "available", "updating", "snapshotting", "deleting", "create-failed"
-    trouble: str = ""  # why the last work on it failed
-    details: Mapping[str, Any] = field(default_factory=dict)  # what only the API's clients care for
+    trouble: str = ""  # why the last job failed
+    details: Mapping[str, Any] = field(default_factory=dict)  # settings that matter only to API clients
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """Long work on one cluster."""
+    """A background job on one cluster."""
 
     number: int
     cluster: str
     work: str  # a name in operations.py
     arguments: Mapping[str, Any]
     state: str  # "waiting", "running", "done", "failed"
-    said: str  # how far it is; of a failed one, why
+    said: str  # the progress text, or the error of a failed job
     begun_ms: int
     ended_ms: int | None = None
 
@@ -71,7 +71,7 @@ class Job:
 
     @property
     def percentage(self) -> float:
-        """Of what it last said to be at: `moving slots: 100 of 8,192`."""
+        """The progress in percent, parsed from a progress text such as `moving slots: 100 of 8,192`."""
         found = re.search(r"([\d,]+) of ([\d,]+)", self.said)
         done, total = (int(number.replace(",", "") or 0) for number in found.groups()) if found else (0, 0)
         return 100 * done / total if total else 0.0
@@ -79,7 +79,7 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class ServiceEvent:
-    """What the service did. What happens within a cluster, its own nodes know."""
+    """An event of the service itself. Events within a cluster are logged by its nodes."""
 
     at_ms: int
     kind: str  # "cluster", "snapshot", "acl", "user", "parameter-group", "subnet-group"
@@ -93,7 +93,7 @@ def now_ms() -> int:
 
 class Records:
     def __init__(self, path: Path) -> None:
-        """Raises RecordsError."""
+        """Open or create the database at `path`. Raises RecordsError."""
         self.lock = threading.RLock()
         self._depth = 0
         with _explained(path):
@@ -115,7 +115,7 @@ class Records:
 
     @contextmanager
     def changing(self) -> Iterator[None]:
-        """All changes within the block are made, or none. Re-entrant."""
+        """Run the block as one transaction. Re-entrant."""
         with self.lock, _explained(self._path):
             if self._depth:
                 yield
@@ -133,7 +133,7 @@ class Records:
                 self._depth -= 1
 
     def _write(self, sql: str, *values: object) -> int:
-        """The number of the row that it made."""
+        """Execute a statement in a transaction and return the id of the inserted row."""
         with self.changing():
             return self._database.execute(sql, values).lastrowid or 0
 
@@ -184,7 +184,7 @@ class Records:
     # -- jobs ----------------------------------------------------------------------------------------------
 
     def jobs(self, cluster: str | None = None, *, unfinished: bool = False, last: int = 100) -> list[Job]:
-        """The newest `last`, the oldest of them first."""
+        """Return the newest `last` jobs (-1 for all) of `cluster` or of all clusters, oldest first."""
         rows = self._read(
             "SELECT number, cluster, work, arguments, state, said, begun_ms, ended_ms FROM jobs "
             "WHERE (? IS NULL OR cluster = ?) AND (NOT ? OR state IN ('waiting', 'running')) "
@@ -201,7 +201,7 @@ class Records:
         return _job_of(rows[0]) if rows else None
 
     def add_job(self, cluster: str, work: str, arguments: Mapping[str, Any]) -> int:
-        """Old ones that are over are forgotten."""
+        """Store a waiting job and return its number. Finished jobs beyond the newest JOBS_MAX are deleted."""
         with self.changing():
             number = self._write(
                 "INSERT INTO jobs (cluster, work, arguments, state, said, begun_ms) "
@@ -216,10 +216,10 @@ class Records:
         self._write("UPDATE jobs SET state = ?, said = ?, ended_ms = ? WHERE number = ?",
                     state, said, ended, number)  # fmt: skip
 
-    # -- things: users, ACLs, groups, tags -----------------------------------------------------------------
+    # -- resources: users, ACLs, groups, tags --------------------------------------------------------------
 
     def resources(self, kind: str) -> dict[str, dict[str, Any]]:
-        """By name."""
+        """Return all resources of `kind`, by name."""
         rows = self._read("SELECT name, body FROM things WHERE kind = ? ORDER BY name", kind)
         return {name: json.loads(body) for name, body in rows}
 
@@ -244,7 +244,7 @@ class Records:
             self._write("DELETE FROM events WHERE number <= ?", number - EVENTS_MAX)
 
     def events(self) -> list[ServiceEvent]:
-        """The oldest first."""
+        """Return the service's events, oldest first."""
         rows = self._read("SELECT at_ms, kind, source, message FROM events ORDER BY number")
         return [ServiceEvent(*row) for row in rows]
 

@@ -1,21 +1,21 @@
-"""Which clusters the service has, and how one gets at them.
+"""The set of clusters that the service manages, and the layout of its root directory.
 
     ROOT/service.db          records.py
-    ROOT/clusters/NAME/      a cluster that was made here, as `azimuth up --dir` makes it
-    ROOT/snapshots/          the snapshots of all of them
-    ROOT/tls/                the authority that signs the certificates of all of them
+    ROOT/clusters/NAME/      a cluster that the service created, laid out as by `azimuth up --dir`
+    ROOT/snapshots/          the snapshots of all these clusters
+    ROOT/tls/                the certificate authority of all these clusters
     ROOT/iam-keys.json       access keys, if the API requires them (`azimuth iam key create --dir ROOT`)
-    ROOT/audit.jsonl         the requests that it carried out (audit.py)
-    ROOT/token               what the console's page sends with every change
-    ROOT/lock                held by the one service that works here
+    ROOT/audit.jsonl         the executed requests (audit.py)
+    ROOT/token               the token that the console sends with every change
+    ROOT/lock                held by the one service that uses this directory
 
-What lies in `clusters` is taken in by itself. So is a cluster elsewhere whose directory is named (`adopt`),
-whether it runs or not; it stays where it is.
+Clusters under `clusters` are registered automatically. `adopt` registers a cluster in another directory,
+running or not, and leaves it in place.
 
 Rules:
-1. A cluster's directory is the truth about it. A record only adds what no file there says.
-2. Each `Launcher` belongs to one thread. `Cluster.launcher()` makes a new one.
-3. A thread that holds the lock of the records (`changing`) asks no node and waits for nothing.
+1. A cluster's directory is the source of truth. A record only adds what no file there holds.
+2. Each `Launcher` belongs to one thread. `Cluster.launcher()` creates a new one.
+3. A thread that holds the records' lock (`changing`) calls no node and waits for nothing.
 """
 
 import fcntl
@@ -48,9 +48,9 @@ from azimuth.cluster.service.status_cache import CachedStatus
 log = logging.getLogger(__name__)
 
 NAME_CHARS_MAX: Final = 40
-ROOM_TO_GROW: Final = 20  # ports
+ROOM_TO_GROW: Final = 20  # spare ports reserved above a new cluster
 PORT_TRIES: Final = 200
-AZS: Final = ("a", "b", "c")  # how many counts
+AZS: Final = ("a", "b", "c")  # placeholder names; only their number matters
 NAME: Final = re.compile(r"[a-z](-?[a-z0-9])*")
 
 
@@ -75,29 +75,31 @@ class Cluster:
 
     @property
     def status(self) -> str:
-        """What is being done to it; else whether it runs."""
+        """The status of the current job if there is one, otherwise "available" or "stopped"."""
         if self.record.status != "available":
             return self.record.status
         return "available" if self.look.runs() else "stopped"
 
     def launcher(self) -> Launcher:
-        """A new one, for one thread: what every function of cluster/control/ takes."""
+        """Return a new launcher for use by one thread, as the functions of cluster/control/ need."""
         return Launcher(self.directory)
 
     def overview(self) -> dict[str, Any]:
-        """As `azimuth status --json` has it, at most a second old. Raises AzimuthError."""
+        """Return the status as in `azimuth status --json`, at most a second old. Raises AzimuthError."""
         return self.look.overview()
 
     def events(self) -> list[Event]:
-        """As `azimuth events` has them, at most some seconds old. Raises AzimuthError."""
+        """Return the events as in `azimuth events`, at most a few seconds old. Raises AzimuthError."""
         return self.look.events()
 
 
 class Registry:
-    """Raises AzimuthError if the directory cannot be used, or another service works there."""
+    """The clusters under one root directory. The constructor raises AzimuthError if the directory is unusable
+    or another service holds its lock."""
 
     def __init__(self, root: Path, adopted: list[Path] | None = None, host: str = "") -> None:
-        """`host`: the address of this machine on which new clusters listen; "": loopback only."""
+        """Open `root` and register its clusters and those in `adopted`. New clusters listen on the local
+        address `host`, or on loopback if it is empty."""
         self.root = root.absolute()
         self.host = host
         try:
@@ -108,14 +110,14 @@ class Registry:
             raise ConfigError(f"--root {root}: {error.strerror}") from None
         self.records = Records(self.root / RECORDS_NAME)
         self._looks: dict[Path, CachedStatus] = {}
-        self._ports: dict[str, range] = {}  # by name: given to one that may not be described yet
+        self._ports: dict[str, range] = {}  # reserved for clusters that may have no cluster.toml yet
         self._port_lock = threading.Lock()
         self.take_in(config.parent for config in (self.root / "clusters").glob(f"*/{CONFIG_NAME}"))
         for directory in adopted or []:
             self.adopt(directory)
 
     def close(self) -> None:
-        """The clusters keep running."""
+        """Release the database, connections and lock. The clusters keep running."""
         for look in self._looks.values():
             look.close()
         self.records.close()
@@ -123,13 +125,13 @@ class Registry:
 
     @property
     def snapshots(self) -> Path:
-        """Where the snapshots of clusters that were made here are kept."""
+        """The snapshot store of the clusters that the service created."""
         return self.root / "snapshots"
 
     # -- the clusters --------------------------------------------------------------------------------------
 
     def clusters(self) -> list[Cluster]:
-        """Without those that were deleted with `azimuth down --wipe`."""
+        """Return all clusters, and forget those that were deleted with `azimuth down --wipe`."""
         found = [self._cluster(record) for record in self.records.clusters()]
         for cluster in found:
             if _is_gone(cluster.record):
@@ -137,7 +139,7 @@ class Registry:
         return [cluster for cluster in found if not _is_gone(cluster.record)]
 
     def cluster(self, name: str) -> Cluster:
-        """Raises NoSuchCluster."""
+        """Return the cluster called `name`. Raises NoSuchCluster."""
         record = self.records.cluster(name.lower())
         if record is None:
             raise NoSuchCluster(f"there is no cluster {name[:80]!r}")
@@ -145,12 +147,12 @@ class Registry:
 
     def _cluster(self, record: ClusterRecord) -> Cluster:
         look = self._looks.get(record.directory)
-        if look is None:  # of two that come at once, one Look stays
+        if look is None:  # with concurrent callers, `setdefault` keeps a single cache
             look = self._looks.setdefault(record.directory, CachedStatus(record.directory))
         return Cluster(record, look)
 
     def take_in(self, directories: Iterable[Path]) -> None:
-        """Those that were found. One whose description cannot be read is skipped."""
+        """Adopt the clusters in `directories`, skipping any whose cluster.toml cannot be read."""
         for directory in sorted(directories):
             try:
                 self.adopt(directory)
@@ -158,8 +160,8 @@ class Registry:
                 log.warning("left out: %s", error)
 
     def adopt(self, directory: Path) -> Cluster:
-        """A cluster that was made elsewhere, say by `azimuth up`. Known ones are just returned. Raises
-        ConfigError."""
+        """Register and return a cluster that was created elsewhere, for example by `azimuth up`. Idempotent.
+        Raises ConfigError."""
         launcher = Launcher(directory)
         topology = launcher.topology
         with self.records.changing():
@@ -181,11 +183,11 @@ class Registry:
         return name
 
     def is_ours(self, directory: Path) -> bool:
-        """Whether it was made here, and goes with its cluster."""
+        """Return whether the service created `directory`, which is then deleted with its cluster."""
         return directory.parent == self.root / "clusters"
 
     def forget(self, cluster: Cluster) -> None:
-        """There is no such cluster any more."""
+        """Remove a deleted cluster's records, tags, status cache and port reservation."""
         look = self._looks.pop(cluster.directory, None)
         self._ports.pop(cluster.name, None)
         if look is not None:
@@ -194,11 +196,11 @@ class Registry:
             self.records.drop_cluster(cluster.name)
             self.records.remove_resource("tags", f"cluster/{cluster.name}")
 
-    # -- room for a new one --------------------------------------------------------------------------------
+    # -- directories and ports for new clusters ------------------------------------------------------------
 
     def prepare(self, directory: Path, *, tls: bool) -> None:
-        """A place for a new cluster. All that are made here have one authority, so that clients need to know
-        one certificate."""
+        """Prepare the directory for a new cluster. With `tls`, copy in the certificate authority that all the
+        service's clusters share, so that clients need only one CA certificate."""
         make_directories(directory.parent)
         if tls:
             from azimuth.cluster.control.certificates import ensure_authority
@@ -209,8 +211,8 @@ class Registry:
                 shutil.copy2(self.root / TLS_NAME / f"{AUTHORITY}.{kind}", directory / TLS_NAME)
 
     def free_port(self, options: UpOptions) -> int:
-        """Above it are ports for a cluster that is to be made, and some to grow. They are no other cluster's,
-        not even of one that does not run. Raises ConfigError."""
+        """Reserve ports for a new cluster, with some spare for growth, and return the first. They overlap no
+        other cluster's ports, even if that cluster is stopped. Raises ConfigError."""
         with self._port_lock:
             taken = [*self._ports.values(), *(_ports_of(cluster) for cluster in self.clusters())]
             wide = (options.shards or 1) * ((options.replicas or 0) + 3) + ROOM_TO_GROW
@@ -226,7 +228,8 @@ class Registry:
 
 
 def _is_gone(record: ClusterRecord) -> bool:
-    """Its disk is there, and it is not."""
+    """Return whether a cluster was deleted externally: its parent directory exists, but its cluster.toml does
+    not."""
     return (
         record.status == "available"
         and record.directory.parent.is_dir()
@@ -235,7 +238,7 @@ def _is_gone(record: ClusterRecord) -> bool:
 
 
 def running_clusters() -> list[Path]:
-    """Directories of this user's clusters, as far as nodes run that a launcher has started."""
+    """Return the directories of this user's clusters that have running nodes started by a launcher."""
     found: set[Path] = set()
     for process in psutil.process_iter():
         with suppress(psutil.Error, ValueError):
@@ -248,7 +251,7 @@ def running_clusters() -> list[Path]:
 
 
 def _ports_of(cluster: Cluster) -> range:
-    """From the first to the last that its clients know; none if there is no description yet."""
+    """Return the range of a cluster's client ports, which is empty if it has no cluster.toml yet."""
     try:
         ports = [node.port for node in cluster.look.launcher().topology.nodes]
     except ConfigError:
@@ -257,7 +260,7 @@ def _ports_of(cluster: Cluster) -> range:
 
 
 def check_name(name: str) -> str:
-    """In small letters, as MemoryDB keeps it. ConfigError."""
+    """Return a cluster name in lower case, as MemoryDB stores it. Raises ConfigError if it is invalid."""
     if not NAME.fullmatch(name.lower()) or len(name) > NAME_CHARS_MAX:
         raise ConfigError(
             f"cluster name {name[:80]!r}: must begin with a letter and have letters, digits and single "
@@ -267,7 +270,7 @@ def check_name(name: str) -> str:
 
 
 def _name_for(directory: Path, topology_name: str) -> str:
-    """`shop` for shop/.azimuth."""
+    """Derive a cluster name from its directory, such as `shop` for shop/.azimuth."""
     for told in (directory.name, directory.parent.name, topology_name):
         name = re.sub(r"[^a-z0-9]+", "-", told.lower()).strip("-")[:NAME_CHARS_MAX].strip("-")
         if NAME.fullmatch(name) and name != "azimuth":
@@ -288,11 +291,12 @@ def _take_lock(path: Path) -> int:
 
 
 def _token(path: Path) -> str:
-    """The same after a restart, so that an open page goes on."""
+    """Read the console's token from `path`, or create it. The token persists so that open pages survive a
+    restart."""
     with open(path, "a+", encoding="ascii", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         file.seek(0)
         token = file.read().strip()
-        if not token:  # also if we were killed before it was written: an empty token protects nothing
+        if not token:  # also after a crash before the write: an empty token protects nothing
             token = secrets.token_urlsafe(32)
             file.write(token)
     return token

@@ -1,5 +1,9 @@
-"""uvicorn, which tells open pages good-bye. They follow events for ever, and it would wait for them, and then
-complain about each. So it would about clients that are silent when TLS says good-bye."""
+"""A uvicorn server that ends the console's event streams on shutdown.
+
+The streams never end by themselves, so uvicorn would wait for them and then log an error for each. The same
+holds for clients that do not answer the TLS shutdown, so remaining connections are aborted after a grace
+period.
+"""
 
 import asyncio
 import socket
@@ -10,7 +14,7 @@ import uvicorn
 
 from azimuth.cluster.service.service import Service
 
-GRACE_S: Final = 1  # for what is being answered
+GRACE_S: Final = 1  # for requests in progress
 
 
 class Server(uvicorn.Server):
@@ -20,7 +24,8 @@ class Server(uvicorn.Server):
         self._on_ready = on_ready
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """A program that is told that it is ready may end it at once, and uvicorn must hear that."""
+        """Start the server, then call `on_ready`. A caller may send a signal as soon as it is notified, so
+        uvicorn must be able to handle it by then."""
         await super().startup(sockets)
         self._on_ready()
 

@@ -16,7 +16,7 @@ from azimuth.cluster.service.registry import Cluster, Registry, check_name
 
 
 class Busy(AzimuthError):
-    """Something else is being done to it."""
+    """Another job is running on the cluster."""
 
 
 class NameTaken(AzimuthError):
@@ -26,17 +26,17 @@ class NameTaken(AzimuthError):
 class Service(Registry):
     def __init__(self, root: Path, adopted: list[Path] | None = None, host: str = "") -> None:
         super().__init__(root, adopted, host)
-        self.farewells: list[Callable[[], None]] = []  # ends what watches clusters for open pages
+        self.farewells: list[Callable[[], None]] = []  # shutdown callbacks that stop the console's watches
         self.jobs = Jobs(self.records, self._do, self._on_over)
         self.jobs.go_on()
 
     def close(self) -> None:
-        """Unfinished jobs continue at the next start."""
+        """Stop the console's updates and close the registry. Unfinished jobs resume at the next start."""
         self.take_leave()
         super().close()
 
     def take_leave(self) -> None:
-        """Stops all updates to open pages."""
+        """Stop all updates to open pages."""
         while self.farewells:
             self.farewells.pop()()
 
@@ -47,8 +47,11 @@ class Service(Registry):
         details: Mapping[str, Any] | None = None,
         **begin_with: Any,
     ) -> Cluster:
-        """Returns while it is being made. `details` are remembered; `begin_with`: see `work.create`. A
-        cluster that other machines can reach always has TLS. Raises ConfigError, NameTaken."""
+        """Start creating a cluster in the background, and return it.
+
+        `details` are stored in its record, and `begin_with` holds further arguments for `operations.create`.
+        A cluster that other machines can reach always has TLS. Raises ConfigError or NameTaken.
+        """
         name = check_name(name)
         with self.records.changing():
             if self.records.cluster(name) is not None:
@@ -66,8 +69,8 @@ class Service(Registry):
     def begin(
         self, name: str, work: str, arguments: Mapping[str, Any] | None = None, *, alone: bool = False
     ) -> int:
-        """Long work (operations.py) in the background; returns the job's number. Raises NoSuchCluster, and
-        with `alone` Busy if anything else is being done to the cluster."""
+        """Queue the job `work` (operations.py) for the cluster `name`, and return the job's number. Raises
+        NoSuchCluster, or Busy if `alone` is set and the cluster is not available."""
         with self.records.changing():
             if name != SNAPSHOTS:
                 cluster = self.cluster(name)
@@ -92,10 +95,11 @@ class Service(Registry):
                 self._cluster(record).look.renew()
 
     def _on_over(self, job: Job, trouble: str) -> None:
-        """The cluster is available again, unless more is to be done: then its status is that of the next."""
+        """Record an event for the finished job, and set the cluster's status to that of its next job or else
+        to available."""
         title = WORK[job.work].title
         message = f"{title} failed: {trouble}" if trouble else f"{title} completed"
-        if job.cluster == SNAPSHOTS:  # the API knows no events of snapshots, only of their clusters
+        if job.cluster == SNAPSHOTS:  # the API has no snapshot events, only cluster events
             source = self.records.resource("snapshot", job.arguments["source"]) or {}
             name = source.get("configuration", {}).get("Name", job.arguments["source"])
             self.records.add_event("cluster", name, message)

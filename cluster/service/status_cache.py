@@ -1,6 +1,5 @@
-"""How a cluster is now, for many requests at once: its nodes are asked once, and a request that comes soon
-after gets the same answer. Without requests no node is asked.
-"""
+"""A short-lived cache of a cluster's status, so that many requests share one poll. Without requests, no node
+is polled."""
 
 import threading
 import time
@@ -24,7 +23,7 @@ Value = TypeVar("Value")
 
 
 class _Kept(Generic[Value]):
-    """What `read` gave, for some seconds."""
+    """The result of `read`, cached for `lasts_s` seconds."""
 
     def __init__(self, read: Callable[[], Value], lasts_s: float) -> None:
         self._read = read
@@ -43,14 +42,14 @@ class _Kept(Generic[Value]):
 
 
 class CachedStatus:
-    """At one cluster, for all threads."""
+    """The cached status, events and ACL of one cluster. Thread-safe."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._reading = threading.Lock()  # the description; never held for long
+        self._reading = threading.Lock()  # guards reloading cluster.toml; never held for long
         self._seen: tuple[int, int] | None = None
         self._launcher = Launcher(directory)
-        self._asking = threading.Lock()  # the nodes
+        self._asking = threading.Lock()  # held while nodes are polled
         self._asked: Launcher | None = None
         self._admin: AdminClient | None = None
         self._overview = _Kept(self._collect, OVERVIEW_S)
@@ -58,7 +57,8 @@ class CachedStatus:
         self._acl = _Kept(self._read_acl, ACL_S)
 
     def launcher(self) -> Launcher:
-        """Only for reading its description, which is loaded again when it has changed. Raises ConfigError."""
+        """Return a shared launcher for reading the configuration only. It is reloaded when cluster.toml
+        changes. Raises ConfigError."""
         with self._reading:
             try:
                 found = self._launcher.config_path.stat()
@@ -72,7 +72,7 @@ class CachedStatus:
             return self._launcher
 
     def runs(self) -> bool:
-        """Whether any of its nodes runs, also under a supervisor."""
+        """Return whether any node of the cluster is running, including supervised nodes."""
         try:
             launcher = self.launcher()
             if launcher.running():
@@ -84,22 +84,22 @@ class CachedStatus:
             return False
 
     def overview(self) -> dict[str, Any]:
-        """As `azimuth status --json`. Raises AzimuthError."""
+        """Return the status as in `azimuth status --json`. Raises AzimuthError."""
         with self._asking:
             return self._overview.get()
 
     def events(self) -> list[Event]:
-        """Raises AzimuthError."""
+        """Return the cluster's events, oldest first. Raises AzimuthError."""
         with self._asking:
             return self._events.get()
 
     def acl(self) -> str:
-        """Which list of users is in force there. Raises AzimuthError."""
+        """Return the name of the ACL in force in the cluster. Raises AzimuthError."""
         with self._asking:
             return self._acl.get()
 
     def renew(self) -> None:
-        """The cluster was changed: every later request sees that."""
+        """Invalidate the cache, so that later requests see a change to the cluster."""
         with self._asking:
             for kept in (self._overview, self._events, self._acl):
                 kept.forget()
@@ -131,5 +131,6 @@ class CachedStatus:
 
 
 def _is_supervised(launcher: Launcher) -> bool:
-    """Whether others start its nodes, so that these must be asked. Of our own we know which ones run."""
+    """Return whether no launcher has started the cluster's nodes, so that only polling them shows whether
+    they run."""
     return not (launcher.directory / STATE_NAME).exists()

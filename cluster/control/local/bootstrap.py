@@ -30,7 +30,7 @@ FORM_TIMEOUT_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Trouble:
-    """Why a shard without data does not serve, or should not be trusted."""
+    """The reason why a shard without data does not serve, or should not be trusted."""
 
     text: str
     is_loss: bool  # the shard's data are gone, and only the operator can resolve that
@@ -131,7 +131,8 @@ def _has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: An
 
 
 def _founder_id(answer: admin_pb2.StatusReply | None) -> int | None:
-    """Return None if it is not known yet. Version 0.2.0 has no founder id, and gets 0 when it is upgraded."""
+    """Return a node's founder id, or None if it is not known yet. A node of version 0.2.0 has none, and gets
+    0 when it is upgraded."""
     if answer is None:
         return None
     if "bootstrap_phase" not in answer.counters and answer.commit_offset:

@@ -1,19 +1,19 @@
-"""What a cluster on this machine is on the disk, and the lock for changing it. Its processes: launcher.py.
+"""The files of a cluster on this machine, and the lock for changing them. launcher.py manages its processes.
 
-    DIR/cluster.toml         the cluster's description, written by `create`, and when members or shards change
-    DIR/state.json           which process each node is (pid and birth mark), which AZs are isolated, and what
-                             an interrupted command has to know when it is given again
+    DIR/cluster.toml         the configuration, written by `create` and when members or shards change
+    DIR/state.json           each node's process (pid and start time), the isolated AZs, and the state that
+                             an interrupted command needs to resume
     DIR/lock                 held (flock) by whichever command is changing something
     DIR/nodes/<id>/          the node's data, and node.log with its JSON lines
     DIR/markers/             which shards have formed, and which nodes a supervisor runs
     DIR/hosts/               what `azimuth node plan` has packed for each host
     DIR/audit.jsonl          which commands have changed the cluster (control/audit.py)
-    DIR/events.jsonl         what nodes had seen that were removed since (control/monitoring/events.py)
-    DIR/logs-sent.json       how far which log has been sent where (cli/monitoring/logs.py)
-    DIR/restoring            a restore is filling it, or was killed before everything was there
+    DIR/events.jsonl         the events of removed nodes (control/monitoring/events.py)
+    DIR/logs-sent.json       the delivery position of each log and destination (cli/monitoring/logs.py)
+    DIR/restoring            marks a restore that is running or was killed
     DIR/snapshots/           user snapshots, unless they are kept elsewhere; a wipe leaves them
 
-A directory is ours if it holds cluster.toml. One that is not ours and not empty is never written to.
+A directory belongs to Azimuth if it holds cluster.toml. Any other non-empty directory is never written to.
 """
 
 import fcntl
@@ -67,22 +67,22 @@ POLL_S = 0.05
 
 
 class LaunchError(AzimuthError):
-    """A process did not start, or would not end. The text is one clear line."""
+    """A process failed to start or stop, or an operation on running nodes failed. The message is one line."""
 
 
 @dataclass(slots=True)
 class State:
-    """What state.json holds."""
+    """The contents of state.json."""
 
     nodes: dict[NodeId, ProcessRef] = field(default_factory=dict)
     isolated: list[Az] = field(default_factory=list)  # AZs whose links to all others are cut
-    # By command: what it found when it began, of each node or shard that it is to change.
+    # For each unfinished command: the initial value of each node or shard that it changes.
     begun: dict[str, dict[str, int]] = field(default_factory=dict)
 
     @classmethod
     def read(cls, path: Path) -> "State":
-        """A file that is missing or damaged says nothing; a command that changes something looks for
-        processes."""
+        """Read the state from `path`. A missing or damaged file gives an empty state, because commands that
+        change something also search for running processes."""
         try:
             raw = json.loads(path.read_text(encoding="utf-8"))
             nodes = {
@@ -94,7 +94,8 @@ class State:
             return cls()
 
     def write(self, path: Path) -> None:
-        """Raises LaunchError; then the file is what it was."""
+        """Replace the file at `path` atomically. Raises LaunchError and leaves the file unchanged on
+        failure."""
         raw = {
             "nodes": {node: {"pid": ref.pid, "born": ref.born} for node, ref in sorted(self.nodes.items())},
             "isolated": sorted(self.isolated),
@@ -118,7 +119,8 @@ def unit_name(node: NodeId) -> str:
 
 
 def ensure_certificates(directory: Path, topology: Topology) -> None:
-    """The module is slow to load, and most clusters have no TLS."""
+    """Issue missing or expiring certificates. The import is deferred, because it is slow and most clusters
+    have no TLS."""
     from azimuth.cluster.control import certificates
 
     certificates.ensure_certificates(directory, topology)
@@ -140,7 +142,7 @@ class ClusterDirectory:
 
     @property
     def config(self) -> ClusterConfig:
-        """The description in cluster.toml. ConfigError if there is none, or it is wrong."""
+        """The configuration in cluster.toml. Raises ConfigError if the file is missing or invalid."""
         if self._config is None:
             if not self.exists():
                 raise ConfigError(f"no cluster in {self.directory}: run `azimuth up` first, or give --dir")
@@ -152,14 +154,18 @@ class ClusterDirectory:
         return self.config.topology
 
     def admin(self, *, allow_expired_certificate: bool = False) -> AdminClient:
-        """To be closed. ConfigError if our certificate has ended, for then no node answers, unless one asks
-        `allow_expired_certificate` to show that."""
+        """Return an admin client for the cluster's nodes, which the caller must close.
+
+        Raises ConfigError if the admin certificate has expired, because no node would answer. Callers that
+        only display the cluster's state pass `allow_expired_certificate`.
+        """
         if not allow_expired_certificate and (ended := self.ended_certificates([ADMIN])):
             raise ConfigError(ended)
         return AdminClient(self.topology.nodes, caller(self.config, self.directory))
 
     def ended_certificates(self, names: Iterable[str] | None = None) -> str:
-        """What to say if one of these (default all) does not hold any more, in one line; "" if all do."""
+        """Return a one-line error message if a certificate in `names` (default all) has expired, otherwise
+        ""."""
         if not self.config.tls:
             return ""
         from azimuth.cluster.control.certificates import what_ended
@@ -167,7 +173,8 @@ class ClusterDirectory:
         return what_ended(self.config.tls_in(self.directory), names or [ADMIN, *self.node_ids()])
 
     def renew_certificates(self) -> None:
-        """Those that end soon, where the authority's key is. ConfigError if one has ended and stays so."""
+        """Reissue certificates that expire soon, if the authority's key is in this directory. Raises
+        ConfigError if an expired certificate remains."""
         directory = self.config.tls_in(self.directory)
         if self.config.tls and (directory / f"{AUTHORITY}.key").exists():
             try:
@@ -175,7 +182,7 @@ class ClusterDirectory:
             except ConfigError:
                 if self.ended_certificates():
                     raise
-                # What still holds is good enough to start with; nodes say what else is wrong.
+                # Certificates that are still valid suffice to start. The nodes report other problems.
         if ended := self.ended_certificates():
             raise ConfigError(ended)
 
@@ -184,7 +191,7 @@ class ClusterDirectory:
 
     @property
     def half_restored(self) -> str:
-        """What to say about a cluster that lacks data of a snapshot, in one line; "" if it is not one."""
+        """A one-line warning if a restore into this directory is incomplete, otherwise ""."""
         if not (self.directory / RESTORING_NAME).exists():
             return ""
         return (
@@ -199,7 +206,7 @@ class ClusterDirectory:
         return self.node_directory(node) / LOG_NAME
 
     def check_usable(self) -> None:
-        """ConfigError unless `directory` is ours, empty, or can be made."""
+        """Raise ConfigError unless the directory holds a cluster, is empty, or can be created."""
         path = self.directory
         try:
             if not path.exists():
@@ -212,7 +219,7 @@ class ClusterDirectory:
                 raise ConfigError(f"--dir {path}: not a directory")
             if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
                 raise ConfigError(f"--dir {path}: no permission to write there")
-            # A command that died before it wrote the description leaves a lock, or `restoring`.
+            # A command that died before it wrote cluster.toml leaves a lock or `restoring`.
             harmless = [
                 LOCK_NAME,
                 RESTORING_NAME,
@@ -235,7 +242,7 @@ class ClusterDirectory:
         return sorted(node.id for node in self.topology.nodes)
 
     def nodes_of_az(self, az: str) -> list[NodeId]:
-        """Nodes in an AZ. ConfigError that lists the AZs if there is no such one."""
+        """Return the ids of the nodes in `az`. Raises ConfigError, listing the AZs, if `az` is unknown."""
         if az not in self.topology.azs:
             raise ConfigError(
                 f"no availability zone {az!r}; this cluster has {', '.join(sorted(self.topology.azs))}"
@@ -243,7 +250,7 @@ class ClusterDirectory:
         return sorted(node.id for node in self.topology.nodes if node.az == az)
 
     def node(self, node_id: str) -> NodeSpec:
-        """ConfigError that lists the nodes if there is no such one."""
+        """Return the node with this id. Raises ConfigError, listing the nodes, if the id is unknown."""
         for spec in self.topology.nodes:
             if spec.id == node_id:
                 return spec
@@ -274,8 +281,11 @@ class ClusterDirectory:
 
     @contextmanager
     def locked(self, on_wait: Progress | None = None) -> Iterator[None]:
-        """Only one command at a time changes a cluster. The directory must exist. Re-entrant. A command that
-        had it before may have changed the description, so that is read again."""
+        """Hold the directory's lock, so that only one command at a time changes the cluster.
+
+        The lock is re-entrant, and the directory must exist. The configuration is reloaded, because the
+        previous holder may have changed it.
+        """
         if self._lock_depth:
             yield
             return
@@ -299,7 +309,7 @@ class ClusterDirectory:
                 raise ConfigError(f"cannot lock {path}: {error.strerror}") from None
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                # A `--wipe` may have removed the file between our open and our lock: then we hold nothing.
+                # A `--wipe` may have removed the file between open and flock. Then the lock is void.
                 if path.exists() and path.stat().st_ino == os.fstat(descriptor).st_ino:
                     return descriptor
                 os.close(descriptor)
@@ -329,8 +339,12 @@ class ClusterDirectory:
         state.write(self.directory / STATE_NAME)
 
     def note_begun(self, command: str, found: dict[str, int]) -> None:
-        """See `State.begun`; with nothing found it is over. It takes the place of commands with the same
-        first word: a user who gives another one has changed their mind."""
+        """Record the initial values `found` of `command` in `State.begun`, so that it can resume if
+        interrupted.
+
+        An empty `found` marks the command as finished. Records of commands with the same first word are
+        dropped, because the user has abandoned them.
+        """
         with self.locked():
             state, kind = self.state(), command.split()[0]
             state.begun = {other: it for other, it in state.begun.items() if other.split()[0] != kind}
@@ -339,7 +353,7 @@ class ClusterDirectory:
             self._write_state(state)
 
     def delete_node(self, node: NodeId) -> None:
-        """Its files. What it has seen stays a part of the cluster's history."""
+        """Delete a node's files, after copying its events to the cluster's event history."""
         if seen := read_events(self.node_directory(node)):
             kept = LineFile(self.directory / EVENTS_NAME, 4 * BYTES_MAX)
             kept.add(seen.decode(errors="replace").rstrip("\n"))
@@ -347,11 +361,14 @@ class ClusterDirectory:
         remove_gently(self.node_directory(node))
         self._marker(node, SUPERVISED).unlink(missing_ok=True)
 
-    # -- describing ------------------------------------------------------------------------------------------
+    # -- configuration
+    # ------------------------------------------------------------------------------------------
 
     def create(self, config: ClusterConfig, *, restoring: bool = False) -> bool:
-        """Make the directory and its cluster.toml. Returns whether the directory
-        itself was made (for undoing). `restoring`: it is `half_restored` until the mark is removed.
+        """Create the directory and its cluster.toml. Returns whether the directory itself is new, for
+        rollback.
+
+        With `restoring`, the cluster is `half_restored` until the marker file is removed.
         """
         self.check_usable()
         made = not self.directory.exists()
@@ -381,35 +398,35 @@ class ClusterDirectory:
         return made
 
     def add(self, node: NodeSpec) -> None:
-        """One that has never run joins the cluster's description, with all that it needs to start."""
+        """Add a new node to cluster.toml, with the certificate that it needs to start."""
         nodes = [*self.topology.shard(node.shard).nodes, node]
         self._describe(self.topology.with_nodes(node.shard, nodes))
 
     def add_shard(self, shard: ShardSpec) -> None:
-        """Likewise a whole shard."""
-        for kind in (FORMED, FOUNDERS):  # of a removed shard that had the same id
+        """Add a new shard to cluster.toml, with the certificates that its nodes need to start."""
+        for kind in (FORMED, FOUNDERS):  # left by a removed shard with the same id
             self._marker(shard.id, kind).unlink(missing_ok=True)
         self._describe(replace(self.topology, shards=(*self.topology.shards, shard)))
 
     def _describe(self, topology: Topology) -> None:
-        """Last of all, for a command that goes on after an interruption takes a node that is described for
-        ready."""
+        """Issue certificates for `topology`, then save it. Saving comes last, because a resumed command
+        assumes that every configured node is ready to start."""
         if self.config.tls:
             ensure_certificates(self.config.tls_in(self.directory), topology)
         self.change_shards(topology.shards)
 
     def change_nodes(self, shard: ShardId, nodes: Sequence[NodeSpec]) -> None:
-        """From now on the shard has these nodes, as far as the description goes."""
+        """Set the nodes of `shard` in cluster.toml. Running nodes are not notified."""
         self.change_shards(self.topology.with_nodes(shard, nodes).shards)
 
     def change(self, config: ClusterConfig) -> None:
-        """From now on the description says so."""
+        """Replace cluster.toml with `config`. The caller must hold the lock."""
         assert self._lock_depth > 0
         save(config, self.config_path)
         self._config = config
 
     def change_shards(self, shards: Sequence[ShardSpec]) -> None:
-        """From now on the cluster has these shards, as far as the description goes."""
+        """Set the cluster's shards in cluster.toml. Running nodes are not notified."""
         self.change(replace(self.config, topology=replace(self.topology, shards=tuple(shards))))
 
     def _make_node_directories(self, nodes: Iterable[NodeSpec]) -> None:
@@ -422,7 +439,8 @@ class ClusterDirectory:
 
 
 def remove_gently(directory: Path) -> None:
-    """With all that is in it, as far as possible. For a disk that running nodes may use."""
+    """Delete `directory` recursively, ignoring errors. Large files are freed gradually, because running nodes
+    may share the disk."""
     for _, _, names, parent in os.fwalk(directory) if directory.is_dir() else ():
         for name in names:
             with suppress(OSError):

@@ -1,8 +1,8 @@
-"""One start of an engine by itself, before nodes are started with it.
+"""A trial start of an engine binary, before nodes are started with it.
 
-`--version` says little: a program may lack a library, an option that we set, or the right to listen. A node
-whose engine does not come up tries again and again, since most such troubles pass; a user who has just named
-the engine should hear of it at once.
+`--version` proves little: the program may lack a library, an option that Azimuth sets, or permission to
+listen. A node retries forever if its engine does not start, because most such failures are transient. A user
+who has just chosen the engine should get an error at once.
 """
 
 import os
@@ -29,9 +29,10 @@ POLL_S = 0.005
 
 
 def try_engine(path: Path, timeout_s: float = TRIAL_TIMEOUT_S) -> None:
-    """Start the engine as a node does, see that it answers, end it. Takes some 0.1 s. Raises EngineError, one
-    line that ends with the last that the engine said. Where temporary directories have very long names,
-    nothing is tried.
+    """Start the engine as a node would, check that it answers, and stop it. This takes about 0.1 s.
+
+    Raises EngineError with one line that ends in the engine's last output. The check is skipped if the path
+    of the temporary directory is too long for a Unix socket.
     """
     with tempfile.TemporaryDirectory(prefix="azimuth-try-") as name:
         directory = Path(name)
@@ -55,7 +56,7 @@ def try_engine(path: Path, timeout_s: float = TRIAL_TIMEOUT_S) -> None:
 
 
 def _trouble(process: "subprocess.Popen[bytes]", listener: Path, log: Path, timeout_s: float) -> str:
-    """Wait for an answer; "" if one came."""
+    """Wait for the engine to answer. Returns "" if it does, otherwise the reason why it did not."""
     deadline = time.monotonic() + timeout_s
     while not _answers(listener):
         if process.poll() is not None:
@@ -68,7 +69,7 @@ def _trouble(process: "subprocess.Popen[bytes]", listener: Path, log: Path, time
 
 
 def _answers(listener: Path) -> bool:
-    """Whether it takes an order. An error is an answer too: at least it speaks."""
+    """Return whether the engine replies to PING. An error reply counts too."""
     with socket.socket(socket.AF_UNIX) as link:
         link.settimeout(0.5)
         try:
@@ -81,7 +82,7 @@ def _answers(listener: Path) -> bool:
 
 def _end(process: "subprocess.Popen[bytes]") -> None:
     if process.stdin is not None:
-        process.stdin.close()  # the guard ends it
+        process.stdin.close()  # the guard process then kills the engine
     else:
         process.kill()
     process.wait()

@@ -1,12 +1,12 @@
-"""The processes of a cluster on this machine. What it is on the disk: cluster_directory.py.
+"""Starts and stops the processes of a cluster on this machine. cluster_directory.py manages its files.
 
 Rules:
 1. Everything that can be checked is checked before anything is created or started.
-2. state.json is replaced atomically after every start, so a command that dies leaves at most one process that
-   was not recorded; `_adopt` finds it by its command line, and all of them if the file is lost.
-3. Signals go through `ProcessRef`s only (cluster/control/local/processes.py).
-4. What fails half-way is undone: processes end, and a directory that `up` made disappears.
-5. Only loopback: the launcher knows no other machine. Many hosts use `azimuth node run` under a supervisor.
+2. state.json is replaced atomically after every start, so a command that dies leaves at most one unrecorded
+   process. `_adopt` finds that process by its command line, and finds all of them if the file is lost.
+3. Signals are sent only through `ProcessRef`s (cluster/control/local/processes.py).
+4. A partial failure is rolled back: processes are stopped, and a directory that `up` created is removed.
+5. The launcher manages only this machine. Multi-host clusters use `azimuth node run` under a supervisor.
 """
 
 import os
@@ -65,18 +65,18 @@ from azimuth.cluster.runtime.system.markers import MARKERS_NAME
 from azimuth.cluster.runtime.system.socket_directory import remove_socket_directories
 from azimuth.cluster.types import Az, NodeId, ShardId
 
-ENDED_AT_ONCE = "ended at once"  # in place of a process's birth mark
-LAUNCHED = '{"event": "launched"'  # begins what a process of a node says
+ENDED_AT_ONCE = "ended at once"  # stands in for the start time of a process that exited immediately
+LAUNCHED = '{"event": "launched"'  # prefix of the first log line of each incarnation of a node
 
 NODE_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.runtime.main")
 ASYNC_NODE_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.runtime.async_node")
-RELEASED_COMMANDS = {  # of version 0.1, whose nodes may still run
+RELEASED_COMMANDS = {  # the command lines of version 0.1, whose nodes may still be running
     NODE_COMMAND: (sys.executable, "-P", "-m", "cluster.runtime.main"),
     ASYNC_NODE_COMMAND: (sys.executable, "-P", "-m", "cluster.runtime.async_node"),
 }
 TERM_TIMEOUT_S = 10.0
-TOGETHER_MOST = 100  # nodes that are started at once: the log of each takes a descriptor
-ENGINE_DEATHS_MAX = 3  # in a row, half a second apart: it is no accident
+TOGETHER_MOST = 100  # maximum of nodes started at once: each node's log takes a file descriptor
+ENGINE_DEATHS_MAX = 3  # this many consecutive crashes, half a second apart, are not transient
 SERVE_S = 60.0
 
 
@@ -85,7 +85,7 @@ class ShardLost(LaunchError):
 
 
 class Launcher(ClusterDirectory):
-    """The processes of the cluster described in `directory`. Methods that change something take the lock."""
+    """The processes of the cluster in `directory`. Methods that change something take the lock."""
 
     def __init__(
         self,
@@ -93,8 +93,11 @@ class Launcher(ClusterDirectory):
         node_command: Sequence[str] = NODE_COMMAND,
         argv_of: Callable[[NodeId], Sequence[str]] | None = None,
     ) -> None:
-        """`argv_of` replaces the whole command line of a node, to put something between nodes and
-        the world; it must say the same for the same node as long as the cluster lives."""
+        """Create a launcher for the cluster in `directory`.
+
+        `argv_of` overrides a node's whole command line, for example to run it in a wrapper. It must return
+        the same arguments for a node throughout the cluster's lifetime.
+        """
         super().__init__(directory)
         self.node_command = tuple(node_command)
         self._argv_of = argv_of
@@ -102,7 +105,7 @@ class Launcher(ClusterDirectory):
     # -- processes -----------------------------------------------------------------------------------------
 
     def running(self) -> dict[NodeId, ProcessRef]:
-        """The nodes whose process lives (paused ones too)."""
+        """Return the process of each node that is alive, including paused nodes."""
         reap_children()
         return {node: ref for node, ref in sorted(self.state().nodes.items()) if is_alive(ref)}
 
@@ -147,11 +150,13 @@ class Launcher(ClusterDirectory):
     # -- starting ------------------------------------------------------------------------------------------
 
     def start(self, nodes: Sequence[NodeId], on_progress: Progress | None = None) -> list[NodeId]:
-        """Start those of `nodes` that do not run; returns them. Returns before they serve. With `on_progress`
-        it waits for ports that only connections hold which have ended.
+        """Start those of `nodes` that are not running and return them, without waiting until they serve.
 
-        Raises ConfigError if a supervisor runs one of them, a port is taken or the placement is not allowed.
-        Raises LaunchError if a process cannot be started; then nothing that this call started remains.
+        With `on_progress`, first wait for ports that are held only by connections in TIME_WAIT.
+
+        Raises ConfigError if a supervisor runs one of the nodes, a port is taken or the placement is not
+        allowed. Raises LaunchError if a process cannot be started, after killing the processes that this call
+        started.
         """
         with self.locked():
             check_survives_a_zone(self.config, self.config_path)
@@ -180,7 +185,7 @@ class Launcher(ClusterDirectory):
             return started
 
     def _check_ports(self, nodes: Sequence[NodeId]) -> None:
-        """ConfigError if another process has one."""
+        """Raise ConfigError if another process uses a port of `nodes`."""
         try:
             check_ports_free(self.config, nodes)
         except ConfigError:
@@ -188,7 +193,8 @@ class Launcher(ClusterDirectory):
             raise
 
     def _spawn(self, nodes: Sequence[NodeId]) -> Iterator[tuple[NodeId, ProcessRef]]:
-        """Detached processes: own sessions, no descriptors of ours, stderr to their logs."""
+        """Start a detached process for each node and yield it. Each has its own session, inherits no file
+        descriptors, and writes stderr to the node's log."""
         commands = {node: self._argv(node) for node in nodes}
         with ExitStack() as opened:
             logs = {node: opened.enter_context(self._opened_log(node)) for node in nodes}
@@ -210,7 +216,8 @@ class Launcher(ClusterDirectory):
                     start_new_session=True,
                 )
                 keep_child(child)
-                # It is our child and not reaped, so the pid is its own; if it has ended, it counts as dead.
+                # The child is not reaped yet, so its pid cannot be reused. If it has exited, it counts as
+                # dead.
                 yield node, identify(child.pid) or ProcessRef(child.pid, ENDED_AT_ONCE)
 
     @contextmanager
@@ -219,7 +226,7 @@ class Launcher(ClusterDirectory):
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW
         log = os.open(self.log_path(node), flags, 0o600)
         try:
-            # This also takes room on the disk for what it will say: blocks are given out whole.
+            # This also allocates a whole disk block, so the node can log even if the disk fills up.
             now = datetime.now(UTC).isoformat()
             os.write(log, f'{LAUNCHED}, "level": "info", "timestamp": "{now}"}}\n'.encode())
             yield log
@@ -235,7 +242,8 @@ class Launcher(ClusterDirectory):
         return [*command, "--config", str(self.config_path), "--node", node, "--data", data]
 
     def _adopt(self, state: State) -> None:
-        """Find nodes of ours that run but were not recorded: the command that started them was killed."""
+        """Add running nodes to `state` that are missing from it because the command that started them was
+        killed."""
         wanted = {tuple(self._argv(node)): node for node in self.node_ids()}
         for command, released in RELEASED_COMMANDS.items():
             wanted |= {
@@ -255,7 +263,7 @@ class Launcher(ClusterDirectory):
                 and not (node in state.nodes and is_alive(state.nodes[node]))
             ):
                 state.nodes[node] = ref
-                with suppress(LaunchError):  # then it is found again next time
+                with suppress(LaunchError):  # the next command finds the process again
                     self._write_state(state)
 
     # -- waiting -------------------------------------------------------------------------------------------
@@ -268,12 +276,12 @@ class Launcher(ClusterDirectory):
         *,
         spare_the_rest: bool = False,
     ) -> dict[NodeId, str]:
-        """Wait until `nodes` (default all that are not supervised) answer and every shard of which a majority
-        runs has a serving primary.
+        """Wait until `nodes` answer and every shard with a running majority has a serving primary.
 
-        Raises LaunchError as soon as one of them has ended, when the engines of a shard that does not serve
-        die again and again, or at the timeout. With `spare_the_rest` a node that has ended is no error as
-        long as every shard has a majority without it. Returns those, with their last words.
+        `nodes` defaults to all unsupervised nodes. Raises LaunchError as soon as one of them exits, if the
+        engines of a shard without a primary crash repeatedly, or at the timeout. With `spare_the_rest`, an
+        exited node is no error as long as every shard has a majority without it. Returns the last output line
+        of each such node.
         """
         wanted = list(nodes) if nodes is not None else sorted({*self.node_ids()} - {*self.supervised()})
         timeout_s *= slowness()
@@ -306,8 +314,8 @@ class Launcher(ClusterDirectory):
                 time.sleep(POLL_S)
 
     def electable_shards(self, answering: Iterable[NodeId] = ()) -> list[ShardId]:
-        """Shards of which a majority of members runs and is not paused. `answering`: these do for certain,
-        also if a supervisor has started them."""
+        """Return the shards in which a majority of voters is running and not paused. Nodes in `answering`
+        count as running, even if a supervisor started them."""
         up = (set(self.running()) - self.paused()).union(answering)
         shards = self.topology.shards
         voters = {shard.id: [node.id for node in shard.nodes if not node.joining] for shard in shards}
@@ -316,7 +324,7 @@ class Launcher(ClusterDirectory):
         )
 
     def _ended(self, nodes: Sequence[NodeId]) -> dict[NodeId, str]:
-        """Those that do not run, and the last that each said."""
+        """Return the last output line of each of `nodes` that is not running."""
         running = self.running()
         return {node: self.last_words(node) for node in nodes if node not in running}
 
@@ -329,18 +337,22 @@ class Launcher(ClusterDirectory):
                 )
 
     def last_words(self, node: NodeId) -> str:
-        """Of a node that has ended: the last line that it wrote for people."""
+        """Return the last line that an exited node logged, preferring human-readable text to JSON."""
         lines: list[str] = []
         for line in tail(self.log_path(node), 5):
             lines = [] if line.startswith(LAUNCHED) else [*lines, line]
         plain = [line for line in lines if line.strip() and not line.startswith("{")]
         return (plain or lines or ["it wrote nothing"])[-1].strip().removeprefix("azimuth: ")
 
-    # -- ending and holding --------------------------------------------------------------------------------
+    # -- stopping and pausing --------------------------------------------------------------------------------
 
     def stop(self, nodes: Sequence[NodeId]) -> list[NodeId]:
-        """SIGTERM, wait, SIGKILL what is left, engines included. Returns the nodes that ran. Where
-        the whole cluster ends no node takes leave of clients (runtime/shutdown.py)."""
+        """Stop `nodes` gracefully, then SIGKILL what remains, including engines. Returns the nodes that were
+        running.
+
+        The signal is SIGTERM, or SIGINT if the whole cluster stops, so that no node drains its clients first
+        (runtime/shutdown.py).
+        """
         with self.locked():
             state = self.state()
             self._adopt(state)
@@ -349,16 +361,17 @@ class Launcher(ClusterDirectory):
             members = [member for ref in alive.values() for member in family(ref)]
             is_all = len(alive) == sum(map(is_alive, state.nodes.values()))
             signal_all(alive.values(), signal.SIGINT if is_all else signal.SIGTERM)
-            signal_all(members, signal.SIGCONT)  # a paused process takes SIGTERM only when it goes on
+            signal_all(members, signal.SIGCONT)  # a paused process handles the signal only after it resumes
             wait_gone(list(alive.values()), TERM_TIMEOUT_S)
             kill_families([ref for ref in alive.values() if is_alive(ref)])
-            # An engine dies with its node by itself; what does not is ended here.
+            # An engine normally exits with its node. Kill any that did not.
             signal_all(members, signal.SIGKILL)
             self._forget(state, list(refs), wait_gone(members, TERM_TIMEOUT_S))
             return sorted(alive)
 
     def kill(self, nodes: Sequence[NodeId]) -> list[NodeId]:
-        """SIGKILL the nodes and their engines, all at once, and see them gone. Returns the nodes that ran."""
+        """SIGKILL `nodes` and their engines at once and wait for them to exit. Returns the nodes that were
+        running."""
         with self.locked():
             state = self.state()
             self._adopt(state)
@@ -373,10 +386,10 @@ class Launcher(ClusterDirectory):
                 del state.nodes[node]
                 remove_socket_directories(self.node_directory(node))
         if not state.nodes:
-            state.isolated = []  # cut links live in the nodes: all new nodes, no cut
+            state.isolated = []  # isolation is state in the node processes, so it ends with them
         try:
             self._write_state(state)
-        except LaunchError:  # a full disk; a dead node is seen to be dead, whatever the file says
+        except LaunchError:  # the disk is full; a stale entry is harmless, because liveness is always checked
             if not state.nodes:
                 (self.directory / STATE_NAME).unlink(missing_ok=True)
         if survivors:
@@ -384,7 +397,7 @@ class Launcher(ClusterDirectory):
             raise LaunchError(f"could not end process {pids}")
 
     def pause(self, nodes: Sequence[NodeId]) -> list[NodeId]:
-        """SIGSTOP nodes and engines. Returns those that were not paused before."""
+        """Send SIGSTOP to `nodes` and their engines. Returns the nodes that were not paused before."""
         with self.locked():
             refs = self._running_of(nodes)
             fresh = [node for node, ref in refs.items() if not is_stopped(ref)]
@@ -397,7 +410,7 @@ class Launcher(ClusterDirectory):
             return fresh
 
     def resume(self, nodes: Sequence[NodeId]) -> list[NodeId]:
-        """SIGCONT nodes and engines. Returns those that were paused."""
+        """Send SIGCONT to `nodes` and their engines. Returns the nodes that were paused."""
         with self.locked():
             refs = self._running_of(nodes)
             held = [node for node, ref in refs.items() if is_stopped(ref)]
@@ -415,7 +428,7 @@ class Launcher(ClusterDirectory):
         return {node: running[node] for node in nodes if node in running}
 
     def wipe(self) -> None:
-        """Delete the cluster's files, and the directory if nothing else is in it. Nothing may run."""
+        """Delete the cluster's files, and the directory if it is then empty. No node may be running."""
         with self.locked():
             assert not self.running(), "wipe of a running cluster"
             for name in ("nodes", MARKERS_NAME):
@@ -445,13 +458,14 @@ class Launcher(ClusterDirectory):
             changes = (az in state.isolated) != cut
             state.isolated = sorted({*state.isolated, Az(az)} if cut else {*state.isolated} - {Az(az)})
             self._write_state(state)
-            self.apply_isolation()  # also if nothing changes: an earlier try may have reached some only
+            self.apply_isolation()  # even without a change: an earlier attempt may have missed some nodes
             return changes
 
     def apply_isolation(self, timeout_s: float = 5.0) -> None:
-        """Tell every running node which AZs it may not hear. Needed again after a node's start."""
+        """Send every running node the AZs from which it is isolated. Must be repeated after a node starts."""
         isolated = self.state().isolated
-        awake = {*self.running(), *self.answering_elsewhere()} - self.paused()  # these are told at `resume`
+        # Paused nodes are updated when they resume
+        awake = {*self.running(), *self.answering_elsewhere()} - self.paused()
         with self.admin() as admin:
             for node in sorted(awake):
                 own = self.node(node).az
@@ -464,7 +478,8 @@ class Launcher(ClusterDirectory):
 
 
 def tail(path: Path, lines: int) -> list[str]:
-    """The last lines of a text file; [] if there is none. Reads from the end, so a long log costs nothing."""
+    """Return the last `lines` lines of a text file, or [] if it is missing. Reads only the end of the
+    file."""
     try:
         with open(path, "rb") as file:
             position = file.seek(0, os.SEEK_END)

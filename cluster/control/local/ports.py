@@ -1,7 +1,7 @@
-"""Ports that nodes are to listen on.
+"""Checks whether the ports that nodes will listen on are free.
 
-A connection that has ended keeps its port for a minute (TIME_WAIT). Of connections to a node that does no
-harm, but a port that the system had given to another process's outgoing one is not to be had until then.
+A closed connection keeps its port for a minute (TIME_WAIT). That is harmless for connections to a node. But
+if the kernel had assigned the port to another process's outgoing connection, it cannot be bound until then.
 """
 
 import socket
@@ -16,18 +16,19 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.types import NodeId
 
-RELEASED_WITHIN_S = 75.0  # Linux: 60
+RELEASED_WITHIN_S = 75.0  # TIME_WAIT lasts 60 s on Linux
 POLL_S = 0.2
 
 _T = TypeVar("_T")
 
 
 class PortsLinger(ConfigError):
-    """Only connections that have ended hold the ports."""
+    """The ports are held only by closed connections in TIME_WAIT."""
 
 
 def once_released(action: Callable[[], _T], on_progress: Callable[[str], None] | None) -> _T:
-    """`action`, again and again while it raises `PortsLinger`, if there is a callback for progress."""
+    """Call `action` and return its result. If `on_progress` is given, retry on `PortsLinger` for up to
+    RELEASED_WITHIN_S."""
     deadline = time.monotonic() + RELEASED_WITHIN_S
     while True:
         try:
@@ -40,7 +41,7 @@ def once_released(action: Callable[[], _T], on_progress: Callable[[str], None] |
 
 
 def check_ports_free(config: ClusterConfig, nodes: Sequence[NodeId] | None = None) -> None:
-    """ConfigError that lists the taken ports of `nodes` (default all)."""
+    """Raise ConfigError, listing the ports, if any port of `nodes` (default all) is in use."""
     topology = config.topology
     specs = list(topology.nodes) if nodes is None else [topology.node(node) for node in nodes]
     elsewhere = next((node for node in specs if not is_here(node.host)), None)
@@ -63,12 +64,13 @@ def check_ports_free(config: ClusterConfig, nodes: Sequence[NodeId] | None = Non
 
 
 def is_here(host: str) -> bool:
-    """Whether it is an address of this machine."""
+    """Return whether `host` is an address of this machine."""
     return port_is_free(host, 0)
 
 
 def node_here(topology: Topology) -> NodeId:
-    """The only one that is meant to run on this machine. ConfigError if that cannot be said."""
+    """Return the node that is configured to run on this machine. Raises ConfigError unless there is exactly
+    one."""
     name = socket.gethostname()
     short = name.partition(".")[0]
     named = [node.id for node in topology.nodes if node.host == name or node.host.partition(".")[0] == short]
@@ -80,8 +82,11 @@ def node_here(topology: Topology) -> NodeId:
 
 
 def port_is_free(host: str, port: int) -> bool:
-    """No process listens there. To bind is enough to learn that, and two commands may ask at the same time:
-    if the probe listened, each would take the other's for a server."""
+    """Return whether `port` can be bound on `host`.
+
+    The probe binds but does not listen. Otherwise two commands that probe at the same time would each mistake
+    the other for a server.
+    """
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -92,7 +97,8 @@ def port_is_free(host: str, port: int) -> bool:
 
 
 def _only_linger(ports: Sequence[int]) -> bool:
-    """False also if the system does not tell us (macOS, without root)."""
+    """Return whether only connections in TIME_WAIT hold `ports`. Returns False if the system does not list
+    connections (macOS without root)."""
     try:
         connections = psutil.net_connections("tcp")
     except psutil.Error:

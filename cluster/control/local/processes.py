@@ -1,18 +1,17 @@
-"""Processes that outlive the command which started them: identifying them, and ending them for certain.
+"""Identifies and reliably kills processes that outlive the command that started them.
 
-A pid alone identifies no process: the kernel gives it out again. A `ProcessRef` is a pid and a birth mark,
-and every signal goes through one, so a stale record can never hit a stranger. On Linux the mark is the boot
-id and the start time in clock ticks since boot, which no change of the wall clock can move; elsewhere it is
-psutil's creation time.
+A pid alone does not identify a process, because the kernel reuses pids. A `ProcessRef` is a pid plus a start
+time, and every signal is sent through one, so a stale record can never hit an unrelated process. On Linux the
+start time is the boot id and the clock ticks since boot, which wall clock changes do not affect. Elsewhere it
+is psutil's creation time.
 
-A node is started as leader of a session of its own. Its *family* is what descends from it or lives in its
-session:
-the node, its engine, and whatever the engine forks. A family is stopped before it is killed, so that nothing
-new is born between looking and killing.
+A node is started as the leader of its own session. Its *family* consists of its descendants and the members
+of its session: the node, its engine, and whatever the engine forks. A family is stopped before it is killed,
+so that it cannot fork between being listed and being killed.
 
-A zombie counts as gone: it runs no code and holds no socket; only its parent has not asked yet. Unless a
-thread of it is left: one that SIGKILL found in a write to the disk ends with it, and holds files, locks and
-ports until then, while the process as a whole is shown as a zombie already.
+A zombie counts as gone, because it runs no code and holds no socket. The exception is a zombie that still has
+a thread. A thread that SIGKILL caught in a disk write holds files, locks and ports until the write ends,
+although the process is already shown as a zombie.
 """
 
 import os
@@ -34,7 +33,7 @@ POLL_S = 0.01
 @dataclass(frozen=True, slots=True, order=True)
 class ProcessRef:
     pid: int
-    born: str  # birth mark; equal pids with equal marks are the same process
+    born: str  # start time; together with the pid it identifies the process
 
 
 def _boot_id() -> str:
@@ -48,7 +47,7 @@ _BOOT_ID = _boot_id()
 
 
 def _read_stat(pid: int) -> tuple[str, str] | None:
-    """State letter and birth mark of a pid; None if there is no such process."""
+    """Return the state letter and start time of process `pid`, or None if there is no such process."""
     if _BOOT_ID:
         try:
             stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
@@ -66,13 +65,15 @@ def _read_stat(pid: int) -> tuple[str, str] | None:
 
 
 def identify(pid: int) -> ProcessRef | None:
-    """The process that has this pid now; None if there is none, or only a zombie."""
+    """Return a reference to the process that has `pid` now. Returns None if there is none, or only a
+    zombie."""
     found = _read_stat(pid)
     return None if found is None or found[0] in "ZXx" else ProcessRef(pid, found[1])
 
 
 def command_line(process: psutil.Process) -> list[str]:
-    """Without the room that a shorter one leaves behind it (runtime/fork_server.py). Raises psutil.Error."""
+    """Return the arguments of `process`, without the empty padding that remains after the fork server
+    overwrites them (runtime/fork_server.py). Raises psutil.Error."""
     words: list[str] = process.cmdline()
     while words and not words[-1]:
         words.pop()
@@ -84,13 +85,13 @@ def is_alive(ref: ProcessRef) -> bool:
 
 
 def is_stopped(ref: ProcessRef) -> bool:
-    """Whether it is alive and held by SIGSTOP."""
+    """Return whether the process is alive and suspended by SIGSTOP."""
     found = _read_stat(ref.pid)
     return found is not None and found[1] == ref.born and found[0] in "Tt"
 
 
 def send_signal(ref: ProcessRef, number: signal.Signals) -> bool:
-    """Signal exactly this process. False if it is gone."""
+    """Send a signal to exactly this process. Returns False if the process is gone."""
     if not is_alive(ref):
         return False
     try:
@@ -101,7 +102,8 @@ def send_signal(ref: ProcessRef, number: signal.Signals) -> bool:
 
 
 def family(ref: ProcessRef) -> list[ProcessRef]:
-    """The process, if it lives, then all its descendants and everything in its session, by pid."""
+    """Return the process, followed by its descendants and the members of its session in pid order. Returns []
+    if the process is gone."""
     if not is_alive(ref):
         return []
     pids: set[int] = set()
@@ -116,9 +118,8 @@ def family(ref: ProcessRef) -> list[ProcessRef]:
 
 
 def session_pids(session: int) -> list[int]:
-    """Pids whose session leader is, or was, `session`. A session id is not given out again while it has
-    members.
-    """
+    """Return the pids in `session`, even if its leader has exited. A session id is not reused while it has
+    members."""
     found = []
     for pid in psutil.pids():
         try:
@@ -130,12 +131,12 @@ def session_pids(session: int) -> list[int]:
 
 
 def signal_all(refs: Iterable[ProcessRef], number: signal.Signals) -> int:
-    """Signal every one that lives; returns how many."""
+    """Send a signal to each of `refs` that is alive, and return how many were signalled."""
     return sum(1 for ref in refs if send_signal(ref, number))
 
 
 def wait_gone(refs: Sequence[ProcessRef], timeout_s: float) -> list[ProcessRef]:
-    """Wait until none is alive; returns those that still are."""
+    """Wait up to `timeout_s` for the processes to exit, and return those that are still alive."""
     deadline = time.monotonic() + timeout_s
     while True:
         reap_children()
@@ -146,16 +147,17 @@ def wait_gone(refs: Sequence[ProcessRef], timeout_s: float) -> list[ProcessRef]:
 
 
 def wait_held(refs: Sequence[ProcessRef], held: bool, timeout_s: float = 5.0) -> None:
-    """Wait until SIGSTOP (or SIGCONT) has taken effect on all that live; a busy machine takes its time."""
+    """Wait until every live process in `refs` is stopped (if `held`) or running. Signals can take a while on
+    a busy machine."""
     deadline = time.monotonic() + timeout_s
     while any(is_alive(ref) and is_stopped(ref) != held for ref in refs) and time.monotonic() < deadline:
         time.sleep(POLL_S / 10)
 
 
 def kill_families(leaders: Sequence[ProcessRef], timeout_s: float = 10.0) -> list[ProcessRef]:
-    """SIGKILL the leaders and all that belongs to them at once; returns what would not die.
+    """SIGKILL `leaders` and their families at once, and return the processes that survive the timeout.
 
-    All leaders are stopped first: a zone dies as a zone, and no engine is respawned meanwhile.
+    All leaders are stopped first, so that a zone fails as a unit and no engine is restarted meanwhile.
     """
     with uninterrupted():  # between stopping and killing, a Ctrl-C would leave them stopped
         signal_all(leaders, signal.SIGSTOP)
@@ -171,9 +173,9 @@ ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 @contextmanager
 def uninterrupted() -> Iterator[None]:
-    """Put off what would end us while something is being undone: impatience shall leave nothing behind.
+    """Defer SIGINT, SIGTERM and SIGHUP during the block, so that a second Ctrl-C cannot interrupt cleanup.
 
-    What came meanwhile is delivered at the end, each signal once. Sections may be nested.
+    Each deferred signal is delivered once at the end. Blocks may be nested.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -194,7 +196,7 @@ _children_lock = threading.Lock()
 
 
 def keep_child(child: subprocess.Popen[bytes]) -> None:
-    """Remember a subprocess.Popen that we started, to reap it when it ends while we still run."""
+    """Register a child process, so that `reap_children` reaps it after it exits."""
     with _children_lock:
         _children.append(child)
 
@@ -205,7 +207,7 @@ def reap_children() -> None:
 
 
 def end_children(children: Iterable[subprocess.Popen[Any]]) -> None:
-    """Close their standard input, kill and reap them, whatever state they are in."""
+    """Close the standard input of each child, then kill and reap it, whatever its state."""
     for child in children:
         if child.stdin is not None and not child.stdin.closed:
             try:

@@ -1,5 +1,6 @@
-"""Nodes that come back: what has to hold again before the cluster relies on them. A new process knows nothing
-of links that are cut, and one that was stopped has missed what was cut or mended meanwhile.
+"""Starts and resumes nodes, and applies the cluster's AZ isolation to them again.
+
+A new process does not know which links are cut, and a paused one has missed changes.
 """
 
 from collections.abc import Sequence
@@ -11,14 +12,15 @@ from azimuth.cluster.types import NodeId
 def await_serving(
     launcher: Launcher, nodes: Sequence[NodeId] | None = None, on_progress: Progress | None = None
 ) -> None:
-    """Of nodes (default all) that were started. Raises as `Launcher.wait_serving`."""
+    """Wait until started `nodes` (default all) serve, then apply any AZ isolation. Raises like
+    `Launcher.wait_serving`."""
     launcher.wait_serving(nodes, on_progress=on_progress)
     if launcher.state().isolated:
         launcher.apply_isolation()
 
 
 def start(launcher: Launcher, nodes: Sequence[NodeId], on_progress: Progress | None = None) -> list[NodeId]:
-    """Those that do not run, and return when they serve. Returns them."""
+    """Start those of `nodes` that are not running, wait until they serve, and return them."""
     started = launcher.start(nodes, on_progress)
     if started:
         await_serving(launcher, started, on_progress)
@@ -26,7 +28,7 @@ def start(launcher: Launcher, nodes: Sequence[NodeId], on_progress: Progress | N
 
 
 def resume(launcher: Launcher, nodes: Sequence[NodeId]) -> list[NodeId]:
-    """Returns those that were paused."""
+    """Resume `nodes`, apply the current AZ isolation, and return those that were paused."""
     resumed = launcher.resume(nodes)
     if resumed and launcher.config.durability != "async":
         launcher.apply_isolation()

@@ -1,6 +1,6 @@
-"""What the whole cluster looks like now: asked of every node at once, joined with which processes live.
+"""The status of a cluster: the replies of all nodes, combined with the state of their processes.
 
-The form is that of `azimuth status --json`:
+The result has the form of `azimuth status --json`:
 
     {"name", "cluster_id", "verdict": "ok" | "degraded" | "down", "reason", "isolated": [az], "shards": [
         {"id", "slots": ["0-5460"], "term", "primary": node id or null, "problem": text or null, "nodes": [
@@ -10,19 +10,20 @@ The form is that of `azimuth status --json`:
             "serving_after_ms", "recovering", "snapshot_index", "snapshot_offset", "log_bytes",
             "installing", "path", "problems", "blocked"}]}]}
 
-`alive` is whether the process lives: we started it, or it answers under its address as this node of this
-cluster (then a supervisor did, and `pid` is null). `state` is running, paused, silent (lives, does not
-answer) or dead;
-`role` is what the node says of itself (primary, replica, promoting, rebuilding, journal …) and null if it
-says nothing, as are the offsets. `lag` is how many bytes the primary has committed that this engine has not
-applied. `serving_after_ms` is how long after its start the node first served, `installing` the part of a
-snapshot that has come from a peer, from 0 to 1 (null: none is on its way), `recovering` whether it lost its
-disk and may not vote yet. `path` is how it executes clients' plain commands:
-"native" (in C) or "python", with the same answers. `problems` lists what is broken on a node that answers,
-such as failing snapshots, and `blocked` is whether a script keeps its engine from serving.
-
-`verdict`: `down` is a cluster in which some shard serves no writes, `degraded` one that serves and lacks
-a member or has a problem, `ok` every other; `reason` says it in words.
+* `alive`: whether the process exists. Either the launcher started it, or it answers at its address as this
+  node of this cluster. In the second case a supervisor started it, and `pid` is null.
+* `state`: running, paused, silent (alive but not answering) or dead.
+* `role`: as reported by the node (primary, replica, promoting, rebuilding, journal …). The role and the
+  offsets are null if the node does not answer.
+* `lag`: the bytes that the primary has committed and this engine has not applied.
+* `serving_after_ms`: the time from the node's start until it first served.
+* `installing`: the fraction of a snapshot received from a peer, or null if there is no download.
+* `recovering`: whether the node lost its disk and may not vote yet.
+* `path`: how simple commands are executed, "native" (in C) or "python". The replies are the same.
+* `problems`: faults that an answering node reports, such as failing snapshots.
+* `blocked`: whether a script keeps the engine from serving.
+* `verdict`: `down` if some shard serves no writes, `degraded` if all serve but a member is missing or has a
+  problem, and otherwise `ok`. `reason` explains the verdict.
 """
 
 import time
@@ -45,7 +46,7 @@ SERVING_ROLES = ("primary", "replica", "journal")
 
 @dataclass(frozen=True, slots=True)
 class PolledStatus:
-    """What one look at a cluster has found."""
+    """The result of polling all nodes of a cluster once."""
 
     topology: Topology
     running: dict[NodeId, ProcessRef]
@@ -54,18 +55,20 @@ class PolledStatus:
 
 
 def collect(launcher: Launcher, admin: AdminClient) -> dict[str, Any]:
-    """One look at everything. Raises ConfigError if there is no cluster."""
+    """Poll the cluster and return its status as `azimuth status --json` prints it. Raises ConfigError if
+    there is no cluster."""
     return describe(launcher, look(launcher, admin))
 
 
 def look(launcher: Launcher, admin: AdminClient) -> PolledStatus:
+    """Poll the process state and the status of every node. Paused nodes are not called."""
     topology = launcher.topology
     running = launcher.running()
     held = {node for node, ref in running.items() if is_stopped(ref)}
     asked = [node.id for node in topology.nodes if node.id not in held]
     answers = ask(topology, admin, asked)
-    # A node asks its engine for the applied offset when it is asked itself, and answers with what it knew
-    # before. A node that lives and said nothing is asked again, too.
+    # A status request makes a node fetch its engine's applied offset, but the reply holds the previous value.
+    # So poll again if a node lags, and also if a live node did not answer.
     lag = any(it.engine_pid and it.applied_offset < it.commit_offset for it in answers.values())
     if lag:
         time.sleep(OFFSET_ANSWER_S)
@@ -75,7 +78,7 @@ def look(launcher: Launcher, admin: AdminClient) -> PolledStatus:
 
 
 def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
-    """As it stands above."""
+    """Convert a poll result to the form that `azimuth status --json` prints."""
     topology = seen.topology
     shards = [describe_shard(shard, seen.running, seen.held, seen.answers) for shard in topology.shards]
     for spec, shard in zip(topology.shards, shards, strict=True):
@@ -114,7 +117,8 @@ def shard_problem(
 
 
 def judge(shards: Sequence[Mapping[str, Any]], isolated: Sequence[str]) -> tuple[str, str]:
-    """Verdict and reason, of shards as `describe_shard` has them."""
+    """Return the cluster's verdict (ok, degraded or down) and its reason, given the results of
+    `describe_shard`."""
     unserved = [shard["id"] for shard in shards if not shard["primary"]]
     nodes = [node for shard in shards for node in shard["nodes"]]
     lacking = [node for node in nodes if node["role"] not in SERVING_ROLES]
@@ -148,14 +152,16 @@ def _node_problems(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def _state_of(nodes: Sequence[Mapping[str, Any]]) -> str:
-    """What a person would say of them."""
+    """Return the role or state that all `nodes` share, or a general phrase if they differ."""
     states = {node["role"] or node["state"] for node in nodes}
     return states.pop() if len(states) == 1 else "not whole"
 
 
 def has_caught_up(shards: Sequence[Mapping[str, Any]], targets: dict[str, int]) -> bool:
-    """Whether all serve, and every replica has what its shard had committed when its primary was seen first:
-    `targets` keeps that, by shard."""
+    """Return whether all nodes serve and every replica has applied its shard's offset in `targets`.
+
+    A shard that is missing from `targets` is added, with its primary's current commit offset.
+    """
     for shard in shards:
         offsets = {node["id"]: node["commit_offset"] for node in shard["nodes"]}
         if shard["primary"]:
@@ -172,7 +178,8 @@ def has_caught_up(shards: Sequence[Mapping[str, Any]], targets: dict[str, int]) 
 def ask(
     topology: Topology, admin: AdminClient, nodes: Sequence[NodeId]
 ) -> dict[NodeId, admin_pb2.StatusReply]:
-    """The answers of nodes with the expected identity: the ports of a dead node may be another cluster's."""
+    """Return the status of each of `nodes` that answers with the expected identity. Another cluster may be
+    using the ports of a dead node."""
     found = admin.statuses(nodes)
     ours = topology.cluster_id
     return {node: it for node, it in found.items() if it.cluster_id == ours and it.node == node}
@@ -203,7 +210,8 @@ def describe_shard(
 def owned_slots(
     shard: ShardSpec, primary: NodeId | None, answers: Mapping[NodeId, admin_pb2.StatusReply]
 ) -> list[str]:
-    """As its primary says, or else any of its nodes; if none does, as the cluster was made."""
+    """Return the shard's slot ranges as reported by its primary, or else by any of its nodes, or else as
+    configured."""
     order = sorted(answers, key=lambda node: (node != primary, node))
     told = (list(answers[node].slots) for node in order if answers[node].tells_slots)
     return next(told, [str(slots) for slots in shard.slots])
@@ -274,7 +282,8 @@ def describe_node(
 
 
 def describe_storage(counters: Mapping[str, int]) -> dict[str, Any]:
-    """Of a node that says so: stock Valkey has none of it."""
+    """Return the storage fields of a node's status. They are empty for stock Valkey, which has no such
+    counters."""
     total = counters.get("installing_total", 0)
     return {
         "serving_after_ms": counters.get("serving_after_ms") or None,

@@ -1,8 +1,8 @@
-"""`azimuth up` and `down` without their words: plan, check, create, start, wait; undo what fails half-way.
+"""The logic of `azimuth up` and `down`: plan, check, create, start, wait, and roll back partial failures.
 
-Options left out take their default for a new cluster, and for an existing one they take what is saved.
-Options that contradict the saved description are an error that says which: a cluster is not reshaped by a
-start option.
+An omitted option takes its default for a new cluster, and its saved value for an existing one. An option that
+contradicts the saved configuration is an error that names the option, because starting a cluster never
+reconfigures it.
 """
 
 import random
@@ -48,17 +48,18 @@ DEFAULT_REPLICAS = 2
 DEFAULT_AZS = ("az-a", "az-b", "az-c")
 DEFAULT_PORT = 7001
 BASE_PORT_LEAST = 10_000
-EPHEMERAL_PORT_LEAST = 32_768  # from here on Linux gives ports to outgoing connections; others begin higher
+# Linux assigns ports from here up to outgoing connections; other systems start higher
+EPHEMERAL_PORT_LEAST = 32_768
 BASE_PORTS = range(BASE_PORT_LEAST, EPHEMERAL_PORT_LEAST - PEER_PORT_OFFSET)
 NEW_KEY_FILE = "file"
 ELECTION_TIMEOUT_MS_LEAST = 30  # Raft's clock ticks every 10 ms
 SEEDED_SERVE_S = 3600.0  # engines load all data first
-Seed = Callable[[], None]  # puts data into the directories of new nodes, before they start
+Seed = Callable[[], None]  # writes data into the directories of new nodes before they start
 
 
 @dataclass(frozen=True, slots=True)
 class UpOptions:
-    """What the user asked for; None = not said."""
+    """The options of `azimuth up`. None means that an option was not given."""
 
     shards: int | None = None
     replicas: int | None = None
@@ -71,26 +72,28 @@ class UpOptions:
     retention_days: int | None = None
     tls: bool | None = None
     plain: bool | None = None
-    name: str | None = None  # in identity tokens, and in the names of daily snapshots
-    store: str | None = None  # for snapshots
-    encrypt: str | None = None  # a key provider; NEW_KEY_FILE: a new file
-    host: str | None = None  # an address of this machine: nodes listen there, and are told to clients with it
+    name: str | None = None  # used in identity tokens and in the names of daily snapshots
+    store: str | None = None  # the snapshot store
+    encrypt: str | None = None  # a key provider, or NEW_KEY_FILE to create a key file
+    host: str | None = None  # a local address on which the nodes listen, and which they announce to clients
 
 
 @dataclass(frozen=True, slots=True)
 class UpResult:
-    created: bool  # a new cluster
-    started: list[NodeId]  # empty: it ran already, nothing was changed
+    created: bool  # whether the cluster is new
+    started: list[NodeId]  # empty if the cluster was already running
     seconds: float  # until every shard served
     warnings: list[str]  # what --allow-unsafe-placement allowed
-    failed: dict[NodeId, str]  # nodes that ended again, and why; every shard serves without them
+    # Nodes that exited after starting, with the reason; every shard serves without them
+    failed: dict[NodeId, str]
 
 
 def up(
     launcher: Launcher, options: UpOptions, on_progress: Progress | None = None, *, seed: Seed | None = None
 ) -> UpResult:
-    """Make and start the cluster, or start what of it does not run. Raises AzimuthError; then nothing is
-    half-done. With `seed` a new one is marked as one that lacks data.
+    """Create and start the cluster, or start the nodes of an existing cluster that are not running.
+
+    With `seed`, a new cluster is marked as half restored. Raises AzimuthError after rolling back.
     """
     begin = time.monotonic()
     launcher.check_usable()
@@ -108,12 +111,13 @@ def make(
     *,
     seed: Seed | None = None,
 ) -> UpResult:
-    """A new cluster, as it is described; otherwise as `up`."""
+    """Create and start a new cluster from `config`. Handles `seed` and errors like `up`."""
     begin = time.monotonic()
     warnings = check_survives_a_zone(config, launcher.config_path)
     check_provider(config.encryption)
     made_directory = launcher.create(config, restoring=seed is not None)
-    # Without the lock nothing is undone: another `up` has found the description and is at work on it.
+    # Roll back only while holding the lock: another `up` may have found cluster.toml and be starting the
+    # nodes.
     with launcher.locked(on_progress), removed_on_error(launcher, made_directory=made_directory):
         if seed is not None:
             seed()
@@ -149,7 +153,8 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
 
 
 def _wait_again(launcher: Launcher, on_progress: Progress | None) -> None:
-    """All run; an earlier `up` may have been killed before all served, and some may be paused."""
+    """Wait until a cluster whose nodes all run is serving, since an earlier `up` may have been killed before
+    that. Raises LaunchError if paused nodes prevent it."""
     paused = launcher.paused()
     awake = [node for node in launcher.node_ids() if node not in paused]
     launcher.wait_serving(awake, on_progress=on_progress)
@@ -164,7 +169,8 @@ def _wait_again(launcher: Launcher, on_progress: Progress | None) -> None:
 def _start_all(
     launcher: Launcher, on_progress: Progress | None, spare_the_rest: bool = False, timeout_s: float = SERVE_S
 ) -> tuple[list[NodeId], dict[NodeId, str]]:
-    """Returns those that were started, and those that have ended since."""
+    """Start all stopped nodes and wait until the shards serve. Returns the nodes that started, and those that
+    exited, with the reason."""
     started = launcher.start(launcher.startable(), on_progress)
     if on_progress is not None:
         on_progress(f"started {counted(len(started), 'node')}")
@@ -179,9 +185,8 @@ def counted(number: int, thing: str) -> str:
 
 
 def plan(options: UpOptions) -> ClusterConfig:
-    """The description of a new cluster, with engine, placement and ports checked. Raises ConfigError,
-    EngineError.
-    """
+    """Return the configuration of a new cluster, after checking engine, placement and ports. Raises
+    ConfigError or EngineError."""
     durability = options.durability or "journal"
     if durability == "async" and options.election_timeout_ms is not None:
         raise ConfigError("--election-timeout-ms cannot be used with --durability async")
@@ -226,7 +231,8 @@ def plan(options: UpOptions) -> ClusterConfig:
 
 
 def provider_for(asked: str, cluster_id: str) -> str:
-    """As cluster.toml has it. Of a file the whole path: nodes may run elsewhere."""
+    """Return the key provider `asked` in the form that cluster.toml stores. A file path is made absolute,
+    because nodes run in other directories."""
     if asked == NEW_KEY_FILE:
         return f"file:{default_path(cluster_id)}"
     kind, _, rest = checked_provider(asked).partition(":")
@@ -234,7 +240,8 @@ def provider_for(asked: str, cluster_id: str) -> str:
 
 
 def check_provider(provider: str) -> None:
-    """That it wraps and unwraps, before anything is encrypted. A key file that is not there is made."""
+    """Check that `provider` can wrap and unwrap a key, before anything is encrypted. Creates a missing key
+    file."""
     if not provider:
         return
     found = provider_of(provider)
@@ -246,7 +253,7 @@ def check_provider(provider: str) -> None:
 
 
 def without_journals(topology: Topology) -> Topology:
-    """The same without journal-only nodes, whose log an asynchronous cluster has not."""
+    """Return `topology` without its journal-only nodes, which an asynchronous cluster does not use."""
     shards = tuple(
         replace(shard, nodes=tuple(node for node in shard.nodes if not node.journal_only))
         for shard in topology.shards
@@ -255,7 +262,7 @@ def without_journals(topology: Topology) -> Topology:
 
 
 def scaled_raft(election_timeout_ms: tuple[int, int] | None) -> RaftConfig:
-    """Raft's times for an election timeout; heartbeat and lease keep the proportions of the defaults."""
+    """Return the Raft timing for an election timeout. Heartbeat and lease keep their default proportions."""
     if election_timeout_ms is None:
         return RaftConfig()
     low, high = election_timeout_ms
@@ -274,7 +281,7 @@ def scaled_raft(election_timeout_ms: tuple[int, int] | None) -> RaftConfig:
 
 
 def check_agrees(config: ClusterConfig, options: UpOptions) -> None:
-    """ConfigError if an option was given that contradicts the saved cluster."""
+    """Raise ConfigError if a given option contradicts the saved configuration."""
     if options.encrypt and not config.encryption:
         raise ConfigError("this cluster is not encrypted; `azimuth keys enable` encrypts it while it runs")
     topology = config.topology
@@ -310,7 +317,8 @@ def check_agrees(config: ClusterConfig, options: UpOptions) -> None:
 
 
 def asked_provider(asked: str, config: ClusterConfig) -> str:
-    """A mere `--encrypt` is content with any."""
+    """Return the key provider that the option value `asked` stands for. A bare `--encrypt` accepts the
+    configured provider."""
     if asked == NEW_KEY_FILE and config.encryption:
         return config.encryption
     return provider_for(asked, config.topology.cluster_id)
@@ -319,10 +327,10 @@ def asked_provider(asked: str, config: ClusterConfig) -> str:
 def free_base_port(
     shards: int, replicas: int, azs: Sequence[str], within: Sequence[int] = BASE_PORTS, host: str = HOST
 ) -> int:
-    """A base port from which all ports of such a cluster, however durable, are free right now, and none of
-    which the system gives to outgoing connections: a zone that is down shall find its own again.
+    """Return a base port from `within` at which all ports of such a cluster are free, with either durability.
 
-    `within`: where the nodes' ports for clients are to be.
+    No port is in the ephemeral range, so a stopped zone finds its ports free when it restarts. `within` is
+    the range for the client ports. Raises ConfigError if no base port is found.
     """
     chance = random.Random()
     for _ in range(100):
@@ -339,16 +347,18 @@ def free_base_port(
 
 
 def ports_apart(clusters: int) -> list[range]:
-    """A `within` for each of so many clusters side by side: whatever one of them listens on is no port of
-    another, not even of one whose zones are down, when nothing shows that a port is taken."""
+    """Return disjoint port ranges for `clusters` parallel clusters, to pass to `free_base_port`.
+
+    Probing alone cannot keep the clusters apart, because the ports of a stopped zone look free.
+    """
     width = BUS_PORT_OFFSET // clusters
     first = BASE_PORT_LEAST
     return [range(first + number * width, first + (number + 1) * width) for number in range(clusters)]
 
 
 def down(launcher: Launcher, wipe: bool = False) -> list[NodeId]:
-    """End everything; returns the nodes that ran. With `wipe`, delete the data too."""
-    launcher.config  # noqa: B018  # where there is no cluster, not even a lock is made
+    """Stop all nodes and return those that were running. With `wipe`, also delete the data."""
+    launcher.config  # noqa: B018  # raises if there is no cluster, before a lock file is created
     with launcher.locked():
         ended = launcher.stop(launcher.node_ids())
         if wipe:

@@ -1,7 +1,7 @@
-"""`azimuth metrics --cloudwatch`: MemoryDB's metrics, sent to CloudWatch or whatever speaks like it.
+"""`azimuth metrics --cloudwatch`: sends MemoryDB's metrics to CloudWatch or a compatible service.
 
-Each has the dimension `ClusterName`, and those of a node `NodeId`, too. A namespace may not begin with `AWS/`
-unless it is Amazon's own, so alarms that were made for MemoryDB need another one.
+Every metric has the dimension `ClusterName`, and node metrics also have `NodeId`. Only Amazon's namespaces
+may begin with `AWS/`, so alarms that were written for MemoryDB need a different namespace.
 """
 
 from datetime import UTC, datetime
@@ -12,17 +12,17 @@ from azimuth.cluster.control.monitoring.memorydb_metrics import Datum, measure
 from azimuth.cluster.control.monitoring.poller import ClusterSample
 
 NAMESPACE: Final = "MemoryDB"
-BATCH: Final = 500  # of at most 1,000 and 1 MB in a request
+BATCH: Final = 500  # a request may hold at most 1,000 data points and 1 MB
 
 
 class CloudWatch:
     def __init__(self, endpoint_url: str | None, namespace: str) -> None:
-        """ConfigError as `aws_client`."""
+        """Create the CloudWatch client. Raises ConfigError if boto3 is missing or misconfigured."""
         self._client = aws_client("cloudwatch", endpoint_url)
         self._namespace = namespace
 
     def send(self, sample: ClusterSample) -> int:
-        """What the period between two looks was like. Returns how many figures that were. Raises NotSent."""
+        """Send the metrics for the period that `sample` covers, and return their number. Raises NotSent."""
         at = datetime.now(UTC)
         measured = measure(sample.topology, sample.before, sample.now)
         data = [_described(datum, sample.topology.name, at) for datum in measured]

@@ -1,18 +1,18 @@
-"""`azimuth cost`: what a cluster, with the traffic that it has now, would cost a month as Amazon MemoryDB,
-and as ElastiCache beside it: Serverless and on nodes, unless a price file has none.
+"""`azimuth cost`: estimates the monthly cost of a cluster's current traffic on Amazon MemoryDB, on
+ElastiCache Serverless, and on ElastiCache nodes if the price file lists any.
 
-`measure` looks twice at a running cluster; `bills` is arithmetic. The prices are in a small file
-(prices.toml), which says where they come from. What counts as what:
+`measure` samples a running cluster twice, and `bills` does the arithmetic. prices.toml holds the prices
+and names their source.
 
-| they charge for | we take |
+| AWS charges for | measured as |
 |---|---|
-| node hours | the nodes with an engine; members that only keep the log are part of their service |
-| data written | bytes of committed effects, once a shard |
+| node hours | the nodes with an engine; AWS does not bill the equivalent of journal-only nodes |
+| data written | bytes of committed effects, counted once per shard |
 | snapshot storage | the snapshots in the cluster's store |
-| transfer | what engines exchange with clients, as far as it crosses zones if clients are in all of them |
+| transfer | the share of client traffic that crosses zones if clients are spread over all zones |
 
-Left out: reserved nodes, taxes, the free part of snapshot storage, and what a cluster that differs by day and
-night averages to: measure at both times.
+Not modelled: reserved nodes, taxes, free snapshot storage, and traffic that varies between day and night
+(measure at both times).
 """
 
 import math
@@ -31,7 +31,7 @@ from azimuth.cluster.strict_toml import Table, read_file, read_toml
 
 PRICES: Final = Path(__file__).with_name("prices.toml")
 PRICES_BYTES_MAX: Final = 1 << 20
-HOURS: Final = 730  # a month
+HOURS: Final = 730  # per month
 SECONDS: Final = HOURS * 3600
 GB: Final = 1e9
 REQUEST_BYTES: Final = 1000
@@ -40,16 +40,16 @@ CACHE: Final = "a cache: it may lose acknowledged writes"
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """What was measured, of the whole cluster."""
+    """The measured usage of a whole cluster."""
 
     shards: int
-    nodes: int  # with an engine
+    nodes: int  # nodes with an engine
     zones: int
-    memory_bytes: int  # of all primaries
-    shard_memory_bytes: int  # of the largest
+    memory_bytes: int  # total of all primaries
+    shard_memory_bytes: int  # of the largest shard
     written_bytes_s: float
     commands_s: float
-    client_bytes_s: float  # both ways
+    client_bytes_s: float  # sent and received
     snapshot_bytes: int
 
 
@@ -58,7 +58,7 @@ class Line:
     what: str
     quantity: float
     unit: str
-    price: float  # of one unit
+    price: float  # per unit
     month: float
 
 
@@ -85,7 +85,7 @@ class Bill:
 
 
 class Prices:
-    """What is missing, or no price, is a ConfigError when it is asked for."""
+    """A price list. Looking up a missing or invalid price raises ConfigError."""
 
     def __init__(self, root: Table) -> None:
         self._root = root
@@ -100,7 +100,7 @@ class Prices:
         return "nodes" in self._root.table(table)
 
     def nodes(self, table: str) -> list[tuple[str, float, float]]:
-        """(type, memory in GB, price an hour), the smallest first."""
+        """Return (type, memory in GB, hourly price) for each node type of a service, smallest first."""
         service = self._root.table(table)
         rows = [(row.take("type", str, ""), _price(row, "memory_gb"), _price(row, "hour"))
                 for row in service.tables("nodes")]  # fmt: skip
@@ -120,7 +120,7 @@ def _price(table: Table, key: str) -> float:
 
 
 def read_prices(path: Path = PRICES) -> Prices:
-    """ConfigError, one line, if this is no TOML file."""
+    """Read a price list. Raises ConfigError if the file is unreadable or not valid TOML."""
     return Prices(read_toml(read_file(path, PRICES_BYTES_MAX, "price list"), str(path)))
 
 
@@ -137,7 +137,7 @@ class _Reading:
 
 
 def measure(launcher: Launcher, admin: AdminClient, seconds: float, say: Progress) -> Usage:
-    """Raises AzimuthError if a shard has no primary to ask."""
+    """Measure the cluster's usage for `seconds`. Raises AzimuthError if a shard has no primary."""
     before = _read(launcher, admin)
     end = before.at + seconds
     while (left := end - time.monotonic()) > 0:
@@ -177,7 +177,8 @@ def usage_between(launcher: Launcher, before: _Reading, after: _Reading) -> Usag
     seconds = max(after.at - before.at, 1e-3)
 
     def rate(old: Mapping[str, int], new: Mapping[str, int]) -> float:
-        """A node that was started again meanwhile has begun at zero, and is left out."""
+        """Return the total increase per second of the counters. A counter that was reset by a restart counts
+        as zero."""
         return sum(max(0, new[key] - old[key]) for key in new if key in old) / seconds
 
     topology = launcher.topology
@@ -195,7 +196,7 @@ def usage_between(launcher: Launcher, before: _Reading, after: _Reading) -> Usag
 
 
 def snapshot_bytes(launcher: Launcher) -> int:
-    """Of all snapshots in the cluster's store; 0 if it cannot be read."""
+    """Return the total size of the snapshots in the cluster's store, or 0 if the store cannot be read."""
     from azimuth.cluster.control.snapshots.catalog import list_sets
     from azimuth.cluster.control.snapshots.locations import open_repository
 
@@ -210,7 +211,7 @@ def snapshot_bytes(launcher: Launcher) -> int:
 
 
 def bills(usage: Usage, prices: Prices) -> list[Bill]:
-    """Raises ConfigError if the prices are not complete."""
+    """Return the estimated monthly bill for each service. Raises ConfigError if a price is missing."""
     found = [_memorydb(usage, prices), _elasticache(usage, prices)]
     return [*found, _elasticache_nodes(usage, prices)] if prices.has_nodes("elasticache") else found
 
@@ -220,7 +221,7 @@ def _line(what: str, quantity: float, unit: str, price: float) -> Line:
 
 
 def _nodes(usage: Usage, prices: Prices, table: str) -> tuple[Line, str]:
-    """The smallest that do, and what is to be said if none does."""
+    """Return the bill line for the smallest node type that fits a shard, and a warning if none fits."""
     nodes = prices.nodes(table)
     needed = usage.shard_memory_bytes / GB
     name, memory, hour = next((node for node in nodes if node[1] >= needed), nodes[-1])

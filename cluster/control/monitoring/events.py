@@ -1,10 +1,10 @@
-"""`azimuth events`: one history out of what every node has seen (cluster/runtime/logs/events.py).
+"""`azimuth events`: merges the event logs of all nodes into one history (cluster/runtime/logs/events.py).
 
-`tell` is the rule, without I/O: from the same lines it makes the same events in the same order, whichever
-command asks and whenever. Nodes only say what happened to themselves, and leaders which members they miss;
-that a failover is complete, or a whole zone lost, follows from that.
+`tell` does the merge without I/O, so the same lines always give the same events in the same order. A node
+logs only what happened to itself, and a leader also logs which members it cannot reach. Completed failovers
+and lost zones are derived from those lines.
 
-Order is that of the nodes' clocks, but what a new primary has caused never stands before it.
+Events are ordered by the nodes' clocks, except that role changes caused by a new primary never precede it.
 """
 
 import json
@@ -23,7 +23,8 @@ _PRIMARY_FIRST: Final = {"primary": 0}
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """`message` is for people, and for a failover in the words of MemoryDB."""
+    """An entry in the cluster's history. `message` is for people, and uses MemoryDB's wording for a
+    failover."""
 
     at: str  # ISO 8601, UTC
     event: str
@@ -42,18 +43,22 @@ class Event:
 
 
 def read_history(launcher: Launcher, *, ask: bool = True) -> list[Event]:
-    """Asks every node, and reads what those here have left that do not answer. Without `ask` only that."""
+    """Return the cluster's event history, oldest first.
+
+    Each node is asked for its events. If it does not answer, or `ask` is False, its local files are read
+    instead.
+    """
     nodes, told = launcher.node_ids(), dict[NodeId, bytes]()
     if ask:
         with launcher.admin() as admin:
             told = admin.events(nodes)
     found = [told[node] if node in told else read_events(launcher.node_directory(node)) for node in nodes]
-    found.append(read_events(launcher.directory))  # of those that were removed
+    found.append(read_events(launcher.directory))  # events of removed nodes
     return tell((line for data in found for line in parsed(data)), launcher.topology)
 
 
 def parsed(data: bytes) -> Iterable[Line]:
-    """Without what is torn."""
+    """Yield the events in the JSON lines `data`, skipping torn or incomplete lines."""
     for text in data.splitlines():
         try:
             line = json.loads(text)
@@ -64,7 +69,7 @@ def parsed(data: bytes) -> Iterable[Line]:
 
 
 def tell(lines: Iterable[Line], topology: Topology) -> list[Event]:
-    """The history, the oldest first."""
+    """Merge the event lines of all nodes into the cluster's history, oldest first."""
     history = _History(topology)
     for at, line in _in_order(list(lines)):
         history.add(at, line)
@@ -72,7 +77,8 @@ def tell(lines: Iterable[Line], topology: Topology) -> list[Event]:
 
 
 def _in_order(lines: list[Line]) -> list[tuple[str, Line]]:
-    """With the time at which each counts."""
+    """Sort `lines` and pair each with its effective time. A role change never precedes the primary of its
+    term."""
     primaries = {
         (line["shard"], line.get("term")): line["timestamp"] for line in lines if line.get("new") == "primary"
     }
@@ -148,7 +154,7 @@ class _History:
 
     def _on_serving(self, at: str, line: Line) -> None:
         shard, node, new = line["shard"], line["node"], line["new"]
-        if new in ("primary", "replica"):  # a leader that missed it may lead no more
+        if new in ("primary", "replica"):  # the leader that reported the node lost may have been deposed
             self._on_missed(at, shard, node, is_lost=False)
         if new == "primary":
             old = self._primaries.get(shard)
@@ -166,7 +172,8 @@ class _History:
             self.events.append(Event(at, "node_recovered", message, shard, node))
 
     def _on_missed(self, at: str, shard: str, node: str, *, is_lost: bool) -> None:
-        """Each new leader says it again."""
+        """Record that `node` was lost or found, and its zone too if that follows. Ignores the repeated
+        reports of each new leader."""
         if (node in self._lost) == is_lost:
             return
         spec = self._topology.find(NodeId(node))

@@ -1,4 +1,4 @@
-"""Where `azimuth logs --to` sends lines: a file that is rotated, syslog, or CloudWatch Logs."""
+"""Destinations for `azimuth logs --to`: a rotating file, syslog, or CloudWatch Logs."""
 
 import json
 import logging
@@ -19,7 +19,7 @@ from azimuth.cluster.control.monitoring.logs import Line
 from azimuth.cluster.errors import ConfigError
 
 FILES_KEPT: Final = 5
-EVENTS_MAX, EVENTS_BYTES_MAX, EVENT_BYTES = 10_000, 1_000_000, 26  # CloudWatch's, of a request
+EVENTS_MAX, EVENTS_BYTES_MAX, EVENT_BYTES = 10_000, 1_000_000, 26  # CloudWatch's request limits
 AGE_MAX_MS: Final = 23 * 3_600_000
 SYSLOG_PORT: Final = 514
 _LIKE_A_SERVICE: Final = re.compile(r"(syslog|cloudwatch)(:|$)|\w+://")  # never meant as a file name
@@ -28,11 +28,12 @@ _SYSLOG: Final = re.compile(r"syslog(?:://([^/:]+|\[[^]]+\])(?::(\d+))?)?")
 
 class Destination(Protocol):
     def send(self, lines: Sequence[Line]) -> None:
-        """Raises NotSent."""
+        """Deliver `lines`. Raises NotSent on failure."""
 
 
 def destination(text: str, *, cluster: str, file_mb: int, endpoint_url: str | None) -> Destination:
-    """`text` as the user gives it: PATH, syslog, syslog://HOST[:PORT], cloudwatch:GROUP. ConfigError."""
+    """Return the destination that `text` names: PATH, syslog, syslog://HOST[:PORT] or cloudwatch:GROUP.
+    Raises ConfigError."""
     if text.startswith("cloudwatch:") and text != "cloudwatch:":
         return _CloudWatchLogs(text.removeprefix("cloudwatch:"), cluster, endpoint_url)
     match = _SYSLOG.fullmatch(text)
@@ -49,7 +50,7 @@ def destination(text: str, *, cluster: str, file_mb: int, endpoint_url: str | No
 
 
 class _Handler:
-    """One of Python's own."""
+    """A destination that writes through a handler of Python's `logging` module."""
 
     def __init__(self, handler: logging.Handler, name: str) -> None:
         self._handler = handler
@@ -68,11 +69,11 @@ class _File(RotatingFileHandler):
         super().__init__(path, maxBytes=bytes_max, backupCount=FILES_KEPT, encoding="utf-8")
 
     def _open(self) -> TextIOWrapper:
-        """Private, because it names the cluster's administrators."""
+        """Open the file with mode 0600, because the log names the cluster's administrators."""
         return open(self.baseFilename, "a", encoding="utf-8", opener=_private)
 
     def handleError(self, record: logging.LogRecord) -> None:
-        raise  # it is called where an exception is being handled
+        raise  # `logging` calls this method from an `except` block
 
 
 class _Syslog(SysLogHandler):
@@ -80,7 +81,7 @@ class _Syslog(SysLogHandler):
     append_nul = False
 
     def handleError(self, record: logging.LogRecord) -> None:
-        raise  # as above
+        raise  # `logging` calls this method from an `except` block
 
 
 def _private(path: str, flags: int) -> int:
@@ -88,7 +89,7 @@ def _private(path: str, flags: int) -> int:
 
 
 class _CloudWatchLogs:
-    """A stream for each log of each node."""
+    """A CloudWatch Logs destination, with one stream for each log of each node."""
 
     def __init__(self, group: str, cluster: str, endpoint_url: str | None) -> None:
         self._client = aws_client("logs", endpoint_url)
@@ -126,18 +127,21 @@ class _CloudWatchLogs:
 
 
 def _event(line: Line, now_ms: int) -> dict[str, Any]:
-    """CloudWatch drops what is older than it keeps, or from the future, and a request may not span more than
-    a day. So a line that is not of the last day gets a time that is; its own stays in it."""
+    """Convert `line` to a CloudWatch log event, with its timestamp clamped to the last day.
+
+    CloudWatch drops events that are too old or in the future, and a request may span at most a day. The
+    message keeps the original timestamp.
+    """
     at_ms = int(datetime.fromisoformat(line["timestamp"]).timestamp() * 1000)
     return {"timestamp": min(max(at_ms, now_ms - AGE_MAX_MS), now_ms), "message": json.dumps(line)}
 
 
 def _batches(events: list[dict[str, Any]]) -> list[list[dict[str, Any]]]:
-    """Of at most what one request may have."""
+    """Split `events` into batches that fit CloudWatch's limits for one request."""
     batches: list[list[dict[str, Any]]] = []
     size = 0
     for event in events:
-        size += len(event["message"]) + EVENT_BYTES  # JSON in ASCII
+        size += len(event["message"]) + EVENT_BYTES  # the JSON is ASCII, so characters are bytes
         if not batches or size > EVENTS_BYTES_MAX or len(batches[-1]) == EVENTS_MAX:
             batches.append([])
             size = len(event["message"]) + EVENT_BYTES

@@ -1,9 +1,8 @@
-"""`azimuth logs --slow|--engine|--audit`: one log of a whole cluster, out of those of its nodes
-(cluster/runtime/logs/reader.py).
+"""`azimuth logs --slow|--engine|--audit`: merges the logs of all nodes (cluster/runtime/logs/reader.py).
 
-Positions are kept here, by log and node, so that reading goes on where it stopped. Of a node that does not
-answer, what it has left on this machine is read. To the audit log belong the acts of the command line, too:
-where the line of an act is among those that are read, what nodes say of the same act is left out.
+Read positions are kept per log and node, so each read continues where the previous one stopped. If a node
+does not answer, its files on this machine are read instead. The audit log includes the audit events of the
+command line. If such an event is among the lines read, the nodes' lines for the same event are omitted.
 """
 
 import json
@@ -19,7 +18,7 @@ from azimuth.cluster.runtime.logs.rotating_file import read_after
 from azimuth.cluster.types import NodeId
 
 Line = dict[str, Any]
-Positions = dict[str, dict[str, str]]  # by log, then by node; of the command line's acts the node is HERE
+Positions = dict[str, dict[str, str]]  # by log, then by node; HERE stands for the command line's audit log
 HERE: Final = ""
 
 
@@ -31,16 +30,16 @@ class ClusterLogs:
         nodes: Sequence[NodeId] | None = None,
         positions: Positions | None = None,
     ) -> None:
-        """`nodes`: default all, those that join later, too."""
+        """Create a reader of `logs` on `nodes`. The default is all nodes, including those that join later."""
         self._launcher = launcher
         self._logs = logs
         self._nodes = nodes
-        self.silent: set[NodeId] = set()  # whose lines were missing when it was last read
+        self.silent: set[NodeId] = set()  # nodes whose lines the last read could not get
         self.positions: Positions = {} if positions is None else positions
 
     def read(self) -> list[Line]:
-        """What is new, the oldest first."""
-        launcher = Launcher(self._launcher.directory)  # anew: members come and go
+        """Return the lines that were logged since the last read, oldest first."""
+        launcher = Launcher(self._launcher.directory)  # reload cluster.toml, because members change
         nodes = self._nodes or launcher.node_ids()
         found: list[Line] = []
         self.silent = set()
@@ -57,7 +56,7 @@ class ClusterLogs:
             yield from _pieces(launcher.directory / AUDIT_NAME, positions, HERE)
         left = list(nodes)
         with launcher.admin(allow_expired_certificate=True) as admin:
-            while left:  # a node gives a piece at a time
+            while left:  # a node returns one chunk per request
                 told = admin.logs(log, {node: positions.get(node, "") for node in left})
                 for node in left:
                     if node in told:
@@ -90,7 +89,7 @@ class ServiceLogs:
         self.positions: Positions = {} if positions is None else positions
 
     def read(self) -> list[Line]:
-        """What is new, the oldest first."""
+        """Return the lines that were logged since the last read, oldest first."""
         positions, found = self.positions.setdefault("audit", {}), list[Line]()
         for name in (AUDIT_NAME, REFUSED_NAME):
             for data in _pieces(self._root / name, positions, name):
@@ -99,7 +98,7 @@ class ServiceLogs:
 
 
 def _pieces(path: Path, positions: dict[str, str], name: str) -> Iterator[bytes]:
-    """All that a file has behind the position of this name."""
+    """Yield the contents of `path` after `positions[name]` in chunks, and advance that position."""
     while True:
         data, positions[name] = read_after(path, positions.get(name, ""))
         if not data:
@@ -108,7 +107,7 @@ def _pieces(path: Path, positions: dict[str, str], name: str) -> Iterator[bytes]
 
 
 def _parsed(data: bytes) -> Iterator[Line]:
-    """Without what is torn."""
+    """Yield the JSON objects in `data`, one per line, skipping torn lines."""
     for text in data.splitlines():
         with suppress(ValueError):
             line = json.loads(text)
@@ -117,6 +116,7 @@ def _parsed(data: bytes) -> Iterator[Line]:
 
 
 def _once(lines: Iterable[Line]) -> list[Line]:
+    """Drop the nodes' lines for audit events that the command line has logged itself."""
     lines = list(lines)
     told = {line["act"] for line in lines if "node" not in line and "act" in line}
     return [line for line in lines if "node" not in line or line.get("act") not in told]

@@ -1,16 +1,18 @@
-"""MemoryDB's metrics, under the names that CloudWatch has for them, of each node and of the whole cluster.
+"""MemoryDB's metrics under their CloudWatch names, for each node and for the whole cluster.
 
-A `NodeSample` is what one node said at one moment. Most of MemoryDB's metrics are about a period, so they
-need two: what grew between them, or how two things grew that are divided. Before the first look there was
-nothing, so that one tells of the time since the start. What a node does not say it has no metric of.
+A `NodeSample` holds what one node reported at one time. Most MemoryDB metrics describe a period, so they need
+two samples: the metric is the increase of a counter, or the ratio of two increases. The first sample covers
+the time since the node started. A node has no metric for values that it does not report.
 
-Of the whole cluster:
+Rules for the whole cluster:
 
-1. What can be added up is; what is divided is divided when both sides are added up.
-2. Copies count once: keys of primaries only, and on replicas no writes, for these came from their primary.
-3. Machines count once, however many nodes are on them.
+1. Additive values are summed. For a ratio, numerators and denominators are summed before dividing.
+2. Replicated data count once: keys only on primaries, and no writes on replicas, which repeat their
+   primary's.
+3. A host counts once, however many nodes run on it.
 
-`METRICS` is the list. Left out: `ReplicationDelayedWriteCommands`. Here each write waits for its commit.
+`METRICS` lists all metrics. `ReplicationDelayedWriteCommands` is omitted, because every write waits for its
+commit.
 """
 
 import re
@@ -24,38 +26,38 @@ from azimuth.cluster.types import NodeId
 
 
 class Calls(NamedTuple):
-    """Of one command, since the engine began."""
+    """The call count and total time of one command since the engine started."""
 
     command: str
-    categories: frozenset[str]  # "@read"
+    categories: frozenset[str]  # ACL categories, such as "@read"
     number: float
     us: float
 
 
 @dataclass(frozen=True, slots=True)
 class NodeSample:
-    """`counters`, `info` and `host` as the node gives them (proto/admin.proto)."""
+    """One node's statistics at one time. `counters`, `info` and `host` are as in proto/admin.proto."""
 
     at_s: float = 0.0  # monotonic
     serving: str = ""
     confirmed: bool = False
     committed: int = 0  # bytes of effects
     lag_s: float = 0.0
-    age_s: float = 0.0  # of the engine
+    age_s: float = 0.0  # the engine's uptime
     counters: Mapping[str, int] = field(default_factory=dict)
     info: Mapping[str, str] = field(default_factory=dict)
     host: Mapping[str, float] = field(default_factory=dict)
     calls: tuple[Calls, ...] = ()
 
     def asked(self, *, is_replica: bool) -> "NodeSample":
-        """Only what clients wanted: not the writes that a replica repeats."""
+        """Return the sample with client commands only. On a replica, that excludes the replicated writes."""
         if not is_replica:
             return self
         calls = tuple(each for each in self.calls if "@write" not in each.categories)
         return replace(self, calls=calls, counters={**self.counters, "replies_waited_us": 0})
 
 
-Value = Callable[[NodeSample], float]  # KeyError: this node does not say
+Value = Callable[[NodeSample], float]  # raises KeyError if the node does not report the value
 Unit = Literal["Bytes", "Count", "Percent", "Seconds", "Milliseconds", "Microseconds", "Bytes/Second", "None"]
 
 
@@ -64,17 +66,17 @@ class MemoryDbMetric(NamedTuple):
     unit: Unit
     value: Value
     per: Value | None = None
-    grows: bool = False  # since the node or the engine began: what counts is how much in the period
-    across: Callable[[Iterable[float]], float] = sum  # rule 1, or max or min
-    of: Literal["nodes", "primaries", "hosts"] = "nodes"  # rules 2 and 3
-    asked: bool = False  # rule 2 also for a node by itself
+    grows: bool = False  # cumulative since the node or engine started; the metric is the increase per period
+    across: Callable[[Iterable[float]], float] = sum  # how the values of nodes are combined: sum, max or min
+    of: Literal["nodes", "primaries", "hosts"] = "nodes"  # what counts towards the cluster's value
+    asked: bool = False  # exclude replicated writes from a replica's own value too
 
 
 class Datum(NamedTuple):
     metric: MemoryDbMetric
-    value: float  # in a period
-    total: float  # since the start, of what grows
-    node: NodeSpec | None  # None: the cluster
+    value: float  # for the period
+    total: float  # since the start, for cumulative metrics
+    node: NodeSpec | None  # None for the whole cluster
 
 
 def _info(*names: str) -> Value:
@@ -90,7 +92,7 @@ def _host(name: str) -> Value:
 
 
 def _keys(look: NodeSample) -> float:
-    look.info["used_memory"]  # an engine that answers
+    look.info["used_memory"]  # raises KeyError unless the engine answered
     return in_databases(look.info, "keys")
 
 
@@ -112,7 +114,7 @@ def _among(look: NodeSample, categories: Sequence[str]) -> Iterator[Calls]:
         raise KeyError("commandstats")
     calls = (
         each for each in look.calls if each.command != "memory|usage"
-    )  # the consistency check's, per key
+    )  # the consistency check sends it for each key
     return (each for each in calls if not each.categories.isdisjoint(categories))
 
 
@@ -139,7 +141,8 @@ def _lag(look: NodeSample) -> float:
 
 
 def _written_us(look: NodeSample) -> float:
-    """With the time for which replies waited for their commit. Hardly any read does."""
+    """Return the microseconds spent on writes, including the time that replies waited for a commit. Reads
+    rarely wait."""
     return _us("@write")(look) + look.counters["replies_waited_us"]
 
 
@@ -208,7 +211,7 @@ METRICS: Final = (
 
 
 class _Part(NamedTuple):
-    """What one node has of a metric."""
+    """One node's contribution to a metric."""
 
     value: float
     per: float
@@ -222,18 +225,19 @@ class _Part(NamedTuple):
 
 
 def fields_of(text: str) -> dict[str, str]:
-    """calls=1,usec=2 …"""
+    """Parse an INFO value such as `calls=1,usec=2` into a dict."""
     return dict(pair.split("=", 1) for pair in text.split(",") if "=" in pair)
 
 
 def in_databases(info: Mapping[str, str], name: str) -> float:
-    """`keys` or `expires` of all databases together."""
+    """Return the sum of the field `name` (`keys` or `expires`) over all databases in `info`."""
     found = (fields_of(text) for field, text in info.items() if re.fullmatch(r"db\d+", field))
     return sum(float(each[name]) for each in found)
 
 
 def calls_in(info: Mapping[str, str], categories: Mapping[str, str]) -> tuple[Calls, ...]:
-    """A node of version 0.1 tells no categories: then nothing, rather than zeros."""
+    """Return the per-command statistics in `info`. Returns nothing, rather than zeros, for a node of version
+    0.1, which reports no categories."""
     found = []
     for name, value in info.items():
         command = name.removeprefix("cmdstat_")
@@ -247,8 +251,11 @@ def calls_in(info: Mapping[str, str], categories: Mapping[str, str]) -> tuple[Ca
 def measure(
     topology: Topology, before: Mapping[NodeId, NodeSample], now: Mapping[NodeId, NodeSample]
 ) -> Iterator[Datum]:
-    """Every metric of every node that has it, and of the cluster. `before`: the looks at the beginning of the
-    period; of a node without one it begins with the node."""
+    """Yield every metric for each node that has it, and for the cluster.
+
+    `before` holds the samples from the start of the period. For a node without one, the period begins at the
+    node's start.
+    """
     pairs = {node.id: (before.get(node.id), now[node.id]) for node in topology.nodes if node.id in now}
     asked = {node: _asked(*pair) for node, pair in pairs.items()}
     for metric in METRICS:
@@ -276,13 +283,14 @@ def _part(metric: MemoryDbMetric, before: NodeSample | None, now: NodeSample) ->
         return _Part(total, per, total)
     try:
         was, was_per = metric.value(before), 0.0 if metric.per is None else metric.per(before)
-    except KeyError:  # the engine was not there
+    except KeyError:  # the engine was down
         return _Part(total, per, total)
     return _Part(_growth(was, total), _growth(was_per, per), total)
 
 
 def _growth(before: float, now: float) -> float:
-    """What is less than before has begun anew."""
+    """Return the increase of a counter. A smaller value than before means that the counter restarted from
+    zero."""
     return now - before if now >= before else now
 
 

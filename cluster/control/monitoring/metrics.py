@@ -1,9 +1,8 @@
-"""The cluster's figures in Prometheus' text format: what `azimuth metrics` prints and serves.
+"""The cluster's metrics in Prometheus' text format, as `azimuth metrics` prints and serves them.
 
-Everything is asked for on request, of all nodes at once. A node that does not answer has one figure,
-`azimuth_node_up 0`. Names and units are as Prometheus wants them: seconds, bytes, and what only grows ends in
-`_total`; it begins anew with each life of a node or an engine. docs/metrics.md has the list.
-Beside them stand MemoryDB's own (memorydb_metrics.py).
+Each scrape polls all nodes in parallel. A node that does not answer has `azimuth_node_up 0`. Names and units
+follow Prometheus' conventions: seconds, bytes, and `_total` for counters, which reset when a node or engine
+restarts. docs/metrics.md lists the metrics. MemoryDB's metrics are exported too (memorydb_metrics.py).
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -27,13 +26,13 @@ DAY_S = 86_400
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """One number of a node, or of its engine."""
+    """The definition of one metric of a node or its engine."""
 
     source: str  # a counter of StatusReply, or a field of INFO
     name: str
     help: str
     kind: Literal["counter", "gauge"] = "counter"
-    unit: float = 1  # of the source, in the unit that the name ends in
+    unit: float = 1  # factor from the source's unit to the unit in the metric's name
 
 
 NODE = (
@@ -75,7 +74,7 @@ ENGINE = (
 
 @dataclass(slots=True)
 class _Families:
-    """One of each name, shared by all nodes."""
+    """The metric families by name, shared by all nodes."""
 
     found: dict[str, Metric] = field(default_factory=dict)
 
@@ -85,7 +84,7 @@ class _Families:
         family.add_metric(list(labels), value)
 
     def counter(self, name: str, text: str, labels: Iterable[str], value: float, *more: str) -> None:
-        """`more`: names of labels beside `LABELS`."""
+        """Add a counter sample. `more` names the labels that follow `LABELS`."""
         family = self.found.setdefault(
             name, CounterMetricFamily(f"azimuth_{name}", text, labels=[*LABELS, *more])
         )
@@ -103,7 +102,7 @@ class _Families:
 
 
 def families(sample: ClusterSample) -> Iterator[Metric]:
-    """Of every node of the cluster."""
+    """Yield the metric families for all nodes in `sample`."""
     found = _Families()
     for shard in sample.topology.shards:
         committed = committed_in(shard, sample.answers)
@@ -124,7 +123,7 @@ def families(sample: ClusterSample) -> Iterator[Metric]:
 
 
 def _voters(shard: ShardSpec, answers: Answers) -> Collection[str]:
-    """As the node that has most of the shard's log says; else those of the description."""
+    """Return the shard's voters as reported by its most up-to-date node, or else as configured."""
     own = [answers[node.id] for node in shard.nodes if node.id in answers and answers[node.id].voters]
     if own:
         return max(own, key=lambda answer: (answer.term, answer.commit_index)).voters
@@ -132,7 +131,8 @@ def _voters(shard: ShardSpec, answers: Answers) -> Collection[str]:
 
 
 def _memorydb(sample: ClusterSample) -> Iterator[Metric]:
-    """Under MemoryDB's names. What grows is given since the start, for `rate`."""
+    """Yield the metrics that have MemoryDB's names. Cumulative ones are totals since the start, for use with
+    `rate`."""
     found: dict[str, Metric] = {}
     for metric, value, total, node in measure(sample.topology, sample.before, sample.now):
         name = f"memorydb_{metric.name}" if node else f"memorydb_cluster_{metric.name}"
@@ -197,7 +197,7 @@ def _add_engine(found: _Families, labels: tuple[str, ...], info: bytes) -> None:
 
 
 class ClusterCollector(Collector):
-    """Asks a cluster whenever it is asked."""
+    """A Prometheus collector that polls the cluster on every scrape."""
 
     def __init__(self, watcher: Watcher) -> None:
         self._watcher = watcher

@@ -1,7 +1,7 @@
-"""Looking at a whole cluster again and again, for its metrics.
+"""Polls a cluster repeatedly for its metrics.
 
-Nodes are asked on request, all at once, and keep nothing for it. What was seen before, and since
-when a replica is behind, is remembered here.
+Nodes are polled on request, in parallel, and keep no state for it. This module remembers the previous sample
+and how long each replica has lagged.
 """
 
 import threading
@@ -29,7 +29,8 @@ Reports = Mapping[NodeId, admin_pb2.EngineInfoReply]
 
 @dataclass(frozen=True, slots=True)
 class ClusterSample:
-    """What one look has found, of the nodes that answer. `before`: what the one before had found."""
+    """The result of one poll, for the nodes that answered. `before` holds the samples of the previous
+    poll."""
 
     topology: Topology
     answers: Answers
@@ -39,7 +40,7 @@ class ClusterSample:
 
 
 def committed_in(shard: ShardSpec, answers: Answers) -> int | None:
-    """Bytes of effects, as its primary says; None if there is none."""
+    """Return the commit offset that the shard's primary reports, or None if no primary answered."""
     offsets = [
         answers[node.id].commit_offset
         for node in shard.nodes
@@ -49,23 +50,23 @@ def committed_in(shard: ShardSpec, answers: Answers) -> int | None:
 
 
 class Watcher:
-    """For several threads."""
+    """A poller that samples a cluster and remembers the previous sample. Thread-safe."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._lock = threading.Lock()
         self._before: dict[NodeId, NodeSample] = {}
-        # When a shard had committed how much. A replica is behind since the first of them that it lacks.
+        # Each shard's (time, commit offset) history. A replica's lag is the age of the first mark it lacks.
         self._marks: defaultdict[ShardId, deque[tuple[float, int]]] = defaultdict(
             partial(deque, maxlen=MARKS_KEPT)
         )
 
-        self._reached: dict[NodeId, int] = {}  # the highest offset that its engine ever had
+        self._reached: dict[NodeId, int] = {}  # the highest offset that each node's engine has applied
 
     def look(self) -> ClusterSample:
-        """ConfigError if there is no cluster any more."""
+        """Poll all nodes and return a sample. Raises ConfigError if the cluster was deleted."""
         with self._lock:
-            launcher = Launcher(self._directory)  # anew: members and shards come and go
+            launcher = Launcher(self._directory)  # reload cluster.toml, because members and shards change
             topology = launcher.topology
             with launcher.admin(allow_expired_certificate=True) as admin:
                 answers = self._ask(topology, admin)
@@ -80,7 +81,8 @@ class Watcher:
             return ClusterSample(topology, answers, reports, before, now)
 
     def _ask(self, topology: Topology, admin: AdminClient) -> Answers:
-        """Twice if a replica seems to be behind: a node answers with what its engine told before."""
+        """Return the status of all nodes. Polls twice if a replica seems to lag, because a node reports the
+        applied offset that it fetched on the previous request."""
         nodes = [node.id for node in topology.nodes]
         answers = ask(topology, admin, nodes)
         self._mark(topology, answers)
@@ -99,7 +101,7 @@ class Watcher:
         self, shard: ShardId, answer: admin_pb2.StatusReply, report: admin_pb2.EngineInfoReply | None
     ) -> NodeSample:
         at_s, node = time.monotonic(), NodeId(answer.node)
-        # An engine that is filled again begins at 0. It is behind since its node stopped getting on.
+        # A rebuilt engine restarts at offset 0. Lag counts from when the node stopped making progress.
         self._reached[node] = reached = max(self._reached.get(node, 0), answer.applied_offset)
         info = {} if report is None else parse_info(report.info)
         since = (at for at, committed in self._marks[shard] if committed > reached)
@@ -110,14 +112,15 @@ class Watcher:
             committed=answer.commit_offset,
             lag_s=at_s - next(since, at_s),
             age_s=self._engine_age_s(node, info, at_s),
-            counters=dict(answer.counters),  # protobuf's own map has 0 for what it has not
+            counters=dict(answer.counters),  # a protobuf map would return 0 for missing keys
             info=info,
             host={} if report is None else dict(report.host),
             calls=() if report is None else calls_in(info, report.categories),
         )
 
     def _engine_age_s(self, node: NodeId, info: Mapping[str, str], at_s: float) -> float:
-        """The engine tells whole seconds; between two looks that would be too coarse."""
+        """Return the engine's uptime. INFO has only whole seconds, so the time between polls is measured
+        locally."""
         before = self._before.get(node)
         if before is not None and info and before.info.get("run_id") == info.get("run_id"):
             return before.age_s + at_s - before.at_s

@@ -1,10 +1,11 @@
-"""`azimuth az drain` and `undrain`: a zone is taken out of service on purpose, and comes back.
+"""`azimuth az drain` and `undrain`: take a zone out of service on purpose, and bring it back.
 
-To drain: first it is certain that every shard stands without the zone. Then primaries move elsewhere. Then
-the nodes stop, one shard after the other, once their clients have gone (cluster/runtime/shutdown.py).
-Each step leaves a cluster that serves, so an interrupted command is given again, or taken back by `undrain`.
+A drain first verifies that every shard can serve without the zone. It then moves primaries to other zones,
+and stops the nodes shard by shard once their clients have left (cluster/runtime/shutdown.py). The cluster
+serves after each step, so an interrupted drain can be repeated, or reverted with `undrain`.
 
-To come back: the nodes start and catch up, and primaries move until zones have equally many, one at a time.
+An undrain starts the nodes, waits for them to catch up, and moves primaries one at a time until the zones are
+balanced.
 """
 
 import time
@@ -23,25 +24,26 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.types import NodeId, ShardId
 
-STAND_S = 60.0  # until the others have what was committed
-CATCH_UP_S = 600.0  # in which nothing more was applied
-# Clients try a lost node after ever longer pauses: valkey-glide's grow to 3.8 s. If they are sent there in
-# such a pause, their commands fail. So a node that was away gets no primary at once.
+STAND_S = 60.0  # timeout for the other nodes to apply what was committed
+CATCH_UP_S = 600.0  # timeout without any progress
+# Clients reconnect to a lost node with growing backoff, up to 3.8 s in valkey-glide. Commands that are
+# redirected to the node during the backoff fail, so a restarted node does not become primary at once.
 RECONNECT_S = 4.0
 POLL_S = 0.05
 
 
 @dataclass(slots=True)
 class Change:
-    """What was done, also when there was nothing to do."""
+    """The changes that a drain or undrain made, which may be none."""
 
     moved: list[FailedOver] = field(default_factory=list)
     nodes: list[NodeId] = field(default_factory=list)  # stopped, or started
-    left: list[NodeId] = field(default_factory=list)  # a supervisor runs them
+    left: list[NodeId] = field(default_factory=list)  # not stopped, because a supervisor runs them
 
 
 def drain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
-    """Returns when nothing of ours runs in the zone. Raises ConfigError, LaunchError; every shard serves."""
+    """Move all primaries out of `az` and stop its unsupervised nodes. Raises ConfigError or LaunchError;
+    every shard keeps serving."""
     zone, change = launcher.nodes_of_az(az), Change()
     _check_has_log(launcher)
     with launcher.locked(on_progress), launcher.admin() as admin:
@@ -53,7 +55,7 @@ def drain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
             here = [node.id for node in shard.nodes if node.id in zone]
             say = within(on_progress, f"shard {shard.id}", number, len(launcher.topology.shards))
             stands_without(launcher, admin, shard.id, here, say)
-            leave(launcher, admin, here, change.moved, say)  # nearly always: no node does
+            leave(launcher, admin, here, change.moved, say)  # rarely needed: a node has become primary again
             say(f"stopping {', '.join(here)}")
             change.nodes += launcher.stop(here)
     return change
@@ -66,7 +68,7 @@ def leave(
     moved: list[FailedOver],
     on_progress: Progress,
 ) -> None:
-    """None of these is a primary any more."""
+    """Fail over every shard whose primary is one of `nodes`, and append the results to `moved`."""
     answers = admin.statuses(nodes)
     leading = [ShardId(answer.shard) for answer in answers.values() if answer.serving == "primary"]
     for shard in sorted(leading):
@@ -85,8 +87,8 @@ def stands_without(
     gone: Collection[NodeId],
     on_progress: Progress,
 ) -> None:
-    """Waits until a majority of the shard's voters, and an engine that has everything, are elsewhere.
-    LaunchError names the missing nodes."""
+    """Wait until the shard has a voting majority and a caught-up engine without the nodes in `gone`. Raises
+    LaunchError, naming the missing nodes, if it does not."""
     check_has_successor(launcher, shard_id, gone)
     voters = [node for node in launcher.topology.shard(shard_id).nodes if not node.joining]
     others = [node for node in voters if node.id not in gone]
@@ -115,8 +117,8 @@ def stands_without(
 
 
 def undrain(launcher: Launcher, az: str, on_progress: Progress, reconnect_s: float = RECONNECT_S) -> Change:
-    """Returns when the zone's nodes have caught up, and primaries are spread. Raises ConfigError,
-    LaunchError."""
+    """Start the nodes of `az`, wait until they have caught up, and rebalance the primaries. Raises
+    ConfigError or LaunchError."""
     zone, change = launcher.nodes_of_az(az), Change()
     _check_has_log(launcher)
     with launcher.locked(on_progress):
@@ -126,13 +128,14 @@ def undrain(launcher: Launcher, az: str, on_progress: Progress, reconnect_s: flo
         with launcher.admin() as admin:
             await_caught_up(launcher, admin, zone, within(on_progress, "catching up", 1, 3))
             await_clients(admin, dict.fromkeys(zone, reconnect_s), on_progress)
-            if launcher.config.primaries_return_after_s:  # else they stay where they are put
+            if launcher.config.primaries_return_after_s:  # otherwise rebalancing is disabled
                 change.moved = spread_primaries(launcher, admin, within(on_progress, "balancing", 2, 3))
     return change
 
 
 def await_clients(admin: AdminClient, away_s: Mapping[NodeId, float], on_progress: Progress) -> None:
-    """Until clients have tried these nodes again. No pause of theirs is longer than the node was away."""
+    """Sleep until clients have had time to reconnect to the restarted nodes. `away_s` holds each node's
+    downtime, which bounds a client's backoff."""
     answers = admin.statuses(list(away_s)).items()
     left_s = max((min(away_s[node], RECONNECT_S) - it.uptime_ms / 1000 for node, it in answers), default=0)
     if left_s > 0:
@@ -143,8 +146,10 @@ def await_clients(admin: AdminClient, away_s: Mapping[NodeId, float], on_progres
 def await_caught_up(
     launcher: Launcher, admin: AdminClient, nodes: Collection[NodeId], on_progress: Progress
 ) -> None:
-    """They have what was committed when we came. Others may be away: a caller that needs them says so.
-    LaunchError if one that we started has ended."""
+    """Wait until `nodes` have applied everything that was committed at the time of the call.
+
+    Other nodes may be down. Raises LaunchError if one of `nodes` exits or progress stops.
+    """
     targets: dict[str, int] = {}
     applied, deadline, lag_most = -1, 0.0, 0
     while True:
@@ -173,7 +178,8 @@ def await_caught_up(
 
 
 def spread_primaries(launcher: Launcher, admin: AdminClient, on_progress: Progress) -> list[FailedOver]:
-    """By the rule that nodes follow after a loss, but now."""
+    """Balance primaries over the zones now, by the rule that nodes apply after a zone loss. Returns the
+    failovers."""
     moved: list[FailedOver] = []
     topology = launcher.topology
     for shard in topology.shards:

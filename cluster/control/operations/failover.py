@@ -1,9 +1,11 @@
-"""`azimuth failover`: another node becomes a shard's primary, on purpose. No client's write is in doubt after
-it: the old primary holds new commands back, lets everything executed commit, and only then hands over.
+"""`azimuth failover`: a planned change of a shard's primary.
 
-How long writes stood still is said by one clock alone, ours: from when the old primary was asked, until the
-new one had begun to serve. The new one tells for how long it has been serving, so it does not matter when we
-look. The way of the question counts, so it is at most so long.
+No write is left in doubt: the old primary holds back new commands, waits until all executed ones have
+committed, and only then transfers leadership.
+
+The write pause is measured on this process's clock, from the request to the old primary until the new one
+began to serve. The new primary reports how long it has been serving, so the poll interval does not matter.
+The request's latency is included, so the result is an upper bound.
 """
 
 import time
@@ -17,7 +19,7 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.types import NodeId, ShardId
 
-READY_S = 60.0  # until the next primary has what the shard had committed when it was asked for
+READY_S = 60.0  # timeout for the next primary to apply what was committed at the time of the request
 TAKE_OVER_S = 15.0
 POLL_S = 0.005
 
@@ -26,8 +28,8 @@ POLL_S = 0.005
 class FailedOver:
     shard: ShardId
     old: NodeId
-    new: NodeId  # the same if it led already
-    stopped_ms: float  # writes, at most
+    new: NodeId  # equal to `old` if the target was already the primary
+    stopped_ms: float  # upper bound of the write pause
 
 
 def fail_over(
@@ -38,8 +40,11 @@ def fail_over(
     to: str | None = None,
     avoid: Collection[NodeId] = (),
 ) -> FailedOver:
-    """Returns when `to` serves as primary, or without it the most caught-up replica that is not to be
-    avoided. Raises ConfigError, LaunchError; then the old one goes on."""
+    """Make `to` the shard's primary and wait until it serves. The default is the most caught-up replica that
+    is not in `avoid`.
+
+    Raises ConfigError or LaunchError, in which case the old primary keeps serving.
+    """
     shard = check_shard(launcher, shard_id)
     if to is not None:
         _check_target(launcher, shard, to)
@@ -60,7 +65,7 @@ def fail_over(
             refusal = reply.reason
             begin = begin or (asked if reply.accepted else 0.0)
         except Unreachable:
-            pass  # it may have heard us
+            pass  # the request may still have arrived
         if (since := _await_primary(admin, old, new, deadline)) is not None:
             return FailedOver(shard, old, new, 1000 * max(0.0, since - (begin or asked)))
     raise LaunchError(f"{old} still leads shard {shard}, and could not hand over to {new}: {refusal}")
@@ -74,7 +79,7 @@ def check_shard(launcher: Launcher, shard_id: str) -> ShardId:
 
 
 def check_has_successor(launcher: Launcher, shard: ShardId, gone: Collection[NodeId]) -> None:
-    """LaunchError if no node but these could ever serve the shard."""
+    """Raise LaunchError if every node of the shard that has an engine is in `gone`."""
     able = [node.id for node in launcher.topology.shard(shard).nodes if not node.journal_only]
     if all(node in gone for node in able):
         raise LaunchError(
@@ -98,8 +103,8 @@ def _wait_ready(
     avoid: Collection[NodeId],
     on_progress: Progress,
 ) -> NodeId:
-    """The next primary: it serves, and has applied what was committed when we began. While it has not, writes
-    would wait for it."""
+    """Wait until a candidate serves as a replica and has applied what was committed at the time of the call,
+    and return it. An earlier transfer would make writes wait for the candidate."""
     shard = launcher.topology.shard(launcher.node(old).shard)
     engines = [node.id for node in shard.nodes if not (node.journal_only or node.joining)]
     able = [to] if to else [node for node in engines if node != old and node not in avoid]
@@ -124,8 +129,11 @@ def _wait_ready(
 
 
 def _await_primary(admin: AdminClient, old: NodeId, new: NodeId, deadline: float) -> float | None:
-    """Since when the new one serves, on our clock; None if the old one goes on after all. Each is asked
-    alone: a silent node would keep the other's answer waiting."""
+    """Wait for `new` to serve as primary, and return the local monotonic time at which it began.
+
+    Returns None if `old` stays primary or the deadline passes. The two are polled separately, so that a
+    silent node does not delay the other's reply.
+    """
     while time.monotonic() < deadline:
         said = admin.statuses([new]).get(new)
         heard = time.monotonic()

@@ -1,7 +1,7 @@
-"""`azimuth keys`: how the keys of nodes are kept, another master key, and encryption of a plain cluster.
+"""`azimuth keys`: check the nodes' keys, rotate the master key, and encrypt an unencrypted cluster.
 
-A change of the master key is complete when the key of every node and of every snapshot has been checked to
-need only the new master key. Until then the old one must be kept.
+A rotation is complete when the key of every node and of every snapshot has been checked to need only the new
+master key. Until then the old master key must be kept.
 """
 
 from collections.abc import Sequence
@@ -30,8 +30,8 @@ from azimuth.cluster.types import NodeId
 @dataclass(frozen=True, slots=True)
 class NodeKey:
     node: NodeId
-    provider: str  # "": its files are not encrypted
-    trouble: str  # "": it could start again now, with only the cluster's current master key
+    provider: str  # empty if the node's files are not encrypted
+    trouble: str  # empty if the node could restart now with only the current master key
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,8 @@ def _check_node(launcher: Launcher, node: NodeId, answer: KeysReply | None, curr
 
 
 def _local_key(launcher: Launcher, node: NodeId) -> tuple[str, str] | None:
-    """Return `read_wrapped` of a node's directory. A supervised node's data are elsewhere."""
+    """Return a node's wrapped key and its provider from the local key file. Returns None if there is none, or
+    if the node is supervised and its data are elsewhere."""
     return None if launcher.is_supervised(node) else read_wrapped(launcher.node_directory(node))
 
 
@@ -177,8 +178,8 @@ def _check_snapshot(
 
 
 def enable_on_hosts(launcher: Launcher, asked: str, on_progress: Progress) -> list[Path]:
-    """Where supervisors run the nodes we cannot restart them from here. Returns what has to be copied, a
-    directory a host. Raises ConfigError."""
+    """Enable encryption in cluster.toml for supervised nodes, which cannot be restarted from here. Returns
+    one directory per host for the operator to copy. Raises ConfigError."""
     if asked == NEW_KEY_FILE and not launcher.config.encryption:
         raise ConfigError(
             "a supervisor runs the nodes: name a key that all their hosts have, such as "
@@ -196,7 +197,7 @@ def enable_on_hosts(launcher: Launcher, asked: str, on_progress: Progress) -> li
 
 
 def check_other(config: ClusterConfig, provider: str) -> None:
-    """ConfigError if it is encrypted with another one."""
+    """Raise ConfigError if the cluster is already encrypted with a different provider."""
     if config.encryption not in ("", provider):
         raise ConfigError(
             f"this cluster is encrypted with {config.encryption}; `azimuth keys rotate --to` changes that"
@@ -204,8 +205,10 @@ def check_other(config: ClusterConfig, provider: str) -> None:
 
 
 def enable(launcher: Launcher, asked: str, on_progress: Progress) -> Upgraded:
-    """Encrypt a running cluster: node after node restarts, and writes its files anew. Goes on where it was
-    interrupted. Raises AzimuthError; every shard serves."""
+    """Encrypt a running cluster by a rolling restart, in which each node rewrites its files.
+
+    A repeated call resumes after an interruption. Raises AzimuthError; every shard keeps serving.
+    """
     done = Upgraded(__version__, "")
     with launcher.locked(on_progress):
         launcher.check_unsupervised()

@@ -1,7 +1,7 @@
-"""Moving slots of a running cluster from outside: ask the primary that owns them, and again until it is done.
+"""Moves slots in a running cluster by sending requests to the owning primary until all have moved.
 
-One move takes some slots of one shard to one other. Whatever it takes to move more is here, so a command that
-is repeated goes on where it was interrupted, and one that has nothing to do does nothing.
+A single move transfers some slots from one shard to one other shard. This module splits larger changes into
+such moves. A repeated command resumes where it was interrupted, and does nothing if the slots are in place.
 """
 
 import time
@@ -21,16 +21,16 @@ from azimuth.cluster.shard.routing.slot_ownership import decode_ownership
 from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
 
-FIND_S: Final = 15.0  # an election, and a primary that takes over
-PATIENCE_S: Final = 60.0  # in which not one slot has moved
-REFUSALS_MAX: Final = 3  # one after the other, without a slot that has moved
+FIND_S: Final = 15.0  # enough for an election and a promotion
+PATIENCE_S: Final = 60.0  # timeout without any slot moving
+REFUSALS_MAX: Final = 3  # consecutive refusals without any slot moving
 POLL_S: Final = 0.02
-Report = Callable[[int, int], None]  # done, of how many
+Report = Callable[[int, int], None]  # called with (done, total)
 
 
 @dataclass(frozen=True, slots=True)
 class Planned:
-    """Slots that one shard is to give to another."""
+    """A planned move of slots from one shard to another."""
 
     slots: tuple[SlotRange, ...]
     source: ShardId
@@ -42,7 +42,8 @@ class Planned:
 
 
 def read_owners(launcher: Launcher, client: AdminClient) -> ShardMap:
-    """The newest that any node knows. ConfigError if none answers, or slots cannot move here."""
+    """Return the newest slot ownership that any node knows. Raises ConfigError if no node answers or the
+    cluster is asynchronous."""
     if launcher.config.durability == "async":
         raise ConfigError("slots of an asynchronous cluster cannot move")
     answers = client.slots(launcher.node_ids())
@@ -59,7 +60,7 @@ def _newest(launcher: Launcher, answers: Iterable[admin_pb2.SlotsReply]) -> Shar
 
 
 def known_owners(launcher: Launcher) -> ShardMap:
-    """As above, and as the cluster was made where no node knows better."""
+    """Return the newest slot ownership that any node knows, falling back to the configured ownership."""
     with launcher.admin() as client:
         return _newest(launcher, client.slots(launcher.node_ids()).values())
 
@@ -67,8 +68,10 @@ def known_owners(launcher: Launcher) -> ShardMap:
 def move_slots(
     launcher: Launcher, client: AdminClient, slots: Iterable[Slot], to: ShardId, hold_ms: int, report: Report
 ) -> int:
-    """Returns how many have moved; what is there already has not. AzimuthError if it cannot be finished: what
-    has moved until then has."""
+    """Move `slots` to shard `to` and return how many moved, not counting those that were already there.
+
+    Raises AzimuthError if the move cannot be finished. Slots that have moved by then stay moved.
+    """
     if all(shard.id != to for shard in launcher.topology.shards):
         known = ", ".join(shard.id for shard in launcher.topology.shards)
         raise ConfigError(f"there is no shard {to}; there are {known}")
@@ -108,17 +111,17 @@ def _move(
     hold_ms: int,
     on_given: Callable[[int], None],
 ) -> tuple[str, bool]:
-    """One move, until it is over. Why it ended before all was given, "" if it did not; and whether the same
-    may happen again."""
+    """Run a single move and wait for its end. Returns the error, or "" if there was none, and whether it was
+    a refusal that a retry is likely to meet again."""
     primaries = {shard: find_primary(client, launcher, shard) for shard in (to, source)}
     node = primaries[source]
     if node is None or primaries[to] is None:
-        # Clients would wait for what cannot come.
+        # Clients would be blocked by a move that cannot complete.
         return f"shard {to if node else source} has no serving primary", True
     try:
         begun = client.move_slots(node, [str(each) for each in ranges_of(slots)], to, hold_ms)
         if not begun.accepted:
-            time.sleep(POLL_S)  # another move is under way, or a new primary has not heard of the last
+            time.sleep(POLL_S)  # another move is running, or a new primary has not learned of the last one
             return str(begun.reason), False
         while True:
             answer = client.slots([node]).get(node)
@@ -134,7 +137,8 @@ def _move(
 
 
 def find_primary(client: AdminClient, launcher: Launcher, shard: ShardId) -> NodeId | None:
-    """Waits for one for a while, but not if too few nodes run to elect one."""
+    """Wait up to FIND_S for the shard's confirmed primary and return it. Returns None at the timeout, or at
+    once if too few nodes run to elect one."""
     members = [node.id for node in launcher.topology.shard(shard).nodes]
     deadline = time.monotonic() + FIND_S * slowness()
     while True:
@@ -152,8 +156,8 @@ def find_primary(client: AdminClient, launcher: Launcher, shard: ShardId) -> Nod
 
 
 def plan_rebalance(owners: ShardMap, without: Collection[ShardId] = ()) -> list[Planned]:
-    """The fewest slots that have to move until all shards own equally many, but for those that are to own
-    none."""
+    """Return the moves that give all shards equally many slots while moving the fewest. Shards in `without`
+    get no slots."""
     shards = [shard.id for shard in owners.topology.shards]
     unknown = sorted(set(without) - set(shards))
     if unknown:
@@ -163,7 +167,7 @@ def plan_rebalance(owners: ShardMap, without: Collection[ShardId] = ()) -> list[
         raise ConfigError("--without names every shard, but one must own the slots")
     share, more = divmod(SLOT_COUNT, len(snapshot_setup))
     owned = {shard: [slot for run in owners.slots_of(shard) for slot in _all(run)] for shard in shards}
-    # The shard that has most keeps one more, where there is something left over.
+    # The shards that already own the most slots keep the remainder, one slot each.
     ranked = sorted(snapshot_setup, key=lambda shard: (-len(owned[shard]), shard))
     due = {shard: share + (place < more) for place, shard in enumerate(ranked)}
     spare = {shard: owned[shard][due.get(shard, 0) :] for shard in shards}

@@ -1,12 +1,12 @@
-"""The description of a new cluster over several hosts: one node of each shard in every zone.
+"""Plans a new cluster on several hosts, with one node of each shard in every zone.
 
-`azimuth up` makes one for this machine. Here nothing is started: each host has a supervisor (deploy/). What
-a host needs is put into a directory of its own, so that there is one thing to copy:
+`azimuth up` plans a cluster on this machine. This module starts nothing, because each host has a supervisor
+(deploy/). The files for each host go into one directory, which the operator copies:
 
     DIR/cluster.toml, DIR/tls/    stay with the operator: the keys of the authority and of `azimuth`
-    DIR/hosts/HOST/               goes to /etc/azimuth there: the description, this host's certificates, and
+    DIR/hosts/HOST/               goes to /etc/azimuth there: cluster.toml, this host's certificates, and
                                   a unit for each of its nodes
-    DIR/data/HOST/                only of a restored cluster: goes to /var/lib/azimuth there
+    DIR/data/HOST/                only for a restored cluster: goes to /var/lib/azimuth there
 """
 
 import os
@@ -35,7 +35,7 @@ from azimuth.cluster.types import Az, NodeId
 ZONES_LEAST = 3
 DESCRIPTION_NAME, DATA_NAME = "cluster.toml", "data"
 DATA = "/var/lib/azimuth"
-ONLY_NODE = f"--data {DATA}/node"  # in the unit
+ONLY_NODE = f"--data {DATA}/node"  # as it appears in the systemd unit
 UNIT = Path(azimuth.__file__).parent / "deploy" / "systemd" / "azimuth.service"
 
 
@@ -48,8 +48,11 @@ def plan_hosts(
     plain: bool = False,
     encryption: str = "",
 ) -> ClusterConfig:
-    """`shards`: as many as a zone has hosts. Nodes that share a host have ports of their own. `encryption`: a
-    key provider that every host has. ConfigError."""
+    """Return the configuration of a new cluster on `hosts`, with one node of each shard in every zone.
+
+    `shards` defaults to the number of hosts in the largest zone. Nodes that share a host get different ports.
+    `encryption` is a key provider that every host must have. Raises ConfigError.
+    """
     if len(hosts) < ZONES_LEAST:
         raise ConfigError(f"give hosts in at least {ZONES_LEAST} zones, so that one may be lost: AZ=HOST …")
     count = shards or (1 if plain else max(len(there) for there in hosts.values()))
@@ -87,7 +90,8 @@ def plan_hosts(
 
 
 def write_out(config: ClusterConfig, directory: Path) -> list[Path]:
-    """Everything for a new cluster; returns what has to be copied, a directory a host. ConfigError."""
+    """Write the configuration, certificates and units of a new cluster. Returns one directory per host for
+    the operator to copy. Raises ConfigError."""
     described = directory / DESCRIPTION_NAME
     if described.exists():
         raise ConfigError(f"{described} describes another cluster: choose a new directory")
@@ -104,10 +108,12 @@ def write_out(config: ClusterConfig, directory: Path) -> list[Path]:
 def write_out_seeded(
     config: ClusterConfig, directory: Path, seed: Callable[[Launcher], object]
 ) -> tuple[list[Path], list[Path]]:
-    """As `write_out`, and a directory a host with what `seed` gives its nodes. All or nothing.
+    """Write a new cluster like `write_out`, plus the node data that `seed` creates. Returns the configuration
+    directories and the data directories, one of each per host.
 
-    A node whose copy was forgotten gets the data from the others. If all copies of a shard are missing, the
-    shard does not form."""
+    On failure, `directory` is removed. A node whose data were not copied gets them from the other members. If
+    all copies of a shard are missing, the shard does not form.
+    """
     if directory.exists():
         raise ConfigError(f"--out {directory}: exists already; choose a new directory")
     try:
@@ -123,7 +129,8 @@ def write_out_seeded(
 
 
 def pack(described: Path, host: str) -> Path:
-    """What this host needs, beside the description. OSError."""
+    """Write the configuration, certificates and systemd units of `host` to a directory next to the
+    cluster.toml at `described`, and return that directory. Raises OSError."""
     config, directory = load(described), described.absolute().parent
     packed = directory / HOSTS_NAME / host
     make_directories(packed)
@@ -135,7 +142,7 @@ def pack(described: Path, host: str) -> Path:
             shutil.copy(config.tls_in(directory) / name, packed / TLS_NAME)
     for stale in packed.glob(unit_name(NodeId("*"))):
         stale.unlink()
-    # Each unit names its node, so that it still starts when the host has got another one.
+    # Each unit names its node, so that it still starts after a second node is added to the host.
     unit = UNIT.read_text(encoding="utf-8")
     assert ONLY_NODE in unit
     for node in own:

@@ -1,21 +1,20 @@
-"""`azimuth node replace`: a new node, at a new address, takes the place of one, while clients work.
+"""`azimuth node replace`: replaces a node with a new one at a new address, while the shard serves.
 
-Each step can be interrupted, and the same command again goes on from there:
+Each step can be interrupted, and repeating the command resumes from there:
 
-1. the newcomer stands in cluster.toml as `joining`, and runs;
-2. the shard's leader is asked, again and again, to go on with the change (`Node.change_members`), until the
-   newcomer votes and the other one does not belong to the shard any more. Nothing was lost or refused
-   meanwhile;
-3. cluster.toml says so, and what was left of the other node is ended and deleted.
+1. The new node is added to cluster.toml as `joining`, and started.
+2. The shard's leader is asked repeatedly to advance the change (`Node.change_members`), until the new node
+   votes and the old one is no longer a member. No request is lost or refused meanwhile.
+3. cluster.toml is updated, and the old node is stopped and deleted.
 
-The description is written when the change is committed, never before: a node that has lost its disk asks
-the members that it names (cluster/raft/recovery.py).
+The new membership is saved only after the change has committed, because a node that has lost its disk
+recovers from the members that cluster.toml names (cluster/raft/recovery.py).
 
-A newcomer that can never start would be in the way for ever. So as long as it does not vote it can be given
-up (`--undo`), and the shard is what it was.
+A new node that can never start would block the shard's changes forever. So until it votes, the replacement
+can be cancelled with `--undo`, which restores the old membership.
 
-With `--host` the operator starts the newcomer, there, under a supervisor, and we wait for it. Nor do we end,
-or delete, what a supervisor runs.
+With `--host`, the operator starts the new node on that host under a supervisor, and the command waits for it.
+Supervised nodes are never stopped or deleted from here.
 """
 
 import time
@@ -36,7 +35,7 @@ from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.members import newcomer_like, number_of
 from azimuth.cluster.types import NodeId, ShardId
 
-FIND_S = 30.0  # a leader that answers
+FIND_S = 30.0  # timeout for finding a leader that answers
 FAREWELL_S = 5.0
 POLL_S = 0.05
 
@@ -44,7 +43,7 @@ POLL_S = 0.05
 @dataclass(frozen=True, slots=True)
 class Replaced:
     gone: NodeId
-    node: NodeSpec  # in its place
+    node: NodeSpec  # the replacement
     seconds: float
 
 
@@ -55,8 +54,11 @@ def replace_node(
     host: str | None = None,
     on_described: Callable[[NodeSpec], None] = lambda node: None,
 ) -> Replaced:
-    """Returns when it is committed, and the other node is no more. With a `host` the newcomer is to be
-    started there by the receiver of `on_described`. Raises ConfigError, LaunchError."""
+    """Replace a node, and return after the change has committed and the old node is removed.
+
+    With `host`, the caller must have the new node started there when `on_described` is called. Raises
+    ConfigError or LaunchError.
+    """
     begin = time.monotonic()
     with launcher.locked(on_progress):
         gone, comes = plan_replacement(launcher, node_id, host)
@@ -68,7 +70,7 @@ def replace_node(
             on_described(comes)
         if launcher.state().isolated:
             launcher.apply_isolation()
-    # This may take long, and need an operator to start a node or heal a zone: the cluster is not locked.
+    # Not under the lock: this may take long, and an operator may have to start a node or heal a zone.
     with launcher.admin() as admin:
         change_members(launcher, admin, gone.shard, [comes], [gone.id], on_progress, ours=host is None)
         let_clients_go(admin, gone)
@@ -78,7 +80,7 @@ def replace_node(
 
 
 def plan_replacement(launcher: Launcher, node_id: str, host: str | None) -> tuple[NodeSpec, NodeSpec]:
-    """The node that would leave, and the one that would join. Raises ConfigError."""
+    """Return the node to remove and the node to add, without changing anything. Raises ConfigError."""
     if launcher.config.durability == "async":
         raise ConfigError("nodes of an asynchronous cluster cannot be replaced")
     gone = launcher.node(node_id)
@@ -101,9 +103,12 @@ def plan_replacement(launcher: Launcher, node_id: str, host: str | None) -> tupl
 
 
 def write_down(launcher: Launcher, shard: ShardId, *changes: tuple[NodeSpec | None, NodeSpec | None]) -> None:
-    """That these are committed: the new members, and the removed ones. At once, for half of it may have too
-    many voters in one zone, and nothing starts by such a description. The same command may have been given
-    twice, and the other was faster."""
+    """Save committed membership `changes`, given as (added, removed) pairs, and delete the removed nodes.
+
+    All changes are saved in one write, because a partial configuration may have too many voters in one zone,
+    and no node would start with it. Idempotent, because a concurrent run of the same command may have been
+    faster.
+    """
     came = {comes.id for comes, _ in changes if comes is not None}
     gone = sorted(node.id for _, node in changes if node is not None)
     launcher.kill(gone)
@@ -123,7 +128,7 @@ def write_down(launcher: Launcher, shard: ShardId, *changes: tuple[NodeSpec | No
 
 
 def undo_replacement(launcher: Launcher, node_id: str, on_progress: Progress) -> NodeId:
-    """The newcomer that was to take this node's place is no more; returns its id. Raises ConfigError,
+    """Cancel the replacement of `node_id`, delete the joining node and return its id. Raises ConfigError or
     LaunchError."""
     with launcher.locked(on_progress):
         stays = launcher.node(node_id)
@@ -142,7 +147,8 @@ def undo_replacement(launcher: Launcher, node_id: str, on_progress: Progress) ->
 def _take_back(
     launcher: Launcher, admin: AdminClient, stays: NodeSpec, coming: NodeSpec, on_progress: Progress
 ) -> None:
-    """Asked for the reverse, a leader refuses as soon as `stays` does not belong to the shard any more."""
+    """Ask the leader to remove `coming` and keep `stays`. Raises ConfigError if `stays` was already removed,
+    and LaunchError if there is no primary."""
     deadline = time.monotonic() + FIND_S * slowness()
     while time.monotonic() < deadline:
         primary = find_primary(admin, launcher, stays.shard)
@@ -164,8 +170,8 @@ def _take_back(
 
 
 def let_clients_go(admin: AdminClient, gone: NodeSpec) -> None:
-    """It sends them to the others for a moment, and then closes their connections. If it lives, and has
-    heard."""
+    """Wait briefly for the removed node `gone` to redirect its clients and close their connections. Returns
+    at once if the node is down."""
     deadline = time.monotonic() + FAREWELL_S * slowness()
     while time.monotonic() < deadline:
         answer = admin.statuses([gone.id]).get(gone.id)
@@ -175,7 +181,8 @@ def let_clients_go(admin: AdminClient, gone: NodeSpec) -> None:
 
 
 def _already_coming(shard: ShardSpec, gone: NodeSpec) -> NodeSpec | None:
-    """Of an earlier command that was interrupted."""
+    """Return the node that an interrupted command added to replace `gone`, or None. Raises ConfigError if a
+    joining node is replacing a different member."""
     coming = next((node for node in shard.nodes if node.joining), None)
     if coming is not None and (coming.az, coming.journal_only) != (gone.az, gone.journal_only):
         others = [
@@ -191,7 +198,8 @@ def _already_coming(shard: ShardSpec, gone: NodeSpec) -> NodeSpec | None:
 
 
 def newcomer(launcher: Launcher, admin: AdminClient, shard: ShardSpec, gone: NodeSpec, host: str) -> NodeSpec:
-    """Its id was never used, and its ports are free, as far as one can see from here."""
+    """Return the spec of a node on `host` to replace `gone`, with an id that was never used. Its ports are
+    free as far as this machine can check."""
     answers = admin.statuses([node.id for node in shard.nodes])
     if 2 * len(answers) <= len(shard.nodes):
         raise ConfigError(f"shard {shard.id} has no majority: start more of its nodes first")
@@ -220,7 +228,10 @@ def change_members(
     *,
     ours: bool = True,
 ) -> None:
-    """Returns when it is committed. `ours`: we have started those that come, and see when one ends."""
+    """Drive the membership change that adds `comes` and removes `goes` until it has committed.
+
+    `ours` means that this launcher started the new nodes, so LaunchError is raised if one of them exits.
+    """
     members = [node.id for node in launcher.topology.shard(shard).nodes]
     waits_for, last_heard = "a leader", time.monotonic()
     while True:
@@ -265,7 +276,7 @@ def can_become_voter(answer: admin_pb2.StatusReply) -> bool:
 def _how_far(
     text: str, newcomer: admin_pb2.StatusReply | None, answers: Iterable[admin_pb2.StatusReply]
 ) -> str:
-    """It first gets a snapshot, and then what was written since."""
+    """Return `text` with the progress of `newcomer`: first its snapshot download, then its applied offset."""
     if newcomer is None:
         return text
     if total := newcomer.counters["installing_total"]:

@@ -1,9 +1,8 @@
-"""`azimuth replica add` and `remove`, while clients work. cluster/az/replicas.py says what has to come and
-go.
+"""`azimuth replica add` and `remove`, while the shard serves. cluster/az/replicas.py plans the change.
 
-A new member copies the data first, and votes last. All come and go in one change, so there is no moment in
-which the loss of a zone could stop the shard. After an interruption the same command finishes what was begun:
-the shard's own log says how far that is, and a note of the numbers at the beginning which shards are done.
+A new member copies the data before it votes. All additions and removals form one membership change, so the
+shard survives the loss of a zone throughout. Repeating an interrupted command finishes it: the shard's log
+shows how far a change got, and the replica counts saved in state.json show which shards are done.
 """
 
 import time
@@ -31,7 +30,7 @@ from azimuth.cluster.types import Az, NodeId, ShardId
 @dataclass(frozen=True, slots=True)
 class Changed:
     shard: ShardId
-    replicas: int  # that it has now
+    replicas: int  # after the change
     came: tuple[NodeSpec, ...]
     gone: tuple[NodeSpec, ...]
     seconds: float
@@ -39,7 +38,8 @@ class Changed:
 
 @dataclass(frozen=True, slots=True)
 class Supervised:
-    """A supervisor runs the nodes, so the operator starts new members, and we wait for them."""
+    """The settings for a supervised cluster, where the operator starts new members and the command waits for
+    them."""
 
     hosts: Mapping[Az, Sequence[str]]  # for new members; other zones use the hosts that they have
     on_described: Callable[[NodeSpec], None]
@@ -53,13 +53,13 @@ def change_each(
     on_progress: Progress,
     supervised: Supervised | None,
 ) -> Iterator[Changed]:
-    """`change_replicas` for each, but not for those that the same command had changed when it was
-    interrupted."""
+    """Add (`by` = 1) or remove (-1) a replica in each shard and yield the results. Shards that an interrupted
+    run of the same command already changed are left as they are."""
     shards = [check_shard(launcher, shard) for shard in shard_ids]
     command = " ".join(["replica", "add" if by > 0 else "remove", *shards])
     begun = launcher.state().begun.get(command)
     if begun is None:
-        for shard in shards:  # what is refused, is refused before anything has changed
+        for shard in shards:  # validate all shards before changing any
             plan_change(launcher, shard, by, az)
         begun = {shard: _replicas(launcher, shard) for shard in shards}
         launcher.note_begun(command, begun)
@@ -87,7 +87,8 @@ def change_replicas(
     on_progress: Progress,
     supervised: Supervised | None = None,
 ) -> Changed:
-    """Returns when the shard has one replica more, or one less. Raises ConfigError, LaunchError."""
+    """Add (`by` = 1) or remove (-1) one replica and wait until the change has committed. Raises ConfigError
+    or LaunchError."""
     begin = time.monotonic()
     with launcher.locked(on_progress):
         plan = plan_change(launcher, shard_id, by, az)
@@ -105,7 +106,7 @@ def change_replicas(
                     supervised.on_described(node)
         if launcher.state().isolated:
             launcher.apply_isolation()
-    # This may take long: the cluster is not locked.
+    # Not under the lock, because this may take long.
     with launcher.admin() as admin:
         goes = [node.id for node in plan.goes]
         change_members(launcher, admin, shard, comes, goes, on_progress, ours=supervised is None)
@@ -117,7 +118,8 @@ def change_replicas(
 
 
 def plan_change(launcher: Launcher, shard_id: str, by: Literal[1, -1], az: str | None) -> Plan:
-    """What would be done; the description is brought up to date first."""
+    """Return the members to add and remove, after updating cluster.toml to the shard's committed
+    membership."""
     if launcher.config.durability == "async":
         raise ConfigError("the replicas of an asynchronous cluster cannot change")
     shard = check_shard(launcher, shard_id)
@@ -132,13 +134,13 @@ def plan_change(launcher: Launcher, shard_id: str, by: Literal[1, -1], az: str |
 
 
 def _ask_primary(launcher: Launcher, shard: ShardId) -> NodeId:
-    """Its id. Afterwards the description has the members that it has."""
+    """Return the shard's primary, and update cluster.toml to the voters that it reports."""
     with launcher.locked(), launcher.admin() as admin:
         primary = find_primary(admin, launcher, shard)
         if primary is None:
             raise LaunchError(f"shard {shard} has no primary now; `azimuth status` says why")
         answers = admin.statuses([node.id for node in launcher.topology.shard(shard).nodes])
-        if not all(answer.version for answer in answers.values()):  # they change one member at a time
+        if not all(answer.version for answer in answers.values()):  # version 0.1 changes one member at a time
             raise ConfigError(f"shard {shard} has nodes of version 0.1: run `azimuth upgrade` first")
         said = answers.get(primary)
         if said is not None and said.voters:
@@ -147,7 +149,7 @@ def _ask_primary(launcher: Launcher, shard: ShardId) -> NodeId:
 
 
 def _catch_up(launcher: Launcher, shard: ShardSpec, voters: Sequence[NodeId]) -> None:
-    """An earlier command was interrupted after the shard had agreed, and before that was written down."""
+    """Save a membership change that had committed when an earlier command was interrupted."""
     came = [(node, None) for node in shard.nodes if node.joining and node.id in voters]
     gone = [(None, node) for node in shard.nodes if not node.joining and node.id not in voters]
     if came or gone:
@@ -155,15 +157,15 @@ def _catch_up(launcher: Launcher, shard: ShardSpec, voters: Sequence[NodeId]) ->
 
 
 def _described(launcher: Launcher, shard_id: ShardId, place: Place, hosts: Sequence[str]) -> NodeSpec:
-    """The member that takes the place, as cluster.toml has it from now on. It gets the host with the fewest
-    nodes: of `hosts`, or else of its zone."""
+    """Return the node that fills `place`, adding a new one to cluster.toml if needed. A new node gets the
+    host with the fewest nodes among `hosts`, or else in its zone."""
     if place.taken is not None:
         return place.taken
     shard, nodes = launcher.topology.shard(shard_id), launcher.topology.nodes
     like = replace(shard.nodes[0], az=place.az, journal_only=place.journal_only)
     hosts = hosts or [node.host for node in nodes if node.az == place.az] or [like.host]
     host = min(hosts, key=lambda host: sum(node.host == host for node in nodes))
-    with launcher.admin() as admin:  # a new client, which knows the members that came before
+    with launcher.admin() as admin:  # a new client, so that it knows the members added so far
         node = newcomer(launcher, admin, shard, like, host)
     launcher.add(node)
     return node

@@ -1,16 +1,16 @@
-"""`azimuth shard add` and `azimuth shard remove`: more shards, or fewer, while clients work.
+"""`azimuth shard add` and `azimuth shard remove`, while the cluster serves.
 
-A new shard owns no slots, so nothing depends on it until `azimuth slots rebalance` gives it some; and only a
-shard that owns none can go. In between each step can be interrupted:
+A new shard owns no slots, so nothing depends on it until `azimuth slots rebalance` gives it some. Only a
+shard without slots can be removed. Each step of adding a shard can be interrupted:
 
-1. the shard stands in cluster.toml, its nodes run, and elect a primary;
-2. one node after the other is told of it (`Introduce`); a node that is not hears of it by gossip.
+1. The shard is added to cluster.toml, and its nodes start and elect a primary.
+2. Each other node is notified (`Introduce`). A node that misses this learns of the shard by gossip.
 
-To take one away is the reverse: its nodes end, the others are told, cluster.toml forgets it, its data go.
-What it owned at first is written down as whose it is now.
+Removal is the reverse: the shard's nodes stop, the others are notified, the shard is dropped from
+cluster.toml, and its data are deleted. Its original slots are saved under their current owners.
 
-Ids are not used again while a node lives that has known them, or a log names them: it would take the old
-shard's terms for the new one's, or give it slots that the old one had.
+A shard id is not reused while a running node or a log knows it. Such a node would mistake the old shard's
+terms or slots for the new one's.
 """
 
 import time
@@ -32,7 +32,7 @@ from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId
 
 FIRST_VERSION = 1  # below every log entry that can change a shard's members
-GONE_VERSION = 1 << 62  # above them all, also where the shard cannot say any more how far it was
+GONE_VERSION = 1 << 62  # above all such entries, so the shard's last version need not be known
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class Added:
 
 
 def add_shard(launcher: Launcher, on_progress: Progress) -> Added:
-    """Returns when it serves, and owns nothing yet. Raises ConfigError, LaunchError."""
+    """Add a shard without slots and wait until it serves. Raises ConfigError or LaunchError."""
     begin = time.monotonic()
     _check_can_change(launcher)
     with launcher.locked(on_progress):
@@ -52,7 +52,7 @@ def add_shard(launcher: Launcher, on_progress: Progress) -> Added:
                 "restore a snapshot into a larger cluster with `azimuth node plan --shards N --restore`"
             )
         with launcher.admin() as admin:
-            read_owners(launcher, admin)  # or say that no node answers
+            read_owners(launcher, admin)  # raises if no node answers
             _check_databases(launcher, admin)
             shard = _begun(launcher, admin) or _plan(launcher, admin)
         if all(known.id != shard.id for known in launcher.topology.shards):
@@ -67,14 +67,14 @@ def add_shard(launcher: Launcher, on_progress: Progress) -> Added:
 
 
 def is_half_added(launcher: Launcher) -> bool:
-    """Whether the last shard is described, and the command that added it was interrupted: `add_shard`
-    finishes that."""
+    """Return whether adding the last shard was interrupted. `add_shard` finishes such a shard."""
     with launcher.admin() as admin:
         return _begun(launcher, admin) is not None
 
 
 def _check_can_change(launcher: Launcher) -> None:
-    """ConfigError if not, or if there is no cluster: then not even a lock is made."""
+    """Raise ConfigError if there is no cluster or its shards cannot change. Call this before creating the
+    lock file."""
     if launcher.config.durability == "async":
         raise ConfigError("the shards of an asynchronous cluster cannot change")
     if launcher.config.plain:
@@ -84,8 +84,8 @@ def _check_can_change(launcher: Launcher) -> None:
 
 
 def _check_databases(launcher: Launcher, admin: AdminClient) -> None:
-    """ConfigError if it was a plain cluster, and keys were left where no client of a cluster comes: slots
-    would move without them."""
+    """Raise ConfigError if a former plain cluster has keys outside database 0. Cluster clients cannot reach
+    these keys, and slots would move without them."""
     for node, report in sorted(admin.engine_reports(launcher.node_ids()).items()):
         others = {name: text for name, text in parse_info(report.info).items() if name != "db0"}
         if left := int(in_databases(others, "keys")):
@@ -96,8 +96,8 @@ def _check_databases(launcher: Launcher, admin: AdminClient) -> None:
 
 
 def _begun(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
-    """By an earlier command that was interrupted: not every node has heard of the last one. If it was to be
-    removed, they have."""
+    """Return the last shard if adding it was interrupted, which shows in some node not knowing its id. After
+    an interrupted removal all nodes know the id."""
     last = launcher.topology.shards[-1]
     others = [node for node in launcher.node_ids() if node not in [member.id for member in last.nodes]]
     known = [answer.counters["shards_numbers_used"] for answer in admin.statuses(others).values()]
@@ -105,7 +105,8 @@ def _begun(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
 
 
 def _plan(launcher: Launcher, admin: AdminClient) -> ShardSpec:
-    """As the first one: as many nodes, with and without an engine."""
+    """Return the spec of a new shard with an unused id, and with as many full and journal-only nodes as the
+    first shard."""
     topology = launcher.topology
     for shard in topology.shards:
         if find_primary(admin, launcher, shard.id) is None:
@@ -130,7 +131,7 @@ def _plan(launcher: Launcher, admin: AdminClient) -> ShardSpec:
 
 
 def _free_ports(topology: Topology, host: str, count: int) -> int:
-    """The first of so many in a row that are free, as are the ports 10,000 above them."""
+    """Return the first of `count` consecutive free ports whose peer ports are free too."""
     port = max(node.port for node in topology.nodes) + 1
     while port + count - 1 + PEER_PORT_OFFSET <= PORT_MAX:
         wanted = [port + offset + place for offset in (0, PEER_PORT_OFFSET) for place in range(count)]
@@ -141,7 +142,7 @@ def _free_ports(topology: Topology, host: str, count: int) -> int:
 
 
 def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> list[NodeId]:
-    """Returns the nodes that are no more. Raises ConfigError while it owns slots."""
+    """Remove a shard and return the ids of its deleted nodes. Raises ConfigError if it still owns slots."""
     _check_can_change(launcher)
     with launcher.locked(on_progress):
         topology = launcher.topology
@@ -155,7 +156,7 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> li
         with launcher.admin() as admin:
             _owners_without(launcher, admin, shard.id)
             ran = launcher.stop(nodes)
-            try:  # again, for from now on no shard can begin to give it any
+            try:  # check again, now that no shard can start moving slots to it
                 owners = _owners_without(launcher, admin, shard.id)
             except AzimuthError:
                 launcher.start(ran)
@@ -174,8 +175,10 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> li
 
 
 def _owners_without(launcher: Launcher, admin: AdminClient, gone: ShardId) -> ShardMap:
-    """ConfigError unless it is certain that this shard owns nothing. A shard that has given it slots has that
-    in its log, and no other node need have heard: so the primaries of all others have to answer."""
+    """Return the slot ownership, or raise ConfigError unless shard `gone` certainly owns no slots.
+
+    A shard that gave it slots may be the only one to know, so the primaries of all other shards must answer.
+    """
     others = [shard.id for shard in launcher.topology.shards if shard.id != gone]
     for other in others:
         primary = find_primary(admin, launcher, other)
@@ -192,7 +195,8 @@ def _owners_without(launcher: Launcher, admin: AdminClient, gone: ShardId) -> Sh
 
 
 def _tell(launcher: Launcher, admin: AdminClient, record: MembersRecord, nodes: list[NodeId]) -> None:
-    """At least one: the others hear of it from that one."""
+    """Send `record` to those of `nodes` that answer. Raises LaunchError if none receives it; one is enough,
+    because gossip spreads it."""
     told = 0
     for node in sorted(admin.statuses(nodes)):
         try:

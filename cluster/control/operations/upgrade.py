@@ -1,13 +1,14 @@
-"""`azimuth upgrade`: node after node restarts with the installed version and engine, while clients work.
+"""`azimuth upgrade`: a rolling restart onto the installed version and engine, while the cluster serves.
 
-Replicas first, so that a primary hands over to one that is new already: an older engine could not apply what
-a newer one writes, and would stop (cluster/shard/engine_version.py). What a node runs, it says itself. So an
-interrupted upgrade goes on with those that are left, and one that is over finds nothing to do. Where that
-does not tell (`--all`, another file of the same engine), the time is noted: older processes are due.
+Replicas restart first, so that a primary hands over to an upgraded node. An older engine could not apply what
+a newer one writes, and would stop (cluster/shard/engine_version.py). Each node reports the versions it runs,
+so an interrupted upgrade resumes with the remaining nodes, and a finished one does nothing. If the versions
+do not differ (`--all`, or another binary of the same engine), the start time is saved and older processes are
+restarted.
 
-What a supervisor runs is restarted by the operator's own command, in the same order and with the same waits.
+Supervised nodes are restarted with the operator's own command, in the same order and with the same waits.
 
-There is no way back: logs and snapshots of a newer version may have what an older one cannot read.
+There is no downgrade, because an older version may be unable to read newer logs and snapshots.
 """
 
 import re
@@ -60,9 +61,11 @@ def upgrade(
     all_nodes: bool,
     restart: str | None = None,
 ) -> Upgraded:
-    """Returns when every node runs what is installed. `all_nodes`: those that do are restarted, too.
-    `restart`: the shell command for a supervisor's nodes. Raises AzimuthError; every shard serves, and the
-    same command goes on later."""
+    """Restart nodes one at a time until all run the installed version and engine.
+
+    With `all_nodes`, up-to-date nodes restart too. `restart` is the shell command that restarts a supervised
+    node. Raises AzimuthError; every shard keeps serving, and repeating the command resumes the upgrade.
+    """
     if launcher.config.durability == "async":
         raise ConfigError("an asynchronous cluster cannot be upgraded while it runs: use `down` and `up`")
     with launcher.locked(on_progress):
@@ -108,7 +111,8 @@ def restart_each(
     on_progress: Progress,
     restart: str | None = None,
 ) -> None:
-    """One after the other, primaries last, while clients work. `answers`: what they said a moment ago."""
+    """Restart the nodes in `due` one at a time, primaries last, while the cluster serves. `answers` holds
+    their recent statuses."""
     away_s: dict[NodeId, float] = {}
     for number, node in enumerate(sorted(due, key=lambda node: (answers[node].serving == "primary", node))):
         say = within(on_progress, node, number, len(due))
@@ -153,7 +157,8 @@ def _start_anew(
 
 
 def _restart_by(restart: str, launcher: Launcher, admin: AdminClient, node: NodeId) -> None:
-    """Returns when a process answers that is younger than the command, which may end before the old one."""
+    """Run the operator's `restart` command for `node`, and wait until a process that started after it
+    answers. The command may return before the old process exits."""
     command = restart.replace("{node}", quote(node)).replace("{host}", quote(launcher.node(node).host))
     begin = time.monotonic()
     ended = subprocess.run(command, shell=True, capture_output=True, text=True, errors="replace")
@@ -170,12 +175,14 @@ def _restart_by(restart: str, launcher: Launcher, admin: AdminClient, node: Node
 
 
 def is_old(answer: admin_pb2.StatusReply, wanted: Upgraded) -> bool:
-    """Journal-only nodes have no engine of which they could tell."""
+    """Return whether a node runs a different version or engine than `wanted`. Journal-only nodes report no
+    engine."""
     return answer.version != wanted.version or answer.engine_version not in ("", wanted.engine)
 
 
 def check_no_step_back(answers: Iterable[admin_pb2.StatusReply], version: str, engine: str) -> None:
-    """ConfigError names a node that is ahead of what is installed."""
+    """Raise ConfigError if a node runs a newer version than `version`, or an engine whose writes `engine`
+    cannot apply."""
     for answer in answers:
         if _release(answer.version) > _release(version):
             raise ConfigError(
@@ -190,6 +197,6 @@ def check_no_step_back(answers: Iterable[admin_pb2.StatusReply], version: str, e
 
 
 def _release(version: str) -> tuple[int, ...]:
-    """(0, 2, 0) of "0.2.0.dev0"; () of a node that is too old to tell."""
+    """Parse "0.2.0.dev0" into (0, 2, 0). Returns () for a node that is too old to report a version."""
     found = re.match(r"\d+(\.\d+)*", version)
     return tuple(int(part) for part in found[0].split(".")) if found else ()

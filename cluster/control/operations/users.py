@@ -1,4 +1,4 @@
-"""Changing users and ACLs of a running cluster from outside: ask the first shard's primary, then wait for all
+"""Changes the users and ACLs of a running cluster through the first shard's primary, then waits for all
 nodes."""
 
 import time
@@ -12,7 +12,7 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.shard.acl import Access, decode
 from azimuth.cluster.types import NodeId
 
-FIND_S = 10.0  # an election, and a primary that takes over
+FIND_S = 10.0  # enough for an election and a promotion
 SPREAD_S = 10.0  # gossip reaches every node that answers within a second or two
 POLL_S = 0.05
 
@@ -20,11 +20,11 @@ POLL_S = 0.05
 @dataclass(frozen=True, slots=True)
 class Changed:
     access: Access
-    behind: tuple[NodeId, ...]  # they have not heard of it yet: dead, cut off, or without a primary
+    behind: tuple[NodeId, ...]  # nodes that lack the change so far: dead, partitioned or without a primary
 
 
 def read_access(launcher: Launcher) -> Access:
-    """The newest record that any node has. Raises ConfigError if none answers."""
+    """Return the newest users and ACLs that any node has. Raises ConfigError if no node answers."""
     with launcher.admin() as client:
         found = [decode(client.access(node).record) for node in client.statuses(launcher.node_ids())]
     if not found:
@@ -33,7 +33,8 @@ def read_access(launcher: Launcher) -> Access:
 
 
 def change_access(launcher: Launcher, action: str, fields: dict[str, Any]) -> Changed:
-    """Committed when this returns. `action` and `fields`: see cluster/shard/acl.py. Raises ConfigError."""
+    """Commit a change of users or ACLs and wait for it to reach the nodes. cluster/shard/acl.py defines
+    `action` and `fields`. Raises ConfigError."""
     if launcher.config.durability == "async":
         raise ConfigError("an asynchronous cluster has no users")
     nodes = launcher.node_ids()

@@ -1,4 +1,4 @@
-"""One request as an operation sees it, and the table of all operations."""
+"""The request object that API operations receive, and the table of all operations."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -32,7 +32,7 @@ class Call:
 
 
 class Operation(NamedTuple):
-    effect: Effect  # on clusters; or only remembered; or without a meaning here
+    effect: Effect  # whether it acts on clusters, is only stored, or does not apply here
     answer: Callable[[Call], Answer]
 
 
@@ -56,7 +56,8 @@ def found_cluster(call: Call, name: str) -> Cluster:
 
 
 def available_cluster(call: Call) -> Cluster:
-    """That of the request; only then can it be changed."""
+    """Return the cluster that the request names. Raises Fault unless it is available, and so may be
+    changed."""
     cluster = found_cluster(call, call["ClusterName"])
     if cluster.status != "available":
         raise Fault("InvalidClusterStateFault", f"Cluster {cluster.name} is {cluster.status}, not available.")
@@ -64,7 +65,7 @@ def available_cluster(call: Call) -> Cluster:
 
 
 def begin_alone(call: Call, cluster: Cluster, work: str, arguments: Mapping[str, Any]) -> None:
-    """Of two requests that came at once, the second is refused."""
+    """Start the job `work` on `cluster`. Raises Fault if a concurrent request has already started a job."""
     try:
         call.service.begin(cluster.name, work, arguments, alone=True)
     except Busy as error:
@@ -72,7 +73,7 @@ def begin_alone(call: Call, cluster: Cluster, work: str, arguments: Mapping[str,
 
 
 def resource_of(arn: str) -> tuple[str, str]:
-    """Kind and name, whatever region it names. Raises Fault."""
+    """Return the resource kind and name in `arn`, ignoring its region. Raises Fault if the ARN is invalid."""
     found = _ARN.fullmatch(arn)
     if found is None:
         raise Fault("InvalidARNFault", f"{arn[:200]!r} is not an ARN of this service")

@@ -1,4 +1,4 @@
-"""Clusters, as MemoryDB's clients see them."""
+"""The cluster operations of MemoryDB's API."""
 
 import re
 from collections.abc import Mapping
@@ -30,7 +30,7 @@ from azimuth.cluster.service.registry import Cluster, check_name
 from azimuth.cluster.service.service import NameTaken
 from azimuth.cluster.shard.acl import OPEN_ACCESS
 
-NODES_MAX: Final = 90  # of a cluster: the service's own quota, and more than a laptop likes
+NODES_MAX: Final = 90  # per cluster; MemoryDB's quota, and plenty for one machine
 PORTS: Final = range(1024, PORT_MAX - PEER_PORT_OFFSET)
 NODE_TYPES: Final = tuple(
     f"db.{family}.{size}"
@@ -41,15 +41,15 @@ NODE_TYPES: Final = tuple(
     )
     for size in sizes
 )
-DEFAULT_NODE_TYPE: Final = "db.t4g.small"  # of clusters that were made elsewhere
+DEFAULT_NODE_TYPE: Final = "db.t4g.small"  # for clusters that were not created through the API
 SNAPSHOT_WINDOW: Final = "03:00-04:00"
 MAINTENANCE_WINDOW: Final = "sun:23:00-mon:01:30"
 _TIME: Final = r"([01][0-9]|2[0-3]):[0-5][0-9]"
-_WINDOWS: Final = {  # one of its ends, and an example
+_WINDOWS: Final = {  # the pattern for each end of the window, and an example
     "SnapshotWindow": (_TIME, SNAPSHOT_WINDOW),
     "MaintenanceWindow": (f"(sun|mon|tue|wed|thu|fri|sat):{_TIME}", MAINTENANCE_WINDOW),
 }
-# Members of a request that are kept as they are, and told again.
+# Request members that are only stored and returned.
 _KEPT: Final = (
     "Description", "NodeType", "MaintenanceWindow", "SnsTopicArn", "SnapshotWindow", "KmsKeyId",
     "AutoMinorVersionUpgrade", "SubnetGroupName", "SecurityGroupIds", "NetworkType", "IpDiscovery",
@@ -57,11 +57,12 @@ _KEPT: Final = (
 LOOKS_AT_ONCE: Final = 8
 
 
-# -- telling -----------------------------------------------------------------------------------------------
+# -- describing --------------------------------------------------------------------------------------------
 
 
 def described(call: Call, cluster: Cluster, *, shards: bool = False) -> Answer:
-    """A `Cluster`. What its directory says comes from there, the rest from the record."""
+    """Return the API's `Cluster` structure. Values from the cluster's directory override those in its
+    record."""
     details = cluster.record.details
     engine, version = details.get("engine", DEFAULT_ENGINE)
     pending = {job.work: job for job in call.service.records.jobs(cluster.name, unfinished=True)}
@@ -96,12 +97,13 @@ def described(call: Call, cluster: Cluster, *, shards: bool = False) -> Answer:
     try:
         launcher = cluster.look.launcher()
     except ConfigError:
-        return told  # it is being made
+        return told  # the cluster is being created
     return told | _from_directory(cluster, launcher, shards=shards)
 
 
 def _acl_in_force(cluster: Cluster) -> str:
-    """Of one that was made elsewhere."""
+    """Return the ACL in force in a cluster that was not created through the API, or open access if it is
+    unknown."""
     try:
         return cluster.look.acl() if cluster.look.runs() else OPEN_ACCESS
     except AzimuthError:
@@ -134,8 +136,12 @@ def _from_directory(cluster: Cluster, launcher: Launcher, *, shards: bool) -> An
 
 
 def _endpoint(launcher: Launcher, port: int | None) -> Answer:
-    """Of a node that runs, so that clients can begin while a zone is down. But a `port` that was asked for
-    stays: Terraform would delete a cluster that tells another one, and make it anew."""
+    """Return the cluster's endpoint, preferring a running node so that clients can connect while a zone is
+    down.
+
+    An explicitly requested `port` takes precedence, because Terraform would recreate a cluster that reports
+    another port.
+    """
     full = [node for node in launcher.topology.nodes if not (node.journal_only or node.joining)]
     running = launcher.running().keys() - launcher.paused()
     node = min(full, key=lambda node: (node.port != port, node.id not in running))
@@ -143,14 +149,15 @@ def _endpoint(launcher: Launcher, port: int | None) -> Answer:
 
 
 def _shards(cluster: Cluster, launcher: Launcher) -> list[Answer]:
-    """With slots and states as the nodes say; without them as the cluster was made."""
+    """Return the API's `Shard` structures, with slots and states from the nodes, or from cluster.toml if none
+    runs."""
     live, otherwise = {}, "available"
     try:
         if cluster.look.runs():
             live = {shard["id"]: shard for shard in cluster.overview()["shards"]}
         else:
             otherwise = "stopped"
-    except AzimuthError:  # it is being changed
+    except AzimuthError:  # the cluster is being changed
         pass
     told = []
     for shard in launcher.topology.shards:
@@ -188,7 +195,7 @@ def describe_clusters(call: Call) -> Answer:
         return {"Clusters": list(pool.map(lambda each: described(call, each, shards=True), clusters))}
 
 
-# -- making and deleting -----------------------------------------------------------------------------------
+# -- creating and deleting ---------------------------------------------------------------------------------
 
 
 @operation("CreateCluster", "real")
@@ -236,7 +243,7 @@ def create_cluster(call: Call) -> Answer:
 
 
 def _check_new(call: Call) -> None:
-    """Everything but what only the machine can say."""
+    """Validate a CreateCluster request, except for what depends on the machine. Raises Fault."""
     try:
         check_name(call["ClusterName"])
     except ConfigError as error:
@@ -274,7 +281,7 @@ def _check_size(shards: int, replicas: int) -> None:
 
 
 def check_settings(call: Call) -> None:
-    """What can be given at creation and later."""
+    """Validate the settings that CreateCluster and UpdateCluster share. Raises Fault."""
     node_type, days = call.get("NodeType"), call.get("SnapshotRetentionLimit", 0)
     if node_type is not None and not re.fullmatch(r"db\.[a-z0-9]+\.[a-z0-9]+", node_type):
         raise bad_value(f"NodeType: {node_type[:80]!r} is not a node type; use one like db.r7g.large.")
@@ -286,7 +293,8 @@ def check_settings(call: Call) -> None:
 
 
 def found_acl(call: Call, *, tls: bool | None = None, host: str | None = None) -> str:
-    """That of the request, fit for its cluster. `tls`, `host`: of one that is there already."""
+    """Return the name of the request's ACL. Raises Fault if the ACL is unknown or unsuitable for the cluster.
+    For an existing cluster, pass its `tls` and `host`."""
     acl: str = call["ACLName"].lower()
     if acl == OPEN_ACCESS:
         if (call.service.host if host is None else host) not in ("", HOST):
@@ -346,7 +354,8 @@ def update_cluster(call: Call) -> Answer:
 
 
 def _wanted_work(call: Call, cluster: Cluster, details: dict[str, Any]) -> list[tuple[str, Answer]]:
-    """In the order in which it is done; `details` becomes what is wanted."""
+    """Return the jobs that an UpdateCluster request needs, in execution order, and store the requested values
+    in `details`."""
     work: list[tuple[str, Answer]] = []
     topology = cluster.look.launcher().topology
     if "Engine" in call.parameters or "EngineVersion" in call.parameters:

@@ -1,4 +1,4 @@
-"""Where the API's requests arrive: read, check, answer, and cut lists into pages."""
+"""The HTTP endpoint of the API: parses, validates and dispatches requests, and paginates the responses."""
 
 import base64
 import json
@@ -36,12 +36,13 @@ PARTS: Final = (
     events_and_tags,
     snapshots,
     users,
-)  # each puts its operations in the table
+)  # importing each module registers its operations
 log = logging.getLogger(__name__)
 
 
 def routes(service: Service, *, needs_keys: bool = False) -> list[BaseRoute]:
-    """`needs_keys`: other machines reach us, so without access keys every request is refused."""
+    """Return the API's routes. With `needs_keys`, which is set when other machines can connect, all requests
+    are refused until an access key exists."""
     keys = KeyFile(service.root)
 
     async def answer(request: Request) -> Response:
@@ -67,7 +68,7 @@ def routes(service: Service, *, needs_keys: bool = False) -> list[BaseRoute]:
             told, status = {"__type": fault.code, "message": str(fault)}, fault.status
         except Fault as fault:
             told, status = {"__type": fault.code, "message": str(fault)}, fault.status
-        except AzimuthError as error:  # a full disk, a damaged description: what the command line would say
+        except AzimuthError as error:  # such as a full disk or a damaged cluster.toml
             told, status = {"__type": "ServiceUnavailableException", "message": str(error)}, 503
         except Exception as error:
             log.exception("the API failed")
@@ -82,7 +83,7 @@ def routes(service: Service, *, needs_keys: bool = False) -> list[BaseRoute]:
 
 
 async def read_body(request: Request) -> bytes:
-    """Raises Fault if it is larger than any request of this service can be."""
+    """Return the request's body. Raises Fault if it exceeds REQUEST_BYTES_MAX or the client disconnects."""
     body = b""
     try:
         async for piece in request.stream():
@@ -95,7 +96,7 @@ async def read_body(request: Request) -> bytes:
 
 
 def perform(service: Service, wire: Wire, name: str, body: bytes, signed: Signed) -> Answer:
-    """Raises Fault."""
+    """Validate and run the operation `name`, and return its response. Changes are audited. Raises Fault."""
     model = operation_model(name)
     parameters = checked_request(model, wire.read(body))
     call = Call(service, parameters, signed.region)
@@ -110,7 +111,10 @@ def perform(service: Service, wire: Wire, name: str, body: bytes, signed: Signed
 
 
 def page_of(told: Answer, result: str, parameters: Mapping[str, Any]) -> Answer:
-    """The wanted part of a list. The place is found again by name or date, whatever came or went."""
+    """Return the response with its list `result` cut to the requested page.
+
+    `NextToken` identifies the position by name or date, so it stays valid when rows are added or removed.
+    """
     size = parameters.get("MaxResults", PAGE_MAX)
     if size < 1:
         raise bad_value("MaxResults: must be positive.")
@@ -126,12 +130,13 @@ def page_of(told: Answer, result: str, parameters: Mapping[str, Any]) -> Answer:
 
 
 def _mark(row: Answer) -> str:
-    """By what its list is sorted."""
+    """Return the sort key of a row: its date if it has one, otherwise its name."""
     return str(row["Date"].isoformat(timespec="microseconds") if "Date" in row else row.get("Name", ""))
 
 
 def _place(marks: list[str], token: str) -> int:
-    """A token has the last mark that was told, and how many rows with it were."""
+    """Return the index at which the next page starts. `token` holds the last sort key returned, and how many
+    rows with that key were returned."""
     try:
         count, last = json.loads(base64.urlsafe_b64decode(token))
         return min(bisect_left(marks, last) + max(0, int(count)), bisect_right(marks, last))

@@ -1,5 +1,6 @@
-"""Engine versions, as a client may ask for them. Whichever it is, the Valkey that is installed serves it:
-`EnginePatchVersion` says which that is, `EngineVersion` what was asked for.
+"""The engine versions that clients may request. The installed Valkey serves all of them.
+
+`EngineVersion` reports the requested version, and `EnginePatchVersion` the installed one.
 """
 
 from functools import cache
@@ -13,11 +14,11 @@ from azimuth.cluster.service.api.faults import bad_value
 class Engine(NamedTuple):
     engine: str
     version: str
-    family: str  # of parameter groups
+    family: str  # the parameter group family
 
     @property
     def rank(self) -> int:
-        """No cluster can go back to a lower one."""
+        """The position in the upgrade order. A cluster cannot move to a lower rank."""
         return ENGINES.index(self)
 
     @property
@@ -37,7 +38,7 @@ FAMILIES: Final = tuple(dict.fromkeys(each.family for each in ENGINES))
 
 
 def engine_of(engine: str | None, version: str | None) -> Engine:
-    """What a request means: without a version the newest of this engine. Raises Fault."""
+    """Return the newest engine that matches the requested name and version. Raises Fault if none does."""
     engine = engine and engine.lower()
     fitting = [
         each
@@ -52,7 +53,7 @@ def engine_of(engine: str | None, version: str | None) -> Engine:
 
 @cache
 def installed_engine() -> str:
-    """9.1.0, say."""
+    """Return the version of the installed engine, such as "9.1.0"."""
     return check_engine(find_engine(None)).split()[-1]
 
 

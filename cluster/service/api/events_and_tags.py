@@ -1,5 +1,6 @@
-"""Events, tags, and what has no meaning on a machine of one's own: reserved nodes, service updates, clusters
-in several regions. Of these there are none, and the answers say so.
+"""The event and tag operations, and stubs for features that do not apply to one machine.
+
+The stubs report that there are no reserved nodes, service updates or multi-Region clusters.
 """
 
 import time
@@ -22,14 +23,15 @@ EVENTS_MINUTES_MAX: Final = 14 * 24 * 60
 
 
 def _events(call: Call, name: str | None) -> Iterator[Answer]:
-    """What we did, and what the nodes of all clusters have seen."""
+    """Yield the service's own events, and the events of the clusters that match the source `name` (None for
+    all)."""
     for event in call.service.records.events():
         yield _event(event.source, event.kind, event.message, at(event.at_ms))
     for cluster in call.service.clusters():
         if name in (None, cluster.name) or str(name).startswith(f"{cluster.name}-"):
             try:
                 history = cluster.events()
-            except AzimuthError:  # it is being made, or deleted
+            except AzimuthError:  # the cluster is being created or deleted
                 continue
             for each in history:
                 moment = datetime.fromisoformat(each.at)
@@ -60,7 +62,7 @@ def describe_events(call: Call) -> Answer:
         if begin <= event["Date"] <= end
         and name in (None, event["SourceName"].lower())
         and kind in (None, event["SourceType"])
-        and (name or kind or event["SourceType"] != "node")  # their cluster has them, too
+        and (name or kind or event["SourceType"] != "node")  # node events also appear under their cluster
     ]
     return {"Events": sorted(found, key=lambda event: event["Date"])}
 
@@ -79,7 +81,8 @@ _FAULTS: Final = {
 
 
 def _tagged(call: Call) -> str:
-    """The key of its tags. Raises Fault."""
+    """Return the key under which the tags of the request's resource are stored. Raises Fault if the resource
+    does not exist."""
     kind, name = resource_of(call["ResourceArn"])
     records = call.service.records
     match kind:
@@ -136,11 +139,12 @@ def untag_resource(call: Call) -> Answer:
     return _tag_list(tags)
 
 
-# -- what there is none of ---------------------------------------------------------------------------------
+# -- unsupported features ----------------------------------------------------------------------------------
 
 
 def _none_of(name: str, result: str, wanted: str = "", fault: str = "") -> None:
-    """An empty list; a request for a certain one is told that it does not exist."""
+    """Register an operation that returns an empty list, or raises `fault` if the request names a resource in
+    `wanted`."""
 
     @operation(name, "refused")
     def answer(call: Call) -> Answer:
@@ -181,6 +185,7 @@ def create_multi_region_cluster(call: Call) -> Answer:
 
 @operation("BatchUpdateCluster", "refused")
 def batch_update_cluster(call: Call) -> Answer:
-    """There are no service updates; `azimuth upgrade` and UpdateCluster take a new version."""
+    """Refuse the request, because there are no service updates. `azimuth upgrade` and UpdateCluster install
+    new versions."""
     update = call.get("ServiceUpdate", {}).get("ServiceUpdateNameToApply", "")
     raise Fault("ServiceUpdateNotFoundFault", f"There is no service update {update[:80]!r}.")

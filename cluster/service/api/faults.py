@@ -1,10 +1,10 @@
-"""What the API answers when something is wrong. The codes are those of the service's model."""
+"""API errors. Their codes come from MemoryDB's service model."""
 
 from azimuth.cluster.errors import AzimuthError
 
 
 class Fault(AzimuthError):
-    """An answer with an error code that clients know."""
+    """An error response with a code that AWS clients know."""
 
     def __init__(self, code: str, message: str, status: int = 400) -> None:
         super().__init__(message)

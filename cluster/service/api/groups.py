@@ -1,8 +1,8 @@
-"""Parameter groups, which say how the engines of their clusters are set, and subnet groups, which say in
-which zones new clusters lie.
+"""Parameter groups, which configure the engines of their clusters, and subnet groups, which choose the zones
+of new clusters.
 
-A subnet is a name alone. `subnet-az-b` lies in zone az-b; an id of Amazon's lies in one of az-a, az-b and
-az-c, in the order of the group.
+A subnet is only a name. `subnet-az-b` is in zone az-b. Subnets with Amazon-style ids are assigned to az-a,
+az-b and az-c in the order of the group.
 """
 
 import re
@@ -24,7 +24,7 @@ _SUBNET: Final = re.compile(r"subnet-([A-Za-z0-9][A-Za-z0-9_.-]{0,62})")
 
 
 def checked_name(name: str, what: str) -> str:
-    """In small letters. Raises Fault."""
+    """Return a group name in lower case. Raises Fault if it is invalid."""
     if not _GROUP_NAME.fullmatch(name.lower()):
         raise bad_value(f"{what}: {name[:80]!r} must be letters, digits and single hyphens, a letter first.")
     return name.lower()
@@ -54,13 +54,14 @@ def found_parameter_group(call: Call, name: str) -> dict[str, Any]:
 
 
 def parameter_values(call: Call, name: str) -> dict[str, str]:
-    """What differs from the engine's defaults."""
+    """Return the parameters of the group `name` that differ from the engine's defaults."""
     values: dict[str, str] = found_parameter_group(call, name)["values"]
     return values
 
 
 def _own_group(call: Call) -> tuple[str, dict[str, Any]]:
-    """That of the request, which must not be one of the defaults."""
+    """Return the name and record of the request's parameter group. Raises Fault if it is a default group,
+    which is read-only."""
     name = call["ParameterGroupName"].lower()
     group = found_parameter_group(call, name)
     if name in _DEFAULTS:
@@ -126,7 +127,8 @@ def reset_parameter_group(call: Call) -> Answer:
 
 
 def _changed(call: Call, name: str, change: Any) -> Answer:
-    """Also in every cluster that has this group."""
+    """Apply `change` to the values of a parameter group, and start a job to update each cluster that uses the
+    group."""
     with call.service.records.changing():
         group = found_parameter_group(call, name)
         group["values"] = change(group["values"])
@@ -176,7 +178,7 @@ def describe_parameters(call: Call) -> Answer:
 
 
 def zones_within(subnets: Sequence[str]) -> dict[str, str]:
-    """Zone by subnet. Raises Fault."""
+    """Return the zone of each subnet. Raises Fault if a subnet name is invalid."""
     zones: dict[str, str] = {}
     for subnet in subnets:
         found = _SUBNET.fullmatch(subnet)
@@ -188,7 +190,8 @@ def zones_within(subnets: Sequence[str]) -> dict[str, str]:
 
 
 def zones_of(call: Call) -> tuple[str, ...]:
-    """Where a new cluster is to lie. A log needs three zones, whatever the group has."""
+    """Return the zones for a new cluster: those of its subnet group, padded to the three that a Raft log
+    needs."""
     name = call.get("SubnetGroupName")
     if not name:
         return DEFAULT_AZS

@@ -1,7 +1,7 @@
-"""The service's published model, which botocore carries: what a request may hold, and what an answer must.
+"""Validates requests and responses against MemoryDB's service model, which botocore ships.
 
-Clients validate too, but not all, and not every value. Members that the model does not know are left out, as
-the service does with those of newer clients.
+Not every client validates, and none checks every value. Unknown request members are dropped, as MemoryDB does
+for newer clients.
 """
 
 import re
@@ -27,7 +27,7 @@ def service_model() -> ServiceModel:
 
 @cache
 def pages() -> dict[str, str]:
-    """Operations whose answers come in pages, and which member is the list."""
+    """Return the name of the list member for each paginated operation."""
     model = (
         botocore.session.Session().get_component("data_loader").load_service_model("memorydb", "paginators-1")
     )
@@ -35,14 +35,14 @@ def pages() -> dict[str, str]:
 
 
 def operation_model(name: str) -> OperationModel:
-    """Raises Fault."""
+    """Return the model of the operation `name`. Raises Fault if there is no such operation."""
     if name not in service_model().operation_names:
         raise Fault("UnknownOperationException", f"there is no operation {name[:80]!r}")
     return service_model().operation_model(name)
 
 
 def checked_request(operation: OperationModel, told: object) -> dict[str, Any]:
-    """Raises Fault if the model does not allow it."""
+    """Return the request's parameters without unknown members. Raises Fault if they violate the model."""
     shape = operation.input_shape
     if not isinstance(told, dict):
         raise Fault("SerializationException", "the request is not a structure")
@@ -57,7 +57,7 @@ def checked_request(operation: OperationModel, told: object) -> dict[str, Any]:
 
 
 def _known(shape: Shape, value: Any) -> Any:
-    """Without unknown members and nulls, with times as times."""
+    """Return `value` without unknown members and nulls, and with timestamps parsed."""
     if shape.type_name == "structure" and isinstance(value, dict):
         members = shape.members
         return {
@@ -78,7 +78,7 @@ def _known(shape: Shape, value: Any) -> Any:
 
 
 def _troubles(shape: Shape, value: Any, name: str) -> Iterator[str]:
-    """What the model says of values and botocore does not look at."""
+    """Yield a message for each enum, pattern or length violation. botocore's validator skips these."""
     if shape.type_name == "structure":
         for member, each in value.items():
             yield from _troubles(shape.members[member], each, member)
@@ -96,7 +96,8 @@ def _troubles(shape: Shape, value: Any, name: str) -> Iterator[str]:
 
 
 def shaped(shape: Shape, value: Any) -> Any:
-    """An answer without what is None. KeyError names what the model does not have: that is our fault."""
+    """Return a response without its None members. Raises KeyError for a member that the model lacks, which is
+    a bug."""
     if shape.type_name == "structure":
         unknown = value.keys() - shape.members.keys()
         if unknown:
@@ -112,7 +113,7 @@ def at(time_ms: int) -> datetime:
 
 
 def tags_of(parameters: Mapping[str, Any]) -> dict[str, str]:
-    """Raises Fault."""
+    """Return the request's tags as a dict. Raises Fault if there are too many."""
     tags = {tag["Key"]: tag.get("Value", "") for tag in parameters.get("Tags", []) if "Key" in tag}
     return checked_tags(tags)
 

@@ -1,4 +1,4 @@
-"""The two protocols that the service's clients speak, as far as a server sees them.
+"""The server side of the two wire protocols that MemoryDB's clients use.
 
 AWS JSON 1.1       POST /, `X-Amz-Target: AmazonMemoryDB.<Operation>`; times are seconds since 1970
 Smithy RPC v2      POST /service/AmazonMemoryDB/operation/<Operation>, CBOR; times are tagged
@@ -17,11 +17,11 @@ from azimuth.cluster.service.api.faults import Fault
 
 class Wire(Protocol):
     def operation(self, path: str, headers: Mapping[str, str]) -> str:
-        """Its name; "" if none is named."""
+        """Return the name of the requested operation, or "" if the request names none."""
         ...
 
     def read(self, body: bytes) -> object:
-        """Raises Fault."""
+        """Decode a request body. Raises Fault if it is malformed."""
         ...
 
     def write(self, value: dict[str, Any]) -> bytes: ...

@@ -1,4 +1,4 @@
-"""What is only a record here, no directory: users, ACLs and groups. They come and go alike."""
+"""Creation and deletion of the resources that exist only as records: users, ACLs and groups."""
 
 from collections.abc import Mapping
 from typing import Any, Final
@@ -15,7 +15,7 @@ TITLES: Final = {
 
 
 def add_resource(call: Call, kind: str, name: str, resource: Mapping[str, Any]) -> None:
-    """With the tags of the request."""
+    """Store a new resource with the request's tags, and record an event."""
     records = call.service.records
     records.put_resource(kind, name, resource)
     records.put_resource("tags", _tagged(kind, name), tags_of(call.parameters))
@@ -30,5 +30,5 @@ def remove_resource(call: Call, kind: str, name: str) -> None:
 
 
 def _tagged(kind: str, name: str) -> str:
-    """As it is called in ARNs."""
+    """Return the key of a resource's tags, which is spelled as in its ARN."""
     return f"{kind.replace('-', '')}/{name}"

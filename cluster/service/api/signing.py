@@ -1,8 +1,8 @@
-"""Whether a request is signed, and with which key: Signature Version 4 in the `Authorization` header.
+"""Verifies the AWS Signature Version 4 in a request's `Authorization` header.
 
-Every request must carry such a header: a stranger's page in a browser cannot send one. As long as there are
-no access keys, whatever it says is right, so any credentials do. `azimuth iam key create --dir ROOT` makes
-keys.
+Every request must carry the header, because a cross-origin page in a browser cannot send it. While the
+service has no access keys, the signature is not verified, so any credentials work. `azimuth iam key create
+--dir ROOT` creates keys.
 """
 
 import hashlib
@@ -30,7 +30,7 @@ class Signed(NamedTuple):
 
 
 class Refused(Fault):
-    """A request with a wrong access key."""
+    """A request whose access key or signature was rejected."""
 
     def __init__(self, code: str, message: str, key: str) -> None:
         super().__init__(code, message, 403)
@@ -40,7 +40,8 @@ class Refused(Fault):
 def check_signed(
     method: str, path: str, headers: Mapping[str, str], body: bytes, keys: Mapping[str, IamKey]
 ) -> Signed:
-    """The sender of the request. Raises Fault."""
+    """Return the region and access key of a request, verifying its signature if there are `keys`. Raises
+    Fault."""
     told = headers.get("authorization")
     if not told:
         raise Fault("MissingAuthenticationTokenException", "the request is not signed", 403)

@@ -1,4 +1,5 @@
-"""Snapshots of all clusters. What lies in the store is the truth; a record adds how the cluster was."""
+"""The snapshot operations of the API. The store is the source of truth, and a record adds the cluster's
+settings."""
 
 from typing import Any, Final
 
@@ -31,12 +32,13 @@ def _under_way(call: Call) -> set[str]:
 
 
 def snapshots(call: Call, *, detail: bool = False) -> list[Answer]:
-    """By name. One that failed is gone, and an event says why."""
-    under_way = _under_way(call)  # first, or one that is completed just now would be in neither
+    """Return all stored and in-progress snapshots, sorted by name. A failed snapshot is not listed; an event
+    gives the reason."""
+    under_way = _under_way(call)  # first, or a snapshot that completes in between would be missed
     stored, recorded = _stored(call), call.service.records.resources("snapshot")
     return [
-        # A client that has waited for it goes on with its cluster, which is available only when the work is
-        # over.
+        # Report "creating" until the job ends: a client that waited for the snapshot expects its cluster to
+        # be available.
         _answer(
             call, name, None if name in under_way else stored[name], recorded.get(name, {}), detail=detail
         )
@@ -45,7 +47,7 @@ def snapshots(call: Call, *, detail: bool = False) -> list[Answer]:
 
 
 def find(call: Call, name: str) -> Answer:
-    """Raises Fault."""
+    """Return the API's `Snapshot` structure for `name`. Raises Fault if there is no such snapshot."""
     for snapshot in snapshots(call, detail=True):
         if snapshot["Name"] == name:
             return snapshot
@@ -84,7 +86,8 @@ def _answer(
 
 
 def check_free(call: Call, name: str, *, is_here: bool = True) -> None:
-    """Raises Fault."""
+    """Raise Fault if `name` is not a valid snapshot name or, with `is_here`, is already taken in the
+    service's store."""
     try:
         check_name(name)
     except ConfigError as error:
@@ -94,7 +97,7 @@ def check_free(call: Call, name: str, *, is_here: bool = True) -> None:
 
 
 def encryption_of(call: Call) -> str | None:
-    """The key provider that the request wants."""
+    """Return the key provider for the request's `KmsKeyId`, or None if it has none."""
     key_id = call.get("KmsKeyId")
     try:
         return provider_for_key(key_id) if key_id else None
@@ -103,7 +106,7 @@ def encryption_of(call: Call) -> str | None:
 
 
 def remember(call: Call, cluster: Cluster, name: str) -> None:
-    """How the cluster is now that `name` is to be a snapshot of."""
+    """Record the cluster's current settings and the request's tags for the snapshot `name`."""
     details, launcher = cluster.record.details, cluster.look.launcher()
     engine, version = details.get("engine", DEFAULT_ENGINE)
     record = {
@@ -136,7 +139,8 @@ def create_snapshot(call: Call) -> Answer:
 
 @operation("CopySnapshot", "real")
 def copy_snapshot(call: Call) -> Answer:
-    """`TargetBucket` is a bucket that `azimuth snapshot copy --to s3://…` could write to, too."""
+    """Start copying a snapshot. `TargetBucket` is an S3 bucket, as for `azimuth snapshot copy --to
+    s3://…`."""
     source, name, bucket = call["SourceSnapshotName"], call["TargetSnapshotName"], call.get("TargetBucket")
     encryption = encryption_of(call)
     with call.service.records.changing():

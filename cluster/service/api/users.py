@@ -1,4 +1,5 @@
-"""Users and ACLs. They belong to all clusters; those whose ACL changes are told (access.py)."""
+"""The user and ACL operations. Both are shared by all clusters, and changes are pushed to those affected
+(access.py)."""
 
 import hashlib
 import tempfile
@@ -25,7 +26,7 @@ MINIMUM_ENGINE: Final = "6.2"
 
 
 def _busy(call: Call) -> set[str]:
-    """ACLs that clusters are still taking over."""
+    """Return the names of the ACLs that are still being applied to a cluster."""
     return {
         str(job.arguments.get("acl"))
         for job in call.service.records.jobs(unfinished=True, last=-1)
@@ -78,7 +79,7 @@ def _user_answer(call: Call, name: str, user: dict[str, Any], status: str = "") 
 
 
 def _default_user(call: Call) -> Answer:
-    """The user of a cluster with open access."""
+    """Return the API's `User` structure for the default user of clusters with open access."""
     return {
         "Name": DEFAULT_USER,
         "Status": "active",
@@ -91,7 +92,8 @@ def _default_user(call: Call) -> Answer:
 
 
 def _passwords(mode: dict[str, Any]) -> list[str]:
-    """Hashes: in clear they are never kept. Raises Fault."""
+    """Return the password hashes for an `AuthenticationMode`. Passwords are never stored in clear. Raises
+    Fault."""
     passwords, kind = mode.get("Passwords", []), mode.get("Type", "password")
     if kind == "iam":
         if passwords:
@@ -107,7 +109,10 @@ def _passwords(mode: dict[str, Any]) -> list[str]:
 
 @lru_cache(100)
 def _access(text: str) -> str:
-    """An engine without data is asked now. Those of a cluster would refuse it after the request is over."""
+    """Validate an access string on a temporary empty engine, and return its normalized form. Raises Fault.
+
+    A cluster's engines would reject an invalid string only after the request has been answered.
+    """
     try:
         access = checked_access(text)
         with (
@@ -157,7 +162,7 @@ def update_user(call: Call) -> Answer:
 
 @operation("DeleteUser", "real")
 def delete_user(call: Call) -> Answer:
-    """The ACLs lose the user, too."""
+    """Delete a user and remove the user from all ACLs."""
     name = call["UserName"].lower()
     with call.service.records.changing():
         user, acls = found_user(call, name), _acls_of(call, name)

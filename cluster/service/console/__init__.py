@@ -1,1 +1,1 @@
-"""The page that people leave open."""
+"""The web console of `azimuth serve`."""

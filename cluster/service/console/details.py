@@ -1,4 +1,4 @@
-"""What the tables of the console show of a cluster, and change at once: users, snapshots, cost."""
+"""The data and the immediate actions of the console's tables: users, snapshots and cost."""
 
 import hashlib
 from typing import Any, Final
@@ -14,12 +14,12 @@ from azimuth.cluster.service.service import Service
 from azimuth.cluster.shard.acl import ALL_USERS, OPEN_ACCESS
 
 Row = dict[str, Any]
-PASSWORD_CHARS: Final = (16, 128)  # as MemoryDB wants them
+PASSWORD_CHARS: Final = (16, 128)  # MemoryDB's limits
 MEASURED_S: Final = 3.0
 
 
 def snapshots(service: Service) -> Row:
-    """Those that the service keeps, of all its clusters."""
+    """Return the snapshots of all clusters in the service's store, newest first."""
     store = open_repository(str(service.snapshots))
     found = list_sets(store)
     rows = [
@@ -41,7 +41,7 @@ def delete_snapshot(service: Service, name: str) -> Row:
 
 
 def restore(service: Service, body: Row) -> Row:
-    """`snapshot` into a new cluster `to`."""
+    """Start restoring the snapshot `body["snapshot"]` into a new cluster named `body["to"]`."""
     options = UpOptions(shards=int(body["shards"]) if body.get("shards") else None)
     made = service.create(str(body.get("to", "")), options, snapshot=str(body.get("snapshot", "")))
     return {"name": made.name}
@@ -63,7 +63,8 @@ def users(launcher: Launcher) -> Row:
 
 
 def change_user(launcher: Launcher, what: str, body: Row) -> Row:
-    """`create`, `update` or `delete`. A password is hashed here, and goes no further in clear."""
+    """Create, update or delete a user, as `what` selects. The password is hashed here and never passed on in
+    clear."""
     fields: Row = {"name": str(body.get("name", ""))}
     if what not in ("create", "update", "delete"):
         raise ConfigError(f"cannot {what[:20]!r} a user")

@@ -1,7 +1,6 @@
-"""What `azimuth az` and `azimuth node` do at once: kill, pause, isolate, and back. Each returns what it did,
-in a line.
+"""The console's faults, as in `azimuth az` and `azimuth node`: kill, pause, isolate, and their reversals.
 
-They don't wait for the long work of a cluster: a zone dies whenever it likes.
+Faults bypass the cluster's job queue, because a real zone can fail at any time.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,7 +13,7 @@ from azimuth.cluster.types import NodeId
 
 
 def strike(launcher: Launcher, what: str, az: str | None, node: str | None) -> str:
-    """`what` happens to a zone, or to one node. Raises AzimuthError."""
+    """Apply the action `what` to a zone or a node, and return a one-line summary. Raises AzimuthError."""
     if what in LINKS and az is not None:
         changed = launcher.isolate(az, cut=LINKS[what])
         return f"{az}: {'isolated' if LINKS[what] else 'healed'}" + ("" if changed else " already")

@@ -1,5 +1,5 @@
-"""The proof of one cluster, as the console sees it: starts and ends the process that writes
-(proof_worker.py), and keeps its counts when it is started again."""
+"""Manages the worker process behind the console's proof panel (proof_worker.py), and keeps its counts across
+restarts."""
 
 import json
 import os
@@ -17,7 +17,7 @@ from azimuth.cluster.control.local.processes import end_children
 from azimuth.cluster.runtime.security.tls import AUTHORITY
 
 PAUSE_MS: Final = 25  # after each write to a shard: at most 40 a second
-KEYS: Final = "azimuth-proof"  # every key of it begins so
+KEYS: Final = "azimuth-proof"  # prefix of all keys that the worker writes
 END_S: Final = 10.0
 SUMS: Final = ("acked", "in_doubt", "refused", "checked", "lost", "duplicated", "ghosts")
 Report = dict[str, Any]
@@ -26,8 +26,11 @@ Report = dict[str, Any]
 def job_for(
     launcher: Launcher, shards: Mapping[str, list[str]], login: Mapping[str, str], pause_ms: int
 ) -> dict[str, Any]:
-    """What the process is told. `shards`: the slots that each has, as `overview` says them. `login`: with
-    what the client connects, if the cluster has users."""
+    """Return the job for the worker process.
+
+    `shards` holds each shard's slot ranges as `overview` reports them. `login` holds the client's
+    credentials, if the cluster has users.
+    """
     config = launcher.config
     tls = {"ssl": True, "ssl_ca_certs": str(config.tls_in(launcher.directory) / f"{AUTHORITY}.crt")}
     return {
@@ -47,18 +50,18 @@ def _ends(run: str) -> list[int]:
 
 
 class Proof:
-    """`on_report` hears each report, in a thread of ours."""
+    """The proof worker of one cluster. `on_report` is called with each report, from a background thread."""
 
     def __init__(self, on_report: Callable[[Report], None]) -> None:
         self._on_report = on_report
         self._process: subprocess.Popen[str] | None = None
         self._listener = threading.Thread()
         self._job: dict[str, Any] = {}
-        self._before: Report = {}  # of processes that have ended
+        self._before: Report = {}  # totals of earlier worker processes
         self._last: Report = {}
 
     def run(self, job: dict[str, Any]) -> None:
-        """Start it, or tell it what has changed. Call it from one thread only."""
+        """Start the worker, or send it `job` if that has changed. Call this from one thread only."""
         if self._process is not None and self._process.poll() is not None:
             self._forget()
         if self._process is None:
@@ -68,7 +71,7 @@ class Proof:
         self._job = {**job, "run": self._job.get("run", "")}
 
     def stop(self) -> None:
-        """It reads back what it has written, and removes it; that takes a moment."""
+        """Stop the worker, waiting up to END_S for it to verify and remove its keys."""
         process = self._process
         if process is None:
             return
@@ -94,7 +97,7 @@ class Proof:
 
     def _tell(self, job: dict[str, Any]) -> None:
         assert self._process is not None and self._process.stdin is not None
-        with suppress(OSError):  # it has ended, and is started again next time
+        with suppress(OSError):  # the worker has exited; the next `run` restarts it
             self._process.stdin.write(json.dumps(job) + "\n")
             self._process.stdin.flush()
 
@@ -118,7 +121,7 @@ class Proof:
         if self._process is None:
             return
         end_children([self._process])
-        self._listener.join(END_S)  # its last report has the last round
+        self._listener.join(END_S)  # the final report includes the last round
         self._process = None
         last, before = self._last, self._before
         self._last = {}

@@ -1,18 +1,17 @@
 """The process behind the console's proof panel: `python -m azimuth.cluster.service.console.proof_worker`.
 
-It writes to a cluster through a stock client all the time, and reads everything back. The kinds of writes are
-those of the demo (cluster/live/clients/demo_worker.py), and so is the judge
-(cluster/live/clients/demo_check.py): an acknowledged write that is not there counts as lost, an effect that
-is there twice as applied twice.
+It writes to a cluster continuously through a stock client and reads everything back. It shares the demo's
+writes (cluster/live/clients/demo_worker.py) and checker (cluster/live/clients/demo_check.py): a missing
+acknowledged write counts as lost, and an effect that appears twice as duplicated.
 
-The job is a line of JSON on its standard input, as in live/clients/demo_worker.py; a later line replaces it,
-when shards have come or slots have moved. It works until the input closes, and then removes its keys. Twice a
-second, but not more often than it writes, it prints a line with what `Tally.report` returns.
+The job is a JSON line on standard input, as in demo_worker.py. A later line replaces it when shards are added
+or slots move. The worker runs until its input closes, and then removes its keys. It prints `Tally.report` as
+a JSON line twice a second, but no more often than it writes.
 
-Each shard has two threads. One writes, in rounds with keys of their own. The other reads each
-round back when it is over, judges it, and removes its keys; it waits for a shard that does not serve, while
-the writer goes on trying. A write in doubt may take effect late, so the keys of such a round are removed once
-more, later.
+Each shard has two threads. The writer works in rounds, each with its own keys. The checker reads back each
+finished round, verifies it and removes its keys. If the shard is unavailable, the checker waits while the
+writer keeps trying. A write in doubt may take effect late, so the keys of such a round are removed again
+later.
 """
 
 import contextlib
@@ -38,23 +37,23 @@ from azimuth.cluster.live.demo import READ_BATCH, read_batch
 from azimuth.cluster.live.harness.result import percentile
 
 REPORT_S: Final = 0.5
-ROUND_PAUSES: Final = 120  # how long a round is
+ROUND_PAUSES: Final = 120  # length of a round, in pauses between writes
 ROUND_MAX_S: Final = 300.0
 CLIENT_TIMEOUT_S: Final = 1.0
 FAILED_PAUSE_S: Final = 0.01
-LONG_S: Final = 5.0  # without an acknowledged write; from then on it is tried less often
+LONG_S: Final = 5.0  # after this long without an acknowledged write, retries slow down
 LONG_PAUSE_S: Final = 0.2
-GAP_MS_LEAST: Final = 100  # shorter ones are the machine's,
-GAP_FACTOR: Final = 6  # and so are, on a slow one, those that are not much longer than usual
-USUAL_OF: Final = 200  # writes
-AGAIN_S: Final = 20.0  # after which no write in doubt is on its way any more
+GAP_MS_LEAST: Final = 100  # shorter gaps are scheduling noise
+GAP_FACTOR: Final = 6  # a gap must also be this many times the median interval, for slow machines
+USUAL_OF: Final = 200  # number of writes in that median
+AGAIN_S: Final = 20.0  # after this long, a write in doubt can no longer take effect
 FAREWELL_S: Final = 5.0
 CLIENT_ERRORS: Final = (redis.RedisError, redis.exceptions.RedisClusterException, OSError)
 
 
 @dataclass(slots=True)
 class Gap:
-    """A time in which a shard acknowledged nothing."""
+    """A period in which a shard acknowledged no write."""
 
     shard: str
     ms: int
@@ -63,23 +62,23 @@ class Gap:
 
 @dataclass
 class Tally:
-    """What has been written and found, of all shards. For several threads."""
+    """The write and verification counts of all shards. Thread-safe."""
 
     acked: int = 0
     in_doubt: int = 0
     refused: int = 0
-    checked: int = 0  # acknowledged writes that were looked for
+    checked: int = 0  # acknowledged writes that were verified
     lost: int = 0
     duplicated: int = 0
     ghosts: int = 0
     findings: list[str] = field(default_factory=list)
-    trouble: str = ""  # why no client can write at all
+    trouble: str = ""  # the last connection error; cleared by a successful write
     last_gap: Gap | None = None
     lock: threading.Lock = field(default_factory=threading.Lock)
     _acked_at_us: dict[str, int] = field(default_factory=dict)
     _usual_us: deque[int] = field(default_factory=lambda: deque(maxlen=USUAL_OF))
     _longest_us: dict[str, int] = field(default_factory=dict)  # since the last report
-    _times_us: list[int] = field(default_factory=list)  # likewise
+    _times_us: list[int] = field(default_factory=list)  # latencies since the last report
 
     def add(self, shard: str, op: Op, start_us: int, end_us: int) -> None:
         with self.lock:
@@ -100,17 +99,18 @@ class Tally:
             self._usual_us.append(gap_us)
 
     def expect(self, shard: str, at_us: int) -> None:
-        """Its next write is not due before: a long pause of ours is no gap."""
+        """Measure the shard's next gap from `at_us`, so that a deliberate pause does not count as a gap."""
         with self.lock:
             self._acked_at_us[shard] = at_us
 
     def _least_us(self) -> int:
-        """From which length on a gap is one."""
+        """Return the shortest interval between acknowledged writes that counts as a gap."""
         usual = sorted(self._usual_us)[len(self._usual_us) // 2] if self._usual_us else 0
         return max(GAP_MS_LEAST * 1000, GAP_FACTOR * usual)
 
     def _note_gap(self, gap: Gap) -> None:
-        """Shards that lose their primary together have one gap: the longest."""
+        """Record `gap` as the latest one. Of overlapping gaps, as when several shards fail over together,
+        keep the longest."""
         last = self.last_gap
         if last is None or gap.ms >= last.ms or gap.ended_at - gap.ms / 1000 > last.ended_at:
             self.last_gap = gap
@@ -124,8 +124,11 @@ class Tally:
             self.findings = [*self.findings, *verdict.findings][:20]
 
     def report(self, shards: Sequence[str]) -> dict[str, Any]:
-        """`gaps_ms`: by shard the longest time without an acknowledged write that ended since the last
-        report, or still goes on."""
+        """Return the counts and the latencies since the last report, and start a new reporting period.
+
+        `gaps_ms` holds each shard's longest time without an acknowledged write in this period, including an
+        ongoing one.
+        """
         with self.lock:
             now = now_us()
             times = sorted(self._times_us)
@@ -178,7 +181,7 @@ class Round:
 
 
 class Client:
-    """A stock client that connects when it is needed. Each thread has one."""
+    """A stock client that connects on first use. Each thread has its own."""
 
     def __init__(self, job: dict[str, Any]) -> None:
         self.job = job
@@ -186,13 +189,13 @@ class Client:
         self._turn = 0
 
     def use(self, job: dict[str, Any]) -> None:
-        """Another login needs another connection."""
+        """Switch to `job`, and disconnect if its connection options differ."""
         if job["options"] != self.job["options"]:
             self.close()
         self.job = job
 
     def get(self) -> Any:
-        """Raises one of CLIENT_ERRORS."""
+        """Return the client, connecting first if necessary. Raises one of CLIENT_ERRORS."""
         if self._client is None:
             addresses = [(str(host), int(port)) for host, port in self.job["addresses"]]
             options = self.job["options"]
@@ -203,7 +206,8 @@ class Client:
         return self._client
 
     def failed(self) -> None:
-        """A cluster's client finds its way by itself. A plain one knows one address only."""
+        """Switch to the next address after a failure in a plain cluster. A cluster client finds another node
+        by itself."""
         if self.job["plain"]:
             self._turn += 1
             self.close()
@@ -216,7 +220,7 @@ class Client:
 
 
 def connect_plain(address: tuple[str, int], options: dict[str, Any]) -> Any:
-    """To one node of a cluster that looks like one Redis. It sends nothing twice by itself either."""
+    """Connect to one node of a plain cluster. Retries are disabled, so no command is sent twice."""
     make: Any = redis.Redis
     client = make(
         host=address[0],
@@ -227,15 +231,15 @@ def connect_plain(address: tuple[str, int], options: dict[str, Any]) -> Any:
         socket_connect_timeout=CLIENT_TIMEOUT_S,
         **options,
     )
-    client.ping()  # it would connect with the first command, and we would not hear why it can't
+    client.ping()  # connect now, so that the caller sees the reason for a failure
     return client
 
 
 class ShardProof:
-    """Both threads of a shard."""
+    """The writer and checker threads of one shard."""
 
     def __init__(self, job: dict[str, Any], shard: str, tally: Tally) -> None:
-        self.job = job  # replaced when another comes; the next round has it
+        self.job = job  # a replacement takes effect in the next round
         self._shard = shard
         self._tally = tally
         self._stop = threading.Event()
@@ -278,7 +282,7 @@ class ShardProof:
                     self._pause()
                     acked_at = time.monotonic()
                 elif time.monotonic() - acked_at > LONG_S:
-                    client.close()  # to hear why: it may have to log in by now
+                    client.close()  # reconnect to learn the reason: a login may now be required
                     self._stop.wait(LONG_PAUSE_S)
                 else:
                     self._stop.wait(FAILED_PAUSE_S)
@@ -303,7 +307,7 @@ class ShardProof:
     def _step(self, client: Client, this: Round, turn: int) -> bool:
         try:
             connected = client.get()
-        except CLIENT_ERRORS as error:  # connecting is no operation
+        except CLIENT_ERRORS as error:  # a failed connect does not count as an operation
             self._tally.trouble = trouble_of(error)
             return False
         good = this.writer.step(connected, turn)
@@ -329,11 +333,12 @@ class ShardProof:
         client.close()
 
     def _read(self, client: Client, this: Round) -> dict[tuple[Kind, str], Any] | None:
-        """Everything of a round. Tried until it works; None if there is no time for that."""
+        """Read back all keys of a round, retrying until that succeeds. Returns None if the worker gives up
+        during shutdown."""
         todo = this.places
         found: dict[tuple[Kind, str], Any] = {}
         while len(found) < len(todo):
-            client.use(self.job)  # the user may have said how to log in
+            client.use(self.job)  # the user may have supplied a login
             try:
                 found.update(read_batch(client.get(), todo[len(found) : len(found) + READ_BATCH]))
             except CLIENT_ERRORS:
@@ -345,7 +350,8 @@ class ShardProof:
 
 
 def remove(client: Client, this: Round) -> None:
-    """What cannot be removed now stays: a few keys that say whose they are."""
+    """Delete the keys of a round, ignoring errors. Leftover keys are few, and recognizable by their
+    prefix."""
     try:
         with client.get().pipeline() as pipe:
             for _, key in this.places:
@@ -356,7 +362,8 @@ def remove(client: Client, this: Round) -> None:
 
 
 def trouble_of(error: Exception) -> str:
-    """Why the client cannot connect, in one line. What a node said is the cause, not what became of it."""
+    """Return the root cause of a connection error in one line. That is the node's reply rather than the
+    client's wrapper."""
     cause: BaseException = error
     while isinstance(cause.__cause__ or cause.__context__, CLIENT_ERRORS):
         cause = cause.__cause__ or cause.__context__ or cause
@@ -364,7 +371,7 @@ def trouble_of(error: Exception) -> str:
 
 
 def listen() -> "queue.SimpleQueue[str]":
-    """The lines of the standard input as they come, and at last an empty one."""
+    """Return a queue that receives the lines of standard input, and an empty string at its end."""
     lines: queue.SimpleQueue[str] = queue.SimpleQueue()
 
     def read() -> None:

@@ -1,8 +1,8 @@
-"""What the console serves: one page, its files, and below /console/ what the page asks and does.
+"""The console's HTTP routes: the page, its static files, and the JSON endpoints under /console/.
 
-Reading is GET, and whatever changes something is POST with JSON, which needs the page's token (guards.py).
-The page may load nothing from elsewhere and run no script but its own (`POLICY`); what clusters, keys and
-users are called reaches it as JSON only.
+Reads use GET. Changes use POST with JSON and need the page's token (guards.py). The content security policy
+(`POLICY`) lets the page load and run only its own files. Names of clusters, keys and users reach the page
+only as JSON.
 """
 
 import asyncio
@@ -41,11 +41,11 @@ from azimuth.cluster.service.service import Service
 from azimuth.cluster.types import SLOT_COUNT
 
 FILES: Final = Path(__file__).parent / "static"
-LIBRARY: Final = FILES / "uplot"  # draws the charts; as its makers publish it
-# Changed files have another address, so browsers may keep them.
+LIBRARY: Final = FILES / "uplot"  # the chart library, unmodified
+# The URL contains a hash of the files, so browsers may cache them forever.
 _STAMP: Final = sha256(b"".join(path.read_bytes() for path in sorted(FILES.rglob("*.*")))).hexdigest()[:12]
 PLACE: Final = f"/console/files/{_STAMP}/"
-# What app.js imports, asked for at once instead of when it has come.
+# Preload the modules that app.js imports, which saves a round trip.
 PRELOADS: Final = [
     f'<link rel="modulepreload" href="/console/files/{path.relative_to(FILES)}">'
     for path in sorted(FILES.rglob("*.js"))
@@ -70,7 +70,8 @@ Value = TypeVar("Value")
 
 
 class PageFiles:
-    """The page itself. It is given the token that it sends with every change."""
+    """The routes for the page and its static files. The page embeds the token that it sends with every
+    change."""
 
     def __init__(self, token: str) -> None:
         self._token = token
@@ -99,7 +100,8 @@ class PageFiles:
 class Console:
     def __init__(self, service: Service) -> None:
         self._service = service
-        self._watches: dict[tuple[str, int], Watch] = {}  # by name and birth: a name may be used again
+        # By name and creation time, because names can be reused
+        self._watches: dict[tuple[str, int], Watch] = {}
         self._scenarios = Scenarios(service.root / "reports")
         service.farewells.append(self.end)
 
@@ -108,7 +110,7 @@ class Console:
             watch.end()
 
     def watch(self, name: str) -> Watch:
-        """Raises NoSuchCluster."""
+        """Return the watch of the cluster `name`, creating it if needed. Raises NoSuchCluster."""
         record = self._service.cluster(name).record
         return self._watches.setdefault((record.name, record.created_ms), Watch(self._service, record.name))
 
@@ -118,11 +120,12 @@ class Console:
         return JSONResponse({"clusters": await asyncio.to_thread(self._list)})
 
     def _list(self) -> list[Body]:
-        """No node is asked: the files say which nodes exist, and the system which of them run."""
+        """Return a summary of each cluster, taken from its files and the process table. Only supervised nodes
+        are polled."""
         return [listed(cluster) for cluster in self._service.clusters()]
 
     async def stream(self, request: Request) -> Response:
-        """Server-sent events: the updates of watch.py."""
+        """Stream a cluster's updates (watch.py) as server-sent events."""
         watch = self.watch(request.path_params["cluster"])
 
         async def updates() -> AsyncIterator[str]:
@@ -143,7 +146,7 @@ class Console:
         return StreamingResponse(updates(), media_type="text/event-stream", headers=HEADERS)
 
     async def details(self, request: Request) -> Response:
-        """One of the tables below the map."""
+        """Return the data for one of the tables below the cluster map."""
         tell = TABLES.get(request.path_params["table"])
         if tell is None:
             return JSONResponse({"error": "there is no such table"}, 404)
@@ -160,17 +163,18 @@ class Console:
         return JSONResponse(await asyncio.to_thread(tell))
 
     async def report(self, request: Request) -> Response:
-        """A page with scripts of its own. In a sandbox it is no page of ours, and can't ask us anything."""
+        """Serve a scenario report. It has its own scripts, so it is sandboxed and cannot call the console."""
         path = self._scenarios.report(request.path_params["run"], request.path_params["file"])
         headers = {**HEADERS, "content-security-policy": "sandbox allow-scripts allow-downloads allow-popups"}
         return HTMLResponse(await asyncio.to_thread(path.read_text, "utf-8"), headers=headers)
 
-    # -- doing ---------------------------------------------------------------------------------------------
+    # -- actions -------------------------------------------------------------------------------------------
 
     async def _act(
         self, request: Request, what: str, body: Body, do: Callable[[], Value], cluster: Cluster | None = None
     ) -> Value:
-        """Logged with the requesting user; what is done to a `cluster` at once, there, too."""
+        """Run `do` in a thread and log it as an audit event of the requesting user, also in the audit log of
+        `cluster` if given."""
         asker = by_login(request.headers.get("authorization", ""), request.client)
         given = without_passwords(body | request.path_params)
         places = [self._service.root, *([cluster.directory] if cluster is not None else [])]
@@ -239,7 +243,7 @@ class Console:
         return JSONResponse({"said": said})
 
     async def work(self, request: Request) -> Response:
-        """Long work: answered at once, and told by the stream."""
+        """Queue a background job and return its number at once. The event stream reports its progress."""
         name, body = request.path_params["cluster"], await body_of(request)
         work, arguments = str(body.pop("work", "")), body
         check_work(work, arguments)
@@ -258,7 +262,7 @@ class Console:
 
 
 TABLES: Final = {"users": users, "cost": cost}
-# Work of cluster/service/operations.py that the page has a button for, and what it cannot do without.
+# The jobs of cluster/service/operations.py that the page offers, and their required arguments.
 OFFERED: Final[dict[str, dict[str, range | type[str]]]] = {
     "balance": {},
     "delete": {},
@@ -275,7 +279,7 @@ OFFERED: Final[dict[str, dict[str, range | type[str]]]] = {
 
 
 def check_work(work: str, arguments: Body) -> None:
-    """ConfigError."""
+    """Raise ConfigError unless the console offers the job `work` and its `arguments` are valid."""
     if work not in OFFERED:
         raise ConfigError(f"there is no work {work[:20]!r}")
     for name, kind in OFFERED[work].items():
@@ -306,7 +310,7 @@ def listed(cluster: Cluster) -> Body:
 
 
 async def body_of(request: Request) -> Body:
-    """ConfigError unless it is a small JSON object."""
+    """Return the request's body. Raises ConfigError unless it is a JSON object of at most BODY_BYTES_MAX."""
     data = b""
     async for chunk in request.stream():
         data += chunk

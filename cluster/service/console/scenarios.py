@@ -1,8 +1,8 @@
-"""Scenario files, run from the console: each in a process of its own, as `azimuth scenario run` does it.
+"""Runs scenarios from the console, each in its own `azimuth scenario run` process.
 
-A run has a directory below `reports`: `run.json` says what was begun, the command writes its result and
-report there. So reports are there after a restart of the service, and a run that it leaves behind ends well
-by itself.
+Each run has a directory under `reports`. `run.json` records what was started, and the process writes its
+result and report next to it. Reports therefore survive a restart of the service, and a run finishes even if
+the service exits.
 """
 
 import json
@@ -16,7 +16,7 @@ from typing import Any, Final
 from azimuth.cluster.errors import AzimuthError, ConfigError
 
 COMMAND: Final = (sys.executable, "-P", "-m", "azimuth", "scenario")
-OWN: Final = Path("scenarios")  # where the command looks for those of its user
+OWN: Final = Path("scenarios")  # where the command finds the user's own scenarios
 RUNS_SHOWN: Final = 50
 LIST_S: Final = 60.0
 BEGUN: Final = "run.json"
@@ -32,8 +32,8 @@ class Scenarios:
         self._known: tuple[object, list[Row]] = (None, [])
 
     def known(self) -> list[Row]:
-        """As `azimuth scenario list --json`. That takes a moment, so it is asked again only when a user has
-        written one."""
+        """Return the scenarios that `azimuth scenario list --json` lists. The command is slow, so the result
+        is cached until the user's scenario files change."""
         own = sorted((path.name, path.stat().st_mtime_ns) for path in OWN.glob("*.toml"))
         if self._known[0] != own:
             self._known = own, self._listed()
@@ -50,7 +50,8 @@ class Scenarios:
         return [row for row in rows if row["runs_live"]]
 
     def begin(self, name: str) -> str:
-        """Returns the run's name. One at a time: each needs most of a processor."""
+        """Start the scenario `name` and return the name of the run. Raises ConfigError if another is running,
+        since each needs most of a processor."""
         if name not in [row["name"] for row in self.known()]:
             raise ConfigError(f"there is no scenario {name[:80]!r}")
         with self._lock:
@@ -73,7 +74,7 @@ class Scenarios:
         return next(iter(self._running), None)
 
     def runs(self) -> list[Row]:
-        """The newest first."""
+        """Return the state of the most recent runs, newest first."""
         with self._lock:
             busy = self._at_work()
         found = sorted(self.reports.glob(f"*/{BEGUN}"), reverse=True)[:RUNS_SHOWN]
@@ -83,7 +84,7 @@ class Scenarios:
         begun = read_json(directory / BEGUN)
         name = str(begun.get("scenario", ""))
         row: Row = {"run": directory.name, "scenario": name, "begun_ms": begun.get("begun_ms", 0)}
-        if is_running:  # even if there is a result: the report comes after it
+        if is_running:  # even if a result exists, because the report is written after it
             return {**row, "state": "running"}
         result = read_json(directory / f"{name}.json")
         if result:
@@ -95,7 +96,8 @@ class Scenarios:
         return {**row, "state": "failed", "said": lines[-1] if lines else "it ended without a result"}
 
     def report(self, run: str, file: str) -> Path:
-        """ConfigError unless it is there, and one of ours."""
+        """Return the path of a run's HTML report. Raises ConfigError unless it exists inside the reports
+        directory."""
         path = (self.reports / run / file).resolve()
         if path.suffix != ".html" or path.parents[1] != self.reports.resolve() or not path.is_file():
             raise ConfigError("there is no such report")
@@ -103,7 +105,7 @@ class Scenarios:
 
 
 def read_json(path: Path) -> Row:
-    """{} if it is not there, or not whole yet."""
+    """Return the JSON object in `path`, or {} if the file is missing or incomplete."""
     try:
         found = json.loads(read_text(path) or "{}")
     except ValueError:

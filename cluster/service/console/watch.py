@@ -1,21 +1,21 @@
-"""What open pages see of one cluster. While no page is open, its nodes are not polled.
+"""Polls a cluster and publishes updates to the open console pages. Without an open page, nothing is polled.
 
-One thread looks once a second, more often while something is being done, and hands what has changed to all
-pages. After a minute in which no user has touched a page and nothing has happened, it rests: nodes are asked,
-and the proof writes, only now and then. Files and processes are still looked at, which costs a node
-nothing, and whatever happens there ends the rest.
+One thread polls once a second, or more often while the cluster is changing, and sends the changes to all
+pages. After a minute without user actions or cluster events, the watch becomes idle: it polls the nodes, and
+the proof writes, only every 30 s. Files and processes are still checked every second, which costs the nodes
+nothing, and any change there ends the idle state.
 
-A page that comes is first told everything, the last minutes included. An update is a dict with some of:
+A new page first receives the full state, including the last few minutes. An update is a dict with some of:
 
-    cluster   as `azimuth status --json`, with `zones`; nodes have `ops` (a second) and `memory` (bytes)
-    looks     [{"at", "ops"}]: commands of all clients a second
-    writes    [{"at", "latency_ms": [p50, p95, p99], "gaps_ms": {shard: ms}, "gap_ms_least"}]: what the
-              proof's client saw, and from which length on a gap is more than the machine's slowness
-    proof     its counts (proof_worker.py), and whether it is `on`
+    cluster   as `azimuth status --json`, with `zones`; nodes have `ops` (per second) and `memory` (bytes)
+    looks     [{"at", "ops"}]: commands per second of all clients, one entry per poll
+    writes    [{"at", "latency_ms": [p50, p95, p99], "gaps_ms": {shard: ms}, "gap_ms_least"}]: measured by the
+              proof's client; gaps below `gap_ms_least` are attributed to the machine's slowness
+    proof     the proof's counts (proof_worker.py), and whether it is `on`
     events    [{"at", "event", "shard", "node", "message"}]
-    jobs      long work, the newest last
-    resting   whether it rests
-    trouble   why the cluster cannot be looked at
+    jobs      background jobs, the newest last
+    resting   whether the watch is idle
+    trouble   why the cluster cannot be polled
 """
 
 import asyncio
@@ -42,17 +42,17 @@ from azimuth.cluster.service.service import Service
 from azimuth.cluster.types import NodeId
 
 LOOK_S: Final = 1.0
-BUSY_LOOK_S: Final = 0.4  # something is being done, or is not as it should be
+BUSY_LOOK_S: Final = 0.4  # while a job runs or the cluster is unhealthy
 AWAKE_S: Final = 60.0
-RESTING_S: Final = 30  # between two looks, and between two writes of the proof
+RESTING_S: Final = 30  # while idle: the interval between polls, and between the proof's writes
 RATE_S: Final = 3.0
-MEMORY_LOOKS: Final = 5  # engines are asked at one of so many
+MEMORY_LOOKS: Final = 5  # engine memory is fetched on every n-th poll
 REMOTE_EVENTS_S: Final = 10.0
-LINGER_S: Final = 8.0  # a page that is loaded again finds everything as it was
+LINGER_S: Final = 8.0  # keep polling this long after the last page closes, so a reload loses nothing
 SAMPLES: Final = 600
 EVENTS: Final = 1_000
 JOBS: Final = 30
-BEHIND_MAX: Final = 500  # updates that a page has not fetched: it is gone, or asleep
+BEHIND_MAX: Final = 500  # a page with this many unfetched updates is closed or suspended
 Update = dict[str, Any]
 log = logging.getLogger(__name__)
 
@@ -65,22 +65,23 @@ class Viewer:
         self._queue: asyncio.Queue[str | None] = asyncio.Queue()
 
     def give(self, text: str | None) -> None:
-        """From any thread. None: there will be no more."""
-        with suppress(RuntimeError):  # the loop is closed: so is the page
+        """Queue an update for the page, from any thread. None ends the stream."""
+        with suppress(RuntimeError):  # the event loop has closed, and the page's connection with it
             self._loop.call_soon_threadsafe(self._put, text)
 
     def _put(self, text: str | None) -> None:
-        """A page that is too far behind is hung up on. It comes again, and is told everything."""
+        """Enqueue `text`, or end the stream if the page is too far behind. The page then reconnects and gets
+        the full state."""
         if self._queue.qsize() <= BEHIND_MAX:
             self._queue.put_nowait(text if self._queue.qsize() < BEHIND_MAX else None)
 
     async def next(self, timeout_s: float) -> str | None:
-        """Raises TimeoutError."""
+        """Return the next update, or None at the end of the stream. Raises TimeoutError after `timeout_s`."""
         return await asyncio.wait_for(self._queue.get(), timeout_s)
 
 
 class Rates:
-    """Commands a second of each node, over some seconds, from counts that only grow while it lives."""
+    """Each node's commands per second over the last few seconds, computed from its cumulative counter."""
 
     def __init__(self) -> None:
         self._seen: dict[NodeId, deque[tuple[float, int]]] = {}
@@ -88,7 +89,7 @@ class Rates:
     def of(self, node: NodeId, count: int, now: float) -> float:
         seen = self._seen.setdefault(node, deque())
         if seen and count < seen[-1][1]:
-            seen.clear()  # it has begun anew
+            seen.clear()  # the node has restarted
         while len(seen) > 1 and now - seen[1][0] >= RATE_S:
             seen.popleft()
         seen.append((now, count))
@@ -97,8 +98,8 @@ class Rates:
 
 
 class History:
-    """The cluster's events. Those of nodes on this machine are read from their files, and only if these have
-    changed: that asks nothing of a node."""
+    """A reader of a cluster's events. For local nodes it reads their files, only when they change, and calls
+    no node."""
 
     def __init__(self) -> None:
         self._seen: object = None
@@ -106,7 +107,7 @@ class History:
         self._asked_at = 0.0
 
     def new(self, launcher: Launcher) -> list[Event]:
-        """What was not there last time, the oldest first."""
+        """Return the events that are new since the last call, oldest first."""
         found = self._read(launcher)
         fresh = [event for event in found if event not in self._told]
         self._told.update(fresh)
@@ -132,7 +133,7 @@ class History:
 
 
 class Watch:
-    """One cluster."""
+    """The poller that watches one cluster and publishes updates to all open pages."""
 
     def __init__(self, service: Service, name: str) -> None:
         self._service = service
@@ -140,14 +141,15 @@ class Watch:
         self._lock = threading.Lock()
         self._viewers: set[Viewer] = set()
         self._thread: threading.Thread | None = None
-        self._turns = threading.Lock()  # of the thread at work: the one before may still be ending the proof
+        # Held by the polling thread; its predecessor may still be stopping the proof
+        self._turns = threading.Lock()
         self._wake = threading.Event()
         self._ended = False
         self._left_at = 0.0
         self.proof_on = True
-        self.login: dict[str, str] = {}  # of the proof's client; kept in memory only
+        self.login: dict[str, str] = {}  # credentials of the proof's client; kept in memory only
         self._proof = Proof(self._on_proof)
-        self._now: Update = {}  # the newest of what is replaced
+        self._now: Update = {}  # the latest value of each key that is not a series
         self._looks: deque[Update] = deque(maxlen=SAMPLES)
         self._writes: deque[Update] = deque(maxlen=2 * SAMPLES)
         self._events: deque[Update] = deque(maxlen=EVENTS)
@@ -185,12 +187,12 @@ class Watch:
             self._left_at = time.monotonic()
 
     def look_now(self) -> None:
-        """Something was done: don't wait for the next turn."""
+        """Poll immediately and leave the idle state, because the user has acted."""
         self._stirred_at = time.monotonic()
         self._wake.set()
 
     def end(self) -> None:
-        """The service ends, or the cluster is no more."""
+        """Close all streams and stop polling, because the service is stopping or the cluster was deleted."""
         with self._lock:
             self._ended = True
             thread = self._thread
@@ -201,7 +203,7 @@ class Watch:
             thread.join(15)
 
     def _publish(self, **update: Any) -> None:
-        """Only what is new: a value that is what it was is left out."""
+        """Send `update` to all pages, omitting the values that have not changed."""
         with self._lock:
             major_minor = {"looks": self._looks, "writes": self._writes, "events": self._events}
             news = {}
@@ -217,7 +219,7 @@ class Watch:
                 for viewer in self._viewers:
                     viewer.give(text)
 
-    # -- looking -------------------------------------------------------------------------------------------
+    # -- polling -------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         with self._turns:
@@ -238,7 +240,7 @@ class Watch:
             return True
 
     def _turn(self) -> float:
-        """Returns after how many seconds to look again."""
+        """Poll once, publish any error, and return the seconds until the next poll."""
         try:
             return BUSY_LOOK_S if self._keep_up() else LOOK_S
         except NoSuchCluster:
@@ -246,14 +248,15 @@ class Watch:
         except AzimuthError as error:
             self._forget()
             self._publish(cluster=None, trouble=str(error))
-        except Exception as error:  # the page says it, and goes on
+        except Exception as error:  # show the error on the page and keep polling
             log.exception("cannot look at %s", self._name)
             self._forget()
             self._publish(trouble=f"this is a bug: {type(error).__name__}: {error}")
         return LOOK_S
 
     def _keep_up(self) -> bool:
-        """Returns whether things are changing."""
+        """Publish the cluster's jobs, events and status, and update the proof. Returns whether the cluster is
+        changing and needs faster polls."""
         jobs = self._service.records.jobs(self._name, last=JOBS)
         self._publish(jobs=[as_job(job) for job in jobs])
         launcher = self._current()
@@ -268,7 +271,8 @@ class Watch:
             return False
         self._looked_at = now
         cluster = self._look(launcher)
-        if "create" not in work and not launcher.half_restored:  # a restore checks that nothing else is there
+        # A restore verifies that there are no other keys
+        if "create" not in work and not launcher.half_restored:
             self._prove(launcher, cluster, 1000 * RESTING_S if rests else PAUSE_MS)
         self._publish(resting=rests)
         return not rests and (bool(work) or cluster["verdict"] != "ok")
@@ -286,7 +290,7 @@ class Watch:
         return cluster
 
     def _current(self) -> Launcher:
-        """Its description is read again when it has changed."""
+        """Return the cluster's launcher, reloaded if cluster.toml has changed."""
         launcher = self._service.cluster(self._name).launcher()
         try:
             stat = launcher.config_path.stat()
@@ -306,7 +310,7 @@ class Watch:
     def _add_figures(self, cluster: Update, seen: PolledStatus, now: float) -> None:
         assert self._admin is not None
         self._looks_made += 1
-        if self._looks_made % MEMORY_LOOKS == 2:  # the first look is what a page waits for
+        if self._looks_made % MEMORY_LOOKS == 2:  # not on the first poll, for which the page is waiting
             told = self._admin.engine_reports(sorted(seen.answers))
             self._memory = {
                 node: int(parse_info(reply.info).get("used_memory", 0))
@@ -342,7 +346,7 @@ def nodes_of(cluster: Mapping[str, Any]) -> Iterable[Update]:
 
 
 def zones_of(cluster: Mapping[str, Any]) -> list[Update]:
-    """What a person would say of each: `state` is up, partly, down, paused, isolated or catching-up."""
+    """Return a summary of each zone. Its `state` is up, partly, down, paused, isolated or catching-up."""
     zones: dict[str, list[Update]] = {}
     for node in nodes_of(cluster):
         zones.setdefault(node["az"], []).append(node)
@@ -372,7 +376,7 @@ def zone_state(nodes: list[Update], is_isolated: bool) -> str:
 
 
 def authority_of(launcher: Launcher) -> str:
-    """The certificate that clients need; "" without TLS."""
+    """Return the path of the CA certificate that clients need, or "" without TLS."""
     config = launcher.config
     return str(config.tls_in(launcher.directory) / f"{AUTHORITY}.crt") if config.tls else ""
 
