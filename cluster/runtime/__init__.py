@@ -1,14 +1,15 @@
-"""What a node process loads: the shell with asyncio, gRPC, files, clocks and child processes.
+"""The I/O shell that a node process loads: asyncio, gRPC, files, clocks and child processes.
 
-It drives the pure parts (`cluster/node/` and below) and decides nothing of its own. `wal` and `files` keep
-the log, `codec` turns messages into protobuf and back, `transport` carries them between nodes. Everything
-here may fail, be slow or be killed at any instruction; what the node may conclude from that is written where
-it is handled.
+The shell drives the pure packages (`cluster/node/` and below) and makes no decisions of its own.
+`node_process` connects the parts: `storage` writes the WAL and snapshots, `net` carries messages between
+nodes and clients, and `valkey` runs the engine. Any operation here may fail, be slow or be killed at any
+instruction. What the node may conclude from a failure is documented where the failure is handled.
 """
 
 import os
 
-# gRPC reads these once, when it is first imported. Its own log lines go past ours, to stderr, in another
-# format; and we never fork without exec, so that its fork handlers only cost.
+# gRPC reads these variables once, when it is first imported. Its own log lines would go to stderr in a
+# different format from ours. Its fork handlers are only overhead, because a running node never forks without
+# exec.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

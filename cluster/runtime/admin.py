@@ -1,8 +1,8 @@
 """The Admin service of a node (proto/admin.proto): status, consistency checks, isolation, planned failover,
-snapshots and restores, users, members, slots that move.
+snapshots and restores, users, membership and slot migration.
 
-It reads state and passes requests on. In a cluster with TLS only its
-certificates open it.
+The service only reads state and forwards requests to the node. In a cluster with TLS, callers need one of the
+cluster's certificates.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from azimuth.cluster.types import NodeId, Offset, ShardId, Slot
 if TYPE_CHECKING:
     Context = grpc.aio.ServicerContext[Any, Any]
 
-CHUNK_BYTES: Final = 1 << 20  # of a data file; gRPC's own limit for a message is 4 MB
+CHUNK_BYTES: Final = 1 << 20  # chunk size for data files; gRPC limits a message to 4 MB by default
 PROGRESS_S: Final = 0.2
 CONFIRMED_S: Final = 0.5
 INFO_S: Final = 1.0
@@ -56,11 +56,11 @@ T = TypeVar("T")
 class AdminService(admin_pb2_grpc.AdminServicer):
     def __init__(self, process: NodeProcess) -> None:
         self._process = process
-        self._changing = asyncio.Lock()  # users
+        self._changing = asyncio.Lock()  # serialises changes to users
         self._upload: Upload | None = None
 
     async def _admit(self, context: Context) -> None:
-        """Ends the call unless the caller belongs to this cluster."""
+        """Abort the call unless the caller belongs to this cluster."""
         if not self._process.transport.admits(context):
             self._process.log.warning("administrator_refused", **self._process.transport.caller(context))
             await context.abort(
@@ -107,8 +107,11 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         )
 
     async def _is_confirmed(self) -> bool:
-        """Does a majority follow us now? A lease says so at once; there is none after a planned failover that
-        came to nothing, nor with quorum reads."""
+        """Return whether a majority currently follows this node as leader.
+
+        A valid lease answers this at once. Otherwise, as after a failed planned failover or with quorum
+        reads, wait up to CONFIRMED_S for a round of heartbeats.
+        """
         node = self._process.node
         raft = node.raft
         if node.settings.use_lease and raft.lease_valid(self._process.now_us()):
@@ -139,7 +142,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return admin_pb2.EngineInfoReply(info=info, categories=self._categories(info), host=host)
 
     def _categories(self, info: bytes) -> dict[str, str]:
-        """Of each command that INFO counts."""
+        """Return the ACL categories of each command that appears in the commandstats of `info`."""
         table = self._process.node.clients.table
         if table is None:
             return {}
@@ -237,12 +240,13 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def Snapshot(
         self, request: admin_pb2.SnapshotRequest, context: Context
     ) -> AsyncIterator[admin_pb2.SnapshotReply]:
-        """What is being made ends with the call: a caller who has gone needs no snapshot. The data file is
-        opened as soon as it is there, so that it stays readable if the node removes it meanwhile; it is read
-        in a thread, and no faster than the caller takes it.
+        """Take a snapshot and stream its progress, its manifest and its data.
+
+        Ending the call cancels the request. The data file is opened as soon as it exists, so it stays
+        readable if the node removes it. It is read in a thread, no faster than the caller receives it.
         """
         await self._admit(context)
-        self._process.node.refresh()  # and the turn in which the node takes that in comes before the task's
+        self._process.node.refresh()  # the loop turn that processes the refresh runs before the task below
         latest = _Latest()
         making = asyncio.ensure_future(self._process.snapshots.take(latest.set))
         try:
@@ -251,7 +255,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 if (progress := latest.take()) is not None:
                     yield admin_pb2.SnapshotReply(progress=progress)
             snapshot, path = making.result()
-            # Before anything else can run and remove it.
+            # Open the file before any other task can run and remove it.
             with closing(open_data_file(path, self._process.file_keys)) as file:
                 # Users belong to a cluster, not to its data.
                 yield admin_pb2.SnapshotReply(
@@ -274,7 +278,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             if step == "manifest":
                 self._upload = node.begin_upload(decode_manifest(request.manifest), Offset(request.offset))
             elif self._upload is None:
-                raise ValueError("no file has been begun")
+                raise ValueError("no upload has been started")
             elif step == "piece":
                 self._upload.add(request.piece)
             else:
@@ -310,7 +314,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return admin_pb2.LogsReply(lines=lines, position=position)
 
     async def _slow_log(self, after: str) -> tuple[bytes, str]:
-        """Nothing new from an engine that is not there, or is busy."""
+        """Return the slow log entries after position `after`, and the next position. Returns no entries if
+        the engine is missing or busy."""
         engine, node = self._process.engine, self._process.node
         if engine is None or not engine.pid:
             return b"", after
@@ -369,7 +374,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         )
 
     async def Access(self, request: admin_pb2.AccessRequest, context: Context) -> admin_pb2.AccessReply:
-        """One change after the other, so that each begins with what the one before has left."""
+        """Return the record of users, or change it. Changes run one at a time, so each starts from the result
+        of the previous one."""
         await self._admit(context)
         node = self._process.node
         if not request.action:
@@ -379,7 +385,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 record = await self._change_access(request.action, json.loads(request.fields))
             except TimeoutError:
                 return admin_pb2.AccessReply(
-                    reason="not committed in time; it may still be, so look before you repeat it"
+                    reason="not committed in time; it may still commit, so check before you retry"
                 )
             except (AzimuthError, ValueError) as error:
                 return admin_pb2.AccessReply(reason=str(error))
@@ -396,7 +402,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             return admin_pb2.ChangeMembersReply()
         except ConfigError as error:
             return admin_pb2.ChangeMembersReply(accepted=True, reason=str(error))
-        except ValueError as error:  # not now
+        except ValueError as error:  # not possible yet
             return admin_pb2.ChangeMembersReply(accepted=True, waits_for=str(error))
         return admin_pb2.ChangeMembersReply(accepted=True, waits_for=waits_for)
 
@@ -434,7 +440,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                     raise ConfigError(f"access string: {reason}")
         node.propose_access(wanted)
         async with asyncio.timeout(CHANGE_TIMEOUT_S):
-            while node.users.access.version < wanted.version:  # noqa: ASYNC110  # some ms; the node has no event
+            # Takes a few ms; there is no event to await
+            while node.users.access.version < wanted.version:  # noqa: ASYNC110
                 await asyncio.sleep(CHANGE_POLL_S)
         if node.users.access != wanted:
             raise ConfigError(
@@ -444,20 +451,20 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
 
 async def _answer(ask: Callable[[Callable[[T], None]], None], timeout_s: float) -> T:
-    """Waits until `ask` calls back. Raises TimeoutError."""
+    """Call `ask` with a callback and return the value that the callback receives. Raises TimeoutError."""
     answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     ask(lambda value: None if answer.done() else answer.set_result(value))
     return await asyncio.wait_for(answer, timeout_s)
 
 
 def _host_figures(data: Path) -> dict[str, float]:
-    from azimuth.cluster.runtime.host import host_figures  # psutil, which nothing else in a node needs
+    from azimuth.cluster.runtime.host import host_figures  # imported late: only this needs psutil
 
     return host_figures(data)
 
 
 class _Latest:
-    """The newest of many reports of progress."""
+    """The most recent progress report of a snapshot."""
 
     def __init__(self) -> None:
         self._progress: admin_pb2.SnapshotProgress | None = None

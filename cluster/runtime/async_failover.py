@@ -1,24 +1,23 @@
-"""What ElastiCache's control plane does for its nodes, as far as it is needed here: the part that decides.
+"""Failover decisions for an asynchronous cluster, in place of ElastiCache's control plane.
 
-Valkey's primaries elect a replica in place of one of theirs, if a majority of them lives. That is missing
-with one shard or two, and when two primaries of three are lost at once. Something outside the engines must
-then decide. Here the nodes' wrappers do, by asking each other over the admin service (`Survey`), which no cut
-link of the engines touches. Two questions are answered:
+Valkey's primaries elect a replica to replace a failed primary, but only if a majority of primaries is alive.
+There is no such majority with one or two shards, or when two of three primaries fail at once. Then the nodes'
+wrapper processes decide. They query each other over the admin service (`Survey`), which is not affected when
+links between engines are cut. They answer two questions:
 
-1. `takes_over`: shall this replica make itself primary, without a vote? Only if its primary has been
-   suspected for TAKEOVER_AFTER_S, which is enough for an election to have succeeded, if most engines that may
-   live suspect it too, and if no other replica of the shard is further.
-2. `may_come_up_empty`: may an engine start that will be a primary without data? Its replicas would throw
-   theirs away and copy the nothing. So it waits until one of them has been promoted, or none holds anything.
+1. `takes_over`: should this replica promote itself without a vote? Only if its primary has been suspected for
+   TAKEOVER_AFTER_S (long enough for an election), most engines that may be alive suspect it too, and no other
+   replica of the shard has a higher offset.
+2. `may_come_up_empty`: may an engine start as a primary without data? Its replicas would discard their data
+   and copy the empty data set. So the engine waits until a replica has been promoted, or none holds data.
 
-A node that cannot be asked counts as gone only if its port refuses connections, which proves that the
-process is dead. The state of a silent one is unknown, so it counts as alive, and as one that suspects no
-node: a replica that a cut has left alone never promotes itself. The price is that a takeover after the loss
-of whole hosts, which refuse nothing, needs most nodes to be left.
+An unreachable node counts as gone only if its port refuses connections, which proves that the process is
+dead. A silent node counts as alive and as suspecting no node, so a replica that is isolated by a partition
+never promotes itself. The cost: lost hosts refuse nothing, so a takeover after their loss needs a majority of
+nodes to remain.
 
-This is no consensus. Two replicas may both take over when they see different things at the same moment; the
-higher configuration epoch wins then, and what the other had acknowledged is lost. Asynchronous replication
-promises no more.
+This is not consensus. Two replicas with different views may both take over. The higher configuration epoch
+then wins, and writes that the other replica acknowledged are lost, as asynchronous replication allows.
 """
 
 import asyncio
@@ -32,9 +31,9 @@ from azimuth.cluster.az.topology import NodeSpec, ShardSpec
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.types import NodeId
 
-TAKEOVER_AFTER_S: Final = 4.0  # to suspect, to agree, up to 1 s of delay, and an election that failed once
+TAKEOVER_AFTER_S: Final = 4.0  # covers detection, agreement, up to 1 s of delay and one failed election
 ASK_TIMEOUT_S: Final = 0.5
-FAILED: Final = "failed:"  # a counter of a Status reply: that engine suspects the node whose id follows
+FAILED: Final = "failed:"  # prefix of a Status counter; the engine suspects the node whose id follows
 _CHANNEL_OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 50),
@@ -47,7 +46,8 @@ _make_stub: Any = admin_pb2_grpc.AdminStub  # generated code, not annotated
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """The answers of all nodes. A node that is in neither field is silent."""
+    """The Status replies of a set of nodes. A node that is in neither field did not answer but may be
+    alive."""
 
     answers: Mapping[NodeId, admin_pb2.StatusReply]
     gone: frozenset[NodeId]
@@ -56,7 +56,8 @@ class Survey:
 def takes_over(
     me: NodeId, primary: NodeId, shard: ShardSpec, nodes: Sequence[NodeId], survey: Survey
 ) -> bool:
-    """Question 1; `nodes` are all of the cluster, `survey` includes ourselves."""
+    """Return whether replica `me` should promote itself without a vote: most engines suspect `primary`, and
+    no other replica has a higher offset. `nodes` are all nodes of the cluster, and `survey` includes `me`."""
     engineless = {node for node, answer in survey.answers.items() if not answer.engine_pid}
     electors = [node for node in nodes if node not in survey.gone and node not in engineless]
     suspecting = [node for node, answer in survey.answers.items() if FAILED + primary in answer.counters]
@@ -69,17 +70,18 @@ def takes_over(
 
 
 def may_come_up_empty(me: NodeId, shard: ShardSpec, survey: Survey) -> bool:
-    """Question 2. An offset of 0 or 1 is that of an engine that has received nothing."""
+    """Return whether `me` may start as a primary without data: a replica with data has been promoted, or no
+    other node of the shard can hold data. An engine at offset 0 or 1 has received nothing."""
     others = [node.id for node in shard.nodes if node.id != me and node.id not in survey.gone]
     answers = [survey.answers[node] for node in others if node in survey.answers]
     holders = [answer for answer in answers if answer.applied_offset > 1]
     if any(answer.raft_role == "leader" for answer in holders):
-        return True  # promoted: we shall come up and follow it
+        return True  # a replica was promoted, and this node will follow it
     return not holders and len(answers) == len(others)
 
 
 class Wrappers:
-    """The other nodes' admin services."""
+    """A client for the admin services of the other nodes."""
 
     def __init__(self, nodes: Sequence[NodeSpec], cluster_id: str) -> None:
         self._specs = {node.id: node for node in nodes}
@@ -87,7 +89,8 @@ class Wrappers:
         self._channels: dict[NodeId, grpc.aio.Channel] = {}
 
     async def survey(self, nodes: Sequence[NodeId]) -> Survey:
-        """Ask all of these at once. Takes ASK_TIMEOUT_S and a little at most."""
+        """Request the status of `nodes` concurrently. An unresponsive node delays the result only until its
+        ASK_TIMEOUT_S timeouts expire."""
         replies = await asyncio.gather(*(self._ask(node) for node in nodes))
         asked = dict(zip(nodes, replies, strict=True))
         answers = {node: reply for node, reply in asked.items() if isinstance(reply, admin_pb2.StatusReply)}
@@ -98,11 +101,11 @@ class Wrappers:
             reply = await self._stub(node).Status(admin_pb2.StatusRequest(), timeout=ASK_TIMEOUT_S)
         except grpc.aio.AioRpcError:
             return "gone" if await self._refuses(node) else "silent"
-        # The ports of a dead node may have become those of another cluster.
+        # Another cluster may have taken over the ports of a dead node.
         return reply if (reply.cluster_id, reply.node) == (self._cluster_id, node) else "gone"
 
     async def _refuses(self, node: NodeId) -> bool:
-        """Whether nothing listens there, on a host that lives."""
+        """Return whether the node's host is up and refuses connections to its peer port."""
         spec = self._specs[node]
         try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
@@ -115,7 +118,7 @@ class Wrappers:
         return False
 
     async def ask_to_lead(self, node: NodeId) -> admin_pb2.TransferReply:
-        """Tell the wrapper of a replica to do a planned failover. Raises grpc.aio.AioRpcError."""
+        """Ask the wrapper of replica `node` to start a planned failover. Raises grpc.aio.AioRpcError."""
         request = admin_pb2.TransferRequest(to_node=node)
         reply: admin_pb2.TransferReply = await self._stub(node).Transfer(request, timeout=2.0)
         return reply

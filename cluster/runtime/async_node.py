@@ -1,29 +1,30 @@
-"""A node of an asynchronous cluster: `python -m azimuth.cluster.runtime.async_node`, arguments as of a node.
+"""A node of an asynchronous cluster: `python -m azimuth.cluster.runtime.async_node`.
 
-`durability = "async"` is what Azimuth is compared with: stock Valkey Cluster, whose acknowledged writes are
-in one memory until a replica has received them. It has the same description, the same commands, the same
-admin service as a durable cluster, so that the same faults meet both. This process is a wrapper: it starts
-the node's one valkey-server, which serves clients by itself, and answers for it (proto/admin.proto):
+`durability = "async"` is the baseline that Azimuth is compared with: stock Valkey Cluster, where an
+acknowledged write exists only in the primary's memory until a replica receives it. The configuration,
+arguments, commands and admin service are those of a durable cluster, so the same faults can be injected into
+both. This process is a wrapper. It starts one valkey-server, which serves clients directly, and reports its
+status (proto/admin.proto):
 
-    raft_role    leader or follower: primary or replica, as the engine says
-    serving      primary, replica, rebuilding (a full copy is on its way), or recovering: it loads, has lost
-                 its primary, or is a primary that sees no majority of primaries
+    raft_role    leader if the engine is a primary, otherwise follower
+    serving      primary, replica, rebuilding (a full sync is running), or recovering (the engine is
+                 loading, has lost its primary, or is a primary that sees no majority of primaries)
     term         the configuration epoch of the shard
-    offsets      of Valkey's replication; commit and applied are the same, since nothing is ever committed
+    offsets      Valkey's replication offset; commit and applied are equal, as nothing is ever committed
     counters     `failed:ID` for every node that the engine suspects
 
 Rules:
-1. The engine dies with the wrapper (guard.py). The wrapper outlives its engine and starts it anew: empty.
-2. An engine that comes back as a primary waits until a replica that holds data has taken its place
-   (async_failover.py), COME_UP_EMPTY_AFTER_S at most. ElastiCache replaces such a node and does not let it
-   lead.
-3. An engine that never answered ends the wrapper with 64 and one line: its options or its port are wrong.
-4. Links are the engines' own. `Isolate` can only refuse to cut. A tool that wants to cut them stands between
-   the nodes and says so with `--links FILE` (`load_links`): each engine then announces the address at which
-   others shall reach it, and connects from one by which it can be told.
+1. The engine dies with the wrapper (guard.py). If the engine dies first, the wrapper restarts it empty.
+2. An engine that would restart as a primary waits, for at most COME_UP_EMPTY_AFTER_S, until a replica with
+   data has replaced it (async_failover.py). ElastiCache also replaces such a node and does not let it lead.
+3. If the engine dies without ever answering, its options or its port are wrong. The wrapper then prints one
+   line and exits with code 64.
+4. The engines open their own connections, so `Isolate` refuses to cut links. A tool that cuts links must act
+   as a proxy between the nodes and pass `--links FILE` (`load_links`). Each engine then announces the proxy's
+   address and connects from a source address that identifies it.
 
-Left out: killing an engine that hangs (its peers replace it in time, and it follows when it goes on);
-persistence of any kind; `WAIT`, which is the client's business.
+Not implemented: killing a hung engine (its peers replace it, and it follows them when it resumes);
+persistence of any kind; `WAIT`, which is up to the client.
 """
 
 import argparse
@@ -72,7 +73,7 @@ from azimuth.cluster.runtime.valkey.process import open_engine_log
 from azimuth.cluster.types import NodeId
 
 WATCH_S: Final = 0.1
-LOOK_TIMEOUT_S: Final = 0.5  # a Status call is given 1 s
+POLL_TIMEOUT_S: Final = 0.5  # a Status call times out after 1 s
 DIGEST_TIMEOUT_S: Final = 30.0
 BOOT_TIMEOUT_S: Final = 30.0
 RESTART_PAUSE_S: Final = 0.5
@@ -82,7 +83,8 @@ _Base: Any = admin_pb2_grpc.AdminServicer  # generated code, not annotated
 
 
 class AsyncNode:
-    """The wrapper. Its working directory must be `engine` within `data` before `run`."""
+    """The wrapper process around one Valkey. The working directory must be `data`/engine before `run` is
+    called."""
 
     def __init__(
         self, config: ClusterConfig, node_id: NodeId, data: Path, addresses: dict[NodeId, Addresses]
@@ -98,11 +100,11 @@ class AsyncNode:
         self.wrappers = Wrappers(topology.nodes, topology.cluster_id)
         names = {redis_node_id(topology.cluster_id, node.id): node.id for node in topology.nodes}
         self.link = EngineLink(names)
-        self.digest_link = EngineLink(names)  # a long digest keeps no Status waiting
+        self.digest_link = EngineLink(names)  # separate, so that a long digest does not delay Status
         self.version = ""
         self.engine_pid = 0
         self.trouble = ""
-        self.deaths = 0  # in a row
+        self.deaths = 0  # consecutive deaths of the engine
         self._conf = nodes_conf(topology, node_id, addresses)
         binary = find_engine(config.engine_path)
         at, sessions = addresses[node_id], config.limits.sessions_max
@@ -110,16 +112,16 @@ class AsyncNode:
         self._serving = ""
         self._suspected_since: float | None = None
 
-    # -- life ----------------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Until `stop`. Raises ConfigError, EngineError."""
+        """Run the engine and the admin service until `stop` is called. Raises ConfigError or EngineError."""
         server = self._bind()
         await server.start()
-        snapshot_setup = asyncio.ensure_future(self._keep_engine())
+        supervising = asyncio.ensure_future(self._supervise_engine())
         stopping = asyncio.ensure_future(self.stopped.wait())
         watching = asyncio.ensure_future(self._watch())
-        tasks: list[asyncio.Future[Any]] = [snapshot_setup, stopping, watching]
+        tasks: list[asyncio.Future[Any]] = [supervising, stopping, watching]
         self.log.info("node_started", port=self.spec.port, peer_port=self.spec.peer_port, pid=os.getpid())
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -147,15 +149,16 @@ class AsyncNode:
             raise ConfigError(f"cannot listen on {where} for administration: is the port in use?")
         return server
 
-    async def _keep_engine(self) -> None:
+    async def _supervise_engine(self) -> None:
         while True:
             if prepare(self.directory, self._conf):
                 await self._wait_replaced()
-            await self._live_once()
+            await self._run_engine_once()
             await asyncio.sleep(RESTART_PAUSE_S)
 
     async def _wait_replaced(self) -> None:
-        """Rule 2."""
+        """Wait until a replica with data has been promoted or none has data, for at most
+        COME_UP_EMPTY_AFTER_S."""
         deadline = time.monotonic() + COME_UP_EMPTY_AFTER_S
         nodes = [node.id for node in self.shard.nodes if node.id != self.spec.id]
         while not may_come_up_empty(self.spec.id, self.shard, await self.wrappers.survey(nodes)):
@@ -164,8 +167,8 @@ class AsyncNode:
                 return
             await asyncio.sleep(WATCH_S)
 
-    async def _live_once(self) -> None:
-        """Start the engine, see it answer, wait for its end; end it if this task is cancelled."""
+    async def _run_engine_once(self) -> None:
+        """Start the engine and wait until it exits. Terminate the engine if this task is cancelled."""
         with open_engine_log(self.directory / LOG_NAME) as output:
             process = await asyncio.create_subprocess_exec(
                 *guarded(self._argv),
@@ -189,11 +192,12 @@ class AsyncNode:
             raise EngineError(f"the engine {self.trouble}")
 
     async def _boot(self, process: asyncio.subprocess.Process) -> None:
-        """Wait until it answers, or has ended. Raises EngineError if neither comes."""
+        """Wait until the engine answers or exits. Raises EngineError if it does neither within
+        BOOT_TIMEOUT_S."""
         deadline = time.monotonic() + BOOT_TIMEOUT_S
         while process.returncode is None:
             with suppress(EngineError):
-                view = await self.link.look(LOOK_TIMEOUT_S)
+                view = await self.link.look(POLL_TIMEOUT_S)
                 self.version, self.engine_pid, self.trouble, self.deaths = view.version, view.pid, "", 0
                 self.log.info("engine_booted", version=view.version, pid=view.pid)
                 return
@@ -207,11 +211,11 @@ class AsyncNode:
     # -- watching ------------------------------------------------------------------------------------------
 
     async def look(self) -> View | None:
-        """What the engine says now; None if it says nothing."""
+        """Poll the engine's state. Returns None if the engine is not running or does not answer."""
         if not self.engine_pid:
             return None
         try:
-            view = await self.link.look(LOOK_TIMEOUT_S)
+            view = await self.link.look(POLL_TIMEOUT_S)
         except EngineError:
             return None
         return view
@@ -249,12 +253,13 @@ class AsyncNode:
             self.log.warning("takeover", of=view.primary, offset=view.offset)
             self._suspected_since = None
             with suppress(EngineError):
-                await self.link.order(("CLUSTER", "FAILOVER", "TAKEOVER"), LOOK_TIMEOUT_S)
+                await self.link.order(("CLUSTER", "FAILOVER", "TAKEOVER"), POLL_TIMEOUT_S)
 
     # -- a planned failover --------------------------------------------------------------------------------
 
     async def hand_over(self, to: NodeId | None) -> str:
-        """Returns which node takes over. Raises ValueError with the reason why none does."""
+        """Start a planned failover and return the node that takes over. Raises ValueError with the reason if
+        no node can."""
         if to == self.spec.id:
             return await self._lead()
         view = await self.look()
@@ -278,16 +283,16 @@ class AsyncNode:
         return to
 
     async def _lead(self) -> NodeId:
-        """As a replica: agree with the primary on an offset, and take over there."""
+        """Start a planned failover to this replica, which takes over at an offset agreed with its primary."""
         try:
-            await self.link.order(("CLUSTER", "FAILOVER"), LOOK_TIMEOUT_S)
+            await self.link.order(("CLUSTER", "FAILOVER"), POLL_TIMEOUT_S)
         except EngineError as error:
             raise ValueError(f"{self.spec.id}: {error}") from None
         return self.spec.id
 
 
 def serving_of(view: View | None) -> str:
-    """What the node is to its clients, in the words of `azimuth status`."""
+    """Return the node's serving state as `azimuth status` shows it."""
     if view is None or (view.is_primary and not view.serves):
         return "recovering"
     if view.is_primary:
@@ -298,7 +303,8 @@ def serving_of(view: View | None) -> str:
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    """End the engine if it lives: politely, then for certain. Where a guard stays, its pipe is closed."""
+    """Terminate the engine if it is running, and kill it after END_TIMEOUT_S. With a pipe guard, close the
+    pipe instead of sending SIGTERM."""
     if process.stdin is not None:
         process.stdin.close()
     elif process.returncode is None:
@@ -384,8 +390,8 @@ async def serve(
 
 
 def run(config_path: Path, node_id: str, data: Path | None, links: Path | None = None) -> int:
-    """Run a node in the foreground until SIGTERM; returns the exit code. Raises AzimuthError of one clear
-    line."""
+    """Run a node in the foreground until SIGTERM and return the exit code. Raises AzimuthError with a
+    one-line message."""
     config = load(config_path)
     if config.durability != "async":
         raise ConfigError(f'{config_path}: durability is "{config.durability}": cluster.runtime.main runs it')
@@ -395,7 +401,7 @@ def run(config_path: Path, node_id: str, data: Path | None, links: Path | None =
     directory = (data or config_path.parent / "nodes" / node_id).absolute()
     try:
         (directory / "engine").mkdir(mode=0o700, parents=True, exist_ok=True)
-        os.chdir(directory / "engine")  # the engine's socket is known by its name alone (async_valkey.py)
+        os.chdir(directory / "engine")  # the engine's socket path is relative (async_valkey.py)
     except OSError as error:
         raise ConfigError(f"--data {directory}: {error.strerror}") from None
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -410,7 +416,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--config", type=Path, required=True)
     parser.add_argument("--node", required=True)
     parser.add_argument("--data", type=Path)
-    parser.add_argument("--links", type=Path, help="where nodes reach each other, if something is in between")
+    parser.add_argument("--links", type=Path, help="addresses of proxies between the nodes")
     options = parser.parse_args(argv)
     try:
         return run(options.config, options.node, options.data, options.links)

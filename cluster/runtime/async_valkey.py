@@ -1,15 +1,14 @@
-"""The Valkey of a node of an asynchronous cluster: its command line, its nodes.conf, what it says of itself.
+"""The Valkey of a node in an asynchronous cluster: its command line, its nodes.conf and its status.
 
-This is stock Valkey Cluster, as ElastiCache without durability configures it:
-no file holds data (`save ""`, `appendonly no`),
-a reply waits for no replica, and the primaries elect a replica in place of one of theirs. Azimuth's part is
-to start it. The cluster is not put together by CLUSTER MEET: each node finds a nodes.conf that says it all,
-with ids that follow from the description, so all nodes may start at once and in any order. From then on the
-file is Valkey's.
+This is stock Valkey Cluster, configured like ElastiCache without durability: no file holds data (`save ""`,
+`appendonly no`), replies do not wait for replicas, and the primaries elect a replica to replace a failed
+primary. Azimuth only starts it. The cluster is not formed with CLUSTER MEET. Each node gets a complete
+nodes.conf with ids derived from the configuration, so nodes may start at once and in any order. Valkey owns
+the file from then on.
 
-Every order goes over one unix socket, whose path is relative to the engine's directory: its name cannot be
-too long for the system, and DEBUG DIGEST is allowed to local connections alone. Code that opens an
-`EngineLink` must be in that directory.
+Admin commands use a unix socket, because DEBUG DIGEST is allowed only on local connections. Its path is
+relative, so it cannot exceed the system's length limit. A process that opens an `EngineLink` must therefore
+have the engine's directory as its working directory.
 """
 
 import asyncio
@@ -30,14 +29,14 @@ from azimuth.cluster.runtime.config import bus_port
 from azimuth.cluster.runtime.valkey.binary import parse_info, version_in_info
 from azimuth.cluster.types import NodeId, Offset, Term
 
-# How long a node is silent before its peers suspect it; an election begins half a second to a second later.
-# Valkey's default of 15 s is for networks; on one machine of two cores nine nodes under load never missed
-# 1 s, and ElastiCache's control plane also acts within seconds.
+# How long a node may be silent before its peers suspect it. An election starts 0.5 to 1 s later. Valkey's
+# default of 15 s is meant for real networks. Nine loaded nodes on one two-core machine never exceeded 1 s,
+# and ElastiCache's control plane also acts within seconds.
 NODE_TIMEOUT_MS: Final = 1_000
 SOCKET_NAME: Final = "engine.sock"
 NODES_NAME: Final = "nodes.conf"
 LOG_NAME: Final = "engine.log"
-# An RDB that a replica was receiving when it died would be loaded at its next start: as data from nowhere.
+# A replica that died during a full sync leaves an RDB, which it would wrongly load at its next start.
 STALE_FILES: Final = (SOCKET_NAME, "*.rdb")
 
 
@@ -46,17 +45,17 @@ STALE_FILES: Final = (SOCKET_NAME, "*.rdb")
 
 @dataclass(frozen=True, slots=True)
 class Addresses:
-    """Where one Valkey is found. All but the first three are for what stands between the nodes."""
+    """The addresses of one Valkey. The last two fields are used only with a proxy between the nodes."""
 
-    host: str  # where its peers reach it: an address, not a name
+    host: str  # the IP address (not a name) at which peers reach it
     port: int
     bus_port: int
-    bind_source: str = ""  # the address its own connections to peers come from
-    client_host: str = ""  # what clients are told, if they do not go the peers' way
+    bind_source: str = ""  # the source address of its connections to peers
+    client_host: str = ""  # the address announced to clients, if it differs from `host`
 
 
 def direct_addresses(topology: Topology) -> dict[NodeId, Addresses]:
-    """All nodes at their configured addresses. ConfigError if a name is unknown."""
+    """Return the configured address of every node. Raises ConfigError if a host name cannot be resolved."""
     return {node.id: Addresses(_resolve(node), node.port, bus_port(node)) for node in topology.nodes}
 
 
@@ -68,11 +67,12 @@ def _resolve(node: NodeSpec) -> str:
 
 
 def load_links(path: Path, topology: Topology, me: NodeId) -> dict[NodeId, Addresses]:
-    """`--links FILE`: {"nodes": {id: {"announce_host", "announce_port", "announce_bus_port", "bind_source",
-    "announce_client_host"}}}, each key optional; the same file for every node. ConfigError, one line.
+    """Read the file given with `--links` and return every node's addresses. Raises ConfigError.
 
-    Without "nodes" the keys are this node's own. It then finds the others first where the description says,
-    until they have announced themselves.
+    The format is {"nodes": {id: {"announce_host", "announce_port", "announce_bus_port", "bind_source",
+    "announce_client_host"}}}. Each key is optional, and every node gets the same file. Without "nodes", the
+    keys apply to `me`, and the other nodes are reached at their configured addresses until they announce
+    others.
     """
     keys = {"announce_host", "announce_port", "announce_bus_port", "bind_source", "announce_client_host"}
     addresses = direct_addresses(topology)
@@ -82,11 +82,11 @@ def load_links(path: Path, topology: Topology, me: NodeId) -> dict[NodeId, Addre
         for node, given in nodes.items():
             if unknown := sorted(set(given) - keys):
                 raise ConfigError(f"{path}: nodes.{node}.{unknown[0]}: unknown key")
-            plain = addresses[NodeId(node)]
+            direct = addresses[NodeId(node)]
             addresses[NodeId(node)] = Addresses(
-                host=str(given.get("announce_host", plain.host)),
-                port=int(given.get("announce_port", plain.port)),
-                bus_port=int(given.get("announce_bus_port", plain.bus_port)),
+                host=str(given.get("announce_host", direct.host)),
+                port=int(given.get("announce_port", direct.port)),
+                bus_port=int(given.get("announce_bus_port", direct.bus_port)),
                 bind_source=str(given.get("bind_source", "")),
                 client_host=str(given.get("announce_client_host", "")),
             )
@@ -103,9 +103,8 @@ def load_links(path: Path, topology: Topology, me: NodeId) -> dict[NodeId, Addre
 
 
 def nodes_conf(topology: Topology, me: NodeId, addresses: Mapping[NodeId, Addresses]) -> str:
-    """A whole new cluster as Valkey would have written it: the first node of each shard is its primary, and
-    shard i has the configuration epoch i, since no two may share one.
-    """
+    """Return the nodes.conf of a new cluster, as Valkey would write it for node `me`. The first node of each
+    shard is its primary. Shard i gets configuration epoch i, because epochs must be unique."""
     lines = []
     for epoch, shard in enumerate(topology.shards, 1):
         primary = shard.nodes[0].id
@@ -124,21 +123,20 @@ def nodes_conf(topology: Topology, me: NodeId, addresses: Mapping[NodeId, Addres
 
 
 def is_primary_in(text: str) -> bool:
-    """Whether the node whose nodes.conf this is would come up as a primary."""
+    """Return whether a node with this nodes.conf would start as a primary."""
     lines = (line.split() for line in text.splitlines())
     return any(len(words) > 2 and {"myself", "master"} <= set(words[2].split(",")) for words in lines)
 
 
 def prepare(directory: Path, conf: str) -> bool:
-    """Make the engine's directory ready. `conf` is written if there is no nodes.conf yet. Returns whether the
-    engine will come up as a primary that was one before and holds nothing any more.
-    """
+    """Prepare the engine's directory, and write `conf` if there is no nodes.conf yet. Return whether the
+    engine is a former primary, which would restart as a primary without data."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     for pattern in STALE_FILES:
         for stale in directory.glob(pattern):
             stale.unlink()
     path = directory / NODES_NAME
-    # An empty one says nothing: a disk may have been full when the file was made.
+    # Treat an empty file as missing: the disk may have been full when the file was created.
     if path.exists() and path.stat().st_size > 0:
         return is_primary_in(path.read_text(errors="replace"))
     temporary = path.with_suffix(".new")
@@ -148,7 +146,7 @@ def prepare(directory: Path, conf: str) -> bool:
 
 
 def command_line(binary: Path, directory: Path, node: NodeSpec, at: Addresses, maxclients: int) -> list[str]:
-    """Stock but for what is named here."""
+    """Return the engine's command line. Options that are not listed keep Valkey's defaults."""
     options: list[tuple[str, ...]] = [
         ("bind", node.host),
         ("port", str(node.port)),
@@ -173,7 +171,7 @@ def command_line(binary: Path, directory: Path, node: NodeSpec, at: Addresses, m
         ("cluster-node-timeout", str(NODE_TIMEOUT_MS)),
         ("cluster-require-full-coverage", "no"),
         ("cluster-allow-replica-migration", "no"),
-        ("cluster-replica-validity-factor", "0"),  # any replica may try, however long it was alone
+        ("cluster-replica-validity-factor", "0"),  # a replica stays eligible after any disconnection
         ("cluster-announce-ip", at.host),
         ("cluster-announce-port", str(at.port)),
         ("cluster-announce-bus-port", str(at.bus_port)),
@@ -195,25 +193,27 @@ def command_line(binary: Path, directory: Path, node: NodeSpec, at: Addresses, m
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What a Valkey says of itself and of its cluster."""
+    """The state of one Valkey and of its cluster, as that Valkey reports it."""
 
     version: str
     pid: int
     is_primary: bool
-    serves: bool  # loaded, and of the opinion that the cluster is well
-    link_up: bool  # of a replica: to its primary
-    syncing: bool  # of a replica: a full copy is on its way
-    offset: Offset  # a primary's end of its stream; how much of it a replica has applied
+    serves: bool  # not loading, and cluster_state is ok
+    link_up: bool  # a replica is connected to its primary
+    syncing: bool  # a replica is in a full sync
+    offset: Offset  # the end of a primary's stream, or how much a replica has applied
     epoch: Term  # configuration epoch of the node's shard
-    primary: NodeId | None  # the node that it takes for the primary of its shard, itself perhaps
-    failed: frozenset[NodeId]  # nodes that it suspects, or that a majority of primaries gave up
+    primary: NodeId | None  # the shard's primary according to this node, possibly itself
+    # Nodes that this node suspects, or that a majority of primaries marked as failed
+    failed: frozenset[NodeId]
 
 
 def read_view(info: object, cluster_info: object, nodes: object, names: Mapping[str, NodeId]) -> View:
-    """From the replies to INFO, CLUSTER INFO and CLUSTER NODES; `names` maps Valkey's ids to ours."""
-    said, cluster = parse_info(info), parse_info(cluster_info)
+    """Build a `View` from the replies to INFO, CLUSTER INFO and CLUSTER NODES. `names` maps Valkey's node ids
+    to Azimuth's."""
+    fields, cluster = parse_info(info), parse_info(cluster_info)
     assert isinstance(nodes, bytes)
-    is_primary = said["role"] == "master"
+    is_primary = fields["role"] == "master"
     primary: NodeId | None = None
     failed = set()
     for words in (line.split() for line in nodes.decode(errors="replace").splitlines()):
@@ -224,13 +224,13 @@ def read_view(info: object, cluster_info: object, nodes: object, names: Mapping[
         elif name is not None and flags & {"fail", "fail?"}:
             failed.add(name)
     return View(
-        version=version_in_info(said),
-        pid=int(said["process_id"]),
+        version=version_in_info(fields),
+        pid=int(fields["process_id"]),
         is_primary=is_primary,
-        serves=cluster["cluster_state"] == "ok" and said["loading"] == "0",
-        link_up=said.get("master_link_status") == "up",
-        syncing=said.get("master_sync_in_progress") == "1",
-        offset=Offset(int(said["master_repl_offset"] if is_primary else said["slave_repl_offset"])),
+        serves=cluster["cluster_state"] == "ok" and fields["loading"] == "0",
+        link_up=fields.get("master_link_status") == "up",
+        syncing=fields.get("master_sync_in_progress") == "1",
+        offset=Offset(int(fields["master_repl_offset"] if is_primary else fields["slave_repl_offset"])),
         epoch=Term(int(cluster["cluster_my_epoch"])),
         primary=primary,
         failed=frozenset(failed),
@@ -242,7 +242,8 @@ def _pack(words: Sequence[str]) -> bytes:
 
 
 class EngineLink:
-    """Orders to the engine whose directory is the working directory. One order at a time."""
+    """An admin connection to the engine whose directory is the working directory. Requests run one at a
+    time."""
 
     def __init__(self, names: Mapping[str, NodeId]) -> None:
         self._names = names
@@ -250,16 +251,20 @@ class EngineLink:
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def look(self, timeout_s: float) -> View:
-        """Raises EngineError if it does not answer in time, or is loading."""
-        orders = [("INFO", "server", "persistence", "replication"), ("CLUSTER", "INFO"), ("CLUSTER", "NODES")]
-        info, cluster_info, nodes = await self.ask(orders, timeout_s)
+        """Poll the engine's state. Raises EngineError if the engine is loading or does not answer in time."""
+        commands = [
+            ("INFO", "server", "persistence", "replication"),
+            ("CLUSTER", "INFO"),
+            ("CLUSTER", "NODES"),
+        ]
+        info, cluster_info, nodes = await self.ask(commands, timeout_s)
         try:
             return read_view(info, cluster_info, nodes, self._names)
         except (KeyError, AssertionError):
             raise EngineError(f"answered {info!r}"[:200]) from None
 
     async def digest(self, timeout_s: float) -> tuple[Offset, str]:
-        """The data set's digest, and the offset at which it was so. Raises EngineError."""
+        """Return the current offset and the digest of the data set at that offset. Raises EngineError."""
         replies = await self.ask([("MULTI",), ("DEBUG", "DIGEST"), ("ROLE",), ("EXEC",)], timeout_s)
         match replies[-1]:
             case [bytes(digest), [b"master", int(offset), *_]]:
@@ -270,33 +275,34 @@ class EngineLink:
                 raise EngineError(f"answered DEBUG DIGEST with {other!r}")
 
     async def order(self, words: Sequence[str], timeout_s: float) -> None:
-        """Raises EngineError, also with what the engine said if it refused."""
+        """Send one command. Raises EngineError if there is no reply or the reply is an error."""
         (reply,) = await self.ask([words], timeout_s)
         if isinstance(reply, hiredis.ReplyError):
             raise EngineError(str(reply))
 
-    async def ask(self, orders: Sequence[Sequence[str]], timeout_s: float) -> list[object]:
-        """The replies to some orders, error replies among them. Raises EngineError if they do not come."""
+    async def ask(self, commands: Sequence[Sequence[str]], timeout_s: float) -> list[object]:
+        """Send several commands and return their replies, including error replies. Raises EngineError if the
+        replies do not arrive in time."""
         try:
             async with asyncio.timeout(timeout_s), self._lock:
                 try:
-                    return await self._exchange(orders)
+                    return await self._exchange(commands)
                 except BaseException:
-                    self.close()  # what is still to come would be taken for the answer to something else
+                    self.close()  # a late reply would be mistaken for the reply to the next command
                     raise
         except TimeoutError:
             raise EngineError(f"did not answer within {timeout_s:g} s") from None
         except (OSError, EOFError) as error:
             raise EngineError(f"cannot be reached: {error}") from None
 
-    async def _exchange(self, orders: Sequence[Sequence[str]]) -> list[object]:
+    async def _exchange(self, commands: Sequence[Sequence[str]]) -> list[object]:
         if self._streams is None:
             self._streams = await asyncio.open_unix_connection(SOCKET_NAME)
         source, sink = self._streams
-        sink.write(b"".join(_pack(words) for words in orders))
+        sink.write(b"".join(_pack(words) for words in commands))
         parser = hiredis.Reader()
         replies: list[object] = []
-        while len(replies) < len(orders):
+        while len(replies) < len(commands):
             data = await source.read(1 << 16)
             if not data:
                 raise EOFError("it closed the connection")

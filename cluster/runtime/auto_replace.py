@@ -1,10 +1,10 @@
-"""A node that stays away is replaced, if cluster.toml asks for it (`auto_replace_after_s`).
+"""Replace a node that stays unreachable, if cluster.toml sets `auto_replace_after_s`.
 
-The shard's primary names the lost member (cluster/node/auto_replace.py). Where `azimuth` started the nodes,
-on this machine, the primary gives the same command as an operator would: `azimuth node replace`, as a process
-of its own. If the primary goes meanwhile, the next one gives it again, and it goes on.
+The shard's primary identifies the lost member (cluster/node/auto_replace.py). If `azimuth` started the nodes
+on this machine, the primary runs `azimuth node replace` as a child process, just as an operator would. If the
+primary fails meanwhile, the next primary runs the command again and the replacement continues.
 
-On several hosts a node cannot start a process elsewhere. So there it is an event that says what to type.
+A node cannot start a process on another host. In a multi-host cluster it only logs an event for the operator.
 """
 
 import asyncio
@@ -18,31 +18,32 @@ from typing import Final
 from azimuth.cluster.runtime.valkey.binary import GUARD, guarded
 from azimuth.cluster.types import Log, NodeId
 
-LOOK_S: Final = 1.0
-RETRY_S: Final = 60.0  # after one that failed
-LAUNCHED_NAME: Final = "state.json"  # beside cluster.toml, where `azimuth` starts the nodes
+POLL_S: Final = 1.0
+RETRY_S: Final = 60.0  # delay after a failed replacement
+LAUNCHED_NAME: Final = "state.json"  # exists beside cluster.toml if `azimuth` starts the nodes
 
 
 class AutoReplacer:
     def __init__(self, directory: Path, lost: Callable[[], NodeId | None], log: Log) -> None:
-        """`directory` has cluster.toml."""
+        """Create the replacer. `directory` holds cluster.toml, and `lost` returns the node to replace, if
+        any."""
         self._directory = directory
         self._lost = lost
         self._log = log
 
     async def run(self) -> None:
-        """Until it is cancelled."""
-        told: NodeId | None = None
+        """Poll for a lost node and replace or report it, until cancelled."""
+        reported: NodeId | None = None
         not_before_s = 0.0
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             lost = self._lost()
             if lost is None:
-                told = None
+                reported = None
             elif not (self._directory / LAUNCHED_NAME).exists():
-                if told != lost:
+                if reported != lost:
                     self._log.warning("replacement_needed", peer=lost)
-                told = lost
+                reported = lost
             elif time.monotonic() >= not_before_s and not await self._replace(lost):
                 not_before_s = time.monotonic() + RETRY_S
 
@@ -61,12 +62,12 @@ class AutoReplacer:
             return False
         assert process.stderr is not None
         try:
-            said = (await process.stderr.read()).decode(errors="replace").strip()
+            output = (await process.stderr.read()).decode(errors="replace").strip()
             code = await process.wait()
         except asyncio.CancelledError:
             process.kill()
             raise
         if code:
-            reason = said.splitlines()[-1] if said else f"exit code {code}"
+            reason = output.splitlines()[-1] if output else f"exit code {code}"
             self._log.warning("replacement_failed", peer=lost, reason=reason)
         return code == 0

@@ -1,8 +1,8 @@
-"""A cluster's daily snapshot, by itself: no cron.
+"""Take the cluster's daily snapshot without an external scheduler.
 
-The primary of the first shard sees to it. It starts cluster/control/snapshots/daily.py, a process of
-its own, so that bytes which go by cost the node's loop nothing, and it ends with the node. After a failover
-the next primary looks again: one that is there is not made twice, and one that was interrupted begins anew.
+The primary of the first shard runs cluster/control/snapshots/daily.py as a child process, so that the data
+does not pass through the node's event loop. The child dies with the node. After a failover the next primary
+checks again: an existing snapshot is not repeated, and an interrupted snapshot is restarted.
 """
 
 import asyncio
@@ -19,12 +19,12 @@ from azimuth.cluster.runtime.config import SnapshotSettings
 from azimuth.cluster.runtime.valkey.binary import GUARD, guarded
 from azimuth.cluster.types import Log, NodeId
 
-LOOK_S = 5.0
-RETRY_S = 600.0  # after one that failed
+POLL_S = 5.0
+RETRY_S = 600.0  # delay after a failed snapshot
 
 
 class DailySnapshots:
-    """`leads`: whether it is this node's turn."""
+    """The scheduler of the daily snapshot. It acts only while `leads` returns True."""
 
     def __init__(
         self,
@@ -35,9 +35,9 @@ class DailySnapshots:
         leads: Callable[[], bool],
         log: Log,
     ) -> None:
-        """`config`: the cluster's description. `scratch`: a directory with room for a shard's data. `node`:
-        in whose name the others are asked."""
-        self.settings = settings  # may be replaced while we run
+        """Create the scheduler. `config` is the path of cluster.toml, `scratch` is a directory with enough
+        free space for one shard's data, and `node` is the identity used to call the other nodes."""
+        self.settings = settings  # replaced when cluster.toml changes
         self._argv = [
             sys.executable,
             "-P",
@@ -60,9 +60,9 @@ class DailySnapshots:
         return [f"the daily snapshot failed ({self._last_failure})"] if is_due else []
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Take the snapshot whenever it is due on this node, until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             now = datetime.now(UTC)
             waits = now.date() == self._done or time.monotonic() < self._not_before_s
             if not waits and self.settings.retention_days and self.settings.is_due(now) and self._leads():
@@ -81,15 +81,15 @@ class DailySnapshots:
             return
         assert process.stdout is not None
         try:
-            said = (await process.stdout.read()).decode(errors="replace").strip()
+            output = (await process.stdout.read()).decode(errors="replace").strip()
             code = await process.wait()
         except asyncio.CancelledError:
             process.kill()
             raise
-        last = said.splitlines()[-1] if said else "it said nothing"
+        last = output.splitlines()[-1] if output else "no output"
         if code == 0:
             self._done, self._last_failure = day, ""
-            with suppress(ValueError):  # a warning at the very end, say
+            with suppress(ValueError):  # the last line may be a warning instead of JSON
                 last = json.loads(last)
             self._log.info("daily_snapshot", **(last if isinstance(last, dict) else {"said": last}))
         else:

@@ -1,13 +1,14 @@
-"""Starts several nodes from one process: each is a copy (fork) of it, which has loaded their code already.
+"""Start several nodes by forking one process that has already imported their code.
 
-Loading takes most of a second of processor time: nine nodes on two cores would need four before any began.
-Linux only (`is_possible`); elsewhere each node loads for itself.
+Importing takes most of a second of CPU time, so nine nodes on two cores would need four seconds before any of
+them started. This works only on Linux (`is_possible`). Elsewhere each node imports the code itself.
 
-    python -P -m azimuth.cluster.runtime.fork_server DIR    stdin: one line of JSON per `SpawnRequest`
-                                                             its output: a line a node, its pid
+    python -P -m azimuth.cluster.runtime.fork_server PADDING
+    stdin:  one line of JSON per `SpawnRequest`
+    stdout: one line per node, with its pid
 
-A copy is a node like any other, with its own session and command line, by which `ps` and the launcher know
-it. Nothing of the nursery is left in it but memory, which all copies share until they change it.
+A forked node has its own session and command line, by which `ps` and the launcher recognise it. PADDING
+reserves the space for that command line. A node keeps nothing from the fork server but copy-on-write memory.
 """
 
 import gc
@@ -25,14 +26,15 @@ from typing import Final
 
 MODULE: Final = "azimuth.cluster.runtime.fork_server"
 OWN_MEMORY: Final = Path("/proc/self/mem")
-PYTHON: Final = (sys.executable, "-P", "-m")  # then the module whose `main` runs the node, then its arguments
+# Followed by the module whose `main` runs the node, and arguments
+PYTHON: Final = (sys.executable, "-P", "-m")
 
 
 @dataclass(frozen=True)
 class SpawnRequest:
     argv: list[str]
     directory: str
-    log: int  # descriptor of its standard error, which the nursery has, too
+    log: int  # descriptor for the node's stderr, which the fork server has inherited
 
 
 def is_possible(commands: Sequence[Sequence[str]]) -> bool:
@@ -47,29 +49,29 @@ class ForkServer:
         self._process = process
 
     def spawn(self, request: SpawnRequest) -> int:
-        """The new node's pid. Raises OSError."""
+        """Fork a node and return its pid. Raises OSError."""
         assert self._process.stdin is not None and self._process.stdout is not None
         self._process.stdin.write(json.dumps(asdict(request)).encode() + b"\n")
         self._process.stdin.flush()
         answer = self._process.stdout.readline()
         if not answer:
-            raise ChildProcessError(0, "the process that was to become the nodes has ended")
+            raise ChildProcessError(0, "the fork server has exited")
         return int(answer)
 
 
 @contextmanager
 def forker(commands: Sequence[Sequence[str]], logs: Sequence[int]) -> Iterator[ForkServer]:
-    """For nodes with these command lines and descriptors for their standard error."""
-    room = "-" * max(len(_line(argv)) for argv in commands)
+    """Start a fork server for nodes with these command lines. `logs` are the descriptors for their stderr."""
+    padding = "-" * max(len(_line(argv)) for argv in commands)
     process = subprocess.Popen(
-        [*PYTHON, MODULE, room],
+        [*PYTHON, MODULE, padding],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=logs[0],
         start_new_session=True,
         pass_fds=logs,
     )
-    with process:  # its input ends, then it does
+    with process:  # leaving the block closes stdin, which makes the server exit
         yield ForkServer(process)
 
 
@@ -77,17 +79,18 @@ def forker(commands: Sequence[Sequence[str]], logs: Sequence[int]) -> Iterator[F
 
 
 def main() -> int:
-    """In the nursery 0 once its input ends; in a copy what the node returns."""
+    """Fork a node for each line on stdin. Return 0 in the server when stdin ends, and the node's exit code in
+    a child."""
     importlib.import_module("azimuth.cluster.runtime.main")
     gc.collect()
-    gc.freeze()  # or the copies' collectors touch every object, and so every page
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # no process waits for a copy that ends at once
+    gc.freeze()  # otherwise each child's collector touches every object and copies every page
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap children that exit early automatically
     for line in iter(sys.stdin.buffer.readline, b""):
         request = SpawnRequest(**json.loads(line))
         pid = os.fork()
         if pid == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            _leave_home(request)
+            _set_up_child(request)
             module, *arguments = request.argv[len(PYTHON) :]
             status: int = importlib.import_module(module).main(arguments)
             return status
@@ -96,8 +99,9 @@ def main() -> int:
     return 0
 
 
-def _leave_home(request: SpawnRequest) -> None:
-    """Become what `subprocess.Popen` would have made."""
+def _set_up_child(request: SpawnRequest) -> None:
+    """Give a forked child the session, directory, command line and descriptors that `subprocess.Popen` would
+    have given it."""
     os.setsid()
     os.chdir(request.directory)
     _rename(request.argv)
@@ -112,7 +116,7 @@ def _line(argv: Sequence[str]) -> bytes:
 
 
 def _rename(argv: Sequence[str]) -> None:
-    """Write this command line over the one that the process was started with (`arg_start` in proc(5))."""
+    """Overwrite this process's command line with `argv` (`arg_start` in proc(5))."""
     fields = Path("/proc/self/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
     start, end = int(fields[45]), int(fields[46])
     with OWN_MEMORY.open("r+b", buffering=0) as memory:

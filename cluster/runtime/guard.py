@@ -1,17 +1,16 @@
-"""Ties a child's life to its parent's: `python -I -S guard.py HOW PARENT_PID PROGRAM ARGUMENT…`.
+"""Make a child process die with its parent: `python -I -S guard.py HOW PARENT_PID PROGRAM ARGUMENT…`.
 
-An engine whose node is gone is an orphan that may never serve, so it must die with the node, also when the
-node is SIGKILLed and can tidy up nothing. Two ways, chosen by HOW:
+An engine whose node is gone must never serve, so it has to die with the node, even if the node is killed with
+SIGKILL and cannot clean up. HOW selects one of two methods:
 
-* `signal` (Linux): the kernel is asked to SIGKILL us when the thread that started us ends
-  (PR_SET_PDEATHSIG), and the setting survives exec, so the guard *becomes* the program: same pid, nothing
-  of the guard remains. The parent may have died before the kernel was asked; then our parent is no longer
-  PARENT_PID, and we do not start at all.
-* `pipe` (elsewhere): the guard stays as the program's parent and watches its standard input, a pipe that
-  only the node holds. When it closes, the program is killed. When the program ends first, the guard
-  ends as it did.
+* `signal` (Linux): the kernel sends SIGKILL when the thread that started the guard ends (PR_SET_PDEATHSIG).
+  The setting survives exec, so the guard *becomes* the program and keeps its pid. If the parent died before
+  the setting was made, the guard's parent is no longer PARENT_PID, and the program is not started.
+* `pipe` (elsewhere): the guard stays as the program's parent and watches its standard input, a pipe that only
+  the node holds. When the pipe closes, the guard kills the program. If the program exits first, the guard
+  exits with the same code.
 
-Only the standard library, and little of it: this runs at every start of an engine. It is a script, never
+This script runs at every start of an engine, so it imports only a little of the standard library. It is never
 imported.
 """
 
@@ -24,7 +23,7 @@ EXIT_ORPHANED = 113  # the parent was gone before the program started
 
 
 def run_until_parent_dies(parent: int, argv: list[str]) -> None:
-    """Become the program, to be killed with the parent. Does not return."""
+    """Replace this process with the program, which the kernel kills when the parent dies. Does not return."""
     import ctypes
 
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0) != 0:

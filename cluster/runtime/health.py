@@ -1,4 +1,4 @@
-"""Names what is broken on a node that runs and answers, for `azimuth status`."""
+"""Describe the problems of a running node for `azimuth status`."""
 
 from typing import Final
 
@@ -7,11 +7,11 @@ from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.shard.replica_host import Serving
 
 CRASH_LOOP_DEATHS: Final = 3
-STABLE_US: Final = 30_000_000  # an engine that has run and served for so long is no longer in a crash loop
+STABLE_US: Final = 30_000_000  # an engine that has served this long is no longer in a crash loop
 
 
 class CrashLoop:
-    """Counts the deaths of a node's engine since it was last stable."""
+    """A counter of the deaths of a node's engine since it was last stable."""
 
     def __init__(self, engine: ValkeyEngine) -> None:
         self._engine = engine

@@ -1,4 +1,4 @@
-"""The machine under a node, for `azimuth metrics`: measured only on request."""
+"""Metrics of a node's host for `azimuth metrics`, measured only on request."""
 
 import os
 from contextlib import suppress
@@ -8,18 +8,20 @@ import psutil
 
 
 def host_figures(data: Path) -> dict[str, float]:
-    """`data`: the node's directory. What the system does not tell is left out."""
+    """Return the host's CPU, memory, network and disk metrics, omitting those that are unavailable. `data` is
+    the node's directory."""
     found: dict[str, float] = {}
-    for look in (_processor, _memory, _network):
+    for measure in (_processor, _memory, _network):
         with suppress(psutil.Error, OSError, RuntimeError):
-            found |= look()
+            found |= measure()
     with suppress(OSError):
         found |= _disk(data)
     return found
 
 
 def _processor() -> dict[str, float]:
-    """Seconds of all cores since the machine began. On Linux guests count as users already."""
+    """Return the total and busy CPU seconds of all cores since boot. Linux already counts guest time as user
+    time."""
     times = psutil.cpu_times()._asdict()
     total = sum(seconds for name, seconds in times.items() if not name.startswith("guest"))
     return {"cpu_seconds": total, "cpu_busy_seconds": total - times["idle"] - times.get("iowait", 0)}
@@ -31,7 +33,7 @@ def _memory() -> dict[str, float]:
 
 
 def _network() -> dict[str, float]:
-    """Of all interfaces."""
+    """Return the bytes received and sent on all interfaces."""
     traffic = psutil.net_io_counters()
     if traffic is None:
         return {}
@@ -39,7 +41,7 @@ def _network() -> dict[str, float]:
 
 
 def _disk(data: Path) -> dict[str, float]:
-    """Without what only root may fill."""
+    """Return the size and free space of the file system of `data`, without the blocks reserved for root."""
     disk = os.statvfs(data)
     usable = disk.f_blocks - disk.f_bfree + disk.f_bavail
     return {"disk_bytes": usable * disk.f_frsize, "disk_free_bytes": disk.f_bavail * disk.f_frsize}

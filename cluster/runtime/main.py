@@ -1,4 +1,4 @@
-"""One node: `python -m azimuth.cluster.runtime.main --config FILE --node ID --data DIR`."""
+"""The entry point of a node: `python -m azimuth.cluster.runtime.main --config FILE --node ID --data DIR`."""
 
 import argparse
 import asyncio
@@ -25,8 +25,8 @@ from azimuth.cluster.runtime.system.process_setup import Stderr, exit_code_of, k
 from azimuth.cluster.types import NodeId
 
 WAY_OUT: Final = "; see 'A lost or damaged disk' in docs/recovery.md"
-# The loop shares the interpreter with the log's thread and gRPC's. At the default of 5 ms each may keep it
-# waiting that long; a tenth made a gRPC echo's p99 four times shorter.
+# The event loop shares the GIL with the WAL thread and gRPC's threads. At the default of 5 ms, each can delay
+# the loop that long. A tenth of the default cut the p99 of a gRPC echo to a quarter.
 SWITCH_INTERVAL_S: Final = 0.0005
 
 
@@ -34,12 +34,12 @@ async def serve(config: ClusterConfig, config_path: Path, node_id: NodeId, data:
     process = NodeProcess(config, config_path, node_id, data)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        # Also in place of a handler that raises: uvloop does not survive one. `nohup` is obeyed.
+        # This also replaces handlers that raise, which uvloop does not survive. `nohup` is respected.
         if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
             loop.add_signal_handler(number, process.leave if number == signal.SIGTERM else process.stop)
     try:
         await process.start(partial(register_admin, process))
-        # What exists now lives as long as the process: keep it out of every later collection.
+        # The existing objects live as long as the process, so exclude them from later collections.
         gc.collect()
         gc.freeze()
         gc.set_threshold(50_000, 20, 50)
@@ -54,8 +54,8 @@ async def serve(config: ClusterConfig, config_path: Path, node_id: NodeId, data:
 
 
 def run(config_path: Path, node_id: str, data: Path | None) -> int:
-    """Run a node in the foreground until SIGTERM; returns the exit code. Raises AzimuthError of one clear
-    line."""
+    """Run a node in the foreground until SIGTERM and return the exit code. Raises AzimuthError with a
+    one-line message."""
     config = load(config_path)
     check_runnable(config, config_path, node_id)
     sys.setswitchinterval(SWITCH_INTERVAL_S)

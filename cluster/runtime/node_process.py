@@ -1,15 +1,15 @@
-"""The shell of one node. It gives `Node` (cluster/node) what that may not take for itself: a clock, a log on
-disk, peers by gRPC, an engine process, client connections. It decides nothing.
+"""The shell of one node. It provides `Node` (cluster/node) with a clock, a WAL, gRPC links to peers, an
+engine process and client connections, and makes no decisions itself.
 
-Rules kept here:
-1. Any exception that reaches the event loop ends the process, after the engine. A node that has broken an
-   assertion must not go on acknowledging.
-2. A failed write or fsync ends the process (exit code 74). A log that is lost or corrupt is never gone on
-   with: the node recovers, or does not start (65); see runtime/storage/data_directory.py.
-3. The clock is CLOCK_BOOTTIME: it goes on while the process is stopped and while the machine is suspended,
-   so a lease cannot outlive either. Elsewhere than on Linux it is the monotonic clock.
-4. SIGTERM, SIGINT and SIGHUP end the engine, seal the log and exit 0. At SIGTERM a primary hands over first
-   (shutdown.py).
+Rules:
+1. An exception that reaches the event loop kills the engine and then ends the process. A node with a failed
+   assertion must not acknowledge anything more.
+2. A failed write or fsync ends the process (exit code 74). A lost or corrupt WAL is never used: the node
+   recovers from its peers or refuses to start (exit code 65). See runtime/storage/data_directory.py.
+3. The clock is CLOCK_BOOTTIME, which keeps running while the process is stopped or the machine is suspended,
+   so a lease expires during either. Outside Linux it is the monotonic clock.
+4. SIGTERM, SIGINT and SIGHUP stop the engine, write a sync marker to the WAL and exit with code 0. On SIGTERM
+   a primary first transfers leadership (shutdown.py).
 """
 
 import asyncio
@@ -93,12 +93,12 @@ from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.encryption import FileKeys
 
 TICK_LATE_WARNING_US = 200_000
-# An idle log says that its last batch was synced, so that rot in it can be told from a tear.
+# An idle WAL records that its last batch was synced, so that corruption can be told from a torn write.
 SYNC_MARKER_INTERVAL_US = 500_000
-NEVER = 1 << 62  # bytes, and microseconds
-DESCRIPTORS_BESIDE = 250  # of files, administration, the engine and itself
+NEVER = 1 << 62  # an unreachable threshold, in bytes or microseconds
+DESCRIPTORS_BESIDE = 250  # for files, administration, the engine and the process itself
 DESCRIPTORS_A_PEER = CONNECTIONS_A_PEER + 1
-ENGINE_CLIENTS_BESIDE = 1_000  # of the node: for each user, protocol and role one that all share
+ENGINE_CLIENTS_BESIDE = 1_000  # the node's shared lanes: one per user, protocol and role
 SERVES = (Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL)
 
 
@@ -107,11 +107,10 @@ def _peers_in(topology: Topology, node_id: NodeId) -> dict[NodeId, str]:
 
 
 class NodeProcess:
-    """`Host` for one node on an asyncio loop, and everything that has to be closed at the
-    end.
+    """The `Host` of one node on an asyncio loop, and the owner of all resources that must be closed at exit.
 
-    Made without touching anything; `start` takes the addresses first and opens the log only then, so that a
-    node which cannot listen leaves no data behind.
+    Construction has no side effects. `start` binds the ports before it opens the WAL, so a node that cannot
+    listen leaves no data behind.
     """
 
     def __init__(self, config: ClusterConfig, config_path: Path, node_id: NodeId, data: Path) -> None:
@@ -147,10 +146,10 @@ class NodeProcess:
         self._config_path = config_path.absolute()
         self._fronts = FrontLinks(lambda: self.topology, self._identity, self.loop, self.log)
         self._admitted = Admitted(config.network_allow)
-        self._parameters = ParameterFile(self._config_path, self._take_parameters)
+        self._parameters = ParameterFile(self._config_path, self._reload_config)
         self._opened: OpenedData | None = None
-        self.keys: NodeKeys | None = None  # None: its data are not encrypted
-        self._begun = False  # `node` exists
+        self.keys: NodeKeys | None = None  # None: the data is not encrypted
+        self._node_created = False  # `node` exists
         self._daily = DailySnapshots(
             config.snapshots,
             config_path.absolute(),
@@ -162,7 +161,7 @@ class NodeProcess:
         self._daily_run: asyncio.Task[None] | None = None
         self._keys_watched: asyncio.Task[None] | None = None
         self._leaving: asyncio.Task[None] | None = None
-        self._commands = self._commands_before = 0  # of clients, a moment ago and a moment before
+        self._commands = self._commands_before = 0  # client commands counted at the last two checks
         self._replaces = config.auto_replace_after_s > 0
         self._auto_replace_task: asyncio.Task[None] | None = None
         self.transport = PeerTransport(
@@ -176,7 +175,7 @@ class NodeProcess:
         )
 
     async def _open(self) -> None:
-        """The log and the snapshots, and the node that lives from them. Raises ConfigError, WalCorrupt,
+        """Open the WAL and the snapshots, and create the node. Raises ConfigError, WalCorrupt or
         WalFailed."""
         settings = self.config.snapshots
         opened = self._opened = open_data(
@@ -212,7 +211,7 @@ class NodeProcess:
         start = opened.found.start
         if opened.found.install:
             assert start is not None
-            await self._marked(start)
+            await self._mark_snapshot(start)
         self.log.info(
             "data_opened",
             snapshot=0 if start is None else start.index,
@@ -225,8 +224,9 @@ class NodeProcess:
     def file_keys(self) -> FileKeys | None:
         return None if self.keys is None else self.keys.files
 
-    async def _marked(self, snapshot: Snapshot) -> None:
-        """The log begins behind this snapshot: only then may anything be built on it."""
+    async def _mark_snapshot(self, snapshot: Snapshot) -> None:
+        """Record durably that the WAL starts after `snapshot`. Nothing may build on the snapshot before
+        that."""
         marked = asyncio.Event()
         self.wal.mark_snapshot(SnapshotMark(Index(snapshot.index), Term(snapshot.term)), marked.set)
         await marked.wait()
@@ -313,10 +313,10 @@ class NodeProcess:
         self.transport.on_part = lambda peer: self.node.raft.extend_election_timeout(peer)
         self.transport.on_unlinked = lambda peer: self.node.raft.end_grace(peer)
         self.wal.reader.before_read = self.node.grace.expect
-        self._tell_place()
-        self.node.clients.shard_map.on_slots_moved = self._tell_place
+        self._update_engine_place()
+        self.node.clients.shard_map.on_slots_moved = self._update_engine_place
         self.node.clients.take_parameters(parameters)
-        self.node.clients.parameters.on_change = self._tell_engine
+        self.node.clients.parameters.on_change = self._update_engine_parameters
         memory.start(self.node.clients.parameters.memory, self.loop)
         keys = KeyFile(self._config_path.parent)
         self.node.users.checks_token = lambda user, token: verifies(
@@ -329,13 +329,13 @@ class NodeProcess:
                 self.node, self.engine, self._identity, self.log, logs_keys=self.keys is None
             )
             self.checker.enabled = config.consistency_check
-        self._begun = True
+        self._node_created = True
 
     def _crc32c_of(self, snapshot_file: str) -> int:
         assert self.node.snapshots is not None
         snapshot = self.node.snapshots.kept_as(snapshot_file.removesuffix(DATA_SUFFIX))
         if snapshot is None:
-            raise EngineError("this node does not keep it any more")
+            raise EngineError("this node no longer has the snapshot")
         return snapshot.crc32c
 
     # -- Host ------------------------------------------------------------------------------------------
@@ -364,12 +364,13 @@ class NodeProcess:
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None:
         self.loop.call_later(delay_us / 1e6, callback)
 
-    # -- life ------------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------------
 
     async def start(self, register_admin: Callable[[grpc.aio.Server], None]) -> None:
-        """Raises ConfigError, WalCorrupt, WalFailed; `close` is due in any case."""
+        """Bind the ports, open the data and start the node. Raises ConfigError, WalCorrupt or WalFailed. The
+        caller must call `close` even after an error."""
         self.loop.set_exception_handler(self._on_loop_exception)
-        # Bound only: clients go elsewhere while the log is being opened.
+        # Bind without listening, so that clients try other nodes while the WAL is being opened.
         clients = None if self.spec.journal_only else bind(self.spec.host, self.spec.port)
         try:
             self.transport.bind()
@@ -409,7 +410,7 @@ class NodeProcess:
 
     def _on_task_ended(self, run: "asyncio.Task[None]") -> None:
         if not run.cancelled() and (error := run.exception()) is not None:
-            raise error  # rule 1
+            raise error  # reaches the loop's exception handler, which ends the process
 
     def _listen(self, bound: socket.socket) -> Listener:
         own = self._identity
@@ -465,8 +466,9 @@ class NodeProcess:
         self._ticks.before_message()
         self.node.on_peer_messages(peer, messages)
 
-    def _take_parameters(self) -> None:
-        """The description has changed. Of what stands there, only this holds at once."""
+    def _reload_config(self) -> None:
+        """Reload cluster.toml and apply the settings that can change at run time: daily snapshots, the
+        consistency check, the allowlist and the engine parameters."""
         try:
             config = load(self._config_path)
         except ConfigError as error:
@@ -479,13 +481,13 @@ class NodeProcess:
         self.node.clients.disconnect_hosts(lambda host: host not in self._admitted)
         self.node.clients.take_parameters(complete(config.engine_parameters))
 
-    def _tell_place(self) -> None:
+    def _update_engine_place(self) -> None:
         if self.engine is not None:
             clients = self.node.clients
             slots = slots_text(clients.shard_map.slots_of(self.spec.shard))
             self.engine.set_place(place_text({**clients.info.place(), "slots": slots}))
 
-    def _tell_engine(self, parameters: Mapping[str, str], engine_knows: bool) -> None:
+    def _update_engine_parameters(self, parameters: Mapping[str, str], engine_knows: bool) -> None:
         if self.engine is not None and engine_knows:
             self.engine.parameters = for_engine(parameters)
         elif self.engine is not None:
@@ -503,7 +505,7 @@ class NodeProcess:
             return ""
 
     def isolate(self, azs: Sequence[str]) -> None:
-        """Fault injection: cut the links to and from the nodes of these AZs."""
+        """Cut the links to and from the nodes in `azs`, for fault injection."""
         self.isolated_from = tuple(sorted(azs))
         blocked = {node.id for node in self.topology.nodes if node.az in azs and node.id != self.spec.id}
         self.transport.set_blocked(blocked)
@@ -511,8 +513,9 @@ class NodeProcess:
         self.log.warning("links_cut" if blocked else "links_healed", azs=list(self.isolated_from))
 
     def leave(self) -> None:
-        """As soon as another leads, if another can; asked again: at once."""
-        if self._leaving is not None or not self._begun:
+        """Shut down gracefully, after transferring leadership if possible. A second call stops the node at
+        once."""
+        if self._leaving is not None or not self._node_created:
             self.stop()
             return
         self._leaving = self.loop.create_task(
@@ -550,16 +553,16 @@ class NodeProcess:
 
     @property
     def engine_pid(self) -> int:
-        """Process id of the engine; 0 when there is none now."""
+        """The engine's process id, or 0 if no engine is running."""
         return self.engine.pid or 0 if self.engine is not None else 0
 
     def _end_engines(self) -> None:
-        """The node's, and one that makes a snapshot."""
+        """Stop the node, and kill its engine and any engine that is taking a snapshot."""
         try:
-            if self._begun:
+            if self._node_created:
                 self.node.stop()
         finally:
-            for engine in (self.engine, self.snapshots.engine if self._begun else None):
+            for engine in (self.engine, self.snapshots.engine if self._node_created else None):
                 if engine is not None:
                     engine.kill()
 
@@ -575,7 +578,7 @@ class NodeProcess:
         return found
 
     def counters(self) -> dict[str, int]:
-        """Numbers that only grow, and a few that tell the present load."""
+        """Return the node's counters and gauges for the Status reply."""
         native_path = self.node.clients.native_path
         _, waited, waited_us = (0, 0, 0) if native_path is None else native_path.core.counters()
         return {
@@ -623,7 +626,7 @@ class NodeProcess:
             return
         if isinstance(error, WalFailed):
             self._on_disk_failed(error)
-        if isinstance(error, WalCorrupt):  # the next start sees to it
+        if isinstance(error, WalCorrupt):  # the next start handles the corrupt WAL
             self.log.error("log_lost", reason=str(error))
             self._die(EXIT_BUG)
         self.log.error(
@@ -634,7 +637,7 @@ class NodeProcess:
         self._die(EXIT_BUG)
 
     def _die(self, exit_code: int) -> None:
-        """At once, engine first; nothing after this may acknowledge anything."""
+        """Kill the engines and exit immediately, so that nothing more is acknowledged."""
         try:
             self._end_engines()
         finally:
@@ -642,7 +645,8 @@ class NodeProcess:
 
 
 def snapshot_policy(settings: SnapshotSettings) -> SnapshotPolicy:
-    """Without `enabled` a node still takes what a peer offers, and makes one when it is asked to."""
+    """Return the snapshot policy for `settings`. Without `enabled`, a node still installs snapshots from
+    peers and takes them on request."""
     return SnapshotPolicy(
         log_bytes=settings.log_bytes if settings.enabled else NEVER,
         size_fraction=settings.size_fraction,
@@ -654,5 +658,5 @@ def snapshot_policy(settings: SnapshotSettings) -> SnapshotPolicy:
 
 
 def replication_id(cluster_id: str, shard: str) -> str:
-    """The 40 hex digits under which a shard's effect stream is known to all its engines."""
+    """Return the shard's replication id: 40 hex digits that identify its effect stream to all its engines."""
     return hashlib.sha1(f"{cluster_id}/{shard}".encode()).hexdigest()

@@ -1,16 +1,17 @@
-"""An orderly end, as a supervisor asks for it with SIGTERM: no client is left in doubt.
+"""Graceful shutdown on SIGTERM, which leaves no client in doubt about a command.
 
-A command is in doubt if it crosses the end of its connection. So connections end when nothing is under way:
+A command is in doubt if its connection closes while the command is in flight. So connections are closed only
+when nothing is in flight:
 
-1. A primary hands over. The node goes on sending clients to the new one.
-2. A client that speaks gets its reply and the end of its connection in one packet. It was waiting for us, and
-   sees the end before it can say more.
-3. When clients have been silent for a moment, the door closes. Those that are in get another moment, for a
-   client that has just connected is about to speak.
-4. The connections that are still silent end, and only then the rest of the node.
+1. A primary transfers leadership. The node keeps redirecting clients to the new primary.
+2. A client that sends a command gets the reply and the end of the connection in one packet. The client was
+   waiting for the reply, so it sees the end before it can send more.
+3. Once clients have been idle for a moment, the listener closes. Connected clients get another moment,
+   because a client that has just connected is about to send a command.
+4. The remaining idle connections are closed, and only then does the rest of the node stop.
 
-So a restart costs clients no error, be it by systemd, an orchestrator or `azimuth upgrade`. A primary without
-a successor, as when the whole cluster ends, goes at once, and so does any node at a second signal.
+A restart by systemd, an orchestrator or `azimuth upgrade` therefore causes no client errors. A primary
+without a successor, as when the whole cluster stops, exits at once. So does any node on a second signal.
 """
 
 import asyncio
@@ -21,15 +22,16 @@ from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.runtime.net.listener import Listener
 
 HAND_OVER_S: Final = 5.0
-BLOCKED_CLIENTS_S: Final = 60.0  # to recall thousands of blocked clients, and again to send them on
+BLOCKED_CLIENTS_S: Final = 60.0  # to unblock thousands of blocked clients, and again to redirect them
 QUIET_S: Final = 0.3
 FAREWELL_S: Final = 3.0  # for clients that never wait for a reply
-GOODBYE_S: Final = 1.0  # until the last connections have ended
+GOODBYE_S: Final = 1.0  # time limit for closing the last connections
 POLL_S: Final = 0.01
 
 
 async def leave(node: Node, listener: Listener | None, *, is_asked: bool) -> None:
-    """`is_asked`: clients have sent commands just now."""
+    """Transfer leadership and close all client connections gracefully. `is_asked` means that clients have
+    sent commands recently."""
     clients = node.clients
     if node.is_primary:
         is_asked = True
@@ -54,7 +56,7 @@ async def leave(node: Node, listener: Listener | None, *, is_asked: bool) -> Non
 
 
 async def _until_blocked_clients_moved(clients: Clients) -> None:
-    await asyncio.sleep(POLL_S)  # the clients that waited for the new leader are looked at first
+    await asyncio.sleep(POLL_S)  # let the clients that waited for the new leader be handled first
     for _ in range(round(BLOCKED_CLIENTS_S / POLL_S)):
         if not clients.is_moving_blocked:
             return
@@ -71,7 +73,7 @@ async def _until_quiet(clients: Clients) -> None:
 
 
 async def _hand_over(node: Node) -> bool:
-    """Whether another could take over."""
+    """Transfer leadership, and return whether another node took over in time."""
     loop = asyncio.get_running_loop()
     deadline, has_waited = loop.time() + HAND_OVER_S, False
     while node.is_primary and loop.time() < deadline:

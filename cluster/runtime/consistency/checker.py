@@ -25,12 +25,12 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import Log, NodeId
 
 PASS_INTERVAL_S: Final = 10.0
-IDLE_FACTOR: Final = 10  # while nothing is written, rest this many times as long as a pass took
+IDLE_FACTOR: Final = 10  # while nothing is written, pause this many times as long as a pass took
 THROTTLE_FACTOR: Final = 50  # in the background, sleep this many times as long as a read took
 THROTTLE_S_MAX: Final = 2.0
 BACKGROUND_RETRY_S: Final = 1.0
 ON_DEMAND_RETRY_S: Final = 10.0
-MISMATCHES_MAX: Final = 100  # a pass stops when it has found so many
+MISMATCHES_MAX: Final = 100  # a pass stops after this many mismatches
 SHARED_KEY_BYTES_MAX: Final = 4 << 10  # longer keys are not sent along; the next primary finds them again
 
 
@@ -54,7 +54,8 @@ class ConsistencyChecker:
     def __init__(
         self, node: Node, engine: ValkeyEngine, identity: Identity | None, log: Log, *, logs_keys: bool
     ) -> None:
-        """`logs_keys` is False in an encrypted cluster, where no key may reach a disk unencrypted."""
+        """Create the checker. `logs_keys` is False in an encrypted cluster, where no key may reach a disk
+        unencrypted."""
         self.enabled = True  # the background check
         self._keys_compared = 0
         self._passes = 0

@@ -112,8 +112,8 @@ class Comparison:
         *,
         on_demand: bool,
     ) -> None:
-        """`on_demand`: use larger batches, and also compare when small keys and their hash fields expire.
-        The engine counts each such read in `keyspace_hits`."""
+        """Prepare a pass. With `on_demand`, use larger batches and also compare the expiry times of small
+        keys and their hash fields. The engine counts each such read in `keyspace_hits`."""
         self._members = members
         self._on_key = on_key
         self._with_expiry_times = on_demand
@@ -153,16 +153,16 @@ class Comparison:
         """Compare `keys` and report each to `on_key`. Return the replicas that differ."""
         by_content: list[bytes] = []
         batches: list[list[bytes]] = []
-        room = 0
+        free_bytes = 0
         for key, size in zip(keys, await self._sizes(database, keys), strict=True):
             if size is None or size > BATCH_BYTES or key in streams:
                 by_content.append(key)
                 continue
-            if size > room:
+            if size > free_bytes:
                 batches.append([])
-                room = BATCH_BYTES
+                free_bytes = BATCH_BYTES
             batches[-1].append(key)
-            room -= size
+            free_bytes -= size
         for batch in batches:
             by_content += await self._keys_with_other_digest(database, batch)
         differing: set[NodeId] = set()

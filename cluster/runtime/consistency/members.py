@@ -117,8 +117,9 @@ class ShardMembers:
         throttle: Callable[[float], Awaitable[None]],
         retry_for_s: float,
     ) -> None:
-        """`lock` keeps two passes from pausing a feed at once. `mismatches` are sent along, so that the next
-        primary knows them. `throttle` is awaited after each read, with the seconds that the read took."""
+        """Open channels to `replicas`. `lock` keeps two passes from pausing a feed at once. `mismatches` are
+        sent with each read, so that the next primary knows them. `throttle` is awaited after each read, with
+        the seconds that the read took."""
         self.primary = node.node_id
         self.has_field_expiry = node.clients.table is not None and any(
             spec.name == "hpexpiretime" for spec in node.clients.table.all_specs()

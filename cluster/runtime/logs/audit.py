@@ -1,13 +1,13 @@
-"""A line for each administrative act that a node is asked for: user, address, act, and if it was refused.
+"""Log an audit event for each administrative request: user, address, action, and whether it was refused.
 
-`Audited` stands between the network and the Admin service, so no call of the service can be forgotten: all
-that is not known to change nothing is written down. The answer leaves when the line is on disk.
+`Audited` wraps the whole Admin service, so no method can be forgotten: every call that is not known to be
+read-only is logged. The reply is sent once the line is on disk.
 
-`by` and `act` are what the caller says of itself: the command line sends the name of its user, and a number
-that its own line has, too (cluster/control/audit.py). `certificate` and `address` are what the node has seen.
+`by` and `act` are claimed by the caller. The command line sends its user's name, and an id that also appears
+in its own audit log (cluster/control/audit.py). `certificate` and `address` are observed by the node.
 
-No secret gets here: of passwords only hashes are sent, and those are left out. In an access string the words
-that hold a password are left out as well, if there are any.
+No secrets are logged. Passwords arrive only as hashes, and those are omitted. Words of an access string that
+hold a password are masked.
 """
 
 import asyncio
@@ -28,47 +28,47 @@ if TYPE_CHECKING:
 READS: Final = frozenset(
     {"Status", "EngineInfo", "Digest", "Slots", "Events", "Logs", "Check", "ReadAtOffset"}
 )
-CAN_ASK: Final = frozenset({"Access", "Keys"})  # without anything given they change nothing
-BY, ACT = "azimuth-by-bin", "azimuth-act"  # names of a call's metadata
-SYNC_S: Final = 1.0  # a disk that hangs must not keep operators from administering its node
-TEXT_MAX: Final = 200  # characters of any text from a caller
+CAN_ASK: Final = frozenset({"Access", "Keys"})  # read-only if the request is empty
+BY, ACT = "azimuth-by-bin", "azimuth-act"  # gRPC metadata keys
+SYNC_S: Final = 1.0  # a hung disk must not block administration
+TEXT_MAX: Final = 200  # maximum characters of any text from a caller
 _SECRET: Final = re.compile(r"(^|\s)([<>#!])\S+")  # in an access string: a password, or its hash
 _LOGIN: Final = re.compile(r"(?<=://)[^/@\s]+@")  # in a URL
 
 
 def without_secrets(text: str) -> str:
-    """Shortened, too."""
+    """Return `text` with passwords and URL credentials masked, shortened to TEXT_MAX characters."""
     text = _LOGIN.sub("…@", _SECRET.sub(r"\1\2…", text))
     return text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]}…"
 
 
 def described(request: Any) -> dict[str, object]:
-    """What of a request is for people."""
+    """Return the human-readable fields of `request`, without secrets and binary data."""
     found: dict[str, object] = {}
     for field, value in request.ListFields():
-        if field.name == "fields":  # of a change to users
+        if field.name == "fields":  # the JSON of a change to users
             given = json.loads(value)
             found |= {name: given[name] for name in sorted(given) if name != "passwords"}
         elif isinstance(value, (str, int)):
             found[field.name] = value
         elif not isinstance(value, bytes):
             found[field.name] = list(value)
-    return {name: _plain(value) for name, value in found.items()}
+    return {name: _masked(value) for name, value in found.items()}
 
 
-def _plain(value: object) -> object:
+def _masked(value: object) -> object:
     if isinstance(value, str):
         return without_secrets(value)
-    return [_plain(each) for each in value[:50]] if isinstance(value, list) else value
+    return [_masked(each) for each in value[:50]] if isinstance(value, list) else value
 
 
 class Audited:
-    """The service, with the same methods."""
+    """A wrapper around the Admin service that logs an audit event for each call that may change something."""
 
     def __init__(
         self, service: Any, log: Log, history: History, caller: Callable[[Any], dict[str, str]]
     ) -> None:
-        """`caller`: describes the other end of a call."""
+        """Wrap `service`. `caller` returns the address and certificate names of a call's client."""
         self._service = service
         self._log = log
         self._history = history
@@ -104,18 +104,18 @@ class Audited:
         return call
 
     async def _note(self, name: str, request: Any, context: "Context", refused: str) -> None:
-        said = {key: value for key, value in context.invocation_metadata() or () if key in (BY, ACT)}
-        by = said.get(BY, b"")
+        metadata = {key: value for key, value in context.invocation_metadata() or () if key in (BY, ACT)}
+        by = metadata.get(BY, b"")
         line = {
             "what": name,
             "with": described(request),
             "by": without_secrets(by.decode(errors="replace") if isinstance(by, bytes) else by),
-            "act": str(said.get(ACT, ""))[:TEXT_MAX],
+            "act": str(metadata.get(ACT, ""))[:TEXT_MAX],
             **self._caller(context),
             "refused": without_secrets(refused),
         }
         line = {key: value for key, value in line.items() if value}
-        if line != self._last:  # some are asked again and again until they are done
+        if line != self._last:  # callers repeat some requests until they succeed
             self._last = line
             self._log.info("administered", **line)
             with suppress(TimeoutError):

@@ -1,13 +1,13 @@
-"""What a node keeps of its own log beside its data, one JSON object a line.
+"""The log events that a node keeps in its data directory, one JSON object per line.
 
-| file | what | for |
+| file | contents | read by |
 |---|---|---|
-| `events.jsonl` | what it saw of the cluster's history | `azimuth events` |
-| `audit.jsonl` | administrative acts | `azimuth logs --audit` |
-| `refused.jsonl` | refused connections and logins | the same |
+| `events.jsonl` | the cluster's history as this node saw it | `azimuth events` |
+| `audit.jsonl` | administrative requests | `azimuth logs --audit` |
+| `refused.jsonl` | refused connections and logins | `azimuth logs --audit` |
 
-A line is on disk within a second or two, and an act before it is answered. The refused have a file of their
-own: however many they are, they push no act out.
+A line reaches the disk within a second or two, and an audit event before its request is answered. Refusals
+have their own file, so that a flood of them cannot rotate audit events away.
 """
 
 from contextlib import suppress
@@ -19,7 +19,7 @@ from azimuth.cluster.runtime.logs.rotating_file import LineFile, old_of
 NAME: Final = "events.jsonl"
 AUDIT_NAME: Final = "audit.jsonl"
 REFUSED_NAME: Final = "refused.jsonl"
-BYTES_MAX: Final = 500_000  # some thousand events
+BYTES_MAX: Final = 500_000  # a few thousand events
 AUDIT_BYTES_MAX: Final = 8 << 20
 NOTABLE: Final = frozenset(
     {
@@ -51,7 +51,7 @@ REFUSED: Final = frozenset({"login_refused", "client_refused", "administrator_re
 
 
 class History:
-    """For one process."""
+    """The event and audit files of one node. Only one process may write them."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -64,7 +64,7 @@ class History:
         )
 
     def note(self, event: str, line: str) -> None:
-        """If this is an event for one of the files."""
+        """Append `line` to the file that keeps `event`. Ignore events that no file keeps."""
         if event in self._files:
             self._files[event].add(line)
 
@@ -73,14 +73,14 @@ class History:
         return all(file.is_synced for file in self._durable)
 
     def sync(self) -> None:
-        """From any thread."""
+        """Flush the audit and refusal files to disk. May be called from any thread."""
         for file in self._durable:
             if not file.is_synced:
                 file.sync()
 
 
 def read_events(directory: Path) -> bytes:
-    """Lines of JSON, the oldest first; some may be torn. Nothing of a node that has none."""
+    """Return a node's events as JSON lines, oldest first, or b"" if it has none. Some lines may be torn."""
     data = b""
     for path in (old_of(directory / NAME), directory / NAME):
         with suppress(OSError):

@@ -1,14 +1,14 @@
-"""What a node's logs have gained, as lines of JSON: for `azimuth logs` over a whole cluster.
+"""Read the new entries of a node's logs as JSON lines, for `azimuth logs`.
 
-| log | what | where it is |
+| log | contents | location |
 |---|---|---|
-| `engine` | what Valkey says | its `engine.log` |
-| `slow` | commands that took the engine long | in the engine's memory: the last `slowlog-max-len` |
-| `audit` | administrative acts, and refused logins | `audit.jsonl`, `refused.jsonl` |
+| `engine` | Valkey's own log | its `engine.log` |
+| `slow` | slow commands | the engine's memory, which holds the last `slowlog-max-len` |
+| `audit` | administrative requests and refused logins | `audit.jsonl`, `refused.jsonl` |
 
-Each line has `log`, `timestamp`, `node`, `shard` and `az`. The reader keeps the position, and the node
-nothing. Of a slow command its name is told and not its arguments: keys and values stay in the cluster,
-wherever its logs go.
+Each line has `log`, `timestamp`, `node`, `shard` and `az`. The caller keeps the read position, so the node
+keeps no state. Slow commands are reported without their arguments, so that keys and values stay in the
+cluster wherever its logs are sent.
 """
 
 import json
@@ -36,8 +36,8 @@ def labels_of(node: NodeSpec) -> Labels:
 
 
 def read_files(directory: Path, log: str, after: str, labels: Labels) -> tuple[bytes, str]:
-    """Lines behind a position, and the next one. Works whether the node runs or not. ValueError if `after`
-    is no position; OSError."""
+    """Return the lines of `log` after position `after`, and the next position. The node need not be running.
+    Raises ValueError if `after` is not a valid position, or OSError."""
     names = FILES[log]
     positions, found = [], b""
     for name, position in zip(names, after.split(" ") if after else [""] * len(names), strict=True):
@@ -50,8 +50,8 @@ def read_files(directory: Path, log: str, after: str, labels: Labels) -> tuple[b
 
 
 def engine_lines(data: bytes) -> Iterator[dict[str, object]]:
-    """As it writes them, in the machine's own time. What has no head, as the report of a crash, has the time
-    of the line before."""
+    """Parse the engine's log, whose timestamps are in local time. A line without a prefix, as in a crash
+    report, gets the timestamp of the previous line."""
     head: dict[str, object] = {"timestamp": _text_of(datetime.now(UTC))}
     for text in data.decode(errors="replace").split("\n"):
         if (match := _ENGINE_LINE.fullmatch(text)) is not None:
@@ -71,7 +71,8 @@ def engine_lines(data: bytes) -> Iterator[dict[str, object]]:
 def slow_lines(
     entries: Iterable[list[Any]], clients: SlowClients, pid: int, after: str, labels: Labels
 ) -> tuple[bytes, str]:
-    """`entries`: of SLOWLOG GET, the newest first. They are numbered for each life of the engine."""
+    """Return the SLOWLOG GET `entries` after position `after` as JSON lines, and the next position. Entry ids
+    restart with each engine process, so the position includes `pid`."""
     known_pid, _, last = after.partition(":")
     newest = int(last) if known_pid == str(pid) else -1
     lines = []

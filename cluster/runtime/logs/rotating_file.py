@@ -1,11 +1,11 @@
-"""Lines that a process appends to a file of its own, and others read: the newest in one file, those before in
-another, so that they never take more than twice `bytes_max`.
+"""A size-limited file of lines that one process appends to and others read.
 
-What cannot be written is left out: a node does not end for it. A line outlives the process at once, and a
-power cut after `sync`.
+The newest lines are in one file and older lines in a second, so together they take about twice `bytes_max` at
+most. A line that cannot be written is dropped, and the node continues. A line survives a crash of the process
+at once, and a power cut after `sync`.
 
-`read_after` gives the lines behind a position. It also reads a file whose owner does not know of this one and
-only appends, as an engine's log: then rotation copies and empties it.
+`read_after` returns the lines after a position. It also works for files that another program appends to, such
+as the engine's log, which is rotated by copying and truncating.
 """
 
 import os
@@ -37,8 +37,8 @@ class LineFile:
                 os.replace(self._path, old_of(self._path))
 
     def sync(self) -> None:
-        """From any thread."""
-        self.is_synced = True  # before: what is added meanwhile needs another one
+        """Flush both files to disk. May be called from any thread."""
+        self.is_synced = True  # set first, so that a line added meanwhile needs another sync
         for path in (old_of(self._path), self._path):
             with suppress(OSError):
                 file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -49,21 +49,22 @@ class LineFile:
 
 
 def old_of(path: Path) -> Path:
-    """events.jsonl → events.old.jsonl"""
+    """Return the path of the rotated file: events.jsonl → events.old.jsonl."""
     return path.with_name(f"{path.stem}.old{path.suffix}")
 
 
 def read_after(path: Path, after: str = "") -> tuple[bytes, str]:
-    """Whole lines, at most a piece, and the position behind them. `after`: such a position; "": from the
-    oldest line that is kept. ValueError if it is none.
+    """Return up to PIECE_BYTES_MAX of whole lines after position `after`, and the next position.
 
-    A position is a place in the newest file, and when the file before that was last written: if that has
-    changed, the newest one has become the one before."""
+    With `after` empty, start at the oldest line that is kept. A position consists of the rotated file's
+    modification time and an offset in the newest file. A different modification time means that the newest
+    file has since been rotated. Raises ValueError if `after` is not a valid position.
+    """
     seen, offset = (int(part) for part in after.split(":")) if after else (-1, 0)
     old = old_of(path)
     rotated = old.stat().st_mtime_ns if old.exists() else 0
     if seen != rotated and old.exists():
-        begin = offset if offset <= old.stat().st_size else 0  # else it has happened twice
+        begin = offset if offset <= old.stat().st_size else 0  # otherwise it was rotated twice
         if data := _lines_at(old, begin):
             return data, f"{seen}:{begin + len(data)}"
     offset = offset if seen == rotated else 0

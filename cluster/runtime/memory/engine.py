@@ -23,7 +23,7 @@ from azimuth.cluster.types import Log
 
 BUFFER_BYTES: Final = MB  # above existing data, so that new connections alone evict nothing
 FULL_FRACTION: Final = 0.98  # an engine that refuses writes stays near its limit, on either side
-STUCK_MS: Final = 1000  # above the limit for so long, eviction does not keep up
+STUCK_MS: Final = 1000  # an engine above its limit this long cannot evict enough
 
 
 class AdminCall(Protocol):
@@ -36,7 +36,8 @@ class EngineMemory:
     def __init__(
         self, node: NodeMemory, pid: int, parameter: Callable[[str], str], call: AdminCall, log: Log
     ) -> None:
-        """`parameter` returns a parameter's current value. The engine must still be empty."""
+        """Start managing the limits of process `pid`, which must still be empty. `parameter` returns the
+        current value of an engine parameter."""
         self._node = node
         self._pid = pid
         self._parameter = parameter
@@ -54,7 +55,8 @@ class EngineMemory:
         node.set_rlimit_room(rlimit_room_bytes(pid))
 
     def before_promotion(self) -> None:
-        """Prepares the limits of a primary. One that could evict is lifted until the data are measured."""
+        """Apply the limits of a primary. An automatic limit that could evict keys is lifted until the data
+        set has been measured."""
         if self._parameter("maxmemory") == AUTO and self._evicts():
             self._send("0", None)
         self._is_primary = True
@@ -66,7 +68,7 @@ class EngineMemory:
         self._set_ceiling(None)
 
     def update(self) -> None:
-        """Brings the engine's limits in line with the parameters and the budget. Called periodically."""
+        """Update the engine's limits to match the parameters and the budget. Call this periodically."""
         setting = self._parameter("maxmemory")
         if setting != AUTO:
             self._set_ceiling(None)
@@ -85,7 +87,8 @@ class EngineMemory:
             self._call(self._on_measured, "INFO", "memory")
 
     def check_full(self) -> None:
-        """Finds out whether the primary refuses writes, and records that in the node's `problem`."""
+        """Check whether the primary refuses writes for lack of memory, and record that in the node's
+        `problem`."""
         limit = self._sent or "0"
         size = process_memory(self._pid).data_bytes  # at least what the engine counts; 0 if unknown
         is_far_below = limit.isdecimal() and (limit == "0" or 0 < size < int(limit) * FULL_FRACTION)
@@ -143,5 +146,5 @@ class EngineMemory:
 
 
 def _held_bytes(info: dict[str, str]) -> int:
-    """Returns the memory that the engine compares with `maxmemory`."""
+    """Return the memory that the engine compares with `maxmemory`."""
     return int(info["used_memory"]) - int(info["mem_not_counted_for_evict"])

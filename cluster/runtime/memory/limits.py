@@ -32,7 +32,7 @@ class MemoryPool(NamedTuple):
 
 
 def memory_pools(root: Path = ROOT) -> list[MemoryPool]:
-    """Returns the host's memory, followed by each cgroup that limits this process."""
+    """Return the host's memory, followed by each cgroup that limits this process."""
     meminfo = _fields(root / "proc/meminfo")
     total = meminfo.get("MemTotal") or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     pools = [MemoryPool("", total, meminfo.get("MemAvailable", total))]
@@ -54,8 +54,8 @@ def memory_pools(root: Path = ROOT) -> list[MemoryPool]:
 
 
 def exhausted_pool(pools: Iterable[MemoryPool], resident_bytes: int) -> MemoryPool | None:
-    """Returns a pool that is low on memory, and in which ending a process of this size would at least double
-    the available memory. Returns None if there is none."""
+    """Return a pool that is low on memory, and in which ending a process of `resident_bytes` would at least
+    double the available memory. Returns None if there is none."""
     for pool in pools:
         if pool.available_bytes < min(pool.total_bytes * LOW_FRACTION, LOW_BYTES_MAX, resident_bytes):
             return pool
@@ -63,7 +63,7 @@ def exhausted_pool(pools: Iterable[MemoryPool], resident_bytes: int) -> MemoryPo
 
 
 def _cgroups(root: Path) -> Iterator[tuple[str, Path]]:
-    """Yields path and directory of this process's memory cgroup and of its visible ancestors."""
+    """Yield the path and directory of this process's memory cgroup and of its visible ancestors."""
     own: dict[str, PurePosixPath] = {}  # by the type of the file system
     for line in _text(root / "proc/self/cgroup").splitlines():
         controllers, _, path = line.partition(":")[2].partition(":")
@@ -95,7 +95,7 @@ def process_memory(pid: int) -> ProcessMemory:
 
 
 def rlimit_room_bytes(pid: int) -> int | None:
-    """Returns how much more a process may allocate under its rlimits, or None if it has no limit."""
+    """Return how much more a process may allocate under its rlimits, or None if it has no limit."""
     rooms: list[int] = []
     if sys.platform == "linux":  # macOS does not enforce these limits
         used = process_memory(pid)
@@ -114,7 +114,7 @@ class DataLimit:
         self._original: tuple[int, int] | None = None  # while it is lowered
 
     def lower(self, size: int) -> None:
-        """Sets the limit to `size`, or to the original limit if that is smaller."""
+        """Set the limit to `size`, or to the original limit if that is smaller."""
         if sys.platform == "linux":
             with suppress(OSError):
                 soft, hard = self._original or resource.prlimit(self._pid, resource.RLIMIT_DATA)
@@ -130,13 +130,13 @@ class DataLimit:
 
 
 def prefer_for_oom_kill(pid: int) -> None:
-    """Tells the kernel to kill this process before others when memory runs out."""
+    """Make the kernel kill process `pid` before others when memory runs out."""
     with suppress(OSError):
         (ROOT / f"proc/{pid}/oom_score_adj").write_text(str(OOM_SCORE_FIRST), encoding="utf-8")
 
 
 def oom_kills() -> int:
-    """Returns how many processes the kernel has killed for lack of memory, on the host or in any cgroup."""
+    """Return how many processes the kernel has killed for lack of memory, on the host or in any cgroup."""
     return _fields(ROOT / "proc/vmstat").get("oom_kill", 0)
 
 
@@ -153,7 +153,7 @@ def _number(path: Path) -> int | None:
 
 
 def _fields(path: Path) -> dict[str, int]:
-    """Parses lines such as `name 12` and `Name: 12 kB`. Sizes are returned in bytes."""
+    """Parse lines such as `name 12` and `Name: 12 kB`. Sizes are returned in bytes."""
     rows = (line.split() for line in _text(path).splitlines())
     return {
         words[0].rstrip(":"): int(words[1]) * (1024 if words[-1] == "kB" else 1)

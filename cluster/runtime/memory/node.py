@@ -1,8 +1,8 @@
-"""Computes the automatic `maxmemory` of a node from the memory that its engines may really use.
+"""Compute the automatic `maxmemory` of a node from the memory that its engines may really use.
 
-The nodes of the cluster that share a host or a cgroup share its memory. Each needs room for its own process,
-for its engine, and for a second copy of the data while it makes a snapshot. Other programs, other clusters,
-and nodes that are listed under another host name are not known here.
+The nodes of the cluster that share a host or a cgroup share its memory. Each needs memory for its own
+process, for its engine, and for a second copy of the data while it takes a snapshot. Other programs, other
+clusters, and nodes that are listed under another host name are not taken into account.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ MB: Final = 1 << 20
 HOST_FRACTION: Final = 0.9  # the rest is for the operating system
 NODE_PROCESS_BYTES: Final = 256 * MB  # reserved for each node's own process, up to half of the pool
 DATA_FRACTION: Final = 2 / 3  # of an engine's memory; the rest is for the allocator's overhead and buffers
-COMMAND_BYTES: Final = 96 * MB  # room for the largest value, which one command can create, and for buffers
+COMMAND_BYTES: Final = 96 * MB  # for the largest value that one command can create, and for buffers
 CEILING_FRACTION: Final = 0.9  # a replica may need a little more than its primary for the same command
 MAXMEMORY_BYTES_MIN: Final = 16 * MB  # the replication backlog alone counts with 10 MB
 REFRESH_S: Final = 5.0
@@ -36,8 +36,8 @@ class MemoryBudget(NamedTuple):
 def memory_budget(
     node: NodeSpec, nodes: Iterable[NodeSpec], pools: Iterable[MemoryPool], rlimit_room: int | None
 ) -> MemoryBudget:
-    """Returns the budget under the tightest limit. `nodes` are all nodes of the cluster, and `rlimit_room`
-    is how much an empty engine may allocate under its rlimits."""
+    """Return the node's budget under the tightest limit. `nodes` are all nodes of the cluster, and
+    `rlimit_room` is how much an empty engine may allocate under its rlimits."""
     on_host = [node, *(other for other in nodes if other.id != node.id and _same_host(node, other))]
     budgets = [_pool_budget(node, on_host, pool) for pool in pools]
     if rlimit_room is not None:
@@ -85,7 +85,8 @@ class NodeMemory:
         self._refresh()
 
     def start(self, shard: ShardMemory, loop: asyncio.AbstractEventLoop) -> None:
-        """Exchanges the budget with the other members through `shard`, and refreshes it from now on."""
+        """Start refreshing the budget periodically and exchanging it with the other members through
+        `shard`."""
         self._shard = shard
         shard.own_bytes = self._own.maxmemory
 
@@ -96,7 +97,7 @@ class NodeMemory:
         loop.call_later(REFRESH_S, refresh)
 
     def set_rlimit_room(self, size: int | None) -> None:
-        """Records how much a newly started engine may allocate. A wrapper script may have set its rlimits."""
+        """Record how much a newly started engine may allocate. A wrapper script may have set its rlimits."""
         self._rlimit_room = size
         self._refresh()
 
@@ -105,7 +106,7 @@ class NodeMemory:
         self._shard.report(self._own.maxmemory)
 
     def budget(self) -> MemoryBudget:
-        """Returns this node's budget, with the `maxmemory` of the shard's smallest member."""
+        """Return this node's budget, with the `maxmemory` of the shard's smallest member."""
         members: list[NodeId] = [node.id for node in self._topology().nodes if node.shard == self._node.shard]
         smallest = self._shard.smallest_reported(members)
         if smallest is None or smallest[0] >= self._own.maxmemory:

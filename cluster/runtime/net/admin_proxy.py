@@ -1,15 +1,16 @@
-"""Administration: grpcio's server, which other nodes and the command line reach through the peer port.
+"""A proxy from the peer port to grpcio's server, which runs the Admin service.
 
-The log's messages and administration share a port, as they always have, but not their implementation: only
-the log needs a fast one. A caller that opens the port and asks for something else than the log's stream is
-passed on to grpcio's server, which listens on a socket in the node's own directory. It hears the caller from
-the first byte on, in clear; TLS ends at the port.
+Raft messages and administration share the peer port, but only Raft needs a fast gRPC implementation. A
+connection that requests anything other than the Raft stream is forwarded to grpcio's server, which listens on
+a unix socket in the node's directory. That server receives the caller's bytes from the first one on,
+unencrypted: TLS ends at the peer port.
 
-**The caller's identity.** Each connection that is passed on comes from an address of its own, a file name in
-that directory. `caller_names` finds by it what the certificate said.
+**The caller's identity.** Each forwarded connection is bound to its own file name in that directory.
+`caller_names` uses this name to look up the names in the caller's certificate.
 
-**One thing is held back.** A client speaks only after a server's SETTINGS, so it has got some from the port,
-and acknowledges them. grpcio's server sends its own, and takes one acknowledgement too many for a fault.
+**One frame is dropped.** A client waits for the server's SETTINGS, so the peer port has already sent some,
+and the client acknowledges them. grpcio's server sends its own SETTINGS and would treat the extra
+acknowledgement as a protocol error.
 """
 
 import asyncio
@@ -46,19 +47,20 @@ _OPTIONS: Final = [
 
 class AdminPort:
     def __init__(self, directory: Path, register: Callable[[aio.Server], None]) -> None:
-        """`register` puts services on the server. `directory` is made, and belongs to this port alone."""
+        """Prepare the port. `register` adds services to the server. `start` creates `directory`, which
+        nothing else may use."""
         self._directory = directory
         self._sockets = directory
         self._register = register
         self._server: aio.Server | None = None
         self._numbers = itertools.count(1)
-        # By the file name that a connection comes from: what the certificate says, and the address.
+        # The certificate names and address of each caller, by the file name that its connection is bound to.
         self._callers: dict[str, tuple[frozenset[str], str]] = {}
 
     async def start(self) -> None:
-        """Raises ConfigError."""
+        """Start grpcio's server on a unix socket. Raises ConfigError if the directory cannot be created."""
         try:
-            remove_socket_directory(self._directory)  # a node that was killed has left them
+            remove_socket_directory(self._directory)  # left behind if the node was killed
             shutil.rmtree(self._directory, ignore_errors=True)
             self._directory.mkdir(mode=0o700, parents=True)
             if len(os.fsencode(self._directory / LISTENING)) > SOCKET_PATH_BYTES_MAX:
@@ -71,18 +73,18 @@ class AdminPort:
         await self._server.start()
 
     async def close(self) -> None:
-        """Idempotent."""
+        """Stop the server and remove its temporary socket directory. Idempotent."""
         if self._server is not None:
             server, self._server = self._server, None
             await server.stop(CLOSE_GRACE_S)
             remove_socket_directory(self._directory)
 
     def caller_names(self, context: Any) -> frozenset[str]:
-        """What the certificate of the caller says."""
+        """Return the names in the caller's certificate."""
         return self._caller(context)[0]
 
     def caller(self, context: Any) -> dict[str, str]:
-        """Describes the caller, for logs."""
+        """Return the caller's address and certificate names, for logs."""
         names, address = self._caller(context)
         return {"address": address, "certificate": ", ".join(sorted(names))}
 
@@ -92,8 +94,8 @@ class AdminPort:
     async def pass_on(
         self, outside: asyncio.Transport, heard: Callable[[], bytes], names: frozenset[str]
     ) -> None:
-        """Connect `outside`, which is not being read and has said `heard`, with grpcio's server until either
-        hangs up."""
+        """Proxy the connection `outside` to grpcio's server until either side closes. Reading from `outside`
+        must be paused, and `heard` returns the bytes received from it so far."""
         loop = asyncio.get_running_loop()
         name = str(next(self._numbers))
         own, ended = self._sockets / name, asyncio.Event()
@@ -123,7 +125,7 @@ class AdminPort:
 
 
 class _Pipe(asyncio.Protocol):
-    """What arrives on its connection goes out on the `other`, no faster than that one takes it."""
+    """A protocol that copies its input to the transport `other`, with backpressure."""
 
     def __init__(
         self,
@@ -152,7 +154,7 @@ class _Pipe(asyncio.Protocol):
 
 
 class _WithoutAcknowledgement:
-    """What a client says, from its preface on, without its first acknowledgement of SETTINGS."""
+    """A filter that removes the first SETTINGS acknowledgement from a client's HTTP/2 byte stream."""
 
     def __init__(self) -> None:
         self._passing = len(PREFACE)  # bytes up to the next frame

@@ -1,4 +1,4 @@
-"""A client on asyncio, where there is no data thread."""
+"""A client connection on asyncio, used when the native path has no thread."""
 
 import asyncio
 from typing import cast
@@ -52,14 +52,15 @@ class ClientConnection(asyncio.Protocol):
             self._session.receive(data)
 
     def write(self, data: bytes) -> None:
-        """Replaced by the transport's own method in connection_made."""
+        """Send `data` to the client. `connection_made` replaces this method with the transport's own."""
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._session is not None:
             self._clients.close_session(self._session)
 
     def eof_received(self) -> bool:
-        """TLS knows no half-closed connections."""
+        """Handle the end of input, and return whether to keep the connection open. A TLS connection cannot be
+        half-closed."""
         encrypted = self._transport is None or self._transport.get_extra_info("ssl_object") is not None
         return self._session is not None and not encrypted and self._session.end_of_input()
 
@@ -80,7 +81,7 @@ class ClientConnection(asyncio.Protocol):
         self._apply_reading()
 
     def pause_writing(self) -> None:
-        """The client doesn't take its replies: take no more commands from it until it does."""
+        """Stop reading commands from a client that does not read its replies."""
         self._set_backpressure(True)
 
     def resume_writing(self) -> None:

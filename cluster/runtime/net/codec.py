@@ -1,12 +1,13 @@
-"""Our dataclasses to protobuf and back: the one place where both are known.
+"""Convert peer messages to protobuf and back.
 
-Decoding trusts no peer. Whatever bytes a peer sends, the answer is a message that keeps what
-`raft/messages.py` promises, or `ProtocolError` with one line; never another exception. Checked here, so
-that the core may assert it: known kinds and bodies, indexes and terms in range, entries that follow
-`prev_index` without a gap and whose terms neither fall nor exceed the message's, names of sane length.
+Decoding does not trust the peer. For any input it returns a message that keeps the invariants of
+`raft/messages.py` or raises a one-line `ProtocolError`, never another exception. The core may therefore
+assert what is checked here: kinds and bodies are known, indexes and terms are in range, names have a sane
+length, and entries follow `prev_index` without a gap, with terms that neither decrease nor exceed the
+message's.
 
-Messages are encoded one by one when they are sent, and a frame is those bytes put behind each other:
-protobuf's encoding of a repeated field is exactly that, and a queue then knows how many bytes it holds.
+Each message is encoded when it is sent, so a queue knows how many bytes it holds. A frame is the
+concatenation of those bytes, which is how protobuf encodes a repeated field.
 """
 
 from collections.abc import Iterable, Sequence
@@ -50,7 +51,7 @@ from azimuth.cluster.shard.routing.members import decode_nodes
 from azimuth.cluster.types import Index, NodeId, ShardId, Term
 
 PROTOCOL_VERSION = 1
-NUMBER_MAX = 1 << 62  # terms, indexes, offsets: never reached, and sums stay in 63 bits
+NUMBER_MAX = 1 << 62  # limit for terms, indexes and offsets; never reached, and sums fit in 63 bits
 NAME_BYTES_MAX = 255
 GOSSIP_MAX = 16384  # a shard owns at least one slot
 
@@ -58,7 +59,7 @@ _KINDS = dict(enumerate(EntryKind))
 assert all(number == kind for number, kind in _KINDS.items())
 _PHASES = {phase.value: phase for phase in BootstrapPhase}
 _LARGE_BYTES = 1 << 20
-# By their names in `pb.Message`: messages whose fields are the same here and in protobuf.
+# Messages that have the same fields as their protobuf form, by their field name in `pb.Message`.
 _FLAT: dict[str, type[PeerMessage]] = {
     "request_vote": RequestVote,
     "vote_response": VoteResponse,
@@ -78,12 +79,12 @@ _BODY_OF = {kind: body for body, kind in _FLAT.items()}
 
 
 class ProtocolError(AzimuthError):
-    """A peer sent what no correct peer of this version sends."""
+    """The error for input that no correct peer of this version sends."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """First frame in each direction."""
+    """The first frame in each direction of a stream."""
 
     protocol_version: int
     cluster_id: str
@@ -94,7 +95,8 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """`sequence` counts the frames of one direction of one session, from 0 = the hello."""
+    """A batch of messages. `sequence` counts the frames in one direction of a session; the hello is frame
+    0."""
 
     hello: Hello | None
     session: int
@@ -103,7 +105,8 @@ class Frame:
 
 
 def encode_message(message: PeerMessage) -> bytes:
-    """One message as protobuf `Message`. AssertionError for numbers that protobuf cannot hold: our bug."""
+    """Encode `message` as a protobuf `Message`. A number that protobuf cannot hold is a bug in the caller and
+    raises an exception."""
     out = pb.Message()
     match message:
         case AppendEntries():
@@ -185,8 +188,8 @@ def encode_message(message: PeerMessage) -> bytes:
 
 
 def message_pieces(message: PeerMessage) -> list[bytes]:
-    """What `encode_message` says, in pieces. A large entry, which travels alone, is not copied: protobuf
-    would do that three times for each peer."""
+    """Encode `message` like `encode_message`, but as a list of pieces. The payload of a single large entry is
+    not copied, whereas protobuf would copy it three times for each peer."""
     if not isinstance(message, AppendEntries) or len(message.entries) != 1:
         return [encode_message(message)]
     (entry,) = message.entries
@@ -200,7 +203,7 @@ def message_pieces(message: PeerMessage) -> list[bytes]:
 
 
 def frame_pieces(session: int, sequence: int, messages: Iterable[Sequence[bytes]]) -> list[bytes]:
-    """A frame of messages that `message_pieces` made."""
+    """Return the pieces of a frame that holds messages encoded by `message_pieces`."""
     pieces = [pb.Frame(session=session, sequence=sequence).SerializeToString()]
     for message in messages:
         pieces += _field(pb.Frame.MESSAGES_FIELD_NUMBER, message)
@@ -208,12 +211,12 @@ def frame_pieces(session: int, sequence: int, messages: Iterable[Sequence[bytes]
 
 
 def encode_frame(session: int, sequence: int, messages: Sequence[bytes]) -> bytes:
-    """A frame of messages that `encode_message` made."""
+    """Return a frame that holds messages encoded by `encode_message`."""
     return b"".join(frame_pieces(session, sequence, ([message] for message in messages)))
 
 
 def _field(number: int, pieces: Sequence[bytes]) -> list[bytes]:
-    """One of bytes, or with a message in it."""
+    """Encode `pieces` as a length-delimited protobuf field (bytes or a nested message)."""
     return [_varint(number << 3 | 2), _varint(sum(map(len, pieces))), *pieces]
 
 
@@ -222,7 +225,7 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def decode_frame(data: bytes) -> Frame:
-    """Raises ProtocolError."""
+    """Decode and validate a frame. Raises ProtocolError if it is invalid."""
     try:
         frame = pb.Frame.FromString(data)
     except DecodeError:
@@ -234,7 +237,7 @@ def decode_frame(data: bytes) -> Frame:
 
 
 def decode_message(data: bytes) -> PeerMessage:
-    """Raises ProtocolError."""
+    """Decode and validate one message. Raises ProtocolError if it is invalid."""
     try:
         return _message(pb.Message.FromString(data))
     except DecodeError:
@@ -280,7 +283,7 @@ def _message(message: pb.Message) -> PeerMessage:
         case str(name) if name in _FLAT:
             body = getattr(message, name)
             return _FLAT[name](**{key: _checked(key, getattr(body, key)) for key in _field_names(body)})
-        case _:  # nothing set, or a body that a newer version has
+        case _:  # no body, or a body from a newer version
             raise ProtocolError("a message without a known body")
 
 
@@ -289,7 +292,7 @@ def _field_names(body: Any) -> list[str]:
 
 
 def _checked(name: str, value: Any) -> Any:
-    """A field of a flat message."""
+    """Validate and return a field of one of the `_FLAT` messages."""
     if name == "words":
         return _functions_command(value)
     return _number(value, name) if isinstance(value, int) else value
@@ -365,7 +368,8 @@ def _gossip(body: pb.Gossip) -> Gossip:
 
 
 def _functions_command(words: Iterable[bytes]) -> tuple[bytes, ...]:
-    """An engine executes it with every right, so it must be one of these."""
+    """Return `words` if they are a command that changes functions, else raise ProtocolError. The engine runs
+    the command with full permissions."""
     command = tuple(words)
     if len(command) < 2 or b"|".join(command[:2]).decode("ascii", "replace").lower() not in CHANGING:
         raise ProtocolError("a command that does not change functions")
@@ -417,7 +421,8 @@ def _index(value: int) -> Index:
 
 
 def _name(value: str, what: str) -> str:
-    """Names end up in logs and file names of reports: short, and nothing that breaks a line."""
+    """Return `value` if it is short and printable, else raise ProtocolError. Names appear in logs and in the
+    file names of reports."""
     if not value or len(value) > NAME_BYTES_MAX or not value.isprintable():
         raise ProtocolError(f"a {what} name of {len(value)} characters, or with unprintable ones")
     return value

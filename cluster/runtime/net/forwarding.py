@@ -1,4 +1,4 @@
-"""Connections to the client ports of other nodes: a plain cluster passes its clients' commands on."""
+"""Connections to the client ports of other nodes, over which a plain cluster forwards commands."""
 
 import asyncio
 from collections.abc import Callable, Collection
@@ -18,7 +18,7 @@ class FrontLinks:
         loop: asyncio.AbstractEventLoop,
         log: Log,
     ) -> None:
-        """Raises ConfigError."""
+        """Prepare to connect as `own`. Raises ConfigError if the TLS certificates cannot be used."""
         self._topology = topology
         self._loop = loop
         self._context = None if own is None else Reloaded(own, own.peer_caller, log)
@@ -44,11 +44,11 @@ class FrontLinks:
             await self._loop.create_connection(
                 lambda: link, node.host, node.port, ssl=context, server_hostname=name
             )
-        except OSError:  # also of TLS
+        except OSError:  # includes TLS errors
             link.end()
 
     def block(self, nodes: Collection[NodeId]) -> None:
-        """Fault injection: no connection to these."""
+        """Close all connections to `nodes` and refuse new ones, for fault injection."""
         self._blocked = nodes
         for node in nodes:
             for link in list(self._links.get(node, ())):

@@ -1,10 +1,12 @@
-"""A connection that carries one `MessageStream`: asyncio's side of it.
+"""The asyncio side of a connection that carries one `MessageStream`.
 
-1. **Nothing piles up.** While the kernel does not take what is written, or the other side gives no credit,
-   `has_room` is false, and `on_room` tells when to go on. A peer that sends pings and never reads is cut off.
-2. **Silence is asked about**: a ping after QUIET_S, and the end if nothing has come for some times as long.
-3. The end comes once, in `ended`, whichever side causes it.
-4. On a port that is shared, nothing but our SETTINGS is said before it is clear which service is wanted.
+1. **Backpressure.** While the socket buffer is full or the peer gives no flow-control credit, `has_room` is
+   false, and `on_room` is called when sending may continue. A peer that sends pings and never reads is
+   disconnected.
+2. **Keepalive.** A ping is sent after QUIET_S without input. The connection is aborted if the silence lasts
+   several times as long.
+3. `ended` is set once, whichever side ends the connection.
+4. On a shared port, only SETTINGS are sent until the request shows which service the caller wants.
 """
 
 import asyncio
@@ -18,8 +20,8 @@ from azimuth.cluster.runtime.security.tls_layer import TlsLayer
 
 QUIET_S, QUIET_TIMES = 2.0, 2
 REQUEST_BYTES_MAX = 64 << 10
-BUFFER_BYTES = 1 << 20  # written and not taken by the kernel: then there is no room
-BUFFER_BYTES_MAX = 96 << 20  # more than the largest message and a buffer
+BUFFER_BYTES = 1 << 20  # with more unsent bytes than this, `has_room` is false
+BUFFER_BYTES_MAX = 96 << 20  # more than the largest message plus a full buffer
 CLOSE_S = 1.0
 
 
@@ -30,30 +32,31 @@ class CallEnded(Exception):
 
 
 class Wire(asyncio.Protocol):
-    """For the side that calls, and for the side that is called, which may find that it is not the one that is
-    wanted (`called`)."""
+    """One gRPC connection, on the client or the server side. On the server side, the request may turn out to
+    be for another service (see `called`)."""
 
     def __init__(self, stream: MessageStream, on_arrival: Callable[["Wire"], None] | None = None) -> None:
         self.ended = asyncio.Event()
-        self.host = ""  # of the other side
+        self.host = ""  # the peer's address
         self.transport: asyncio.Transport
         self._stream = stream
         self._on_arrival = on_arrival
-        self._news = asyncio.Event()
-        self._first: list[bytes] = []  # messages that have no listener yet
+        self._changed = asyncio.Event()
+        self._first: list[bytes] = []  # messages received before `listen`
         self._on_message: Callable[[bytes], None] = self._first.append
         self._on_room: Callable[[], None] = lambda: None
-        # Until it is clear what is wanted.
-        self._heard: list[bytes] | None = None if on_arrival is None else []
-        self._is_full = False  # what was written has not left
-        self._quiet = 0  # how many times QUIET_S nothing has come
+        # All bytes received, kept until the request shows which service the caller wants.
+        self._received: list[bytes] | None = None if on_arrival is None else []
+        self._is_full = False  # the write buffer is above its high-water mark
+        self._quiet = 0  # intervals of QUIET_S without input
         self._watch: asyncio.TimerHandle | None = None
-        self.reclaim: Callable[[], None] | None = None  # while a borrower reads and writes: what ends that
+        # Ends the handoff; set while the C core has the socket
+        self.reclaim: Callable[[], None] | None = None
         self._handed_off: int | None = None
-        self._resumes = False  # it has come back, and what was not read then is still to be read
-        self.on_part: Callable[[], None] = lambda: None  # something large is on its way
+        self._resumes = False  # the handoff has ended, but its unread bytes are not processed yet
+        self.on_part: Callable[[], None] = lambda: None  # called when part of a large message arrives
 
-    # ── what users do ───────────────────────────────────────────────────────────────────────────────────────
+    # ── public interface ────────────────────────────────────────────────────────────────────────────────────
 
     @property
     def has_room(self) -> bool:
@@ -61,7 +64,7 @@ class Wire(asyncio.Protocol):
 
     @property
     def reason(self) -> str:
-        """Why it ended."""
+        """The reason why the call ended, or ""."""
         return self._stream.ended.details if self._stream.ended is not None else ""
 
     def send(self, *pieces: bytes) -> None:
@@ -70,29 +73,30 @@ class Wire(asyncio.Protocol):
             self._write()
 
     async def called(self) -> bool:
-        """Whether the stream is wanted; if not, the connection is no longer read, and `heard` has all of it.
-        Raises CallEnded."""
+        """Wait for the request and return whether it is for this stream. If not, reading is paused and
+        `heard` returns all bytes received. Raises CallEnded."""
         while not self._stream.is_open and not self._stream.is_foreign:
-            await self._hear()
+            await self._wait_for_input()
         return self._stream.is_open
 
     def heard(self) -> bytes:
-        return b"".join(self._heard or ())
+        return b"".join(self._received or ())
 
     async def first_message(self) -> bytes:
-        """Raises CallEnded."""
+        """Wait for the first message and return it. Raises CallEnded if the call ends first."""
         while not self._first:
-            await self._hear()
+            await self._wait_for_input()
         return self._first.pop(0)
 
-    async def _hear(self) -> None:
+    async def _wait_for_input(self) -> None:
         if self._stream.ended is not None or self.ended.is_set():
             raise CallEnded(self._stream.ended or Status(UNAVAILABLE, "connection lost"))
-        self._news.clear()
-        await self._news.wait()
+        self._changed.clear()
+        await self._changed.wait()
 
     def listen(self, on_message: Callable[[bytes], None], on_room: Callable[[], None]) -> None:
-        """From now on, and for what has come already."""
+        """Deliver all messages to `on_message`, including those already received. Call `on_room` whenever
+        sending may continue."""
         self._on_message, self._on_room = on_message, on_room
         self._watch_silence()
         for message in self._first:
@@ -101,46 +105,48 @@ class Wire(asyncio.Protocol):
         on_room()
 
     def close(self, code: int = OK, details: str = "") -> None:
-        """Say why, and hang up. Nothing is delivered any more. Idempotent."""
+        """End the call with this status and close the connection. No more messages are delivered.
+        Idempotent."""
         if self.reclaim is not None:
             self.reclaim()
         if self.ended.is_set() or self._stream.is_foreign:
             return
         self._stream.end(code, details)
-        self._hang_up(patient=code != OK)
+        self._hang_up(linger=code != OK)
 
     def abort(self) -> None:
         self.transport.abort()
 
     def hand_off(self, reclaim: Callable[[], None]) -> tuple[int, object, StreamState] | None:
-        """A socket on which a borrower continues until `resume`, and its TLS. None while anything is under
-        way, or if the core can't do TLS."""
+        """Hand the connection off to the C core until `resume`, and return its socket, TLS object and stream
+        state. Returns None if data is in flight, or if the core cannot handle TLS."""
         tls = self.transport.tls.for_core if isinstance(self.transport, TlsLayer) else None
         if self._resumes or not self.has_room or (tls is not None and not native.HAS_TLS):
             return None
-        self._stream.return_credit(BUFFER_BYTES)  # the borrower counts from nothing
+        self._stream.return_credit(BUFFER_BYTES)  # the C core starts counting at zero
         self._write()
-        standing = None if self.transport.get_write_buffer_size() else self._stream.hand_off()
-        if standing is None:
+        state = None if self.transport.get_write_buffer_size() else self._stream.hand_off()
+        if state is None:
             return None
         self.reclaim = reclaim
         self.transport.pause_reading()
         self._stop_watching()
         self._handed_off = os.dup(self.transport.get_extra_info("socket").fileno())
-        return self._handed_off, tls, standing
+        return self._handed_off, tls, state
 
-    def resume(self, standing: StreamState, unread: bytes, unsent: bytes) -> None:
-        """`unread` was not looked at; `unsent` goes first."""
+    def resume(self, state: StreamState, unread: bytes, unsent: bytes) -> None:
+        """Take the connection back from the C core. `unread` is input that the core has not parsed, and
+        `unsent` is output that must be sent first."""
         assert self._handed_off is not None
         os.close(self._handed_off)
         self._handed_off = self.reclaim = None
-        self._stream.resume(standing)
+        self._stream.resume(state)
         if not self.transport.is_closing():
             self.transport.write(unsent)
             self._resumes = True
-            asyncio.get_running_loop().call_soon(self._read_on, unread)
+            asyncio.get_running_loop().call_soon(self._resume_reading, unread)
 
-    def _read_on(self, unread: bytes) -> None:
+    def _resume_reading(self, unread: bytes) -> None:
         if unread:
             self.data_received(unread)
         self._resumes = False
@@ -149,7 +155,7 @@ class Wire(asyncio.Protocol):
             self._watch_silence()
             self.transport.resume_reading()
 
-    # ── what the loop does ──────────────────────────────────────────────────────────────────────────────────
+    # ── event loop callbacks ────────────────────────────────────────────────────────────────────────────────
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
@@ -166,7 +172,7 @@ class Wire(asyncio.Protocol):
         stream = self._stream
         was_blocked = stream.is_blocked
         messages = stream.receive(data)
-        if self._heard is not None and not self._is_wanted(data, self._heard):
+        if self._received is not None and not self._is_wanted(data, self._received):
             return
         for message in messages:
             self._on_message(message)
@@ -176,23 +182,23 @@ class Wire(asyncio.Protocol):
         if stream.ended is not None:
             self._hang_up()
         elif self._first:
-            self._news.set()
+            self._changed.set()
         elif was_blocked and self.has_room:
             self._on_room()
 
     def _is_wanted(self, data: bytes, heard: list[bytes]) -> bool:
-        """Whether the request is there, and for this stream."""
+        """Buffer `data`, and return whether the request has arrived and is for this stream."""
         heard.append(data)
-        if self._stream.is_foreign:  # from here on the admin port reads and writes
+        if self._stream.is_foreign:  # the admin port takes over the connection
             self.transport.pause_reading()
-            self._news.set()
+            self._changed.set()
             return False
         if self._stream.ended is None and not self._stream.is_open:
             if sum(map(len, heard)) > REQUEST_BYTES_MAX:
                 self.abort()
             return False
-        self._heard = None
-        self._news.set()
+        self._received = None
+        self._changed.set()
         return True
 
     def pause_writing(self) -> None:
@@ -213,19 +219,22 @@ class Wire(asyncio.Protocol):
             if self._is_full and self.transport.get_write_buffer_size() > BUFFER_BYTES_MAX:
                 self.transport.abort()
 
-    def _hang_up(self, *, patient: bool = False) -> None:
-        """The connection goes once what is written has left, or CLOSE_S later. `patient`: once the other side
-        has read why; grpcio forgets what it has not read when a connection ends."""
+    def _hang_up(self, *, linger: bool = False) -> None:
+        """Close the connection once the output is flushed, and abort it after CLOSE_S.
+
+        With `linger`, leave closing to the peer, so that it can read the status first: grpcio discards
+        unread input when a connection closes.
+        """
         if not self.ended.is_set():
             self._write()
-            if not patient:
+            if not linger:
                 self.transport.close()
             asyncio.get_running_loop().call_later(CLOSE_S, self.transport.abort)
             self._end()
 
     def _end(self) -> None:
         self.ended.set()
-        self._news.set()
+        self._changed.set()
         self._stop_watching()
 
     def _watch_silence(self) -> None:
@@ -237,7 +246,7 @@ class Wire(asyncio.Protocol):
             self._write()
         self._quiet += 1
         loop = asyncio.get_running_loop()
-        # All connections at the same moments: waking up costs an idle node more than what it then does.
+        # Align the timers of all connections: waking up costs an idle node more than the check itself.
         self._watch = loop.call_at((round(loop.time() / QUIET_S) + 1) * QUIET_S, self._watch_silence)
 
     def _stop_watching(self) -> None:

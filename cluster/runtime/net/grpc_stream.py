@@ -1,18 +1,18 @@
-"""One gRPC call with a stream of messages each way, alone on an HTTP/2 connection: bytes in, messages out.
+"""One bidirectional streaming gRPC call on its own HTTP/2 connection: bytes in, messages out.
 
-No I/O, and nothing that another implementation of gRPC could tell from its own. `h2` sees to what happens
-once a connection: preface, settings, headers, trailers, pings, resets, GOAWAY, and to whatever breaks the
-rules there. What happens for every message is done here, at a tenth of the price: cutting frames, DATA, and
-windows. h2 is never shown those two, so its own idea of the windows stands still and is not used.
+There is no I/O here, and the wire format is standard gRPC. `h2` handles the rare events: preface, settings,
+headers, trailers, pings, resets, GOAWAY, and protocol errors in those. The per-message work is done here at a
+tenth of the cost: splitting frames, DATA and WINDOW_UPDATE. h2 never sees these frames, so its own
+flow-control windows are stale and unused.
 
-1. A side may send what the other's windows allow (RFC 9113, 5.2). What does not fit waits in `_waiting`;
-   `is_blocked` tells that something does, and the sender should stop then.
-2. We give credit back in large pieces, since whatever has come has been taken already.
-3. A message is refused from its length on, before memory is spent on it.
-4. Whatever ends the call ends the connection, and is told once, in `ended`.
+1. A side may send what the peer's windows allow (RFC 9113, 5.2). The rest waits in `_waiting`. `is_blocked`
+   is then true, and the sender should stop.
+2. Received data is consumed immediately, so flow-control credit is returned in large batches.
+3. An oversized message is refused based on its length prefix, before it is buffered.
+4. Whatever ends the call also ends the connection, and is reported once in `ended`.
 
-Left out: compression (never offered, so no correct peer uses it), a second call on the connection, deadlines
-of a call.
+Not implemented: compression (never offered, so no correct peer uses it), a second call on the connection, and
+call deadlines.
 """
 
 import struct
@@ -41,7 +41,7 @@ from h2.settings import SettingCodes, Settings
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 WINDOW_BYTES: Final = 16 << 20
-FRAME_BYTES_MAX: Final = 1 << 20  # that we take; without our saying so it would be 16 KB
+FRAME_BYTES_MAX: Final = 1 << 20  # the largest frame that this side accepts; HTTP/2's default is 16 KB
 NUMBER_MAX: Final = (1 << 31) - 1
 _DATA, _WINDOW_UPDATE = 0, 8
 _DEFAULT_WINDOW, _DEFAULT_FRAME = 65_535, 16_384
@@ -50,7 +50,7 @@ _OUR_SETTINGS: dict[Any, int] = {
     SettingCodes.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
 }
 _HEAD = struct.Struct(">HBBBL")  # length in 24 bits as 16 and 8, type, flags, stream
-_PREFIX = struct.Struct(">BL")  # of a gRPC message: compressed, length
+_PREFIX = struct.Struct(">BL")  # prefix of a gRPC message: compressed flag, length
 _CREDIT = struct.Struct(">L")
 
 OK, UNKNOWN, RESOURCE_EXHAUSTED, FAILED_PRECONDITION, INTERNAL, UNAVAILABLE = 0, 2, 8, 9, 13, 14
@@ -58,7 +58,7 @@ OK, UNKNOWN, RESOURCE_EXHAUSTED, FAILED_PRECONDITION, INTERNAL, UNAVAILABLE = 0,
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """How a call ended: gRPC's code, and the other side's words or ours."""
+    """The outcome of a call: a gRPC status code, and a message from either side."""
 
     code: int
     details: str = ""
@@ -66,31 +66,33 @@ class Status:
 
 class StreamState(NamedTuple):
     call: int
-    call_window: int  # how much the other side takes …
+    call_window: int  # bytes that the peer is ready to receive
     connection_window: int
-    taken: int  # … and how much of its own it has got no credit for
+    taken: int  # bytes received for which no credit has been returned
 
 
 class MessageStream:
-    """Give it what arrives (`receive`), write what it has to say (`take`) after every call of a method."""
+    """The protocol state of one call. Pass input to `receive`, and write the result of `take` after calling
+    any method."""
 
     def __init__(self, path: str, message_bytes_max: int, *, authority: str = "", scheme: str = "http"):
-        """With an `authority` we call it. Without we wait for a caller of `path`."""
+        """Start a call to `path` at `authority`. Without `authority`, act as the server and wait for a call
+        to `path`."""
         self._path = path
         self._message_bytes_max = message_bytes_max
         self._is_caller = bool(authority)
         self.ended: Status | None = None
-        self.is_foreign = False  # the first request is another one: its server begins at the first byte
+        self.is_foreign = False  # the first request is for another service, whose server needs all bytes
         self._out: list[bytes | memoryview] = []
         self._waiting: deque[memoryview] = deque()
-        self._kept = b""  # the beginning of a frame
+        self._kept = b""  # an incomplete frame
         self._data_left = 0  # bytes of a DATA frame that are still to come
-        self._body = bytearray()  # messages, the last one not whole yet
-        self._taken = 0  # bytes for which the other side has got no credit back
+        self._body = bytearray()  # received messages, the last of them incomplete
+        self._taken = 0  # bytes received for which no credit has been returned
         self._connection_window = self._call_window = _DEFAULT_WINDOW
         self._frame_max = _DEFAULT_FRAME
-        self._has_spoken = self._is_caller  # our headers are out
-        self._call = 1 if self._is_caller else 0  # number of its HTTP/2 stream; 0: no call yet
+        self._headers_sent = self._is_caller  # this side's headers have been sent
+        self._call = 1 if self._is_caller else 0  # the HTTP/2 stream id; 0: no call yet
         self._preface_left = 0 if self._is_caller else len(PREFACE)
         self._h2 = H2Connection(H2Configuration(client_side=self._is_caller, header_encoding="utf-8"))
         if self._is_caller:
@@ -106,32 +108,32 @@ class MessageStream:
                 ("content-type", "application/grpc"),
             ]
             self._h2.send_headers(self._call, request)
-        self._say()
+        self._flush_h2()
         if self._is_caller:
             self._give_credit(0, WINDOW_BYTES - _DEFAULT_WINDOW)
 
-    # ── what goes out ───────────────────────────────────────────────────────────────────────────────────────
+    # ── output ──────────────────────────────────────────────────────────────────────────────────────────────
 
     def take(self) -> bytes:
-        """What is to be written now."""
+        """Remove and return the bytes that are ready to be written to the connection."""
         out, self._out = self._out, []
         return b"".join(out)
 
     @property
     def is_open(self) -> bool:
-        """There is a call; whether it is answered is another matter."""
+        """Whether a call has started, answered or not."""
         return self._call != 0
 
     @property
     def is_blocked(self) -> bool:
-        """The other side has no room for what it was sent."""
+        """Whether output is waiting for flow-control credit from the peer."""
         return bool(self._waiting)
 
     def send(self, *pieces: bytes) -> None:
-        """One message. A large one is copied only as far as the windows let it go."""
+        """Send one message, given as pieces. A large message is copied only as far as the windows allow."""
         size = sum(map(len, pieces)) + _PREFIX.size
         pieces = (_PREFIX.pack(0, size - _PREFIX.size), *pieces)
-        if not self._has_spoken:
+        if not self._headers_sent:
             self._answer()
         if (
             not self._waiting
@@ -143,13 +145,13 @@ class MessageStream:
             self._connection_window -= size
             self._out += (_HEAD.pack(size >> 8, size & 0xFF, _DATA, 0, self._call), *pieces)
             return
-        if size <= FRAME_BYTES_MAX:  # the core in C reads only a message that is one frame
+        if size <= FRAME_BYTES_MAX:  # the C core reads only messages that fit in one frame
             pieces = (b"".join(pieces),)
         self._waiting.extend(memoryview(piece) for piece in pieces if piece)
-        self._pour()
+        self._send_waiting()
 
-    def _pour(self) -> None:
-        """As much of what waits as the windows allow."""
+    def _send_waiting(self) -> None:
+        """Move as much waiting data to the output as the flow-control windows allow."""
         waiting = self._waiting
         while waiting:
             size = min(len(waiting[0]), self._frame_max, self._call_window, self._connection_window)
@@ -164,25 +166,30 @@ class MessageStream:
                 waiting.popleft()
 
     def hand_off(self) -> "StreamState | None":
-        """For a borrower that continues with whole messages, one in each frame, until `resume`. None while
-        anything is under way."""
-        is_calm = not (self._waiting or self._kept or self._body or self._data_left or self._out)
-        if not is_calm or self.ended is not None or not self._has_spoken or self._frame_max < FRAME_BYTES_MAX:
+        """Return the state with which the C core continues the stream, one message per frame, until `resume`.
+        Returns None if data is in flight or the stream is not fully established."""
+        is_quiescent = not (self._waiting or self._kept or self._body or self._data_left or self._out)
+        if (
+            not is_quiescent
+            or self.ended is not None
+            or not self._headers_sent
+            or self._frame_max < FRAME_BYTES_MAX
+        ):
             return None
         return StreamState(self._call, self._call_window, self._connection_window, 0)
 
-    def resume(self, standing: "StreamState") -> None:
-        self._call_window, self._connection_window = standing.call_window, standing.connection_window
-        self._taken += standing.taken
+    def resume(self, state: "StreamState") -> None:
+        self._call_window, self._connection_window = state.call_window, state.connection_window
+        self._taken += state.taken
 
     def ping(self) -> None:
-        """A live peer answers."""
+        """Send an HTTP/2 PING, which a live peer answers."""
         if self.ended is None:
             self._h2.ping(bytes(8))
-            self._say()
+            self._flush_h2()
 
     def end(self, code: int = OK, details: str = "") -> None:
-        """Say no more, and why. Idempotent."""
+        """End the call with this status. Idempotent."""
         if self.ended is not None:
             return
         self.ended = Status(code, details)
@@ -191,45 +198,47 @@ class MessageStream:
             self._h2.close_connection()
         elif self._call:
             status = [("grpc-status", str(code)), ("grpc-message", quote(details))]
-            if not self._has_spoken:
+            if not self._headers_sent:
                 status = [(":status", "200"), ("content-type", "application/grpc"), *status]
             self._h2.send_headers(self._call, status, end_stream=True)
-            self._h2.reset_stream(self._call, ErrorCodes.NO_ERROR)  # it need not say the rest
+            self._h2.reset_stream(self._call, ErrorCodes.NO_ERROR)  # the caller need not send the rest
         else:
             self._h2.close_connection()
-        self._say()
+        self._flush_h2()
 
     def _answer(self) -> None:
-        self._has_spoken = True
+        self._headers_sent = True
         self._h2.send_headers(self._call, [(":status", "200"), ("content-type", "application/grpc")])
-        self._say()
+        self._flush_h2()
 
-    def _say(self) -> None:
-        if said := self._h2.data_to_send():
-            self._out.append(said)
+    def _flush_h2(self) -> None:
+        if output := self._h2.data_to_send():
+            self._out.append(output)
 
     def _give_credit(self, stream: int, size: int) -> None:
         self._out.append(_HEAD.pack(0, _CREDIT.size, _WINDOW_UPDATE, 0, stream) + _CREDIT.pack(size))
 
-    # ── what comes in ───────────────────────────────────────────────────────────────────────────────────────
+    # ── input ───────────────────────────────────────────────────────────────────────────────────────────────
 
     def receive(self, data: bytes) -> list[bytes]:
-        """The messages that are whole now. Look at `ended` afterwards, and before that at `is_foreign`."""
+        """Process `data` and return the messages that it completes. Afterwards, check `is_foreign` and then
+        `ended`."""
         messages: list[bytes] = []
         try:
-            self._cut(self._kept + data if self._kept else data, messages)
-        except ProtocolError as error:  # the other side has been written why
-            self._say()
-            self._hear_end(Status(INTERNAL, str(error) or type(error).__name__))
+            self._parse_frames(self._kept + data if self._kept else data, messages)
+        except ProtocolError as error:  # h2 has queued a GOAWAY with the error code
+            self._flush_h2()
+            self._record_end(Status(INTERNAL, str(error) or type(error).__name__))
         return messages
 
-    def _cut(self, data: bytes, messages: list[bytes]) -> None:
-        """Frame by frame. Raises ProtocolError."""
+    def _parse_frames(self, data: bytes, messages: list[bytes]) -> None:
+        """Split `data` into frames, handle them, and append complete messages to `messages`. Raises
+        ProtocolError."""
         at, end = 0, len(data)
         if self._preface_left:
             at = min(end, self._preface_left)
             self._preface_left -= at
-            self._h2.receive_data(data[:at])  # raises if it is another protocol's
+            self._h2.receive_data(data[:at])  # raises if the preface is not HTTP/2
         while at < end and self.ended is None and not self.is_foreign:
             if self._data_left:
                 size = min(self._data_left, end - at)
@@ -258,21 +267,22 @@ class MessageStream:
             if kind == _WINDOW_UPDATE and size == _CREDIT.size and stream in (0, self._call):
                 self._take_credit(stream, _CREDIT.unpack_from(data, at + _HEAD.size)[0] & NUMBER_MAX)
             else:
-                self._follow(self._h2.receive_data(data[at:following]), messages)
-                self._say()
+                self._handle_events(self._h2.receive_data(data[at:following]), messages)
+                self._flush_h2()
             at = following
         self._kept = data[at:]
         self.return_credit(WINDOW_BYTES // 2)
 
     def return_credit(self, bytes_min: int) -> None:
-        """For all that was taken, if that is at least so much."""
+        """Return flow-control credit for all received bytes, if there are at least `bytes_min`."""
         if self._taken >= bytes_min and self.ended is None:
             self._give_credit(0, self._taken)
             self._give_credit(self._call, self._taken)
             self._taken = 0
 
     def _is_message(self, data: bytes, at: int, size: int) -> bool:
-        """Mostly a frame is one, and all of it is there."""
+        """Return whether the DATA frame at `at` is complete and holds exactly one message, which is the usual
+        case."""
         if self._body or size < _PREFIX.size or at + size > len(data) or size > self._message_bytes_max:
             return False
         return bool(_PREFIX.unpack_from(data, at) == (0, size - _PREFIX.size))
@@ -287,7 +297,7 @@ class MessageStream:
                 return
             if size > self._message_bytes_max:
                 self.end(
-                    RESOURCE_EXHAUSTED, f"a message of {size} bytes; {self._message_bytes_max} is the most"
+                    RESOURCE_EXHAUSTED, f"a message of {size} bytes; the limit is {self._message_bytes_max}"
                 )
                 return
             if len(body) < _PREFIX.size + size:
@@ -302,28 +312,28 @@ class MessageStream:
             self._connection_window += size
         if not size or max(self._call_window, self._connection_window) > NUMBER_MAX:
             raise self._broken(f"a window that grows by {size}")
-        self._pour()
+        self._send_waiting()
 
-    def _follow(self, events: Iterable[Event], messages: list[bytes]) -> None:
+    def _handle_events(self, events: Iterable[Event], messages: list[bytes]) -> None:
         for event in events:
             match event:
                 case RemoteSettingsChanged():
                     self._take_settings(event)
                 case RequestReceived():
                     self._take_request(event)
-                case DataReceived():  # padded, or the last one
+                case DataReceived():  # a padded or final DATA frame
                     self._h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
                     self._take_body(event.data, messages)
                 case ResponseReceived() | TrailersReceived():
                     self._take_answer({str(name): str(value) for name, value in event.headers})
                 case StreamEnded() if self._is_caller:
-                    self._hear_end(Status(UNKNOWN, "no status"))
+                    self._record_end(Status(UNKNOWN, "no status"))
                 case StreamEnded():
                     self.end()
                 case StreamReset():
-                    self._hear_end(Status(UNAVAILABLE, f"the call was reset ({event.error_code})"))
+                    self._record_end(Status(UNAVAILABLE, f"the call was reset ({event.error_code})"))
                 case ConnectionTerminated():
-                    self._hear_end(Status(UNAVAILABLE, f"the other side closes ({event.error_code})"))
+                    self._record_end(Status(UNAVAILABLE, f"the other side closes ({event.error_code})"))
 
     def _take_settings(self, event: RemoteSettingsChanged) -> None:
         changed = event.changed_settings
@@ -331,7 +341,7 @@ class MessageStream:
             self._call_window += window.new_value - (window.original_value or 0)
         if (frame := changed.get(SettingCodes.MAX_FRAME_SIZE)) is not None:
             self._frame_max = frame.new_value
-        self._pour()
+        self._send_waiting()
 
     def _take_request(self, event: RequestReceived) -> None:
         headers = {str(name): str(value) for name, value in event.headers}
@@ -355,15 +365,15 @@ class MessageStream:
         code = headers.get("grpc-status", "")
         if code:
             details = unquote(headers.get("grpc-message", ""))
-            self._hear_end(Status(int(code) if code.isdecimal() else UNKNOWN, details))
+            self._record_end(Status(int(code) if code.isdecimal() else UNKNOWN, details))
         elif headers.get(":status", "200") != "200":
-            self._hear_end(Status(UNKNOWN, f"HTTP status {headers[':status']}"))
+            self._record_end(Status(UNKNOWN, f"HTTP status {headers[':status']}"))
 
-    def _hear_end(self, status: Status) -> None:
+    def _record_end(self, status: Status) -> None:
         if self.ended is None:
             self.ended = status
 
     def _broken(self, reason: str) -> ProtocolError:
-        """As h2 does where it finds something."""
+        """Queue a GOAWAY and return a ProtocolError to raise, as h2 does for the errors that it detects."""
         self._h2.close_connection(ErrorCodes.PROTOCOL_ERROR)
         return ProtocolError(reason)

@@ -1,7 +1,8 @@
-"""Where connections come in: clients, and other nodes. They count from their first packet on.
+"""A TCP listener for clients and peers. A connection counts against the limits as soon as it is accepted.
 
-An asyncio server does not report a connection before its TLS handshake is over. A client that opened some
-thousand and said nothing would take all descriptors, and a node whose log finds none for its next file ends.
+An asyncio server does not report a connection until its TLS handshake is complete. A client could open
+thousands of silent connections and use up all file descriptors, and a node exits if its WAL cannot open the
+next segment.
 """
 
 import asyncio
@@ -22,30 +23,31 @@ from azimuth.cluster.types import Log
 BACKLOG = 1024
 TLS_HANDSHAKE_S = 10.0
 LAST_HANDSHAKES_S = 1.0
-# As Valkey's tcp-keepalive of 300: silent for so long, then asked three times.
+# Like Valkey's tcp-keepalive of 300: three probes after 300 s of silence.
 KEEPALIVE = {"TCP_KEEPIDLE": 300, "TCP_KEEPINTVL": 100, "TCP_KEEPCNT": 3}
 NO_DESCRIPTOR_PAUSE_S = 0.1
-ACCEPTED_A_ROUND = 16  # of the event loop: a burst of clients must not keep heartbeats waiting
+ACCEPTED_A_ROUND = 16  # per turn of the event loop, so that a burst of clients does not delay heartbeats
 
 
 def prepare(connection: socket.socket) -> None:
-    """Replies leave at once, and a client whose host is gone is noticed. OSError if it has gone again."""
+    """Enable TCP_NODELAY and TCP keepalive on `connection`. Raises OSError if the client has already gone."""
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in KEEPALIVE.items():
-        if hasattr(socket, name):  # macOS has another one, Windows none
+        if hasattr(socket, name):  # macOS uses another name, and Windows has none
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def cork(descriptor: int, corked: bool) -> None:
-    """What is written to a corked connection leaves when it is closed, or after 200 ms. Only Linux can."""
+    """Set or clear TCP_CORK, which holds output back until the connection closes or 200 ms have passed. Does
+    nothing outside Linux."""
     if hasattr(socket, "TCP_CORK"):
         with suppress(OSError), socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as connection:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, corked)
 
 
 class Listener:
-    """Accepts on `listening` until it is closed."""
+    """An accept loop on a listening socket, with optional TLS."""
 
     def __init__(
         self,
@@ -57,12 +59,15 @@ class Listener:
         adopt: Callable[[socket.socket, str, Tls | None], None] | None = None,
         admits: Callable[[str], bool] = lambda host: True,
     ) -> None:
-        """`crowded(host, arriving, arriving_from_there)`: why one more may not come in from that host while
-        so many others are still shaking hands. Without TLS there is no handshake, and the session itself says
-        why.
-        `context`: what it says is used for the next connection.
-        `adopt(connection, address, tls)` takes a client in place of asyncio.
-        `admits(host)`: may clients connect from there? Else not a byte is read."""
+        """Start accepting connections on `listening`.
+
+        * `crowded(host, arriving, arriving_from_host)` returns a reason to refuse a connection while that
+          many handshakes are in progress, or "". It is used only with TLS; otherwise the session sends the
+          refusal.
+        * `context()` returns the TLS context for the next connection.
+        * `adopt(connection, address, tls)`, if given, takes the connection instead of asyncio.
+        * `admits(host)` returns whether the host may connect. If not, the connection is closed unread.
+        """
         listening.setblocking(False)
         self._listening = listening
         self._make_protocol = make_protocol
@@ -77,15 +82,15 @@ class Listener:
         self._watch()
 
     def close(self) -> None:
-        """Stops accepting. Open connections stay. Idempotent."""
+        """Stop accepting connections. Established connections stay open. Idempotent."""
         self._unwatch()
         self._listening.close()
         for task in self._tasks:
             task.cancel()
 
     async def close_gently(self) -> None:
-        """Clients that the kernel has let in come in first: they may have sent a command, and would be in
-        doubt if their connections were reset."""
+        """Accept the connections in the kernel's backlog, then stop listening. Those clients may already have
+        sent a command, whose outcome would be in doubt if the connection were reset."""
         self._unwatch()
         waiting = self._accepted(BACKLOG)
         self._listening.close()
@@ -112,7 +117,7 @@ class Listener:
         for _ in range(most):
             try:
                 accepted.append(self._listening.accept())
-            except OSError as error:  # none waits, the client has left, or there is no descriptor
+            except OSError as error:  # the backlog is empty, the client has left, or no descriptor is free
                 if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
                     self._log.warning("client_not_accepted", error=error.strerror)
                     self._unwatch()
@@ -129,18 +134,18 @@ class Listener:
         try:
             connection.setblocking(False)
             prepare(connection)
-        except OSError:  # it has gone again
+        except OSError:  # the client has already gone
             connection.close()
             return
         if self._adopt is not None and self._context is None:
             self._adopt(connection, f"{host}:{port}", None)
             return
         self._arriving[host] += 1
-        task = self._loop.create_task(self._let_in(connection, host, port))
+        task = self._loop.create_task(self._establish(connection, host, port))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _let_in(self, connection: socket.socket, host: str, port: int) -> None:
+    async def _establish(self, connection: socket.socket, host: str, port: int) -> None:
         tls = None
         make = self._make_protocol
         try:
@@ -148,7 +153,7 @@ class Listener:
                 tls = Tls(self._context())
                 async with asyncio.timeout(TLS_HANDSHAKE_S):
                     await tls.shake_hands(connection)
-                if not self._admits(host):  # the rules have changed meanwhile
+                if not self._admits(host):  # the allowlist changed during the handshake
                     connection.close()
                     return
                 make = partial(_behind, tls, self._make_protocol)
@@ -156,7 +161,7 @@ class Listener:
                 self._adopt(connection, f"{host}:{port}", tls)
                 return
             await asyncio.get_running_loop().connect_accepted_socket(make, connection)
-        except (OSError, asyncio.CancelledError):  # also of TLS: no client of ours
+        except (OSError, asyncio.CancelledError):  # includes TLS errors
             with suppress(OSError):
                 connection.close()
         finally:
@@ -170,7 +175,7 @@ def _behind(tls: Tls, make_protocol: Callable[[], asyncio.Protocol]) -> asyncio.
 
 
 def bind(host: str, port: int) -> socket.socket:
-    """A bound socket. It does not listen yet. Raises ConfigError."""
+    """Return a socket that is bound to the address but not yet listening. Raises ConfigError."""
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         bound = socket.socket(family, kind, protocol)
@@ -186,7 +191,8 @@ def bind(host: str, port: int) -> socket.socket:
 
 
 def listen(bound: socket.socket) -> None:
-    """Raises ConfigError: another process bound the same address at the same time, and listened first."""
+    """Start listening on `bound`. Raises ConfigError if another process bound the same address concurrently
+    and listened first."""
     try:
         bound.listen(BACKLOG)
     except OSError as error:

@@ -1,9 +1,11 @@
-"""Clients' sockets in the data thread of cluster/native, which never holds the interpreter's lock.
+"""Client sockets that are owned by the native path's thread (cluster/native), which never holds the GIL.
 
-The thread answers plain commands by itself. A client that says anything else is lent: its session gets the
-bytes, its replies go out through the thread, and when nothing is left under way the thread has it again.
-Where it cannot be (no epoll, or TLS of an OpenSSL that the core does not find) sockets are asyncio's
-(client_connection.py), and sessions pass plain commands to the core (`NativePath`).
+The thread answers simple commands itself. On any other command it hands the client off to its Python session.
+The session receives the bytes and sends its replies through the thread, which reclaims the client once
+nothing is in flight.
+
+The thread is unavailable without epoll, or if TLS uses an OpenSSL that the C core cannot find. Then asyncio
+owns the sockets (client_connection.py), and sessions pass simple commands to the core (`NativePath`).
 """
 
 import asyncio
@@ -22,7 +24,8 @@ from azimuth.cluster.runtime.security.tls_layer import Tls
 
 
 class ThreadedNativePath(NativePath):
-    """`connect` gives a new connection to the engine; OSError if there is none now."""
+    """A `NativePath` whose own thread does the socket I/O. `connect` opens a connection to the engine, or
+    raises OSError if there is no engine."""
 
     has_thread = True
     core: ThreadCore
@@ -34,23 +37,23 @@ class ThreadedNativePath(NativePath):
         connect: Callable[[], socket.socket],
         loop: asyncio.AbstractEventLoop,
     ) -> None:
-        """OSError if the thread cannot be started."""
+        """Start the thread. Raises OSError if it cannot be started."""
         super().__init__(core, host)
         self._connect_engine = connect
         self._clients: dict[int, ThreadClient] = {}
         self.on_woken: Callable[[], None] = lambda: None
-        self.expect: Callable[[int], None] = lambda size: None  # as in node/grace.py
+        self.expect: Callable[[int], None] = lambda size: None  # announces large work (node/grace.py)
         loop.add_reader(core.start(), self._turn)
 
     def _connect(self, engine: Engine) -> bool:
         try:
             self.core.serve(self._connect_engine().detach())
-        except OSError:  # it is about to be declared dead
+        except OSError:  # the engine is about to be declared dead
             return False
         return True
 
     def _say(self) -> None:
-        """The thread does."""
+        """Do nothing, because the thread writes the output itself."""
 
     def _session_of(self, client: int) -> object:
         return self._clients[client].session if client in self._clients else None
@@ -60,13 +63,13 @@ class ThreadedNativePath(NativePath):
             self._clients[client].close()
 
     def _pass_bytes(self) -> None:
-        news = self.core.take_events()  # first: what happens from now on wakes us again
+        events = self.core.take_events()  # take the events first, so that later ones wake the loop again
         self.expect(self.core.held_bytes())
         self.on_woken()
-        for number, unread, backpressured, ended, lost in news:
+        for number, unread, backpressured, ended, lost in events:
             client = self._clients.get(number)
-            if client is not None:  # an earlier one may have ended it
-                client.on_news(unread, backpressured=backpressured, ended=ended, lost=lost)
+            if client is not None:  # an earlier event may have closed this client
+                client.on_event(unread, backpressured=backpressured, ended=ended, lost=lost)
         self.core.end_events()
 
     def adopt(
@@ -76,13 +79,14 @@ class ThreadedNativePath(NativePath):
         close_session: Callable[[Session], None],
         tls: Tls | None = None,
     ) -> None:
-        """A client has come. `tls`: hands are shaken."""
+        """Give a new client connection to the thread and open its session. The handshake of `tls` must be
+        complete."""
         try:
             first = b"" if tls is None else tls.decrypt(b"")
             if first is None:
                 raise ConnectionResetError("it has closed again")
             number = self.core.adopt(connection.fileno(), None if tls is None else tls.for_core)
-        except (OSError, MemoryError):  # it has gone again, or there is no room
+        except (OSError, MemoryError):  # the client has already gone, or memory is short
             connection.close()
             return
         descriptor = connection.detach()
@@ -95,7 +99,7 @@ class ThreadedNativePath(NativePath):
 
 
 class ThreadClient:
-    """A client's connection, as its session sees it: a `Transport`."""
+    """The `Transport` of a session whose socket is owned by the native path's thread."""
 
     def __init__(
         self, native_path: ThreadedNativePath, number: int, close_session: Callable[[Session], None]
@@ -105,14 +109,15 @@ class ThreadClient:
         self._number = number
         self._close_session = close_session
         self.session: Session | None = None
-        self._is_handed_off = False  # since before the bytes that come now
+        self._is_handed_off = False  # the Python session already has the client
         self._backpressured = False
         self._reads = True
-        self._waits = False  # the thread, for our word whether to read on
+        self._waits = False  # the thread is waiting for permission to read more
         self._gone = False
 
     def begin(self, open_session: Callable[[Transport], Session], first: bytes, descriptor: int) -> None:
-        """`first`: bytes that have come already. The core closes `descriptor` only after the session."""
+        """Open the session and pass it `first`, the bytes received so far. The C core keeps `descriptor` open
+        until the session is closed."""
         try:
             self.session = open_session(self)
             self.session.native_id = self._number
@@ -125,9 +130,9 @@ class ThreadClient:
         if first and self.session is not None:
             self._is_handed_off = True
             self.session.receive(first)
-        self._go_on()
+        self._continue_reading()
 
-    def on_news(self, unread: bytes | None, *, backpressured: bool, ended: bool, lost: bool) -> None:
+    def on_event(self, unread: bytes | None, *, backpressured: bool, ended: bool, lost: bool) -> None:
         session = self.session
         if lost or session is None:
             self._gone = self._gone or lost
@@ -149,7 +154,7 @@ class ThreadClient:
         if unread:
             session.receive(unread)
         if not ended:
-            self._go_on()
+            self._continue_reading()
         elif not session.end_of_input():
             self.close()
 
@@ -161,8 +166,8 @@ class ThreadClient:
         self._is_handed_off = self._waits = False
         self._core.receive(self._number, unread)
 
-    def _go_on(self) -> None:
-        """The thread may read more for us, or for itself."""
+    def _continue_reading(self) -> None:
+        """Let the thread read again, and give it the client back if the session no longer needs Python."""
         if not self._waits or not self._reads or self._gone or self.session is None:
             return
         if self._may_go_back(self.session):
@@ -186,7 +191,7 @@ class ThreadClient:
     def _finish(self, *, at_once: bool) -> None:
         if not self._gone:
             self._waits = False
-            self._core.lose_client(self._number, *lost_replies())  # it may wait for a reply
+            self._core.lose_client(self._number, *lost_replies())  # the client may be waiting for a reply
             self._core.finish(self._number, at_once)
 
     def pause_reading(self) -> None:
@@ -194,4 +199,4 @@ class ThreadClient:
 
     def resume_reading(self) -> None:
         self._reads = True
-        self._go_on()
+        self._continue_reading()

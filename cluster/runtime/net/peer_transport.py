@@ -1,33 +1,32 @@
-"""Messages between nodes: one gRPC stream per pair, ordered, with a session, and never in the sender's way.
+"""Messages between nodes: one ordered gRPC stream per pair of nodes, with non-blocking sends.
 
-**One stream per pair.** The node with the smaller id dials; both directions use that stream. The first
-frame each way is a hello: protocol version, cluster, sender, receiver, and the session, which the dialer
-draws anew for each stream and the other side echoes. A peer that does not fit is refused with one log line.
-After it every frame carries the session and a sequence number; what is of another session or out of
-sequence is dropped and ends the stream, so nothing of an older connection is ever believed. A newer stream
-of the same peer replaces the older one.
+**One stream per pair.** The node with the smaller id dials, and both directions use that stream. The first
+frame each way is a hello: protocol version, cluster, sender, receiver and session. The dialer picks a random
+session for each stream, and the other side echoes it. A peer whose hello does not match is refused with one
+log line. Every later frame carries the session and a sequence number. A frame from another session or out of
+sequence is dropped and ends the stream, so data from an older connection is never accepted. A newer stream
+from the same peer replaces the older stream.
 
-**A node that was away** while a member came does not know it, and so does not dial it. If no other member is
-left that could tell, the two would never meet. So the node with the larger id dials too, when there has been
-no stream for a few seconds; and a node of this cluster is let in though we don't know it, unless we know that
-it has left.
+**Unknown members.** A node that was down while a member joined does not know that member and does not dial
+it. If no other member is left to inform the node, the two would never connect. So the node with the larger id
+also dials after a few seconds without a stream. An unknown node of this cluster is accepted, unless it is
+known to have left.
 
-**Sending never blocks and may lose.** Raft tolerates loss. A message for a peer that is not connected,
-blocked, or has too much queued is dropped and counted. What gathers in a turn of the loop goes into *one*
-frame. A peer that stopped reading stops its link; then its queue fills up to its bounds and no further.
+**Sending never blocks and may drop.** Raft tolerates loss. A message for a peer that is disconnected, blocked
+or has a full queue is dropped and counted. All messages from one turn of the loop go into *one* frame. If a
+peer stops reading, its queue fills up to its limits and no further.
 
-**Reconnecting.** A dead peer is dialed again after 50 ms, then up to 300 ms with jitter: a restarted peer is
-back within a few hundred ms of listening. A hello that stays unanswered ends the attempt; a stream over which
-nothing comes, not even the answer to a ping, ends within seconds.
+**Reconnecting.** A dead peer is redialed after 50 ms, backing off to 300 ms with jitter, so a restarted peer
+is connected within a few hundred ms. An unanswered hello ends the attempt. A stream that receives nothing,
+not even the answer to a ping, ends within seconds.
 
-**On the wire** it is gRPC (grpc_stream.py), and grpcio on the other side is served as well. The port is
-shared with administration: a caller that asks for something else than this stream is passed on
-(admin_proxy.py).
+**Wire format.** The protocol is gRPC (grpc_stream.py) and works with grpcio on the other side. The port is
+shared with administration: calls to other services are proxied (admin_proxy.py).
 
-**TLS.** With an `identity` both sides show certificates (runtime/security/tls.py). A peer is believed to be
-the node of its hello only if its certificate says so.
+**TLS.** With an `identity`, both sides present certificates (runtime/security/tls.py). A peer's certificate
+must name the node that its hello claims to be.
 
-Left out: compression.
+Not implemented: compression.
 """
 
 import asyncio
@@ -63,9 +62,9 @@ from azimuth.cluster.types import Log, NodeId
 
 PATH = "/azimuth.raft.Peer/Exchange"
 GRPC_BYTES_MAX = 80 << 20
-MESSAGE_BYTES_MAX = 76 << 20  # an entry of 64 MB and room to spare
-FRAME_BYTES_MAX = 4 << 20  # no further message joins a frame of this size
-QUEUE_BYTES_MAX = 16 << 20  # a message larger than a frame enters where a frame would fit
+MESSAGE_BYTES_MAX = 76 << 20  # an entry of 64 MB plus a margin
+FRAME_BYTES_MAX = 4 << 20  # messages are batched into a frame up to this size
+QUEUE_BYTES_MAX = 16 << 20  # a message larger than a frame is accepted if a frame would fit
 QUEUE_COUNT_MAX = 4096
 BACKOFF_MIN_S = 0.05
 BACKOFF_MAX_S = 0.3
@@ -74,10 +73,10 @@ REQUEST_TIMEOUT_S = 10.0
 HELLO_TIMEOUT_S = 3.0
 FAREWELL_S = 1.0
 AWAY_S = 3.0
-STABLE_S = 1.0  # a stream that lived this long was a good one: dial again without back-off
+STABLE_S = 1.0  # a stream that lasted this long resets the backoff
 
-# A caller that connects and says nothing holds a descriptor until its time is over; the log and clients
-# need theirs. Nodes dial each other once, and once more before the old connection is known to be dead.
+# A silent caller holds a descriptor until it times out, and the WAL and clients need descriptors too. Each
+# peer needs one connection, and a second until the old connection is known to be dead.
 CONNECTIONS_A_PEER = 2
 CONNECTIONS_BESIDE = 64  # for administration
 
@@ -85,7 +84,7 @@ OnMessages = Callable[[NodeId, Sequence[PeerMessage]], None]
 
 
 class _Refused(Exception):
-    """The other side is not the expected peer. The text says why."""
+    """The error for a handshake with an unexpected peer. The message gives the reason."""
 
 
 class Link:
@@ -101,17 +100,17 @@ class Link:
         self._sequence_out = 0
         self._sequence_in = 0
         self._is_woken = False
-        self._say: Callable[[bytes], None] | None = None  # while it is lent
+        self._send_native: Callable[[bytes], None] | None = None  # sends through the C core during a handoff
         self._call_soon = asyncio.get_running_loop().call_soon
 
     def push(self, *pieces: bytes) -> bool:
-        """One message. False if there is no room."""
-        if self._say is not None:
-            self._say(b"".join(pieces))
+        """Queue one message for sending. Returns False if the queue is full."""
+        if self._send_native is not None:
+            self._send_native(b"".join(pieces))
             return True
         size = sum(map(len, pieces))
-        room = QUEUE_BYTES_MAX - self.queued_bytes
-        if len(self.queued) >= QUEUE_COUNT_MAX or room < min(size, FRAME_BYTES_MAX):
+        free_bytes = QUEUE_BYTES_MAX - self.queued_bytes
+        if len(self.queued) >= QUEUE_COUNT_MAX or free_bytes < min(size, FRAME_BYTES_MAX):
             return False
         self.queued.append((size, pieces))
         self.queued_bytes += size
@@ -121,22 +120,22 @@ class Link:
         return True
 
     def clear(self) -> int:
-        """Drop what is queued; returns how many messages that were."""
+        """Drop all queued messages and return their number."""
         count = len(self.queued)
         self.queued.clear()
         self.queued_bytes = 0
         return count
 
     def flush(self) -> None:
-        """Send what is queued, as far as the other side takes it."""
+        """Send queued messages until the queue is empty or the connection applies backpressure."""
         self._is_woken = False
-        while self.queued and self.wire.has_room:  # the room may be gone since we were woken
+        while self.queued and self.wire.has_room:  # the connection may have filled up since the wake-up
             frame = self.next_frame()
             self.wire.send(*frame)
             self._on_frame_sent(sum(map(len, frame)))
 
     def next_frame(self) -> list[bytes]:
-        """Everything queued, within a frame's size."""
+        """Remove queued messages up to FRAME_BYTES_MAX, at least one, and return them as a frame."""
         size, message = self.queued.popleft()
         messages = [message]
         while self.queued and size + self.queued[0][0] <= FRAME_BYTES_MAX:
@@ -148,29 +147,31 @@ class Link:
         return frame_pieces(self.session, self._sequence_out, messages)
 
     def hand_off(self, reclaim: Callable[[], None], say: Callable[[bytes], None]) -> HandedOffLink | None:
-        """As `Link` of cluster/node/native_handoff.py."""
+        """Hand the link off to the C core until `resume`. Returns None if messages are queued or in flight.
+        Implements `Link` of cluster/node/native_handoff.py."""
         handed_off = None if self.queued else self.wire.hand_off(reclaim)
         if handed_off is None:
             return None
-        self._say = say
+        self._send_native = say
         socket_, tls, (call, *windows) = handed_off
         return HandedOffLink(
             socket_, tls, call, self.session, self._sequence_out, self._sequence_in, *windows
         )
 
     def resume(self, handed_off: HandedOffLink, unread: bytes, unsent: bytes) -> None:
-        self._say = None
+        self._send_native = None
         self._sequence_out, self._sequence_in = handed_off.said, handed_off.heard
         self.wire.resume(StreamState(handed_off.call, *handed_off[6:]), unread, unsent)
 
     def accepts(self, frame: Frame) -> bool:
-        """Whether the frame is the next one of this session. If not, the stream is not to be trusted."""
+        """Count `frame` and return whether it is the next frame of this session. If not, the stream must be
+        closed."""
         self._sequence_in += 1
         return frame.session == self.session and frame.sequence == self._sequence_in and frame.hello is None
 
 
 async def _connect(wire: Wire, host: str, port: int, tls: Tls | None) -> None:
-    """Raises OSError."""
+    """Connect `wire` to the address, with TLS if `tls` is given. Raises OSError."""
     loop = asyncio.get_running_loop()
     if tls is None:
         await loop.create_connection(lambda: wire, host, port)
@@ -188,10 +189,10 @@ async def _connect(wire: Wire, host: str, port: int, tls: Tls | None) -> None:
 
 
 class PeerTransport:
-    """All streams of one node, and the port where they arrive.
+    """The streams between one node and all its peers, and the port that accepts them.
 
-    `on_messages(peer, messages)` is called on the loop, in the order in which the peer sent. If it raises,
-    that is our bug and goes to the loop's exception handler.
+    `on_messages(peer, messages)` is called on the loop, in the order in which the peer sent the messages. An
+    exception from it is a bug and goes to the loop's exception handler.
     """
 
     def __init__(
@@ -205,7 +206,8 @@ class PeerTransport:
         log: Log,
         identity: Identity | None = None,
     ) -> None:
-        """`identity`: this node's; None: nothing is encrypted, and every peer is trusted."""
+        """Create the transport. Without this node's `identity`, nothing is encrypted and every peer is
+        trusted."""
         assert node_id not in peers
         self._identity = identity
         self._node_id = node_id
@@ -220,14 +222,14 @@ class PeerTransport:
         self._bound: socket.socket | None = None
         self._listener: Listener | None = None
         self._administration: AdminPort | None = None
-        self._arrived: set[asyncio.Task[None]] = set()  # connections that others opened
+        self._arrived: set[asyncio.Task[None]] = set()  # tasks of incoming connections
         self._dialers: dict[NodeId, asyncio.Task[None]] = {}
-        self.on_part: Callable[[NodeId], None] = lambda peer: None  # it is saying something large
-        self.on_linked: Callable[[NodeId], None] = lambda peer: None  # there is a new link to it
+        self.on_part: Callable[[NodeId], None] = lambda peer: None  # part of a large message has arrived
+        self.on_linked: Callable[[NodeId], None] = lambda peer: None  # a new link to the peer is up
         self.on_unlinked: Callable[[NodeId], None] = lambda peer: None
-        self._complaints: dict[str, str] = {}  # peer or address -> what was last logged about it
+        self._last_warnings: dict[str, str] = {}  # the last reason logged, by peer or address
         self._gone: set[NodeId] = set()  # peers that left
-        self._dismissed: set[asyncio.Task[None]] = set()  # their dialers
+        self._dismissed: set[asyncio.Task[None]] = set()  # the cancelled dialers of those peers
         self._closing = self._started = False
         self.port = listen[1]
         self.counters = {
@@ -244,8 +246,8 @@ class PeerTransport:
         }
 
     def bind(self) -> None:
-        """Take the address; no caller is answered yet. Raises ConfigError if it cannot be had. `port` is the
-        real one afterwards, if 0 was asked for."""
+        """Bind the peer port without answering callers yet, and set `port` to the actual port. Raises
+        ConfigError if the address is unavailable."""
         try:
             self._bound = bind(*self._listen)
             listen(self._bound)
@@ -254,8 +256,10 @@ class PeerTransport:
         self.port = self._bound.getsockname()[1]
 
     async def start(self, administration: AdminPort | None = None) -> None:
-        """Answer and dial; binds first if that was not done. `administration` is started and closed here;
-        without it only nodes are served. Raises ConfigError."""
+        """Start accepting and dialing peers, binding first if necessary. Raises ConfigError.
+
+        The transport starts and closes `administration`. Without it, only peers are served.
+        """
         if self._bound is None:
             self.bind()
         assert self._bound is not None
@@ -269,7 +273,7 @@ class PeerTransport:
         self._dial_peers()
 
     async def close(self) -> None:
-        """End all streams and stop listening. Nothing is delivered afterwards, no task remains.
+        """Close all streams and stop listening. Afterwards no message is delivered and no task remains.
         Idempotent."""
         self._closing = True
         if self._listener is not None:
@@ -286,8 +290,8 @@ class PeerTransport:
         self._links.clear()
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
-        """Sets the peers and their addresses. A removed peer is still sent what is queued for
-        it, then cut off, and refused."""
+        """Set the peers and their addresses. A removed peer still gets its queued messages, and is then
+        disconnected and refused."""
         for peer in sorted(self._peers.keys() - peers.keys()):
             asyncio.get_running_loop().call_later(FAREWELL_S, self._dismiss, peer)
         self._wanted = frozenset(peers)
@@ -315,7 +319,7 @@ class PeerTransport:
                 self._dialers[peer] = asyncio.create_task(self._dial_forever(peer), name=f"dial {peer}")
 
     def send(self, to: NodeId, message: PeerMessage) -> None:
-        """Queue it, or drop it. Never blocks, never raises."""
+        """Queue `message` for peer `to`, or drop it if that is not possible. Never blocks or raises."""
         link = self._links.get(to)
         if link is None or to in self._blocked:
             self.counters["messages_dropped"] += 1
@@ -331,7 +335,8 @@ class PeerTransport:
         self.counters["messages_dropped"] += 1
 
     def admits(self, context: Any) -> bool:
-        """May the caller administer this node? The command line and this cluster's nodes may."""
+        """Return whether the caller may administer this node. The command line and this cluster's nodes
+        may."""
         own, administration = self._identity, self._administration
         if own is None:
             return True
@@ -339,12 +344,11 @@ class PeerTransport:
         return own.is_one_of(administration.caller_names(context), [ADMIN, self._node_id, *self._peers])
 
     def caller(self, context: Any) -> dict[str, str]:
-        """Describes the caller, for logs."""
+        """Return the caller's address and certificate names, for logs."""
         return {} if self._administration is None else self._administration.caller(context)
 
     def set_blocked(self, nodes: set[NodeId]) -> None:
-        """Fault injection: from now on drop everything from and to exactly these, what is queued for them
-        included."""
+        """Drop all messages from and to exactly `nodes`, including queued messages, for fault injection."""
         for handed_off in self._links.values():
             if handed_off.wire.reclaim is not None:
                 handed_off.wire.reclaim()
@@ -363,7 +367,7 @@ class PeerTransport:
     # The dialing side
 
     async def _dial_forever(self, peer: NodeId) -> None:
-        """Keep one stream to `peer`, until cancelled."""
+        """Keep a stream to `peer` open, redialing with backoff, until cancelled."""
         loop = asyncio.get_running_loop()
         backoff = BACKOFF_MIN_S
         while True:
@@ -377,18 +381,18 @@ class PeerTransport:
                 if loop.time() - started > STABLE_S:
                     backoff = BACKOFF_MIN_S
             except _Refused as error:
-                self._complain(peer, "peer_refused_us", str(error))
+                self._warn_once(peer, "peer_refused_us", str(error))
                 backoff = REFUSED_BACKOFF_S
-            except ConfigError as error:  # our certificate is being replaced, or is gone
-                self._complain(peer, "peer_not_called", str(error))
+            except ConfigError as error:  # this node's certificate is missing or being replaced
+                self._warn_once(peer, "peer_not_called", str(error))
             except (OSError, TimeoutError, CallEnded, ProtocolError) as error:
                 self._log.debug("peer_unreachable", peer=peer, error=f"{type(error).__name__} {error}")
             await asyncio.sleep(backoff * random.uniform(0.75, 1.25))
             backoff = min(backoff * 2, BACKOFF_MAX_S)
 
     async def _dial(self, peer: NodeId) -> None:
-        """One stream, from its hello to its end. Raises OSError, TimeoutError, CallEnded, ProtocolError,
-        ConfigError, _Refused."""
+        """Dial `peer`, exchange hellos, and run the stream until it ends. Raises OSError, TimeoutError,
+        CallEnded, ProtocolError, ConfigError or _Refused."""
         session = random.SystemRandom().getrandbits(62)
         address, own = self._peers[peer], self._identity
         host, _, port = address.rpartition(":")
@@ -434,7 +438,8 @@ class PeerTransport:
             self._report_bug(error)
 
     async def _receive(self, wire: Wire) -> None:
-        """One incoming connection, from its first request to its end."""
+        """Serve an incoming connection until it ends, as a peer's stream or by proxying it to the admin
+        port."""
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 is_for_us = await wire.called()
@@ -450,26 +455,27 @@ class PeerTransport:
             wire.close()
 
     async def _exchange(self, wire: Wire) -> None:
-        """The stream of a peer. Raises TimeoutError, CallEnded."""
+        """Check an incoming peer's hello, answer it, and run the stream. Raises TimeoutError or CallEnded."""
         try:
             async with asyncio.timeout(HELLO_TIMEOUT_S):
-                hello = self._welcome(decode_frame(await wire.first_message()))
+                hello = self._accept_hello(decode_frame(await wire.first_message()))
             peer = hello.from_node
             if self._identity is not None and not self._identity.is_one_of(names_of(wire.transport), [peer]):
                 raise _Refused(f"the certificate is not that of {peer} of this cluster")
         except (ProtocolError, _Refused) as error:
             self.counters["refusals"] += 1
-            self._complain(wire.host, "peer_refused", str(error))
+            self._warn_once(wire.host, "peer_refused", str(error))
             wire.close(FAILED_PRECONDITION, str(error))
             return
         wire.send(self._hello(peer, hello.session))
         await self._run(peer, hello.session, wire)
 
-    def _welcome(self, frame: Frame) -> Hello:
-        """The hello of a peer that may dial us. Raises ProtocolError, _Refused."""
+    def _accept_hello(self, frame: Frame) -> Hello:
+        """Return the hello in `frame` if its sender may connect. Raises ProtocolError or _Refused
+        otherwise."""
         hello = frame.hello
         if hello is None:
-            raise ProtocolError("the first frame is no hello")
+            raise ProtocolError("the first frame is not a hello")
         self._check_hello(frame, hello.from_node, hello.session)
         if hello.from_node in self._gone or hello.from_node == self._node_id:
             raise _Refused(f"{hello.from_node} is not a node of this cluster any more")
@@ -481,10 +487,11 @@ class PeerTransport:
         return encode_hello(Hello(PROTOCOL_VERSION, self._cluster_id, self._node_id, peer, session))
 
     def _check_hello(self, frame: Frame, peer: NodeId, session: int) -> None:
-        """Raises ProtocolError, _Refused."""
+        """Raise ProtocolError if `frame` is not a hello, and _Refused if its version, cluster, nodes or
+        session do not match."""
         hello = frame.hello
         if hello is None or frame.messages or frame.sequence != 0:
-            raise ProtocolError("the first frame is no hello")
+            raise ProtocolError("the first frame is not a hello")
         if hello.protocol_version != PROTOCOL_VERSION:
             raise _Refused(
                 f"{peer} speaks protocol {hello.protocol_version}, {self._node_id} {PROTOCOL_VERSION}"
@@ -497,7 +504,8 @@ class PeerTransport:
             raise _Refused(f"{hello.from_node} answered in place of {peer}, or in another session")
 
     async def _run(self, peer: NodeId, session: int, wire: Wire) -> None:
-        """Use an established stream until either side ends it. Only the newest link of a peer counts."""
+        """Run an established stream until either side ends it. The stream replaces any older link to
+        `peer`."""
         link = Link(peer, session, wire, self._on_frame_sent)
         older = self._links.get(peer)
         if older is not None:
@@ -505,7 +513,7 @@ class PeerTransport:
         self._links[peer] = link
         wire.on_part = partial(self.on_part, peer)
         self.on_linked(peer)
-        self._complaints.pop(peer, None)
+        self._last_warnings.pop(peer, None)
         self.counters["connects"] += 1
         self._log.info("peer_connected", peer=peer)
         try:
@@ -527,7 +535,7 @@ class PeerTransport:
             frame = decode_frame(data)
         except ProtocolError as error:
             counters["frames_ignored"] += 1
-            self._complain(link.peer, "peer_broke_protocol", str(error))
+            self._warn_once(link.peer, "peer_broke_protocol", str(error))
             link.wire.close()
             return
         if link.wire.ended.is_set() or self._closing or not link.accepts(frame):
@@ -548,11 +556,11 @@ class PeerTransport:
         self.counters["bytes_received"] += received
 
     def deliver(self, peer: NodeId, data: bytes) -> None:
-        """A message that came over a link which is lent."""
+        """Decode and deliver a message that the C core received on a handed-off link."""
         try:
             self._on_messages(peer, [decode_message(data)])
         except ProtocolError as error:
-            self._complain(peer, "peer_broke_protocol", str(error))
+            self._warn_once(peer, "peer_broke_protocol", str(error))
 
     def _on_frame_sent(self, size: int) -> None:
         self.counters["frames_sent"] += 1
@@ -562,8 +570,8 @@ class PeerTransport:
         context = {"message": "handling a peer's messages failed", "exception": error}
         asyncio.get_running_loop().call_exception_handler(context)
 
-    def _complain(self, peer: str, event: str, reason: str) -> None:
-        """One log line for each new reason, not one for each attempt."""
-        if self._complaints.get(peer) != reason:
-            self._complaints[peer] = reason
+    def _warn_once(self, peer: str, event: str, reason: str) -> None:
+        """Log a warning about `peer`, unless `reason` is the same as the last time."""
+        if self._last_warnings.get(peer) != reason:
+            self._last_warnings[peer] = reason
             self._log.warning(event, peer=peer, reason=reason)

@@ -1,6 +1,6 @@
-"""The messages of slots on their way to protobuf and back; part of codec.py, which knows all the others.
+"""Convert slot migration messages to protobuf and back. codec.py handles all other messages.
 
-Decoding trusts no peer: ValueError with one line for whatever no correct peer of this version sends.
+Decoding does not trust the peer: input that no correct peer of this version sends raises ValueError.
 """
 
 from typing import Final, assert_never
@@ -63,7 +63,7 @@ def _request(request: MoveRequest) -> pb.MoveRequest:
 
 
 def decode(message: pb.Message) -> SlotMessage:
-    """One that has such a body. ValueError."""
+    """Decode a message whose body is about slot migration. Raises ValueError if it is invalid."""
     match message.WhichOneof("body"):
         case "move_request":
             request = message.move_request
@@ -104,7 +104,7 @@ def _ownership(data: bytes) -> bytes:
 
 def _move_id(move: pb.MoveId) -> MoveId:
     if not move.source.isprintable() or not 0 < len(move.source) < 256:
-        raise ValueError("a move from a shard without a sound name")
+        raise ValueError("a move from a shard with an invalid name")
     return MoveId(ShardId(move.source), Term(_number(move.term)), _number(move.number))
 
 

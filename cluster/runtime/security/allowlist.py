@@ -1,6 +1,6 @@
-"""From where clients may connect: `[network] allow` in cluster.toml, as networks in CIDR notation.
+"""The networks from which clients may connect: `[network] allow` in cluster.toml, in CIDR notation.
 
-Loopback always may. Without the key the address that a node listens on decides alone.
+Loopback is always allowed. Without the key, every client that can reach the node's address is allowed.
 """
 
 import ipaddress
@@ -13,7 +13,8 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 def checked_network(text: str) -> str:
-    """As it is written from now on: `10.1.2.3` becomes `10.1.2.3/32`. ConfigError (one line)."""
+    """Return a network in canonical form: `10.1.2.3` becomes `10.1.2.3/32`. Raises ConfigError if it is
+    invalid."""
     try:
         return str(ipaddress.ip_network(text.strip(), strict=False))
     except ValueError:
@@ -21,7 +22,7 @@ def checked_network(text: str) -> str:
 
 
 def sorted_networks(networks: Iterable[str]) -> tuple[str, ...]:
-    """Without those that another one covers."""
+    """Return `networks` sorted, with overlapping and adjacent networks merged."""
     parsed = [ipaddress.ip_network(network) for network in networks]
     narrow = ipaddress.collapse_addresses(each for each in parsed if isinstance(each, ipaddress.IPv4Network))
     wide = ipaddress.collapse_addresses(each for each in parsed if isinstance(each, ipaddress.IPv6Network))
@@ -29,8 +30,9 @@ def sorted_networks(networks: Iterable[str]) -> tuple[str, ...]:
 
 
 def without_network(networks: Sequence[str], denied: str) -> tuple[str, ...]:
-    """What is left of them. It may be a part of one: neighbours were joined when they were allowed."""
-    gone: Any = ipaddress.ip_network(denied)  # of either version
+    """Return `networks` without the addresses in `denied`. This may split a network, because adjacent
+    networks were merged when they were allowed."""
+    gone: Any = ipaddress.ip_network(denied)  # IPv4 or IPv6
     left: list[Network] = []
     for network in map(ipaddress.ip_network, networks):
         if not network.overlaps(gone):
@@ -41,13 +43,13 @@ def without_network(networks: Sequence[str], denied: str) -> tuple[str, ...]:
 
 
 class Admitted:
-    """The networks of one description; None: all networks."""
+    """The set of hosts that an allowlist admits. With `allow` None, it contains all hosts."""
 
     def __init__(self, allow: Sequence[str] | None) -> None:
         self._networks = None if allow is None else [ipaddress.ip_network(network) for network in allow]
 
     def __contains__(self, host: object) -> bool:
-        """`host` is an address, as the system tells it."""
+        """Return whether the IP address `host`, as the socket reports it, may connect."""
         if self._networks is None:
             return True
         try:

@@ -1,8 +1,7 @@
-"""Identity tokens: what clients of Amazon MemoryDB and ElastiCache send in place of a password. Pure.
+"""Verify IAM tokens, which clients of Amazon MemoryDB and ElastiCache send in place of a password. No I/O.
 
-A token is a request that is never sent, `CLUSTER/?Action=connect&User=…`, presigned with an access key by
-Signature Version 4. So the key itself never travels, and a token that an attacker reads on the way is worth
-nothing a quarter of an hour later.
+A token is a request, `CLUSTER/?Action=connect&User=…`, that is presigned with Signature Version 4 and never
+executed. The access key itself is never transmitted, and an intercepted token expires within 15 minutes.
 """
 
 import hashlib
@@ -13,7 +12,7 @@ from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, quote
 
 TOKEN_AGE_MAX_S: Final = 900
-CLOCK_SKEW_MAX_S: Final = 300  # by which a client's clock may be ahead of ours
+CLOCK_SKEW_MAX_S: Final = 300  # how far a client's clock may be ahead of the node's
 SERVICES: Final = ("memorydb", "elasticache")
 ALGORITHM: Final = "AWS4-HMAC-SHA256"
 _NO_BODY: Final = hashlib.sha256(b"").hexdigest()
@@ -21,15 +20,15 @@ _SIGNATURE: Final = "X-Amz-Signature"
 
 
 class IamKey(NamedTuple):
-    """An access key, for clients that sign tokens with it."""
+    """An access key with which clients sign tokens."""
 
     secret: str
     region: str
-    users: tuple[str, ...] = ()  # that may log in with it; none: every user of tokens
+    users: tuple[str, ...] = ()  # the users that may log in with this key; empty: all token users
 
 
 def verifies(token: str, user: str, cluster: str, keys: Mapping[str, IamKey], now_s: float) -> bool:
-    """Does it let this user into this cluster now?"""
+    """Return whether `token` is a valid login for `user` on `cluster` at time `now_s`."""
     try:
         return _verifies(token, user, cluster, keys, now_s)
     except (KeyError, ValueError):
@@ -56,7 +55,7 @@ def _verifies(token: str, user: str, cluster: str, keys: Mapping[str, IamKey], n
     )
     scope = f"{date}/{region}/{service}/{terminator}"
     expected = signature(key.secret, scope, at, _canonical(host, pairs))
-    # As bytes: texts can be compared only if they are ASCII.
+    # Compare bytes, because compare_digest accepts only ASCII strings.
     return hmac.compare_digest(expected.encode(), fields[_SIGNATURE].encode()) and is_meant
 
 
@@ -67,7 +66,7 @@ def _canonical(host: str, pairs: list[tuple[str, str]]) -> str:
 
 
 def signature(secret: str, scope: str, at: str, canonical: str) -> str:
-    """Signature Version 4 of a canonical request, in hex."""
+    """Return the Signature Version 4 signature of a canonical request, in hex."""
     key = f"AWS4{secret}".encode()
     for part in scope.split("/"):
         key = hmac.digest(key, part.encode(), "sha256")

@@ -1,7 +1,7 @@
-"""The access keys that sign identity tokens (iam.py): one file beside cluster.toml, 0600.
+"""The access keys that sign IAM tokens (iam.py), stored in one file beside cluster.toml with mode 0600.
 
-Checking a signature needs the key itself, so this is not in the cluster's record of users, which only
-has hashes. With nodes on several hosts the file goes to all of them, as certificates do.
+Verifying a signature needs the key itself, so the keys are not in the cluster's record of users, which holds
+only hashes. In a multi-host cluster the file must be copied to every host, like the certificates.
 """
 
 import fcntl
@@ -23,13 +23,14 @@ _LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"
 
 
 def load(directory: Path) -> dict[str, IamKey]:
-    """`directory` holds cluster.toml. Without the file there are none. ConfigError (one line)."""
+    """Read the keys in `directory`, which holds cluster.toml. Returns {} if there is no key file. Raises
+    ConfigError if the file is unreadable or invalid."""
     path = directory / NAME
     try:
-        told = json.loads(path.read_text(encoding="utf-8"))
+        stored = json.loads(path.read_text(encoding="utf-8"))
         return {
             str(name): IamKey(str(key["secret"]), str(key["region"]), tuple(map(str, key["users"])))
-            for name, key in told.items()
+            for name, key in stored.items()
         }
     except FileNotFoundError:
         return {}
@@ -40,7 +41,7 @@ def load(directory: Path) -> dict[str, IamKey]:
 
 
 def save(directory: Path, keys: Mapping[str, IamKey]) -> None:
-    """Atomically. ConfigError (one line)."""
+    """Write the key file atomically. Raises ConfigError if it cannot be written."""
     path = directory / NAME
     text = json.dumps({name: key._asdict() for name, key in keys.items()}, indent=2)
     try:
@@ -51,7 +52,8 @@ def save(directory: Path, keys: Mapping[str, IamKey]) -> None:
 
 @contextmanager
 def changing(directory: Path) -> Iterator[dict[str, IamKey]]:
-    """The keys, which are saved as the block leaves them. One at a time, or a deleted key could come back."""
+    """Yield the keys for editing, and save them when the block ends. A lock serialises editors, because
+    otherwise a deleted key could come back."""
     try:
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:
@@ -68,7 +70,8 @@ def changing(directory: Path) -> Iterator[dict[str, IamKey]]:
 
 
 def make(region: str, users: tuple[str, ...]) -> tuple[str, IamKey]:
-    """A new key, in the shape that AWS' tools expect. ConfigError."""
+    """Generate a key and its id, in the format that AWS tools expect. Raises ConfigError if `region` is
+    invalid."""
     if not re.fullmatch(r"[a-z0-9-]{1,63}", region):
         raise ConfigError(f"{region[:80]!r} is not a region; use a name like us-east-1")
     name = "AZIA" + "".join(secrets.choice(_LETTERS) for _ in range(16))
@@ -76,7 +79,7 @@ def make(region: str, users: tuple[str, ...]) -> tuple[str, IamKey]:
 
 
 class KeyFile:
-    """Reads the file again when it has changed."""
+    """A cache of the key file that reloads it when it changes."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -84,14 +87,15 @@ class KeyFile:
         self._keys: dict[str, IamKey] = {}
 
     def keys(self) -> dict[str, IamKey]:
-        """For a node, which must outlive a file that is being copied to its host: then no token is right."""
+        """Return the keys, or {} if the file cannot be read. A node keeps running while the file is being
+        copied to its host, and rejects all tokens meanwhile."""
         try:
             return self.read()
         except (ConfigError, OSError):
             return {}
 
     def read(self) -> dict[str, IamKey]:
-        """ConfigError if it cannot be read now."""
+        """Return the keys, reloading the file if it has changed. Raises ConfigError if it cannot be read."""
         try:
             found = os.stat(self._directory / NAME)
         except FileNotFoundError:

@@ -1,12 +1,11 @@
-"""A key provider keeps the master key, which never lies beside the data that it protects.
+"""Key providers, which hold the master key apart from the data that it protects.
 
-    file:PATH          a file of ours, 0600. The last key in it wraps; older ones still open what they wrapped
-    kms:KEY            AWS KMS, or what speaks like it: boto3 finds region, endpoint and credentials
-    command:PROGRAM …  is given `wrap` or `unwrap` as last word, and one line; answers with one line
+    file:PATH          a key file with mode 0600. The last key wraps; older keys can still unwrap
+    kms:KEY            AWS KMS or a compatible service; boto3 finds region, endpoint and credentials
+    command:PROGRAM …  gets `wrap` or `unwrap` as its last argument, reads one line and writes one line
 
-A provider wraps keys of 32 bytes; what is wrapped is a text, and begins with the provider's kind. A provider
-is asked when a node starts, when keys are rotated, and now and then whether it is still there. The rest of
-the time it is not needed.
+A provider wraps keys of 32 bytes. A wrapped key is a string that starts with the provider's kind. The
+provider is needed only when a node starts, when keys are rotated, and for a periodic health check.
 """
 
 import base64
@@ -39,20 +38,20 @@ _HEAD: Final = """\
 
 
 class KeyUnavailable(ConfigError):
-    """A provider does not give the key. One line, with the reason."""
+    """The error when a provider cannot wrap or unwrap a key. The one-line message gives the reason."""
 
 
 class KeyProvider(Protocol):
     def wrap(self, key: bytes) -> str:
-        """Raises KeyUnavailable."""
+        """Encrypt `key` with the current master key. Raises KeyUnavailable."""
         ...
 
     def unwrap(self, wrapped: str) -> bytes:
-        """Raises KeyUnavailable."""
+        """Decrypt a key that `wrap` returned. Raises KeyUnavailable."""
         ...
 
     def renew(self) -> None:
-        """From now on another master key wraps, if that is ours to say. Raises KeyUnavailable."""
+        """Switch to a new master key, if the provider leaves rotation to Azimuth. Raises KeyUnavailable."""
         ...
 
     def current_master_key(self) -> str:
@@ -61,13 +60,13 @@ class KeyProvider(Protocol):
         ...
 
     def master_key_of(self, wrapped: str) -> str:
-        """Return the name of the master key that `unwrap` needs for `wrapped`, or "" likewise.
-        Raises KeyUnavailable."""
+        """Return the name of the master key that `unwrap` needs for `wrapped`, or "" if the provider has no
+        names. Raises KeyUnavailable."""
         ...
 
 
 def checked_provider(text: str) -> str:
-    """ConfigError unless it names a provider."""
+    """Return `text` if it names a key provider. Raises ConfigError otherwise."""
     kind, colon, rest = text.partition(":")
     if kind not in KINDS or not colon or not rest.strip():
         raise ConfigError(f"{text!r} is not a key provider: it must be file:PATH, kms:KEY or command:PROGRAM")
@@ -109,7 +108,7 @@ def why_outdated(provider: str, wrapped: str) -> str:
 
 
 def default_path(cluster_id: str) -> Path:
-    """Of a new cluster's key file: outside every data directory."""
+    """Return the default path of a new cluster's key file, which is outside every data directory."""
     home = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
     return Path(expanded(home)).absolute() / "azimuth" / f"{cluster_id}.keys"
 
@@ -142,9 +141,9 @@ class FileProvider:
         return self._path.exists()
 
     def create(self) -> None:
-        """A new file with one key, unless another process has just made it: an overwritten key is lost.
-        Raises KeyUnavailable."""
-        with self._alone():
+        """Create the file with one new key, unless it exists: overwriting a key would lose it. Raises
+        KeyUnavailable."""
+        with self._locked():
             if not self.exists():
                 self._save([secrets.token_bytes(KEY_BYTES)])
 
@@ -165,7 +164,7 @@ class FileProvider:
             raise KeyUnavailable(f"key file {self._path}: key {name} does not open the data's key") from None
 
     def renew(self) -> None:
-        with self._alone():
+        with self._locked():
             self._save([*self._load(), secrets.token_bytes(KEY_BYTES)])
 
     def current_master_key(self) -> str:
@@ -175,8 +174,8 @@ class FileProvider:
         return _unlabelled("file", wrapped).partition(":")[0]
 
     @contextmanager
-    def _alone(self) -> Iterator[None]:
-        """No other process changes files of this directory meanwhile, which is made if need be."""
+    def _locked(self) -> Iterator[None]:
+        """Lock the key file's directory against other processes, creating the directory if necessary."""
         directory = self._path.parent
         try:
             make_directories(directory)
@@ -194,7 +193,8 @@ class FileProvider:
         return KeyUnavailable(f"key file {self._path}: cannot be written: {reason}")
 
     def _load(self) -> Sequence[bytes]:
-        """The newest last; one at least."""
+        """Return the keys in the file, newest last. Raises KeyUnavailable if the file is unreadable or has no
+        key."""
         try:
             lines = self._path.read_text(encoding="utf-8-sig").splitlines()
         except OSError as error:
@@ -246,7 +246,7 @@ class KmsProvider:
         return self._ask("decrypt", CiphertextBlob=blob, EncryptionContext=_KMS_CONTEXT)
 
     def renew(self) -> None:
-        """KMS has its own rotation: what is wrapped anew gets the newest."""
+        """Do nothing: KMS rotates keys itself, and `wrap` always uses the newest."""
 
     def _ask(self, action: str, **words: Any) -> Any:
         try:
@@ -257,13 +257,13 @@ class KmsProvider:
             raise KeyUnavailable(
                 f"KMS key {self._key_id}: needs boto3; pip install 'azimuth-db[s3]'"
             ) from None
-        patience = botocore.config.Config(
+        timeouts = botocore.config.Config(
             connect_timeout=CONNECT_S, read_timeout=CONNECT_S, retries={"total_max_attempts": 2}
         )
-        parts = self._key_id.split(":")  # an ARN says the region
+        parts = self._key_id.split(":")  # an ARN includes the region
         region = parts[3] if parts[0] == "arn" and len(parts) > 3 else None
         try:
-            client = boto3.client("kms", region_name=region, config=patience)
+            client = boto3.client("kms", region_name=region, config=timeouts)
             return getattr(client, action)(**words)
         except (botocore.exceptions.BotoCoreError, botocore.exceptions.ClientError, ValueError) as error:
             raise KeyUnavailable(f"KMS key {self._key_id}: {' '.join(str(error).split())}") from None
@@ -282,7 +282,7 @@ class CommandProvider:
         return _checked_key(_decoded(answer, f"{source}: its answer"), source)
 
     def renew(self) -> None:
-        """The command knows which key is in use."""
+        """Do nothing: the command decides which key is in use."""
 
     def current_master_key(self) -> str:
         return ""
@@ -304,6 +304,8 @@ class CommandProvider:
             raise KeyUnavailable(f"{source}: its answer to {action} is not text") from None
         answer = done.stdout.strip()
         if done.returncode or not answer or "\n" in answer:
-            said = " ".join(done.stderr.split()[-30:]) or f"exit code {done.returncode}, and no single line"
-            raise KeyUnavailable(f"{source}: {action} failed: {said}")
+            stderr_tail = (
+                " ".join(done.stderr.split()[-30:]) or f"exit code {done.returncode}, and no single line"
+            )
+            raise KeyUnavailable(f"{source}: {action} failed: {stderr_tail}")
         return answer

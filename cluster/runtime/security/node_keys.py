@@ -1,10 +1,10 @@
-"""The key of a node's files. It lies in the data directory, wrapped by the cluster's key provider.
+"""The key of a node's files. It is stored in the data directory, wrapped by the cluster's key provider.
 
-    DATA/keys.json      the key of all keys in the heads of this node's files (cluster/wal/encryption.py)
+    DATA/keys.json      the key that protects the keys in this node's file headers (cluster/wal/encryption.py)
 
-So a master key is changed by writing this small file anew, whatever the size of the data, and a running node
-needs no provider. Without the file, or without the master key, a node does not start: nothing is ever taken
-for an empty disk. Only an operator can say that a key is gone for good.
+Rotating the master key only rewrites this small file, whatever the size of the data, and a running node does
+not need the provider. Without the file or the master key, a node refuses to start and never treats its disk
+as empty. Only an operator can decide that a key is permanently lost.
 """
 
 import asyncio
@@ -27,36 +27,40 @@ from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 
 NAME: Final = "keys.json"
 FORMAT_VERSION: Final = 1
-LOOK_S: Final = 60.0
+POLL_S: Final = 60.0
 
 
 class NodeKeys:
     def __init__(self, data: Path, key: bytes, wrapped: str, provider: str, opened_by: str = "") -> None:
-        """`opened_by`: the provider that has unwrapped the key, if that is not the one that wrapped it."""
+        """Hold an unwrapped key. `opened_by` is the provider that unwrapped it, if different from
+        `provider`."""
         self.files = FileKeys(key, os.urandom)
-        self.provider = provider  # that wrapped it
-        self.lost = ""  # why it does not give the key back, as of the last look
+        self.provider = provider  # the provider that wrapped the key
+        self.lost = ""  # why the provider could not unwrap the key at the last check, or ""
         self._data = data
         self._key = key
         self._wrapped = wrapped
         self._opened_by = opened_by or provider
 
     def wrap(self, provider: str) -> None:
-        """By the master key that this provider uses now. Blocking. Raises ConfigError, OSError."""
+        """Wrap the node's key with the current master key of `provider` and save it. Blocks. Raises
+        ConfigError or OSError."""
         wrapped = wrap_verified(provider, self._key)
         _save(self._data, wrapped, provider)
         self._wrapped, self.provider, self._opened_by = wrapped, provider, provider
 
     def rewrap(self, provider: str) -> str:
-        """The same on a running node: why it is as it was, or ""."""
+        """Wrap the node's key like `wrap`, but return the error message instead of raising. Returns "" on
+        success."""
         try:
             self.wrap(provider)
         except (ConfigError, OSError) as error:
             return str(error)
         return ""
 
-    async def watch(self, log: Log, every_s: float = LOOK_S) -> None:
-        """Until it is cancelled: say when the provider is lost, and when it is back. The node goes on."""
+    async def watch(self, log: Log, every_s: float = POLL_S) -> None:
+        """Check the provider periodically until cancelled, and log when it becomes unavailable or available.
+        The node keeps running either way."""
         while True:
             await asyncio.sleep(every_s)
             before, self.lost = self.lost, await asyncio.to_thread(self._why_locked)
@@ -105,8 +109,11 @@ def read_wrapped(data: Path) -> tuple[str, str] | None:
 
 
 def open_keys(data: Path, provider: str, *, needed: bool) -> NodeKeys | None:
-    """`provider` as in cluster.toml, "": the data are not encrypted. `needed`: there are encrypted data, so
-    they have a key. Raises ConfigError, OSError."""
+    """Load the node's key, or create it if the node has none yet. Returns None if encryption is off.
+
+    `provider` is the value in cluster.toml, or "" for no encryption. `needed` means that encrypted data
+    exists, so the key file must exist too. Raises ConfigError or OSError.
+    """
     found = read_wrapped(data)
     if found is None:
         if needed:

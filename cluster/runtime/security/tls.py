@@ -1,15 +1,15 @@
-"""Certificates: how a node identifies itself to its peers, to the command line and to clients.
+"""The certificates with which a node identifies itself to its peers, to the command line and to clients.
 
-    DIR/ca.crt, ca.key         the authority; its key is only needed where certificates are made
-    DIR/0001-001.crt, .key     a node's: for clients, and both ways between nodes
-    DIR/admin.crt, admin.key   the command line's
+    DIR/ca.crt, ca.key         the certificate authority; its key is needed only to issue certificates
+    DIR/0001-001.crt, .key     a node's certificate, for clients and for both directions between nodes
+    DIR/admin.crt, admin.key   the command line's certificate
 
-1. **Bound to node and cluster.** A certificate names `NODE.CLUSTER-ID.azimuth`. A caller that dials a node
-   wants that name, and a node that is dialed wants the name that the hello claims. So a certificate of
-   another node, or of another cluster with the same authority, opens nothing.
-2. **Reloaded.** Files that are replaced are used for the next connections, without a restart. A pair that
-   does not fit, or cannot be read, changes nothing and is logged.
-3. TLS 1.2 and 1.3 only. Clients are not asked for certificates: they have users.
+1. **Bound to node and cluster.** A certificate names `NODE.CLUSTER-ID.azimuth`. A caller requires the name of
+   the node that it dials, and a node requires the name that the caller's hello claims. So a certificate of
+   another node, or of another cluster with the same authority, is refused.
+2. **Reloaded.** Replaced files are used for new connections without a restart. A certificate and key that do
+   not match or cannot be read are logged and ignored.
+3. Only TLS 1.2 and 1.3 are accepted. Clients log in as users and are not asked for certificates.
 """
 
 import asyncio
@@ -34,19 +34,19 @@ AUTHORITY: Final = "ca"
 
 
 def caller(config: ClusterConfig, beside: Path, name: str = ADMIN) -> "Identity | None":
-    """The identity of a caller of the nodes of this cluster; None where there is no TLS. `beside`: the
-    directory of cluster.toml."""
+    """Return the identity with which `name` calls this cluster's nodes, or None if the cluster has no TLS.
+    `beside` is the directory of cluster.toml."""
     return Identity(config.tls_in(beside), config.topology.cluster_id, name) if config.tls else None
 
 
 def identity(cluster_id: str, name: str) -> str:
-    """What a certificate calls a node, or the command line (rule 1)."""
+    """Return the DNS name in the certificate of a node or of the command line: `NAME.CLUSTER-ID.azimuth`."""
     return f"{name}.{cluster_id}.azimuth"
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The certificate files of one node or administrator. ConfigError, in one line, when they cannot be
+    """The certificate files of one node or administrator. Methods raise ConfigError if the files cannot be
     used."""
 
     directory: Path
@@ -66,14 +66,14 @@ class Identity:
         return self.directory / f"{AUTHORITY}.crt"
 
     def read(self) -> tuple[bytes, bytes, bytes]:
-        """Authority, certificate, key."""
+        """Return the contents of the authority's certificate, the own certificate and the key."""
         try:
             return self.authority.read_bytes(), self.certificate.read_bytes(), self.key.read_bytes()
         except OSError as error:
             raise ConfigError(f"tls: {error.filename}: {(error.strerror or '').lower()}") from None
 
     def changed(self) -> tuple[int, ...]:
-        """Another value when a file was replaced."""
+        """Return the modification times of the three files, which change when a file is replaced."""
         found = []
         for path in (self.authority, self.certificate, self.key):
             try:
@@ -97,7 +97,8 @@ class Identity:
         return context
 
     def peer_port(self) -> ssl.SSLContext:
-        """Every caller must show a certificate of the authority; `names_of` tells which."""
+        """Return the server context for the peer port, which requires a client certificate from the
+        authority. `names_of` identifies the caller."""
         context = self.client_port()
         self._trust(context)
         context.verify_mode = ssl.CERT_REQUIRED
@@ -111,8 +112,8 @@ class Identity:
             raise ConfigError(f"tls: {self.certificate} and its key cannot be used: {reason}") from None
 
     def _trust(self, context: ssl.SSLContext) -> None:
-        """Trust every certificate in the authority's file, also an intermediate one. And speak HTTP/2, as
-        gRPC wants it."""
+        """Make `context` trust every certificate in the authority's file, including intermediates, and
+        negotiate HTTP/2 as gRPC requires."""
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         context.set_alpn_protocols(["h2"])
         try:
@@ -124,7 +125,7 @@ class Identity:
     # -- callers -------------------------------------------------------------------------------------------
 
     def peer_caller(self) -> ssl.SSLContext:
-        """To be used with the `identity` of the called node as its host name."""
+        """Return the client context for calling a node. Use the node's `identity` as the server name."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         self._load_into(context)
@@ -136,16 +137,17 @@ class Identity:
         return grpc.ssl_channel_credentials(authority, key, certificate)
 
     def wanting(self, name: str) -> list[tuple[str, str]]:
-        """Channel options under which only the certificate of that node is accepted."""
+        """Return gRPC channel options that accept only the certificate of node `name`."""
         return [("grpc.ssl_target_name_override", identity(self.cluster_id, name))]
 
-    def is_one_of(self, said: Collection[str], names: Iterable[str]) -> bool:
-        """Does a certificate with these names belong to this cluster?"""
-        return any(identity(self.cluster_id, name) in said for name in names)
+    def is_one_of(self, presented: Collection[str], names: Iterable[str]) -> bool:
+        """Return whether a certificate with the DNS names `presented` belongs to one of `names` in this
+        cluster."""
+        return any(identity(self.cluster_id, name) in presented for name in names)
 
 
 def names_of(transport: asyncio.BaseTransport) -> frozenset[str]:
-    """What the certificate of the other end calls it; nothing where there is none."""
+    """Return the DNS names in the peer's certificate, or an empty set if it has no certificate."""
     ssl_object = transport.get_extra_info("ssl_object")
     certificate = ssl_object.getpeercert() if ssl_object is not None else None
     return frozenset(value for kind, value in (certificate or {}).get("subjectAltName", ()) if kind == "DNS")
@@ -156,8 +158,8 @@ def load_certificate(path: Path) -> "x509.Certificate":
 
 
 def load_chain(path: Path) -> "list[x509.Certificate]":
-    """At least one."""
-    from cryptography import x509  # slow to load, and most nodes have no TLS
+    """Return the certificates in a PEM file. Raises ConfigError if the file is unreadable or has none."""
+    from cryptography import x509  # slow to import, and most nodes have no TLS
 
     try:
         return x509.load_pem_x509_certificates(path.read_bytes())
@@ -168,10 +170,10 @@ def load_chain(path: Path) -> "list[x509.Certificate]":
 
 
 class Reloaded:
-    """The context of a port for the next connection: made anew when files were replaced."""
+    """A callable that returns a port's TLS context, and rebuilds it when the certificate files change."""
 
     def __init__(self, own: Identity, make: Callable[[], ssl.SSLContext], log: Log) -> None:
-        """Raises ConfigError."""
+        """Build the first context with `make`. Raises ConfigError if the files cannot be used."""
         self._own = own
         self._make = make
         self._log = log
@@ -180,7 +182,7 @@ class Reloaded:
         self._certificates = self._load()
 
     def certificates(self) -> "tuple[x509.Certificate, x509.Certificate]":
-        """That the next connection gets: its own, and the authority's."""
+        """Return the node's and the authority's certificate that the next connection will use."""
         self()
         return self._certificates
 

@@ -1,7 +1,7 @@
-"""TLS between a plain connection and its protocol, where asyncio would hide it.
+"""A TLS layer between a TCP transport and its protocol. Unlike asyncio's, it exposes the TLS state.
 
-The handshake, the keys and what is encrypted are all in an object of Python's `ssl` that reads and writes in
-memory. So the core in C (cluster/native/c/tls.c) can go on with it on the same socket, and give it back.
+All state is in an `ssl.SSLObject` that reads and writes memory buffers. The C core (cluster/native/c/tls.c)
+can therefore continue the TLS session on the same socket, and hand it back.
 """
 
 import asyncio
@@ -17,7 +17,8 @@ READ_BYTES = 256 << 10
 
 
 class Tls:
-    """One side of a connection. `server_name`: of the node that we call; None: we are the server."""
+    """The TLS state of one connection. `server_name` names the node being called, or is None on the server
+    side."""
 
     def __init__(self, context: ssl.SSLContext, server_name: str | None = None) -> None:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -37,7 +38,7 @@ class Tls:
             self.object, self.for_core = connection.owner, connection
 
     async def shake_hands(self, connection: socket.socket) -> None:
-        """Raises OSError. The caller limits the time."""
+        """Perform the TLS handshake on `connection`. Raises OSError. The caller must apply a timeout."""
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -46,17 +47,18 @@ class Tls:
             except ssl.SSLWantReadError:
                 is_over = False
             finally:
-                if said := self._outgoing.read():  # also why it failed
-                    await loop.sock_sendall(connection, said)
+                if output := self._outgoing.read():  # also sends the alert after a failure
+                    await loop.sock_sendall(connection, output)
             if is_over:
                 return
-            heard = await loop.sock_recv(connection, READ_BYTES)
-            if not heard:
+            received = await loop.sock_recv(connection, READ_BYTES)
+            if not received:
                 raise ConnectionResetError("closed during the TLS handshake")
-            self._incoming.write(heard)
+            self._incoming.write(received)
 
     def decrypt(self, data: bytes) -> bytes | None:
-        """What `data` completes; None: the other side has closed. Raises OSError."""
+        """Return the plaintext that `data` completes, or None if the peer has closed the session. Raises
+        OSError."""
         self._incoming.write(data)
         parts = []
         with suppress(ssl.SSLWantReadError):
@@ -67,7 +69,8 @@ class Tls:
         return b"".join(parts)
 
     def encrypt(self, data: bytes) -> bytes:
-        """Also what TLS has to say itself, and what the core has left."""
+        """Encrypt `data` and return all pending output, including TLS's own records and bytes left by the C
+        core."""
         if data:
             self.object.write(data)
         return self._outgoing.read()
@@ -79,32 +82,33 @@ class Tls:
 
 
 class TlsLayer(asyncio.Protocol, asyncio.Transport):
-    """The protocol of a plain transport, and the transport of `inner`. Hands are shaken."""
+    """An adapter that is the protocol of a TCP transport and the transport of `inner`. The TLS handshake must
+    be complete."""
 
     def __init__(self, tls: Tls, inner: asyncio.Protocol) -> None:
         super().__init__()
         self.tls = tls
         self._inner: asyncio.BaseProtocol = inner
-        self._plain: asyncio.Transport
+        self._tcp: asyncio.Transport
 
     # -- the protocol ------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._plain = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
+        self._tcp = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
         self._inner.connection_made(self)
-        self.data_received(b"")  # what came with the end of the handshake
+        self.data_received(b"")  # process data that arrived with the end of the handshake
 
     def data_received(self, data: bytes) -> None:
         try:
-            heard = self.tls.decrypt(data)
+            received = self.tls.decrypt(data)
         except OSError:
-            self._plain.abort()
+            self._tcp.abort()
             return
         self.write(b"")
-        if heard is None:
+        if received is None:
             self.close()
-        elif heard:
-            cast(asyncio.Protocol, self._inner).data_received(heard)
+        elif received:
+            cast(asyncio.Protocol, self._inner).data_received(received)
 
     def pause_writing(self) -> None:
         self._inner.pause_writing()
@@ -118,34 +122,34 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
     # -- the transport -----------------------------------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if not self._plain.is_closing() and (said := self.tls.encrypt(bytes(data))):
-            self._plain.write(said)
+        if not self._tcp.is_closing() and (output := self.tls.encrypt(bytes(data))):
+            self._tcp.write(output)
 
     def close(self) -> None:
-        if not self._plain.is_closing():
-            self._plain.write(self.tls.end())
-            self._plain.close()
+        if not self._tcp.is_closing():
+            self._tcp.write(self.tls.end())
+            self._tcp.close()
 
     def abort(self) -> None:
-        self._plain.abort()
+        self._tcp.abort()
 
     def is_closing(self) -> bool:
-        return self._plain.is_closing()
+        return self._tcp.is_closing()
 
     def pause_reading(self) -> None:
-        self._plain.pause_reading()
+        self._tcp.pause_reading()
 
     def resume_reading(self) -> None:
-        self._plain.resume_reading()
+        self._tcp.resume_reading()
 
     def get_write_buffer_size(self) -> int:
-        return self._plain.get_write_buffer_size()
+        return self._tcp.get_write_buffer_size()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._plain.set_write_buffer_limits(high, low)
+        self._tcp.set_write_buffer_limits(high, low)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return self.tls.object if name == "ssl_object" else self._plain.get_extra_info(name, default)
+        return self.tls.object if name == "ssl_object" else self._tcp.get_extra_info(name, default)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._inner = protocol

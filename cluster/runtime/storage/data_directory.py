@@ -1,25 +1,25 @@
-"""What a node finds in its data directory when it starts, and what it makes of it. Blocking; before any loop.
+"""Open a node's data directory at startup and decide how the node starts. All calls block.
 
-    DATA/wal/           the log
-    DATA/wal.bad/       a log that could not be trusted, set aside; the newest one only
+    DATA/wal/           the WAL
+    DATA/wal.bad/       the most recent corrupt WAL, set aside
     DATA/snapshots/     snapshots of the node's shard (cluster/shard/snapshot/store.py)
-    DATA/keys.json      the key of all of these, if they are encrypted (runtime/security/node_keys.py)
-    DATA/recovering     this node may have forgotten what it promised (cluster/raft/recovery.py)
-    DATA/formed         its shard has had a leader (shard_history.py)
+    DATA/keys.json      the key of these files, if they are encrypted (runtime/security/node_keys.py)
+    DATA/recovering     this node may have lost votes and acknowledgements (cluster/raft/recovery.py)
+    DATA/formed         the node's shard has had a leader (shard_history.py)
 
-1. **No log**: this is a first start, or the disk was lost. The node cannot tell which, so it starts as
-   recovering, and the other voters settle the question (cluster/raft/bootstrap.py).
-2. **A log that cannot be trusted** (WalCorrupt), or one that begins behind all snapshots there are, is set
-   aside, and the node recovers.
-3. `recovering` is durable before anything is made or moved that could be taken for a sound start, and stays
-   until the node says that it remembers.
+1. **No WAL** means a first start or a lost disk. The node cannot tell which, so it starts as recovering, and
+   the other voters settle the question (cluster/raft/bootstrap.py).
+2. **A corrupt WAL** (WalCorrupt), or a WAL that starts after all existing snapshots, is set aside, and the
+   node recovers.
+3. `recovering` is made durable before anything is created or moved that could look like a healthy start. The
+   marker stays until recovery has finished.
 4. The marker `new` of version 0.2.0 has no effect, and is removed.
-5. In a shard of one or two voters a corrupt log is not set aside: the node does not start (WalCorrupt).
-6. Without its key nothing of an encrypted node is looked at, moved or made: it does not start.
-7. A node whose cluster has become an encrypted one first writes its log and its snapshots anew, encrypted,
-   and removes the plain ones. `wal.plain` is there only while `wal.new`, which takes its place, is whole.
+5. In a shard of one or two voters, a corrupt WAL is not set aside: the node does not start (WalCorrupt).
+6. An encrypted node without its key does not start, and no data is read, moved or created.
+7. When encryption has been turned on, a node first rewrites its WAL and snapshots encrypted and removes the
+   unencrypted files. `wal.unencrypted` exists only once its replacement, `wal.new`, is complete.
 
-What an engine was writing for a snapshot when the node died is removed here.
+Partial snapshot files that an engine left when the node died are removed here.
 """
 
 import os
@@ -58,7 +58,7 @@ _ENGINE_LEFTOVERS = ("dump.rdb", "temp-*.rdb")
 @dataclass(frozen=True, slots=True)
 class OpenedData:
     wal: Wal
-    directory: RealDirectory  # of the snapshots
+    directory: RealDirectory  # the snapshot directory
     found: Opened
     recovering: bool
     keys: NodeKeys | None
@@ -75,10 +75,11 @@ def open_data(
     log: Log,
     key_provider: str = "",
 ) -> OpenedData:
-    """Open the log and the snapshots. `voters` of the shard, this one included. `key_provider`: as in
-    cluster.toml.
+    """Open the WAL and the snapshots. `voters` counts the shard's voters, including this node. `key_provider`
+    is the value in cluster.toml.
 
-    Raises ConfigError, WalCorrupt (rule 5), WalFailed. Whatever is raised, all is let go.
+    Raises ConfigError, WalFailed, or WalCorrupt if the WAL is corrupt and the shard has too few voters to
+    recover it. Everything is closed again after an error.
     """
     make_directory(data)
     try:
@@ -122,11 +123,11 @@ class _Opening:
         self._note_missing_log()
         wal = self._open_log()
         self._directory = RealDirectory(data / SNAPSHOTS_NAME, "snapshot directory")
-        directory = self._sealed(self._directory)
+        directory = self._encrypted(self._directory)
         try:
             found = open_store(directory, wal, cluster_id, shard, self._log)
         except WalCorrupt as error:
-            wal = self._begin_log_anew(error)
+            wal = self._replace_corrupt_log(error)
             found = open_store(directory, wal, cluster_id, shard, self._log)
         self._remove_leftovers()
         if self._keys is not None and has_unencrypted_log(data / BAD_NAME):
@@ -135,14 +136,15 @@ class _Opening:
         recovering = is_marked(data, RECOVERING_NAME)
         return OpenedData(wal, self._directory, found, recovering, self._node_keys)
 
-    def _sealed(self, directory: RealDirectory) -> Directory:
-        """Rule 7, for snapshots."""
+    def _encrypted(self, directory: RealDirectory) -> Directory:
+        """Return `directory` with an encryption layer if the node has keys, after encrypting any unencrypted
+        snapshots."""
         if self._keys is None:
             return directory
-        sealed = EncryptedDirectory(directory, self._keys)
-        if names := encrypt_files(sealed):
+        encrypted = EncryptedDirectory(directory, self._keys)
+        if names := encrypt_files(encrypted):
             self._log.info("snapshots_encrypted", names=names)
-        return sealed
+        return encrypted
 
     def _note_missing_log(self) -> None:
         """Mark a node without a log as recovering, before a log is created."""
@@ -166,25 +168,25 @@ class _Opening:
                 self._encrypt_log(self._keys)
             self._wal = self._open_wal()
         except WalCorrupt as error:
-            return self._begin_log_anew(error)
+            return self._replace_corrupt_log(error)
         return self._wal
 
     def _encrypt_log(self, keys: FileKeys) -> None:
-        """Rule 7."""
+        """Replace the unencrypted WAL with an encrypted copy, in steps that survive a crash."""
         data = self._data
-        plain = RealDirectory(data / WAL_NAME)
-        sealed = RealDirectory(data / NEW_WAL_NAME)
+        unencrypted = RealDirectory(data / WAL_NAME)
+        encrypted = RealDirectory(data / NEW_WAL_NAME)
         try:
-            source = DurableLog(plain, self._identity, self._segment_bytes, 0)
-            target = WalWriter.open(sealed, self._identity, self._segment_bytes, keys=keys)
+            source = DurableLog(unencrypted, self._identity, self._segment_bytes, 0)
+            target = WalWriter.open(encrypted, self._identity, self._segment_bytes, keys=keys)
             copy_log(source, target)
             source.close()
             target.close()
             os.rename(data / WAL_NAME, data / UNENCRYPTED_WAL_NAME)
             sync_directory(data)
         finally:
-            plain.close()
-            sealed.close()
+            unencrypted.close()
+            encrypted.close()
         finish_encryption(data)
         self._log.info("log_encrypted", last_index=source.last_index)
 
@@ -197,8 +199,9 @@ class _Opening:
             keys=self._keys,
         )
 
-    def _begin_log_anew(self, error: WalCorrupt) -> Wal:
-        """Rules 2 and 3."""
+    def _replace_corrupt_log(self, error: WalCorrupt) -> Wal:
+        """Mark the node as recovering, set the corrupt WAL aside and create an empty WAL. Raises `error` if
+        the shard has too few voters for recovery."""
         if not self._may_recover:
             raise error
         data = self._data
@@ -227,7 +230,7 @@ def has_log(data: Path) -> bool:
     try:
         return any(name.endswith(".wal") for name in os.listdir(data / WAL_NAME))
     except OSError:
-        return False  # not there; whatever else is wrong with it, opening it will say
+        return False  # missing; opening the WAL reports any other error
 
 
 def has_encrypted_log(directory: Path) -> bool:
@@ -239,31 +242,32 @@ def has_unencrypted_log(directory: Path) -> bool:
 
 
 def _log_version(directory: Path) -> int:
-    """0: there is none, or its newest segment does not say."""
+    """Return the format version of the newest readable segment in `directory`, or 0 if there is none."""
     try:
         names = sorted(name for name in os.listdir(directory) if name.endswith(".wal"))
         for name in reversed(names):
             with open(directory / name, "rb") as file, suppress(AzimuthError):
                 return decode_header(name, file.read(SEGMENT_BYTES_MIN)).version
     except OSError:
-        pass  # whatever is wrong with it, opening it will say
+        pass  # opening the WAL reports the error
     return 0
 
 
 def finish_encryption(data: Path) -> None:
-    """Rule 7: of a start that was interrupted."""
-    new, plain = data / NEW_WAL_NAME, data / UNENCRYPTED_WAL_NAME
-    if plain.exists():
+    """Complete the switch to an encrypted WAL if the copy is whole, and remove an incomplete copy."""
+    new, unencrypted = data / NEW_WAL_NAME, data / UNENCRYPTED_WAL_NAME
+    if unencrypted.exists():
         if not (data / WAL_NAME).exists():
             os.rename(new, data / WAL_NAME)
             sync_directory(data)
-        shutil.rmtree(plain)
+        shutil.rmtree(unencrypted)
     if new.exists():
         shutil.rmtree(new)
 
 
 def make_directory(path: Path) -> None:
-    """Raises ConfigError."""
+    """Create the data directory if necessary. Raises ConfigError if that fails or `path` is not a
+    directory."""
     try:
         make_directories(path)
     except NotADirectoryError:

@@ -33,7 +33,7 @@ class HistoryFiles:
         log: Log,
         run_blocking: Callable[[Callable[[], None]], object],
     ) -> None:
-        """`run_blocking` runs a function on another thread."""
+        """Read the shard's markers. `run_blocking` runs a function on another thread."""
         self._own = data / FORMED
         self._shared = shared_marker(config_directory, config.topology.cluster_id, shard, FORMED)
         self._log = log

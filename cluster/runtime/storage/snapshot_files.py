@@ -1,4 +1,4 @@
-"""Work on the snapshot directory, in one thread of its own, in the order in which it was asked for."""
+"""A worker thread that runs operations on the snapshot directory in the order in which they are submitted."""
 
 import threading
 from collections.abc import Callable
@@ -12,21 +12,23 @@ from azimuth.cluster.wal.encrypted_files import EncryptedDirectory
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory
 
-CLOSE_TIMEOUT_S = 10.0  # checking a large file takes its time, and the result is no longer needed
+CLOSE_TIMEOUT_S = 10.0  # verifying a large file is slow, and the result is no longer needed
 _T = TypeVar("_T")
 _Work = tuple[Callable[[Directory], Any], Callable[[Any], None]]
 
 
 class SnapshotWorker:
-    """`SnapshotFiles` on a real directory, which it lets go at the end. Results come back wherever
-    `call_soon_threadsafe` takes them, which must be the loop's thread. Any other error than those that the
-    protocol names is a bug and is raised there. `keys`: the files are encrypted."""
+    """The `SnapshotFiles` of a real directory, which the worker closes at the end.
+
+    `call_soon_threadsafe` must deliver results to the loop's thread. OSError and SnapshotInvalid are results;
+    any other exception is a bug and is raised on the loop. With `keys`, the files are encrypted.
+    """
 
     def __init__(
         self, directory: RealDirectory, call_soon_threadsafe: Callable[..., object], keys: FileKeys | None
     ) -> None:
         self._directory = directory
-        self._seen: Directory = directory if keys is None else EncryptedDirectory(directory, keys)
+        self._view: Directory = directory if keys is None else EncryptedDirectory(directory, keys)
         self._call_soon = call_soon_threadsafe
         self._queue: SimpleQueue[_Work | None] = SimpleQueue()
         self._closed = False
@@ -38,7 +40,8 @@ class SnapshotWorker:
             self._queue.put((work, on_done))
 
     def close(self) -> None:
-        """What is being done is finished, what waits is not begun, and no callback runs. Idempotent."""
+        """Finish the running operation, drop the queued operations, and suppress all callbacks.
+        Idempotent."""
         if not self._closed:
             self._closed = True
             self._queue.put(None)
@@ -54,15 +57,15 @@ class SnapshotWorker:
     def _do(self, work: Callable[[Directory], Any], on_done: Callable[[Any], None]) -> None:
         result: Any
         try:
-            result = work(self._seen)
+            result = work(self._view)
         except (OSError, SnapshotInvalid) as error:
             result = error
         except BaseException as error:
-            self._tell(_raise, error)
+            self._post(_raise, error)
             return
-        self._tell(on_done, result)
+        self._post(on_done, result)
 
-    def _tell(self, on_done: Callable[[Any], None], result: Any) -> None:
+    def _post(self, on_done: Callable[[Any], None], result: Any) -> None:
         with suppress(RuntimeError):  # the loop is closed
             self._call_soon(self._deliver, on_done, result)
 

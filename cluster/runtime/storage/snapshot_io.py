@@ -1,4 +1,4 @@
-"""What a node's snapshots need of the process around it, and what its operator may ask of them."""
+"""The I/O that a node's snapshots need from its process, and the operator's requests for snapshots."""
 
 import asyncio
 import os
@@ -21,9 +21,9 @@ from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
 from azimuth.cluster.types import Index
 from azimuth.cluster.wal.encryption import FileKeys
 
-ENGINE_NICE = 10  # a tenth of what a serving engine gets where they compete
+ENGINE_NICE = 10  # a tenth of the CPU share of a serving engine when they compete
 ENGINE_CLIENTS = 64
-ENGINE_BACKLOG = "1mb"  # it has no replicas
+ENGINE_BACKLOG = "1mb"  # a snapshot engine has no replicas
 PROGRESS_S = 0.1
 
 
@@ -44,7 +44,7 @@ class ProcessSnapshots:
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self.files = files
-        self.engine: ValkeyEngine | None = None  # the one that makes a snapshot
+        self.engine: ValkeyEngine | None = None  # the engine that takes snapshots
         self._data = data
         self._wal = wal
         self._keys = keys
@@ -54,12 +54,12 @@ class ProcessSnapshots:
         self._log = log
         self._loop = loop
         self._node: Node | None = None
-        self._snapshots: ShardSnapshots | None = None  # the node's, to notice that it has begun anew
-        self._made_before = self._failed_before = 0  # by what was before the node last began anew
+        self._snapshots: ShardSnapshots | None = None  # the node's; replaced when a snapshot is installed
+        self._made_before = self._failed_before = 0  # counts from before the last snapshot installation
         self._asked: set[asyncio.Future[Snapshot]] = set()  # requests that wait for a snapshot
 
     def follow(self, node: Node) -> None:
-        """It has been made."""
+        """Attach to `node` once it has been created."""
         self._node, self._snapshots = node, node.snapshots
 
     # -- SnapshotShell ---------------------------------------------------------------------------------
@@ -94,7 +94,7 @@ class ProcessSnapshots:
         self._wal.compact(up_to)
 
     def on_snapshot_installed(self) -> None:
-        """Fails the requests that still wait for an earlier snapshot."""
+        """Carry the counters over, and fail the requests that still wait for an earlier snapshot."""
         if self._node is None:
             return
         if self._snapshots is not None:
@@ -103,7 +103,7 @@ class ProcessSnapshots:
         self._snapshots = self._node.snapshots
         for asked in list(self._asked):
             if not asked.done():
-                asked.set_exception(SnapshotInvalid("the node has just begun anew from another snapshot"))
+                asked.set_exception(SnapshotInvalid("the node has just installed another snapshot"))
 
     def on_recovery_finished(self) -> None:
         unmark(self._data, RECOVERING_NAME)
@@ -113,8 +113,11 @@ class ProcessSnapshots:
     # -- for the operator ------------------------------------------------------------------------------
 
     async def take(self, progress: Callable[[str, int, int], None]) -> tuple[Snapshot, Path]:
-        """One that covers everything committed now, and its data file; both stay until `release`. `progress`:
-        what is being done, bytes done and in all. Raises SnapshotInvalid, in one line."""
+        """Return a snapshot that covers everything committed so far, and its data file. Both are kept until
+        `release`.
+
+        `progress` receives the phase, the bytes done and the total bytes. Raises SnapshotInvalid on failure.
+        """
         snapshots = self._present()
         asked: asyncio.Future[Snapshot] = self._loop.create_future()
         self._asked.add(asked)
@@ -122,7 +125,7 @@ class ProcessSnapshots:
         def on_done(snapshot: Snapshot | None, reason: str) -> None:
             if asked.done():
                 if snapshot is not None:
-                    snapshots.release(snapshot)  # it is not awaited any more
+                    snapshots.release(snapshot)  # the caller has stopped waiting
             elif snapshot is None:
                 asked.set_exception(SnapshotInvalid(reason))
             else:
@@ -145,7 +148,7 @@ class ProcessSnapshots:
         return snapshot, self._data / SNAPSHOTS_NAME / (snapshot.name + DATA_SUFFIX)
 
     def release(self, snapshot: Snapshot) -> None:
-        """It may go when its time has come."""
+        """Allow a snapshot that `take` returned to be removed once it is obsolete."""
         self._present().release(snapshot)
 
     def _present(self) -> ShardSnapshots:

@@ -1,23 +1,20 @@
 """The node's durable log: a `LogStorage` over `cluster/wal/writer.py` with one writer thread.
 
-The loop hands appends over and goes on. The thread takes everything that has gathered, writes it as **one**
-batch with one sync (group commit), and tells the loop once for the whole group; only then do `hard_state`,
-`last_index`, `term` and `entries` know the new entries, and each append's `on_durable` runs, in order. So all
-reading happens on the loop's thread and needs no lock, and nothing can be read, applied or acknowledged
-before it is on the disk.
+The loop queues appends and continues. The thread writes everything that is queued as **one** batch with one
+sync (group commit), and notifies the loop once for the whole group. Only then do `hard_state`, `last_index`,
+`term` and `entries` show the new entries, and each append's `on_durable` runs, in order. So all reads happen
+on the loop's thread without a lock, and nothing can be read, applied or acknowledged before it is on disk.
 
 A failed write or fsync is **final**: nothing after it is acknowledged, `on_failed` is called once, and the
-process has to end. Trying again would be worse than useless, since the kernel may have dropped the dirty
-pages and would report success. What such a process leaves behind is settled by the next `open` (see the
-journal).
+process must exit. A retry would be unsafe, because the kernel may have dropped the dirty pages and would
+report success. The next `open` recovers whatever such a process leaves behind (cluster/wal/).
 
-When nothing waits, the thread zeroes blocks ahead of the log and prepares the next segment, so that the hot
-path is a single system call. The caller bounds what is in flight; the queue here has no limit of its
-own.
+While the queue is empty, the thread zeroes blocks ahead of the log and prepares the next segment, so that the
+hot path is a single system call. The queue is unbounded, so the caller must limit what is in flight.
 
-Compaction: `mark_snapshot` waits its turn among the appends. `compact` raises `first_index` at once, so
-no reader needs any more what the thread then removes, one segment at a time and other work in between. What
-is left to remove when the process ends, a later `compact` removes.
+Compaction: `mark_snapshot` is queued in order with the appends. `compact` raises `first_index` at once, so no
+reader needs the segments that the thread then removes one at a time, between other work. Segments that remain
+when the process exits are removed by a later `compact`.
 """
 
 import threading
@@ -78,7 +75,7 @@ _SYNC_MARKER, _STOP = _SyncMarker(), _Stop()
 
 
 class Wal:
-    """See the module's chapter. Every method but the thread's own belongs to the loop's thread."""
+    """A write-ahead log with a writer thread. Call all public methods from the event loop's thread."""
 
     def __init__(
         self,
@@ -89,7 +86,7 @@ class Wal:
         cache_bytes: int,
         keys: FileKeys | None = None,
     ) -> None:
-        """Recovers. For a directory of another kind than the real one; otherwise use `open`."""
+        """Recover the log in `directory`. Use `open` instead unless the directory is not a real one."""
         self._directory = directory
         self._log = log
         self._durable = DurableLog(directory, identity, segment_bytes, cache_bytes, keys)
@@ -99,16 +96,17 @@ class Wal:
         self._thread: threading.Thread | None = None
         self._closed = False
         self._failed = False  # written by the writer's thread, read by the loop's
-        self._given = 0  # items for the writer's thread, counted by the loop's …
-        self._taken = self._rests_after = 0  # … and by itself: so many it had finished when it began to wait
-        self._seen_idle = Index(0)  # the last entry, when it was last asked to seal
-        self.reclaim: Callable[[], None] | None = None  # while a borrower writes: what ends that
+        self._enqueued = 0  # items queued for the writer thread; written by the loop's thread
+        # Items dequeued: in total, and when the thread last began to wait
+        self._dequeued = self._idle_after = 0
+        self._seen_idle = Index(0)  # the last index when a sync marker was last requested
+        self.reclaim: Callable[[], None] | None = None  # ends the handoff; set while the C core writes
         self.counters = {
             "appends": 0,
             "batches": 0,  # groups made durable, one sync each
-            "syncs": 0,  # batches and seals
+            "syncs": 0,  # batches and sync markers
             "bytes": 0,  # written for batches
-            "write_us": 0,  # that batches took, their syncs included
+            "write_us": 0,  # time spent on batches, including their syncs
             "segments_removed": 0,
         }
         self._report(self._writer.recovered)
@@ -124,12 +122,12 @@ class Wal:
         cache_bytes: int = CACHE_BYTES_MAX,
         keys: FileKeys | None = None,
     ) -> "Wal":
-        """Recover the log in `directory`, or begin one. `identity` (say `cluster/node`) is written into it.
-        `keys`: it is encrypted.
+        """Recover the log in `directory`, or create it. `identity` (such as `cluster/node`) is stored in the
+        log. With `keys`, the log is encrypted.
 
-        Raises WalCorrupt (the log cannot be trusted), ConfigError (another identity, format or process, or a
-        directory that cannot be used), WalFailed (the disk refused). Whatever is raised, the directory is let
-        go.
+        Raises WalCorrupt if the log is damaged, WalFailed on a disk error, and ConfigError if the log has
+        another identity or format, another process uses it, or the directory is unusable. The directory is
+        unlocked again after any error.
         """
         real = RealDirectory(directory)
         try:
@@ -175,7 +173,7 @@ class Wal:
 
     @property
     def bytes_on_disk(self) -> int:
-        """Size of all segments, reserved space included."""
+        """The size of all segments, including reserved space."""
         return self._writer.sizes
 
     @property
@@ -186,7 +184,8 @@ class Wal:
         return self._durable.term(index)
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
-        """As `LogStorage.entries`. Raises WalCorrupt if what the disk gives back is not what was written."""
+        """Return entries like `LogStorage.entries`. Raises WalCorrupt if the data on disk differs from what
+        was written."""
         return self._durable.entries(low, high, bytes_max)
 
     def start(
@@ -194,8 +193,7 @@ class Wal:
         call_soon_threadsafe: Callable[..., object],
         on_failed: Callable[[BaseException], None],
     ) -> None:
-        """Begin to write. Callbacks run wherever `call_soon_threadsafe` takes them, which must be the loop's
-        thread."""
+        """Start the writer thread. `call_soon_threadsafe` must run callbacks on the loop's thread."""
         assert self._thread is None, "started once"
         self._call_soon = call_soon_threadsafe
         self._on_failed = on_failed
@@ -205,60 +203,70 @@ class Wal:
     def append(
         self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]
     ) -> None:
-        """Make these durable, hard state first; then call `on_durable`. Returns at once. An entry at an
-        existing index replaces it and everything after it. After a failure or `close` nothing is written and
-        nothing called."""
-        self._take_back()
+        """Queue `hard_state` and then `entries` for writing, and call `on_durable` once they are on disk.
+
+        An entry at an existing index replaces that entry and all later entries. After a failure or `close`,
+        nothing is written and no callback runs.
+        """
+        self._end_handoff()
         if not (self._closed or self._failed):
-            self._give(_Append(hard_state, entries, on_durable))
+            self._enqueue(_Append(hard_state, entries, on_durable))
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
-        """Behind what was appended, make durable that a verified snapshot up to `mark` is on this node's
-        disk; then call `on_durable`. If the log does not hold that entry and does not begin behind it, all
-        entries are dropped and the log begins behind it. Returns at once. A mark older than the newest
-        changes nothing (and calls `on_durable`)."""
-        self._take_back()
+        """Queue a record that a verified snapshot up to `mark` is on this node's disk, and call `on_durable`
+        once the record is durable.
+
+        If the log neither holds that entry nor starts right after it, all entries are dropped and the log
+        restarts after the mark. A mark older than the newest mark changes nothing, but `on_durable` is still
+        called.
+        """
+        self._end_handoff()
         if not (self._closed or self._failed):
-            self._give(_Mark(mark, on_durable))
+            self._enqueue(_Mark(mark, on_durable))
 
     def compact(self, up_to: Index) -> None:
-        """Forget the entries up to that one, which `snapshot` must cover. Their segments are removed in time,
-        but for those that hold later entries as well. Returns at once."""
-        self._take_back()
+        """Discard the entries up to `up_to`, which `snapshot` must cover. Segments that hold no later entries
+        are removed in the background."""
+        self._end_handoff()
         if not (self._closed or self._failed):
             self._durable.compact(up_to)
-            self._give(_Compact(up_to))
+            self._enqueue(_Compact(up_to))
 
     def seal(self) -> None:
-        """Say on the disk that everything so far was synced. Cheap when nothing was written since; for idle
-        moments."""
+        """Queue a sync marker, which records on disk that everything so far was synced. Call this
+        periodically; it is cheap if nothing has been written since the last marker."""
         if self._closed or self._writer.sealed:
             return
         was_idle, self._seen_idle = self._seen_idle == self.last_index, self.last_index
         if was_idle or self.reclaim is None:
-            self._take_back()
-            self._give(_SYNC_MARKER)
+            self._end_handoff()
+            self._enqueue(_SYNC_MARKER)
 
     def close(self) -> None:
-        """Write what was appended, seal, let the directory go. Blocks for a sync or two. Idempotent."""
+        """Write the queued appends and a sync marker, and unlock the directory. Blocks for a sync or two.
+        Idempotent."""
         if self._closed:
             return
-        self._take_back()
+        self._end_handoff()
         self._closed = True
         if self._thread is not None:
-            self._give(_STOP)
+            self._enqueue(_STOP)
             self._thread.join()
         self._durable.close()
         close: Any = getattr(self._directory, "close", None)
         if close is not None:
             close()
 
-    # A borrower writes (cluster/node/native_handoff.py)
+    # Handoff to the C core (cluster/node/native_handoff.py)
 
     def hand_off(self, reclaim: Callable[[], None]) -> Place | None:
-        """None while there is work. The borrower has to tell by `adopt` what is durable, and to `resume`
-        at the end and whenever `reclaim` is called."""
-        if self._closed or self._failed or self.reclaim or self._rests_after != self._given:
+        """Hand writing off to the C core and return where it continues. Returns None if the writer thread is
+        busy.
+
+        The caller must report durable records with `adopt`, and must call `resume` at the end or when
+        `reclaim` is called.
+        """
+        if self._closed or self._failed or self.reclaim or self._idle_after != self._enqueued:
             return None
         place = self._writer.hand_off()
         if place is None:
@@ -268,7 +276,8 @@ class Wal:
         return place._replace(descriptor=self._writer.file.fileno())
 
     def adopt(self, records: bytes, batches: int, write_us: int) -> Sequence[Entry]:
-        """They are durable, behind what is known here; so many syncs were made, and took so long."""
+        """Add `records`, which the C core has made durable at the end of the log, and return their entries.
+        `batches` and `write_us` update the counters."""
         written = self._writer.adopt(records)
         self._durable.on_written(written)
         counted = {"appends": batches, "batches": batches, "syncs": batches, "write_us": write_us}
@@ -277,16 +286,19 @@ class Wal:
         return written.entries
 
     def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
-        """Writing goes on here, once `let_go` has returned: it waits for what is still being written, and
-        says up to where there are zeros. OSError as any failed write."""
-        self.reclaim = None
-        self._give(_Resume(let_go, unfinished))
+        """Take writing back from the C core.
 
-    def _give(self, item: Item) -> None:
-        self._given += 1
+        The writer thread first calls `let_go`, which waits for writes in flight and returns the end of the
+        zeroed area. An OSError from `let_go` counts as a failed write.
+        """
+        self.reclaim = None
+        self._enqueue(_Resume(let_go, unfinished))
+
+    def _enqueue(self, item: Item) -> None:
+        self._enqueued += 1
         self._queue.put(item)
 
-    def _take_back(self) -> None:
+    def _end_handoff(self) -> None:
         if self.reclaim is not None:
             self.reclaim()
 
@@ -300,18 +312,18 @@ class Wal:
         except BaseException as error:
             self._fail(error)
 
-    def _take(self) -> Item:
+    def _dequeue(self) -> Item:
         item = self._queue.get()
-        self._taken += 1
+        self._dequeued += 1
         return item
 
     def _write_group(self) -> bool:
-        """Make what is queued durable. False once `close` was asked for and everything before it is
-        written."""
+        """Make the next group of queued items durable. Returns False once `close` has been called and
+        everything before it is written."""
         if self._queue.empty() and self._writer.idle():
             return True
-        self._rests_after = self._taken
-        item = self._take()
+        self._idle_after = self._dequeued
+        item = self._dequeue()
         group: list[_Append] = []
         size = 0
         while isinstance(item, _Append):
@@ -320,7 +332,7 @@ class Wal:
                 size += len(entry.payload)
             if size >= GROUP_BYTES_MAX or self._queue.empty():
                 break
-            item = self._take()
+            item = self._dequeue()
         if group:
             self._write(group)
         if isinstance(item, _Resume):
@@ -329,8 +341,8 @@ class Wal:
             self._mark(item)
         elif isinstance(item, _Compact) and self._writer.compact_step(item.up_to):
             self.counters["segments_removed"] += 1
-            self._taken -= 1
-            self._queue.put(item)  # what waits comes first
+            self._dequeued -= 1
+            self._queue.put(item)  # let other queued work run first
         if isinstance(item, _SyncMarker) and self._queue.empty() and self._writer.seal():
             self.counters["syncs"] += 1
         return not isinstance(item, _Stop)
@@ -340,12 +352,12 @@ class Wal:
         written = self._writer.write([(append.hard_state, append.entries) for append in group])
         self.counters["write_us"] += (time.monotonic_ns() - begin) // 1000
         self.counters["appends"] += len(group)
-        self._tell(written, [append.on_durable for append in group])
+        self._notify_loop(written, [append.on_durable for append in group])
 
     def _mark(self, item: _Mark) -> None:
-        self._tell(self._writer.mark_snapshot(item.mark.index, item.mark.term), [item.on_durable])
+        self._notify_loop(self._writer.mark_snapshot(item.mark.index, item.mark.term), [item.on_durable])
 
-    def _tell(self, written: Written, callbacks: Sequence[Callable[[], None]]) -> None:
+    def _notify_loop(self, written: Written, callbacks: Sequence[Callable[[], None]]) -> None:
         counters = self.counters
         if written.bytes_written:
             counters["batches"] += 1
@@ -355,7 +367,7 @@ class Wal:
 
     def _fail(self, error: BaseException) -> None:
         self._failed = True
-        if not isinstance(error, OSError):  # our bug, and as final as the disk's
+        if not isinstance(error, OSError):  # a bug, which is as final as a disk error
             failure: BaseException = error
         else:
             failure = WalFailed(f"writing the log failed: {error}")

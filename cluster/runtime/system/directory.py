@@ -1,15 +1,15 @@
-"""A real directory as the journal needs one (`cluster/wal/format.py`): private, locked, synced.
+"""A real directory for the WAL (`Directory` in `cluster/wal/format.py`): private, locked and synced.
 
-Files are 0600, directories 0700, names are relative to a directory descriptor, never followed through a
-symbolic link and created exclusively. The directory is locked with flock for as long as it is open, so that
-two processes can't write one log. `write_durable` is one system call where the system has RWF_DSYNC (Linux),
-because each return from a system call has to win the interpreter lock again.
+Files have mode 0600 and directories 0700. Names are relative to a directory descriptor, symbolic links are
+not followed, and files are created exclusively. The directory is locked with flock while it is open, so that
+two processes cannot write one log. `write_durable` is one system call where RWF_DSYNC exists (Linux), because
+every return from a system call has to reacquire the GIL.
 
-A directory keeps some descriptors in reserve: connections that take all others must not
-cost the log its next file.
+A directory keeps spare descriptors, so that the WAL can open its next segment even if connections have used
+up all others.
 
-Large files are removed gently. A file system that gives back 200 MB at once keeps every fdatasync beside it
-waiting for some 40 ms (ext4 with `discard`), and with it every write of a client.
+Large files are removed gradually. Freeing 200 MB at once delays every concurrent fdatasync, and so every
+client write, by about 40 ms (ext4 with `discard`).
 """
 
 import errno
@@ -24,16 +24,16 @@ from pathlib import Path
 from azimuth.cluster.errors import ConfigError
 
 _DSYNC = getattr(os, "RWF_DSYNC", 0)
-_FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)  # macOS: fsync alone does not reach the platter
+_FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)  # macOS: fsync alone does not flush the drive's cache
 _SET_LEASE = getattr(fcntl, "F_SETLEASE", None)  # Linux
 SPARE_DESCRIPTORS = 32
-GENTLY_BYTES = 16 << 20  # and more
+GENTLY_BYTES = 16 << 20  # files of at least this size are removed gradually
 STEP_BYTES, STEP_PAUSE_S = 8 << 20, 0.005
 _FLAGS = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def sync_file(descriptor: int) -> None:
-    """Data and size of the file are on the disk when this returns."""
+    """Flush the file's data and size to disk."""
     if _FULL_SYNC is not None:
         fcntl.fcntl(descriptor, _FULL_SYNC)
     else:
@@ -41,7 +41,7 @@ def sync_file(descriptor: int) -> None:
 
 
 class RealFile:
-    """A `File` of the journal. Not for several writers at once."""
+    """A WAL `File` backed by a file descriptor. It does not support concurrent writers."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -53,7 +53,8 @@ class RealFile:
         return os.fstat(self._descriptor).st_size
 
     def data_end(self) -> int:
-        """Reserved blocks that were never written count as holes: a fresh segment is not read through."""
+        """Return the position after the last data in the file. Reserved blocks that were never written count
+        as holes, so a new segment need not be read in full."""
         size = self.size()
         try:
             end = 0
@@ -62,7 +63,7 @@ class RealFile:
                 end = os.lseek(self._descriptor, start, os.SEEK_HOLE)
             return size
         except OSError as error:
-            return end if error.errno == errno.ENXIO else size  # no data behind `end`; or cannot tell
+            return end if error.errno == errno.ENXIO else size  # ENXIO: no data after `end`
         except AttributeError:
             return size
 
@@ -70,7 +71,7 @@ class RealFile:
         data = os.pread(self._descriptor, size, position)
         if len(data) == size or not data:
             return data
-        pieces = [data]  # one read ends at 2 GB, or where a signal came
+        pieces = [data]  # a single read stops at 2 GB or at a signal
         while data and (size := size - len(data)) > 0:
             position += len(data)
             data = os.pread(self._descriptor, size, position)
@@ -90,7 +91,7 @@ class RealFile:
             self.sync()
             return
         count = os.pwritev(self._descriptor, [data], position, _DSYNC)
-        if count < len(data):  # a nearly full disk, or a signal: say the rest
+        if count < len(data):  # a short write (nearly full disk, or a signal): write the rest
             self.write_durable(position + count, data[count:])
 
     def sync(self) -> None:
@@ -103,11 +104,11 @@ class RealFile:
 
 
 class RealDirectory:
-    """A `Directory` of the journal, made if it does not exist. Raises ConfigError if another process has
-    it."""
+    """A WAL `Directory` on the file system, created if necessary. Raises ConfigError if another process has
+    locked it."""
 
     def __init__(self, path: Path, what: str = "log directory") -> None:
-        """`what` it is called in errors."""
+        """Open and lock `path`. `what` names the directory in error messages."""
         try:
             make_directories(path)
             self._descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
@@ -118,7 +119,7 @@ class RealDirectory:
         except BlockingIOError as error:
             os.close(self._descriptor)
             raise ConfigError(f"the {what} {path} is in use by another process") from error
-        except OSError as error:  # NFS, say, locks no directories
+        except OSError as error:  # NFS, for example, cannot lock directories
             os.close(self._descriptor)
             raise ConfigError(
                 f"cannot lock the {what} {path}: {error.strerror}; put it on a local disk"
@@ -139,7 +140,7 @@ class RealDirectory:
             except OSError as error:
                 if error.errno != errno.EMFILE or not self._spare:
                     raise
-            os.close(self._spare.pop())  # another thread may be faster: then the next one
+            os.close(self._spare.pop())  # retry; another thread may take the freed descriptor first
         self._save_descriptors()
         return descriptor
 
@@ -165,15 +166,15 @@ class RealDirectory:
         os.rename(old, new, src_dir_fd=self._descriptor, dst_dir_fd=self._descriptor)
 
     def unlink(self, name: str) -> None:
-        """The name is gone at once; what a large file takes is free a little later."""
+        """Remove the name at once. The space of a large file is freed gradually in the background."""
         descriptor = -1
-        with suppress(OSError):  # no descriptor left, say: then not gently
+        with suppress(OSError):  # without a free descriptor, remove the file in one step
             if os.stat(name, dir_fd=self._descriptor, follow_symlinks=False).st_size >= GENTLY_BYTES:
                 descriptor = os.open(name, _FLAGS, dir_fd=self._descriptor)
         try:
             os.unlink(name, dir_fd=self._descriptor)
             if descriptor >= 0 and is_ours_alone(descriptor):
-                with suppress(RuntimeError):  # no thread to be had
+                with suppress(RuntimeError):  # no thread can be started
                     threading.Thread(target=give_back, args=(descriptor,), daemon=True).start()
                     descriptor = -1  # the thread closes it
         finally:
@@ -184,7 +185,7 @@ class RealDirectory:
         os.fsync(self._descriptor)
 
     def close(self) -> None:
-        """Gives the lock back. Idempotent."""
+        """Close the directory and release its lock. Idempotent."""
         if self._descriptor >= 0:
             for descriptor in (self._descriptor, *self._spare):
                 os.close(descriptor)
@@ -193,7 +194,8 @@ class RealDirectory:
 
 
 def is_ours_alone(descriptor: int) -> bool:
-    """Of a file without this name: no process has it under another one, or open (fcntl(2), F_SETLEASE)."""
+    """Return whether an unlinked file has no other name and no other open descriptor (F_SETLEASE in
+    fcntl(2))."""
     if _SET_LEASE is None or os.fstat(descriptor).st_nlink:
         return False
     try:
@@ -204,7 +206,8 @@ def is_ours_alone(descriptor: int) -> bool:
 
 
 def give_back(descriptor: int) -> None:
-    """The file's blocks, a few at a time. If we end before, the kernel gives back the rest."""
+    """Free an unlinked file's blocks in small steps, then close it. If the process exits first, the kernel
+    frees the rest."""
     try:
         left = os.fstat(descriptor).st_size
         while left > 0:
@@ -218,15 +221,15 @@ def give_back(descriptor: int) -> None:
 
 
 def expanded(path: str | os.PathLike[str]) -> str:
-    """A path as a shell would have it: out of a file, say, it comes with its `~` or `$HOME`."""
+    """Return `path` with `~` and environment variables expanded, as a shell would."""
     return os.path.expandvars(os.path.expanduser(path))
 
 
 def make_directories(path: Path) -> None:
-    """Create `path` and what lacks above it, and make each new name durable in its parent."""
+    """Create `path` and its missing parents, and make each new name durable."""
     for directory in reversed([path, *path.parents]):
         if directory.is_dir():
-            continue  # systems differ in what mkdir says then
+            continue  # systems differ in the error that mkdir returns here
         try:
             os.mkdir(directory, 0o700)
         except FileExistsError:
@@ -235,7 +238,7 @@ def make_directories(path: Path) -> None:
 
 
 def sync_directory(path: Path) -> None:
-    """The names in it are on the disk when this returns."""
+    """Flush the entries of the directory `path` to disk."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -244,9 +247,10 @@ def sync_directory(path: Path) -> None:
 
 
 def save_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
-    """After a crash the file is the old one or the new one. Raises OSError."""
+    """Replace the file `path` with `data`, so that a crash leaves the old or the new contents. Raises
+    OSError."""
     temporary = path.with_name(f".{path.name}.{os.getpid()}.new")
-    temporary.unlink(missing_ok=True)  # left by a dead process that had our pid
+    temporary.unlink(missing_ok=True)  # left by a dead process with the same pid
     try:
         file = os.open(temporary, _FLAGS | os.O_CREAT | os.O_EXCL, mode)
         try:  # no file object: live/faults/shim.py must see each call

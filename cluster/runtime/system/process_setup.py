@@ -1,4 +1,4 @@
-"""What a node needs of its process, whatever it runs: clock, descriptors, memory, log lines, exit codes."""
+"""Process-level services for any node: clock, descriptor limit, allocator tuning, logging and exit codes."""
 
 import ctypes
 import io
@@ -23,21 +23,22 @@ EXIT_USAGE = 64
 EXIT_CORRUPT = 65
 EXIT_BUG = 70
 EXIT_DISK = 74
-LOG_NAME = "node.log"  # what `azimuth up` calls the standard error of a node
+LOG_NAME = "node.log"  # the file to which `azimuth up` redirects a node's stderr
 LOG_BYTES_MAX = 32 << 20
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # of malloc.h
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # from malloc.h
 MEMORY_KEPT_BYTES = 256 << 20
-DESCRIPTORS_A_SESSION = 2  # its own, and as many to the engine: for WATCH, what blocks, subscriptions
+DESCRIPTORS_A_SESSION = 2  # the client's socket, and a lane for WATCH, blocking commands or subscriptions
 BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def now_us() -> int:
-    """Microseconds since boot, suspended time included: rule 3 of runtime/main.py."""
+    """Return the microseconds since boot, including time in suspend, so that leases expire during a
+    suspend."""
     return time.clock_gettime_ns(BOOTTIME) // 1000
 
 
 def process_age_us() -> int:
-    """How long this process has run: Python's own start is part of a restart. 0 where that cannot be told."""
+    """Return how long this process has run, including Python's startup, or 0 if that is unknown."""
     try:
         fields = Path("/proc/self/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
         born_us = int(fields[19]) * 1_000_000 // os.sysconf("SC_CLK_TCK")
@@ -47,15 +48,15 @@ def process_age_us() -> int:
 
 
 def raise_descriptors(sessions_max: int, beside: int) -> int:
-    """Let this process open as many files and connections as it is allowed to, up to what it can use. Returns
-    how many clients fit with `beside` others: a log that finds no descriptor for its next segment ends the
-    node."""
+    """Raise the limit on open files as far as needed and allowed. Return how many clients fit, at most
+    `sessions_max`, with `beside` descriptors reserved. The reserve matters because a node exits if its WAL
+    cannot open the next segment."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = beside + DESCRIPTORS_A_SESSION * sessions_max
     if hard != resource.RLIM_INFINITY:
         wanted = min(wanted, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
-        with suppress(ValueError, OSError):  # macOS knows a limit that it does not tell
+        with suppress(ValueError, OSError):  # macOS has a limit that it does not report
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
@@ -64,11 +65,10 @@ def raise_descriptors(sessions_max: int, beside: int) -> int:
 
 
 def keep_memory() -> None:
-    """Let the allocator keep what it was given, up to MEMORY_KEPT_BYTES at the end of its heap.
+    """Make glibc's allocator keep freed memory, up to MEMORY_KEPT_BYTES at the end of its heap.
 
-    glibc maps large blocks one by one and gives them back, so every copy of a large value touches fresh
-    pages: a page fault for each 4 KB, six times what the copy itself costs, on the loop. Does nothing
-    elsewhere than on glibc.
+    By default glibc maps and unmaps each large block, so every copy of a large value touches fresh pages. The
+    page faults cost the event loop six times as much as the copy itself. Does nothing without glibc.
     """
     with suppress(OSError, AttributeError):
         libc = ctypes.CDLL(None)
@@ -77,8 +77,8 @@ def keep_memory() -> None:
 
 
 class Stderr(io.TextIOBase):
-    """Standard error as far as it can be written. Its disk may be the full one that the node is about to end
-    for: a process that reports why it ends must still end, and with the right exit code."""
+    """A standard error stream that ignores write errors. A node that exits because its disk is full must
+    still exit with the right code, even if stderr is on that disk."""
 
     def write(self, text: str) -> int:
         with suppress(OSError):
@@ -87,7 +87,8 @@ class Stderr(io.TextIOBase):
 
 
 def rotate_stderr(path: Path) -> None:
-    """Begin anew if our standard error is this file, and it has grown too long. One older file is kept."""
+    """Rotate the file `path` if it is this process's stderr and exceeds LOG_BYTES_MAX. One older file is
+    kept."""
     with suppress(OSError):
         own = os.fstat(2)
         if own.st_size > LOG_BYTES_MAX and os.path.samestat(own, os.stat(path)):
@@ -98,8 +99,8 @@ def rotate_stderr(path: Path) -> None:
 
 
 class JsonLog:
-    """A `Log` of one JSON object a line, on stderr. `always`: fields of each. `history` keeps some of them,
-    too."""
+    """A `Log` that writes one JSON object per line to stderr. `always` holds fields for every line. `history`
+    also stores selected events."""
 
     def __init__(self, history: History | None = None, **always: object) -> None:
         self._history = history
@@ -130,12 +131,13 @@ class JsonLog:
 
 
 def leave_no_core() -> None:
-    """Neither this process nor an engine: a core dump is its memory, plain, on a disk."""
+    """Disable core dumps for this process and its engines, because a dump would write unencrypted data to
+    disk."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
 
 
 def exit_code_of(error: BaseException) -> int:
-    """What a node that ends with this error tells its supervisor (docs/operations.md)."""
+    """Return the exit code for a node that ends with `error` (docs/operations.md)."""
     match error:
         case WalCorrupt():
             return EXIT_CORRUPT

@@ -1,8 +1,7 @@
-"""Where an engine's socket lies if the name of its own directory is too long for one.
+"""A temporary directory for an engine's socket, used if the engine's own path is too long for a unix socket.
 
-It gets a directory in the system's temporary one; a link in the engine's own directory says which. The
-engine's node removes it. A node that was killed cannot: the command that kills nodes does it, or the node at
-its next start.
+A symbolic link in the engine's directory points to the temporary directory. The node removes both when the
+engine ends. If the node is killed, the command that killed it or the node's next start removes them.
 """
 
 import os
@@ -15,14 +14,14 @@ LINK = "socket"
 
 
 def make_socket_directory(engine_directory: Path) -> Path:
-    """Raises OSError."""
+    """Create a temporary directory, link to it from `engine_directory`, and return it. Raises OSError."""
     made = Path(tempfile.mkdtemp(prefix=PREFIX))
     (engine_directory / LINK).symlink_to(made)
     return made
 
 
 def remove_socket_directory(engine_directory: Path) -> None:
-    """What the link names, but only a directory such as we make; and the link. Nothing if there is none."""
+    """Remove the link in `engine_directory`, if any, and its target if `make_socket_directory` created it."""
     link = engine_directory / LINK
     if not link.is_symlink():
         return
@@ -33,6 +32,6 @@ def remove_socket_directory(engine_directory: Path) -> None:
 
 
 def remove_socket_directories(node_directory: Path) -> None:
-    """Of all engines of a node that is dead: it may have been making a snapshot."""
+    """Remove the socket directories of all engines of a dead node, including a snapshot engine."""
     for link in node_directory.glob(f"*/{LINK}"):
         remove_socket_directory(link.parent)

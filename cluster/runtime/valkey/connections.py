@@ -1,14 +1,15 @@
 """The four kinds of connection between a node and its engine, as raw asyncio protocols.
 
-Each knows its own bytes and nothing of the engine's state: what it hears it tells its `Owner`, the
-`EngineInstance` in `engine.py`. asyncio's streams would cost a copy and a task switch per piece, and lanes
+Each protocol handles its own bytes and knows nothing of the engine's state. It reports events to its `Owner`,
+the `EngineInstance` in instance.py. asyncio's streams would cost a copy and a task switch per read, and lanes
 carry all client traffic.
 
-Feed and tap speak the replication protocol, once from the primary's side and once from the replica's:
+Feed and tap use the replication protocol. The node acts as the primary on the feed, and as a replica on the
+tap:
 
     feed   engine: PING, AUTH, REPLCONF …, PSYNC id offset+1
-           us:     +FULLRESYNC … RDB, or +CONTINUE; then effects
-    tap    us:     REPLCONF capa eof capa psync2, PSYNC id offset+1
+           node:   +FULLRESYNC … RDB, or +CONTINUE; then effects
+    tap    node:   REPLCONF capa eof capa psync2, PSYNC id offset+1
            engine: +CONTINUE; then effects
 """
 
@@ -34,7 +35,7 @@ FLUSH_POLL_S = 0.001
 
 
 class Owner(Protocol):
-    """Receives the events of feeds and taps."""
+    """The receiver of events from feeds and taps."""
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop: ...
@@ -58,8 +59,8 @@ def command(*words: bytes | str | int) -> bytes:
 
 
 def _hang_up(transport: asyncio.WriteTransport) -> None:
-    """Now: `abort` closes in a later turn of the loop. Until then the engine would give this connection what
-    other clients write, such as the element for a BLPOP, and that would be lost."""
+    """Shut the connection down immediately. `abort` alone closes it in a later turn of the loop, and until
+    then the engine could send it data that would be lost, such as the element for a BLPOP."""
     if not transport.is_closing() and (own := transport.get_extra_info("socket")) is not None:
         with suppress(OSError), socket.fromfd(own.fileno(), own.family, own.type) as connection:
             connection.shutdown(socket.SHUT_RDWR)
@@ -67,7 +68,8 @@ def _hang_up(transport: asyncio.WriteTransport) -> None:
 
 
 class LaneLink(asyncio.Protocol):
-    """A client connection. The hot path of the whole node: no parsing, no copy."""
+    """A lane: a connection to the engine for clients' commands. This is the node's hot path, so it neither
+    parses nor copies."""
 
     def __init__(
         self,
@@ -107,7 +109,7 @@ class LaneLink(asyncio.Protocol):
             self._transport.write(data)
 
     def close(self) -> None:
-        """Without a word."""
+        """Close the lane without calling `on_closed`."""
         self._on_closed = None
         self._open_lanes.pop(self, None)
         self._early.clear()
@@ -115,7 +117,7 @@ class LaneLink(asyncio.Protocol):
             _hang_up(self._transport)
 
     def end(self) -> None:
-        """Close and say so, once."""
+        """Close the lane and call `on_closed`, at most once."""
         on_closed = self._on_closed
         self.close()
         if on_closed is not None:
@@ -123,14 +125,14 @@ class LaneLink(asyncio.Protocol):
 
 
 class Admin(asyncio.Protocol):
-    """Orders and their answers, in order."""
+    """The node's control connection to the engine, which matches replies to commands in order."""
 
     def __init__(self, on_lost: Callable[[], None]) -> None:
         self._on_lost = on_lost
         self._transport: asyncio.WriteTransport | None = None
         self._reader = hiredis.Reader()
         self._waiting: deque[Callable[[object], None]] = deque()
-        self.answered = 0  # replies ever received: grows as long as the engine is alive
+        self.answered = 0  # total replies received; keeps growing while the engine is alive
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.WriteTransport, transport)
@@ -147,14 +149,14 @@ class Admin(asyncio.Protocol):
             self._on_lost()
 
     def call(self, on_reply: Callable[[object], None], *words: bytes | str | int) -> None:
-        """`on_reply` gets the parsed reply; an error reply is a hiredis.ReplyError. Never called once
-        closed."""
+        """Send a command and pass its parsed reply to `on_reply`. An error reply is a hiredis.ReplyError.
+        `on_reply` is never called after the connection has closed."""
         if self._transport is not None:
             self._waiting.append(on_reply)
             self._transport.write(command(*words))
 
     def pipeline(self, on_replies: Callable[[list[object]], None], *commands: tuple[str, ...]) -> None:
-        """Sends commands in one write, so that the engine normally executes nothing between them."""
+        """Send commands in one write, so that the engine normally executes nothing between them."""
         replies: list[object] = []
 
         def on_reply(reply: object) -> None:
@@ -173,10 +175,12 @@ class Admin(asyncio.Protocol):
 
 
 class Feed(asyncio.Protocol):
-    """A connection to our feed port: the primary's side of the replication handshake, then a pipe for bytes.
+    """The engine's connection to the feed port. The node answers the replication handshake as a primary and
+    then writes effects.
 
-    A snapshot goes through it past us (rdb_transfer.py), as fast as the engine takes it: between `hold`
-    and `release` what is written waits behind it, and the feed is full up."""
+    A snapshot is written directly to the socket (rdb_transfer.py), as fast as the engine reads it. Between
+    `hold` and `release`, other writes are buffered and the feed counts as full.
+    """
 
     def __init__(self, incarnation: Owner) -> None:
         self._incarnation = incarnation
@@ -184,14 +188,14 @@ class Feed(asyncio.Protocol):
         self._reader = hiredis.Reader()
         self._handshake_bytes = 0
         self._trusted = False
-        self._asked = False  # PSYNC came: whatever follows is REPLCONF ACK, or blank lines while it loads
+        self._asked = False  # PSYNC has arrived; only REPLCONF ACK or blank lines follow
         self._deadline: asyncio.TimerHandle | None = None
-        self._paused = False  # more than FEED_HIGH_BYTES are not taken
-        self.taken_slowly = False  # the engine takes no more of a snapshot just now
-        self._behind: list[bytes] | None = None  # what waits behind a snapshot; None: there is none under way
-        self.reported = False  # the node knows of this connection
-        self.offered: Offset | None = None  # what the engine said it holds
-        self.answered = False  # PSYNC was: effects may follow
+        self._paused = False  # more than FEED_HIGH_BYTES are unsent
+        self.taken_slowly = False  # sending a snapshot is currently blocked by the engine
+        self._behind: list[bytes] | None = None  # writes buffered behind a snapshot; None: no snapshot
+        self.reported = False  # the node has been notified of this connection
+        self.offered: Offset | None = None  # the offset that the engine reported in PSYNC
+        self.answered = False  # PSYNC has been answered, so effects may follow
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -208,11 +212,11 @@ class Feed(asyncio.Protocol):
         self._reader.feed(data)
         try:
             while not self._asked and (words := self._reader.gets()) is not False:
-                self._oncommand(words)
+                self._on_command(words)
         except hiredis.ProtocolError:
             self.close()
 
-    def _oncommand(self, words: object) -> None:
+    def _on_command(self, words: object) -> None:
         match words:
             case [bytes(name), *rest]:
                 pass
@@ -240,8 +244,8 @@ class Feed(asyncio.Protocol):
         return self._paused or self._behind is not None
 
     @property
-    def starves(self) -> bool:
-        """The engine waits for more of a snapshot, and so do we: the disk is slow."""
+    def is_starved(self) -> bool:
+        """Whether the engine is waiting for snapshot data that the node is still reading from disk."""
         return self._behind is not None and not self.taken_slowly
 
     def pause_writing(self) -> None:
@@ -268,12 +272,12 @@ class Feed(asyncio.Protocol):
             self._transport.write(data)
 
     def hold(self) -> None:
-        """A snapshot is to be sent."""
+        """Buffer all writes until `release`, so that a snapshot can be sent first."""
         self._behind = []
 
     async def hand_off(self, head: bytes) -> int | None:
-        """Send `head`. Then the connection, as a descriptor to be closed, on which the snapshot follows; None
-        if it is gone."""
+        """Send `head` and return a duplicate descriptor on which to write the snapshot. The caller must close
+        it. Returns None if the connection is lost."""
         if self._transport is not None:
             self._transport.write(head)
         while self._transport is not None:
@@ -283,7 +287,7 @@ class Feed(asyncio.Protocol):
         return None
 
     def release(self) -> None:
-        """All of it is sent."""
+        """Send the writes that were buffered during the snapshot, and stop buffering."""
         behind, self._behind = self._behind or [], None
         for data in behind:
             self.write(data)
@@ -302,7 +306,8 @@ class Feed(asyncio.Protocol):
 
 
 class Tap(asyncio.Protocol):
-    """Plays replica of our own engine. `offset` is where we stand: everything before it was reported."""
+    """A connection on which the node acts as a replica of its own engine. All effects before `offset` have
+    been reported."""
 
     def __init__(self, incarnation: Owner, replication_id: str, offset: Offset) -> None:
         self._incarnation = incarnation
@@ -333,10 +338,10 @@ class Tap(asyncio.Protocol):
         self._incarnation.events.on_effects(data)
 
     def _take_head(self, data: bytes) -> bytes:
-        """Consume the two answers of the handshake; returns the effects that came in the same piece.
+        """Consume the two replies of the handshake, and return the effects that follow them in `data`.
 
-        PSYNC must wait for the first answer: it is refused on a connection with unsent output. Blank lines
-        may precede an answer.
+        PSYNC must wait for the first reply, because the engine refuses it on a connection with unsent output.
+        Blank lines may precede a reply.
         """
         line, ending, rest = (self._head + data).lstrip(b"\r\n").partition(b"\r\n")
         self._head = line if not ending else b""
@@ -361,7 +366,8 @@ class Tap(asyncio.Protocol):
             self._incarnation.on_tap_lost(self)
 
     def hand_off(self) -> int | None:
-        """As `Tap` of cluster/node/native_handoff.py."""
+        """Stop reading and return a duplicate descriptor for the C core, or None if the tap is not open.
+        Implements `Tap` of cluster/node/native_handoff.py."""
         if not self.open or self._closed or self._transport is None:
             return None
         transport = cast(asyncio.Transport, self._transport)
@@ -377,7 +383,7 @@ class Tap(asyncio.Protocol):
             cast(asyncio.Transport, self._transport).resume_reading()
 
     def acknowledge(self) -> None:
-        """A replica that is silent for repl-timeout is dropped."""
+        """Send REPLCONF ACK, because the engine drops a replica that is silent for repl-timeout."""
         if self.open and self._transport is not None:
             self._transport.write(command("REPLCONF", "ACK", self.offset))
 

@@ -1,26 +1,27 @@
-"""Drives one unmodified Valkey (or Redis) process: the real `Engine`.
+"""The real `Engine`, which drives one unmodified Valkey (or Redis) process.
 
-It is always one process (process.py), and one `EngineInstance` (instance.py) from its start to its end.
+Each start of the engine has one process (process.py) and one `EngineInstance` (instance.py).
 
-Rules
-1. One start of the engine is one `EngineInstance`. Every connection, timer and callback belongs to a life,
-   and a life that is over says nothing more: events of a killed engine cannot surface.
-2. The node chooses the replication id and offset, so Valkey's offset *is* the position in the shard's
-   effect stream. An engine is believed to hold a prefix of that stream only if it names our replication id,
-   or the id it gave itself when it was promoted *by this driver in this life*. Whether that prefix is the
-   committed one is the node's to judge.
-3. Every doubt about the process ends in its death (`EngineInstance.fail`): SIGKILL first, then `on_died`.
-   Nothing is repaired.
-4. A process that connects to the feed port must show a secret drawn for this life. The engine learns it over
-   the unix socket and not on its command line, where the process list would show it.
+Rules:
+1. Every connection, timer and callback belongs to one `EngineInstance`. An instance that has ended emits no
+   more events, so events of a killed engine cannot surface.
+2. The node chooses the replication id and offset, so Valkey's offset *is* the position in the shard's effect
+   stream. An engine is trusted to hold a prefix of that stream only if it names the shard's replication id,
+   or the id that it generated when *this instance* promoted it. The node decides whether that prefix is
+   committed.
+3. Any doubt about the process is resolved by killing it (`EngineInstance.fail`): SIGKILL first, then
+   `on_died`. Nothing is repaired.
+4. A process that connects to the feed port must present a secret generated for this instance. The engine
+   receives the secret over the unix socket, because its command line is visible in the process list.
 5. The loop that boots engines must run in the process's main thread: on Linux the engine is killed when the
    *thread* that started it ends.
-6. A snapshot is never repaired, tried without its bad part, or taken for an empty one: an engine that breaks
-   off LOADS_MAX times is ended, and so is one whose file cannot be read.
+6. A snapshot is never repaired, partly loaded or treated as empty. The engine is killed if it aborts the load
+   LOADS_MAX times, or if the file cannot be read.
 
-Left out: TLS (all is loopback or a 0700 directory), a tap that resumes more than once per break. When the
-node itself is SIGKILLed, a socket directory made by mkdtemp (for long paths only) stays behind until the next
-boot in the same directory. An engine that spins in a digest, a dump or a load is not noticed.
+Not implemented: TLS (all connections use loopback or a 0700 directory), and resuming a broken tap more than
+once per break. If the node is killed with SIGKILL, a temporary socket directory (used only for long paths)
+remains until the next boot in the same directory. An engine that spins in a digest, a dump or a load is not
+detected.
 """
 
 import socket
@@ -40,7 +41,7 @@ from azimuth.cluster.types import Offset
 
 
 class ValkeyEngine(EngineState):
-    """An `Engine` that is a real process. One loop, one thread; `boot` needs the main thread (rule 5)."""
+    """An `Engine` backed by a real process. Use it from one event loop, which must run in the main thread."""
 
     _incarnation: EngineInstance | None = None
     _last_instance: EngineInstance | None = None  # for wait_ended
@@ -49,7 +50,7 @@ class ValkeyEngine(EngineState):
 
     @property
     def pid(self) -> int | None:
-        """Of the running process; None while there is none."""
+        """The engine's process id, or None while no process is running."""
         return None if self._incarnation is None else self._incarnation.process.pid
 
     def boot(self) -> None:
@@ -59,16 +60,16 @@ class ValkeyEngine(EngineState):
         self._incarnation.start()
 
     def set_parameters(self, parameters: Mapping[str, str]) -> None:
-        """Those that differ are told to the engine, now or when it boots."""
+        """Replace the parameters, and send the changed ones to the engine now or when it boots."""
         before, self.parameters = self.parameters, dict(parameters)
         for name, value in parameters.items():
             if self._incarnation is not None and value != before.get(name):
-                self._incarnation.tell_setting(name)
+                self._incarnation.send_setting(name)
 
     def set_place(self, place: str) -> None:
         self.place = place
         if self._incarnation is not None:
-            self._incarnation.tell_setting(PLACE_SETTING)
+            self._incarnation.send_setting(PLACE_SETTING)
 
     def feed_full(self, offset: Offset, snapshot: str | None) -> None:
         path = None if snapshot is None else self.snapshot_path(snapshot)
@@ -132,7 +133,8 @@ class ValkeyEngine(EngineState):
         return lane
 
     def connect(self) -> socket.socket:
-        """A client's socket without a lane. The caller closes it. OSError if there is no engine."""
+        """Return a new socket to the engine that is not managed as a lane. The caller must close it. Raises
+        OSError if there is no engine."""
         if self._incarnation is None:
             raise ConnectionRefusedError("there is no engine")
         return self._incarnation.connect()
@@ -163,7 +165,8 @@ class ValkeyEngine(EngineState):
             self._incarnation.dump(path, on_dumped)
 
     def snapshot_path(self, name: str) -> Path:
-        """Where that snapshot is. EngineError if it is no name, or this engine has no place for snapshots."""
+        """Return the path of the snapshot file `name`. Raises EngineError if the name is invalid or this
+        engine has no snapshot directory."""
         if self.snapshot_directory is None:
             raise EngineError("this engine has no place for snapshots")
         return self.snapshot_directory / checked_name(name)
@@ -174,12 +177,13 @@ class ValkeyEngine(EngineState):
             incarnation.end()
 
     async def wait_ended(self) -> None:
-        """Until the process last booted is gone and reaped. For an orderly end: `kill`, then this."""
+        """Wait until the most recently booted process has exited and been reaped. Call this after `kill` for
+        an orderly shutdown."""
         if self._last_instance is not None:
             await self._last_instance.process.ended
 
     def _on_instance_ended(self, incarnation: EngineInstance, reason: str) -> None:
-        """From a life that ended by itself."""
+        """Record and report the death of an instance that was not stopped by `kill`."""
         if self._incarnation is incarnation:
             self._incarnation = None
             self.trouble = self.last_death = reason

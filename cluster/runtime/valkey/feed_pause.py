@@ -9,10 +9,11 @@ HELD_BYTES_MAX: Final = 16 << 20  # beyond this the pause ends: replication matt
 
 
 class FeedPause:
-    """Passes effects on to `write` up to a limit, at first none, and holds the rest until `end`."""
+    """A buffer that passes effects on to `write` up to a limit, at first none, and holds the rest until
+    `end`."""
 
     def __init__(self, offset: Offset, write: Callable[[bytes], None]) -> None:
-        """`offset`: the end of what has been written so far."""
+        """Start the pause at `offset`, the end of the effects written so far."""
         self.is_active = True
         self._written = self._limit = offset
         self._write = write

@@ -1,15 +1,13 @@
-"""One start of an engine, until its end: the connections that a node keeps with it, and what is said on them.
+"""One run of an engine process: the node's connections to it, and the commands sent on them.
 
-    admin   unix socket, ours to it   orders (REPLICAOF, ROLE, INFO, DEBUG DIGEST), and the ping
-    feed    TCP loopback, it to us    we play its primary: committed effects go in
-    tap     unix socket, ours to it   we play its replica: effects come out, as they enter the log
-    lane    unix socket, ours to it   client traffic, as many as wanted
+    admin   unix socket, node to engine    control commands (REPLICAOF, ROLE, INFO, DEBUG DIGEST) and pings
+    feed    TCP loopback, engine to node   the node acts as primary: committed effects go in
+    tap     unix socket, node to engine    the node acts as replica: effects come out and enter the log
+    lane    unix socket, node to engine    client traffic, on any number of connections
 
-Every connection, timer and callback belongs to a life, and a life that is over says nothing more: events of a
-killed engine cannot surface. The rules are those of engine.py; the process itself is in process.py.
-
-The file is long because an answer on one connection may cross with any event on another: a developer who
-changes one of them has to see them all.
+Every connection, timer and callback belongs to one instance. An instance that has ended emits no more events,
+so events of a killed engine cannot surface. A reply on one connection may race with any event on another.
+engine.py lists the rules, and process.py manages the process itself.
 """
 
 import asyncio
@@ -38,10 +36,10 @@ from azimuth.cluster.runtime.valkey.rdb_transfer import receive_dump, send_snaps
 from azimuth.cluster.runtime.valkey.state import EngineState
 from azimuth.cluster.types import Offset
 
-STANDING_RETRY_S = 0.002
-LOADS_MAX = 3  # that an engine breaks off before its snapshot is not to its taste
-PRESSURE_CHECK_S = 0.1  # an engine that loads a snapshot grows by some 10 MB in this time
-EXIT_GRACE_S = 1.0  # how long a lost admin connection may wait for the exit code that explains it
+OFFSET_RETRY_S = 0.002
+LOADS_MAX = 3  # aborted loads after which a snapshot counts as unloadable
+PRESSURE_CHECK_S = 0.1  # an engine that loads a snapshot grows by about 10 MB in this time
+EXIT_GRACE_S = 1.0  # after losing a connection, wait this long for the exit code that explains it
 
 
 class State(Enum):
@@ -54,7 +52,7 @@ class State(Enum):
 
 
 class EngineInstance:
-    """From one start of the process to its end."""
+    """One incarnation of the engine, from the start of its process to its exit."""
 
     def __init__(self, engine: EngineState, on_over: Callable[["EngineInstance", str], None]) -> None:
         self._on_over = on_over
@@ -65,21 +63,21 @@ class EngineInstance:
         self.state = State.BOOTING
         self.process = EngineProcess(engine.directory, self.loop)
         self._own_id: str | None = None  # the replication id the engine gave itself when last promoted
-        self._answer_pending = False  # our last word on the feed is not known to be taken
-        self._loading: str | None = None  # the snapshot last answered with, until it is known to be loaded
-        self._loads_failed = 0  # in a row
-        self._long_orders = 0  # that are not answered yet and may take long
-        self._worked_s = 0.0  # since its last answer
-        self._used_s = 0.0  # processor time it had used when last looked at
+        self._answer_pending = False  # the engine is not yet known to have accepted the last PSYNC answer
+        self._loading: str | None = None  # the snapshot that was last sent, until it is known to be loaded
+        self._loads_failed = 0  # consecutive aborted loads
+        self._long_commands = 0  # unanswered commands that may take long
+        self._worked_s = 0.0  # time that the engine has worked since its last reply
+        self._used_s = 0.0  # the engine's CPU time at the last check
         self._version = ""
-        self._stream_database = 0  # of a detached engine: where the stream stood that it was fed
+        self._stream_database = 0  # the database selected in the feed when the engine was detached
         self._offset_awaited = False
-        self._promotions = 0  # tells a promotion's late answers from a newer one's
+        self._promotions = 0  # distinguishes late replies to an earlier promotion
         self._admin: Admin | None = None
         self._memory: EngineMemory | None = None
         self._feed_server: asyncio.Server | None = None
         self._feed_port = 0
-        self._feed_conns: set[Feed] = set()  # closed all alike, so their order does not matter
+        self._feed_conns: set[Feed] = set()  # all are closed together, so the order does not matter
         self._feed: Feed | None = None
         self._tap: Tap | None = None
         self._tap_resuming = False
@@ -133,7 +131,7 @@ class EngineInstance:
         self.process.start(argv, engine.guard, engine.nice, self._on_exit)
 
     async def _connect_admin(self) -> None:
-        """The socket appears some 10 ms after the start."""
+        """Open the admin connection, retrying until the socket appears about 10 ms after the start."""
         admin = Admin(self._on_admin_lost)
         while True:
             try:
@@ -144,14 +142,16 @@ class EngineInstance:
         self._admin = admin
 
     async def _introduce(self) -> None:
-        """Check the engine's version, give it the feed's secret, report, and point it at the feed."""
+        """Check the engine's version, configure it and give it the feed's secret, report the boot, and make
+        it a replica of the feed."""
         info = parse_info(await self._ask("INFO", "server"))
         version = version_in_info(info)
         command_table = await self._ask("COMMAND")
         await self._ask("CONFIG", "SET", "masterauth", self.secret)
         self._version = version.split()[-1]
         try:  # Valkey 8.1 and later only
-            # By way of a file, Valkey 9.1 notices the end of the transfer up to 1 s late, in its cron.
+            # When it loads via a file, Valkey 9.1 notices the end of the transfer up to 1 s late, in its
+            # cron.
             await self._ask("CONFIG", "SET", "repl-diskless-load", "flush-before-load")
         except EngineError:
             if self.engine.keys is not None:
@@ -159,10 +159,10 @@ class EngineInstance:
         with suppress(EngineError):  # Redis lacks it
             await self._ask("CONFIG", "SET", PLACE_SETTING, self.engine.place)
         for name in self.engine.parameters:
-            value = self._setting(name)  # it may have changed while the others were told
+            value = self._setting(name)  # the value may have changed while the others were being set
             try:
                 await self._ask("CONFIG", "SET", name, value)
-            except EngineError as error:  # an older engine need not have all of them
+            except EngineError as error:  # an older engine may lack some parameters
                 if value != PARAMETERS[name].default:
                     self.log.warning("parameter_refused", name=name, reason=str(error))
         if self.state is not State.BOOTING:
@@ -177,12 +177,12 @@ class EngineInstance:
         self._later(self.engine.ping_interval_s, self._tick)
         self.events.on_booted(version, command_table)
         if self.state is State.REPLICA:
-            self._order("REPLICAOF", "127.0.0.1", self._feed_port)
+            self._send("REPLICAOF", "127.0.0.1", self._feed_port)
 
     # -- memory
 
     def _manage_memory(self) -> None:
-        """Applies the node's memory budget. An engine with a low priority is watched instead."""
+        """Apply the node's memory budget, and start watching a low-priority engine for memory pressure."""
         engine, pid = self.engine, self.process.pid
         assert self._admin is not None and pid is not None
         if engine.memory is not None:
@@ -194,7 +194,8 @@ class EngineInstance:
             self._later(PRESSURE_CHECK_S, self._end_under_pressure)
 
     def _end_under_pressure(self) -> None:
-        """Ends this engine before the kernel has to choose a process, or to kill a whole container."""
+        """Kill this engine if memory is short, before the kernel has to choose a process or kill a whole
+        container. Otherwise check again later."""
         if shortage := self.process.memory_pressure():
             self.fail(shortage)
         else:
@@ -203,8 +204,8 @@ class EngineInstance:
     # -- the admin connection
 
     def _ask(self, *words: bytes | str | int) -> Awaitable[object]:
-        """A future of the reply; EngineError if it is an error. Only while booting, whose time limit guards
-        it."""
+        """Send a command and return a future of its reply, which raises EngineError for an error reply. Use
+        this only while booting, where the boot timeout applies."""
         assert self._admin is not None
         future: asyncio.Future[object] = self.loop.create_future()
 
@@ -219,12 +220,13 @@ class EngineInstance:
         self._admin.call(on_reply, *words)
         return future
 
-    def tell_setting(self, name: str) -> None:
-        """It has changed. An engine that is not connected yet will hear of all of them."""
+    def send_setting(self, name: str) -> None:
+        """Send the current value of setting `name` to the engine, retrying while it is busy. An engine that
+        is not connected yet gets all settings when it boots."""
 
         def on_reply(reply: object) -> None:
-            if isinstance(reply, hiredis.ReplyError) and says_busy(reply):
-                self._later(self.engine.ping_interval_s, lambda: self.tell_setting(name))
+            if isinstance(reply, hiredis.ReplyError) and is_busy_error(reply):
+                self._later(self.engine.ping_interval_s, lambda: self.send_setting(name))
 
         if name == "maxmemory" and self._memory is not None:
             self._memory.update()
@@ -232,26 +234,28 @@ class EngineInstance:
             self._call_unchecked(on_reply, "CONFIG", "SET", name, self._setting(name))
 
     def _setting(self, name: str) -> str:
-        """Returns a setting's value for CONFIG SET. `EngineMemory` sends the real value of "auto"."""
+        """Return a setting's value for CONFIG SET. `EngineMemory` sends the real value of "auto"."""
         value = self.engine.place if name == PLACE_SETTING else self.engine.parameters[name]
         return "0" if (name, value) == ("maxmemory", AUTO) else value
 
     def _call_unchecked(self, on_reply: Callable[[object], None], /, *words: bytes | str | int) -> None:
-        """Sends a command, if the engine is connected. `on_reply` also gets error replies."""
+        """Send a command if the engine is connected. `on_reply` also receives error replies."""
         if self.state is not State.OVER and self._admin is not None:
             self._admin.call(on_reply, *words)
 
-    def _order(self, *words: bytes | str | int) -> None:
-        """An order that cannot be refused by a sound engine."""
+    def _send(self, *words: bytes | str | int) -> None:
+        """Send a command that a healthy engine never refuses, and ignore the reply. An error reply kills the
+        engine."""
         self._call(lambda reply: None, *words)
 
     def _call(self, on_reply: Callable[[object], None], *words: bytes | str | int) -> None:
-        """`on_reply` is not called once this life is over; an error reply ends the life."""
+        """Send a command and pass its reply to `on_reply`, unless this instance has ended. An error reply
+        kills the engine, except BUSY in reply to ROLE."""
 
         def checked(reply: object) -> None:
             if self.state is State.OVER:
                 return
-            if isinstance(reply, hiredis.ReplyError) and not (words[0] == "ROLE" and says_busy(reply)):
+            if isinstance(reply, hiredis.ReplyError) and not (words[0] == "ROLE" and is_busy_error(reply)):
                 self.fail(f"refused {words[0]!s}: {reply}")
             else:
                 on_reply(reply)
@@ -260,8 +264,8 @@ class EngineInstance:
             self._admin.call(checked, *words)
 
     def _tick(self) -> None:
-        """Every ping interval. Counted in ticks and not in seconds, so that a node that was stopped itself
-        for a while does not blame its engine."""
+        """Ping the engine, kill it if it hangs, and do the periodic housekeeping. Silence is counted in ticks
+        instead of seconds, so that a node that was itself paused does not blame its engine."""
         self._later(self.engine.ping_interval_s, self._tick)
         if self._tap is not None:
             self._tap.acknowledge()
@@ -269,7 +273,7 @@ class EngineInstance:
         self.process.sample_oom_kills()
         assert self._admin is not None
         if self._admin.answered == self._answered_before:
-            self._silent_ticks = 0 if self._has_excuse() else self._silent_ticks + 1
+            self._silent_ticks = 0 if self._is_silence_expected() else self._silent_ticks + 1
             if self._silent_ticks * self.engine.ping_interval_s >= self.engine.hung_after_s:
                 self.fail(f"hung: no answer for {self.engine.hung_after_s:g} s")
             return
@@ -282,23 +286,27 @@ class EngineInstance:
             self._memory.check_full()
 
     def _on_pong(self, reply: object) -> None:
-        """-LOADING and -BUSY are answers too. But a script that has written cannot be killed, and might never
-        end."""
-        self.engine.busy_reply = b"-%s\r\n" % str(reply).encode() if says_busy(reply) else b""
+        """Record whether a script blocks the engine, and kill the engine after `busy_timeout_s` of that. A
+        script that has written cannot be killed and might never end. LOADING and BUSY replies still prove
+        liveness."""
+        self.engine.busy_reply = b"-%s\r\n" % str(reply).encode() if is_busy_error(reply) else b""
         self._busy_ticks = self._busy_ticks + 1 if self.engine.busy_reply else 0
         if self._busy_ticks * self.engine.ping_interval_s >= self.engine.busy_timeout_s:
             self.fail(f"a script has kept the engine busy for {self.engine.busy_timeout_s:g} s")
 
-    def _has_excuse(self) -> bool:
-        """It says nothing because it waits for us, or because it works on what we asked: a digest, a dump and
-        a load take as long as the data set is large. It works as long as it uses the processor.
+    def _is_silence_expected(self) -> bool:
+        """Return whether the engine's silence is expected, because it is waiting for snapshot data or is
+        working.
 
-        A long command gets as much time as a script. For an engine that is fed that is processor time: it may
-        have a low priority, and a new one would have to apply the same."""
-        if self._feed is not None and self._feed.starves:
+        A digest, a dump or a load takes time in proportion to the data set, and may continue as long as the
+        engine uses CPU. A long command gets as much time as a script. For an engine that is being fed, that
+        limit is in CPU time: the engine may have a low priority, and a replacement would have to apply the
+        same effects.
+        """
+        if self._feed is not None and self._feed.is_starved:
             return True
         before, self._used_s = self._used_s, self.process.used_s()
-        if self._long_orders or self._loading is not None:
+        if self._long_commands or self._loading is not None:
             return self._used_s != before
         interval_s = self.engine.ping_interval_s
         self._worked_s += interval_s if self._feed is None else min(self._used_s - before, interval_s)
@@ -309,14 +317,16 @@ class EngineInstance:
             self._fail_later("closed the admin connection")
 
     def _fail_later(self, reason: str) -> None:
-        """Mostly the process has just ended: let its exit code tell, but not for long."""
+        """Fail with `reason` after EXIT_GRACE_S. Usually the process has just exited, and its exit code
+        arrives first with a better reason."""
         self._later(EXIT_GRACE_S, lambda: self.fail(reason))
 
     # -- replica: the feed
 
     def on_psync(self, feed: Feed, replication_id: bytes, position: bytes) -> None:
-        """Behind a PING, so that the answer to a promotion just before, which names the engine's own id, is
-        read first."""
+        """Handle the engine's PSYNC and report its offset to the node. A PING goes first, so that the reply
+        to a recent promotion, which names the engine's own replication id, is processed before the
+        decision."""
         if self.state is not State.REPLICA:
             feed.close()
             return
@@ -331,7 +341,7 @@ class EngineInstance:
             if named in (self.engine.replication_id, self._own_id) and position.isdigit():
                 feed.offered = Offset(int(position) - 1)
                 self._loading, self._loads_failed = None, 0
-            elif self._loading is not None and self._on_load_broken_off():
+            elif self._loading is not None and self._on_load_aborted():
                 return
             feed.reported = True
             self.log.info("feed_requested", offset=feed.offered)
@@ -355,8 +365,8 @@ class EngineInstance:
             self.events.on_feed_lost()
 
     def feed_full(self, offset: Offset, snapshot: Path | None) -> None:
-        # What it holds under that id is to be thrown away. That stands even if the connection that asked is
-        # gone: the next one must not be fed on from there.
+        # The engine must discard what it holds under its own id. This applies even if the requesting
+        # connection is gone: the next connection must not continue from that data.
         self._own_id = None
         if self._feed is None or not self._feed.reported:
             return
@@ -378,19 +388,22 @@ class EngineInstance:
         except (OSError, EngineError) as error:
             self.fail(f"snapshot {snapshot.name}: {error}")
 
-    def _on_load_broken_off(self) -> bool:
-        """It asks for everything although it was given a snapshot. A connection may break; if it always does,
-        the engine does not want the snapshot. True if that is the end."""
+    def _on_load_aborted(self) -> bool:
+        """Count an aborted snapshot load, and return whether the engine was killed for it.
+
+        The engine has asked for a full sync although it was sent a snapshot. A connection may break
+        occasionally, but LOADS_MAX failures in a row mean that the engine rejects the snapshot.
+        """
         self._loads_failed += 1
         name, self._loading = self._loading, None
         if self._loads_failed < LOADS_MAX:
             return False
-        why = self.process.load_trouble()
+        why = self.process.load_error()
         self.fail(f"does not load snapshot {name}" + (why and f"; it said: {why}"))
         return True
 
-    def _on_taken(self) -> None:
-        """It holds what it was last given."""
+    def _on_answer_accepted(self) -> None:
+        """Record that the engine has accepted the last PSYNC answer, including its snapshot."""
         self._answer_pending = False
         self._loading, self._loads_failed = None, 0
 
@@ -398,7 +411,7 @@ class EngineInstance:
         if self._feed is None or not self._feed.reported:
             return
         if self._feed.offered != offset:
-            # The answer to an older request that crossed with a newer one: the engine will ask again.
+            # This answers an older request that raced with a newer one. The engine will ask again.
             self.log.warning("feed_answer_stale", offered=self._feed.offered, offset=offset)
             self._feed.close()
             return
@@ -406,7 +419,7 @@ class EngineInstance:
         self._feed.write(f"+CONTINUE {self.engine.replication_id}\r\n".encode())
 
     def feed(self, data: bytes) -> None:
-        # Bytes for a connection before this one must not come in front of the answer on this one.
+        # Effects meant for an earlier connection must not precede the PSYNC answer on this one.
         if self._feed is not None and self._feed.answered:
             self._feed.write(data)
 
@@ -414,31 +427,33 @@ class EngineInstance:
         return self._feed is not None and self._feed.full_up
 
     def ask_offset(self) -> None:
-        """While the engine does not stand in the stream, all askers wait for one answer."""
+        """Request the engine's offset for `on_offset`. Requests share one answer while the offset is not yet
+        known."""
         if not self._offset_awaited:
             self._offset_awaited = True
-            self._when_standing(self._report_offset)
+            self._when_offset_known(self._report_offset)
 
     def _report_offset(self, offset: Offset) -> None:
         self._offset_awaited = False
         self.events.on_offset(offset)
 
-    def _when_standing(self, act: Callable[[Offset], None]) -> None:
-        """Ask ROLE until the engine stands in the stream: as primary, or as replica that took our answer."""
+    def _when_offset_known(self, act: Callable[[Offset], None]) -> None:
+        """Poll ROLE until the engine has a valid offset, as a primary or a connected replica, and pass that
+        offset to `act`."""
 
         def on_role(role: object) -> None:
-            offset = self._standing(role)
+            offset = self._offset_in_role(role)
             if offset is None:
-                self._later(STANDING_RETRY_S, lambda: self._when_standing(act))
+                self._later(OFFSET_RETRY_S, lambda: self._when_offset_known(act))
             else:
-                self._on_taken()
+                self._on_answer_accepted()
                 act(offset)
 
         self._call(on_role, "ROLE")
 
-    def _standing(self, role: object) -> Offset | None:
-        """The offset in a ROLE reply; None from an engine that is loading, not connected, not yet ours, or
-        that a script keeps busy."""
+    def _offset_in_role(self, role: object) -> Offset | None:
+        """Return the offset in a ROLE reply. Returns None if the engine is loading, disconnected, busy with a
+        script, or a primary that this instance has not promoted."""
         match role:
             case [b"master", int(offset), *_] if self.state in (State.PRIMARY, State.DETACHED):
                 return Offset(offset)
@@ -450,25 +465,26 @@ class EngineInstance:
     # -- primary: the tap
 
     def promote(self) -> None:
-        """Not before the engine has taken what the node last said on the feed; mostly that is known."""
+        """Promote the engine to primary, once it is known to have accepted the last PSYNC answer on the
+        feed."""
         if self.state is State.OVER:
-            return  # on_died is on its way
+            return  # on_died is already scheduled
         assert self.state is State.REPLICA, f"promote in state {self.state.value}"
         self.state = State.PROMOTING
         self._promotions += 1
         promotion = self._promotions
         if self._answer_pending:
-            self._when_standing(lambda offset: self._promote(promotion))
+            self._when_offset_known(lambda offset: self._promote(promotion))
         else:
             self._promote(promotion)
 
     def _promote(self, promotion: int) -> None:
         if self.state is not State.PROMOTING or promotion != self._promotions:
             return
-        old_feeds, self._feed = list(self._feed_conns), None  # the engine closes them; not a loss
+        old_feeds, self._feed = list(self._feed_conns), None  # the engine closes them, which is expected
         if self._memory is not None:
             self._memory.before_promotion()
-        self._order("REPLICAOF", "NO", "ONE")
+        self._send("REPLICAOF", "NO", "ONE")
 
         def on_info(reply: object) -> None:
             for feed in old_feeds:
@@ -478,12 +494,12 @@ class EngineInstance:
         self._call(on_info, "INFO", "replication")
 
     def _on_promotion(self, promotion: int, info: dict[str, str]) -> None:
-        """`second_repl_offset` is one past the last byte under the feed's id: where the tap begins, to the
-        byte."""
+        """Open the tap at the exact offset of the promotion. `second_repl_offset` in `info` is one past the
+        last byte under the previous replication id."""
         before, self._own_id = self._own_id, info["master_replid"]
         if self.state is not State.PROMOTING or promotion != self._promotions:
             return
-        lineage = info["master_replid2"]  # its own earlier id if it was not fed since its last promotion
+        lineage = info["master_replid2"]  # the engine's own earlier id, if it was not fed since then
         if lineage not in (self.engine.replication_id, before):
             self.fail("promoted before it was fed")
             return
@@ -505,8 +521,8 @@ class EngineInstance:
         self.events.on_promoted(tap.offset)
 
     def on_tap_lost(self, tap: Tap) -> None:
-        """Resume from where we stand under the engine's own id; the backlog holds what we missed, or it is
-        refused."""
+        """Reopen a broken tap at its current offset under the engine's own replication id. The engine refuses
+        if its backlog no longer holds the missed effects."""
         if self._tap is not tap or self.state is State.OVER:
             return
         if not tap.open or self._own_id is None:
@@ -532,7 +548,7 @@ class EngineInstance:
 
     def demote(self) -> None:
         if self.state is State.OVER:
-            return  # on_died is on its way
+            return  # on_died is already scheduled
         assert self.state in (State.PROMOTING, State.PRIMARY), f"demote in state {self.state.value}"
         self.state = State.REPLICA
         tap, self._tap, self._tap_resuming = self._tap, None, False
@@ -542,7 +558,7 @@ class EngineInstance:
             self.loop.call_soon(lane.end)
         if self._memory is not None:
             self._memory.before_demotion()
-        self._order("REPLICAOF", "127.0.0.1", self._feed_port)
+        self._send("REPLICAOF", "127.0.0.1", self._feed_port)
 
     # -- lanes, digest
 
@@ -558,7 +574,7 @@ class EngineInstance:
     def connect(self) -> socket.socket:
         connection = socket.socket(socket.AF_UNIX)
         try:
-            connection.setblocking(False)  # there is room in its backlog, or it is no engine to talk to
+            connection.setblocking(False)  # a healthy engine has space in its listen backlog
             connection.connect(str(self.process.socket))
         except OSError:
             connection.close()
@@ -566,58 +582,61 @@ class EngineInstance:
         return connection
 
     def ask_info(self, on_info: Callable[[bytes], None]) -> None:
-        """All that INFO tells; nothing while a script keeps the engine busy."""
+        """Pass the reply to INFO ALL to `on_info`, or b"" while a script keeps the engine busy."""
         if self._admin is not None:
             self._admin.call(lambda reply: on_info(reply if isinstance(reply, bytes) else b""), "INFO", "all")
 
     def ask_slow_log(self, on_entries: Callable[[list[Any]], None]) -> None:
-        """All that it keeps; nothing while a script keeps it busy."""
+        """Pass all slow log entries to `on_entries`, or [] while a script keeps the engine busy."""
         if self._admin is not None:
             self._admin.call(
                 lambda reply: on_entries(reply if isinstance(reply, list) else []), "SLOWLOG", "GET", -1
             )
 
     def ask_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        """Asks for DEBUG DIGEST between two ROLEs, and retries until both report the same offset. It is no
+        """Send DEBUG DIGEST between two ROLEs, and retry until both report the same offset. This is not a
         transaction, because Redis refuses every command after MULTI while its memory is full."""
 
         def on_replies(replies: list[object]) -> None:
-            self._long_orders -= 1
+            self._long_commands -= 1
             before, digest, after = replies
-            offset = self._standing(after)
-            if not isinstance(digest, bytes) and not says_busy(digest):
+            offset = self._offset_in_role(after)
+            if not isinstance(digest, bytes) and not is_busy_error(digest):
                 self.fail(f"answered DEBUG DIGEST with {digest!r}")
-            elif not isinstance(digest, bytes) or offset is None or offset != self._standing(before):
-                self._later(STANDING_RETRY_S, lambda: self.ask_digest(on_digest))
+            elif not isinstance(digest, bytes) or offset is None or offset != self._offset_in_role(before):
+                self._later(OFFSET_RETRY_S, lambda: self.ask_digest(on_digest))
             else:
                 on_digest(offset, digest.decode())
 
         if self._admin is not None:
-            self._long_orders += 1
+            self._long_commands += 1
             self._admin.pipeline(on_replies, ("ROLE",), ("DEBUG", "DIGEST"), ("ROLE",))
 
     def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        """A replica's digest leaves out hash fields from the moment they expire, so that it changes while
-        nothing is written. In Valkey's import mode nothing expires, and the client that imports is shown
-        everything. Engines without that mode have no such fields, or count them always.
+        """Request a digest that does not depend on the time, from an engine that will not be fed again.
 
-        Scores of -0 that a load would turn into 0 are changed first (negative_zero.py)."""
+        A replica's digest omits hash fields as soon as they expire, so it changes even without writes. In
+        Valkey's import mode nothing expires, and the importing client sees everything. Engines without that
+        mode either have no expiring fields or always count them. Scores of -0 that a load would turn into 0
+        are normalised first (negative_zero.py).
+        """
 
         def on_mode(reply: object) -> None:
             if self.state is State.REPLICA and not isinstance(reply, hiredis.ReplyError):
                 self._detach()
-            self._order("CONFIG", "SET", "replica-read-only", "no")  # for engines without import mode
-            self._order(*normalize_as_on_load())
+            self._send("CONFIG", "SET", "replica-read-only", "no")  # for engines without import mode
+            self._send(*normalize_as_on_load())
             self.ask_digest(on_digest)
 
         def ask_mode(offset: Offset) -> None:
             if self._admin is not None:
                 self._admin.call(on_mode, "CONFIG", "SET", "import-mode", "yes")
 
-        self._when_standing(ask_mode)
+        self._when_offset_known(ask_mode)
 
     def _detach(self) -> None:
-        """Only in import mode."""
+        """Disconnect the engine from the feed and make it a primary that expires nothing. Import mode must be
+        on."""
 
         def on_primaries(reply: object) -> None:
             found = re.search(rb" db=(\d+) ", reply) if isinstance(reply, bytes) else None
@@ -628,15 +647,18 @@ class EngineInstance:
 
         self._call(on_primaries, "CLIENT", "LIST", "TYPE", "master")
         self.state = State.DETACHED
-        self._feed = None  # the engine closes it; not a loss
-        self._order("REPLICAOF", "NO", "ONE")
-        self._order("CLIENT", "IMPORT-SOURCE", "ON")
+        self._feed = None  # the engine closes it, which is expected
+        self._send("REPLICAOF", "NO", "ONE")
+        self._send("CLIENT", "IMPORT-SOURCE", "ON")
 
     # -- snapshots
 
     def dump(self, snapshot: Path, on_dumped: Callable[[str], None]) -> None:
-        """SAVE and not BGSAVE: no client waits for this engine, and a fork would double its memory. Unless
-        the file is to be encrypted."""
+        """Write the data set to the file `snapshot`, and call `on_dumped` with an error message or "".
+
+        SAVE is used instead of BGSAVE, because no client waits for this engine and a fork would double its
+        memory. An encrypted snapshot is received over a replication connection instead.
+        """
         keys, needs_new_version = self.engine.keys, True
 
         def on_keyspace(reply: object) -> None:
@@ -644,32 +666,36 @@ class EngineInstance:
             needs_new_version = not isinstance(reply, bytes) or rdb_version.needs_new_version(reply)
 
         def on_ready(reply: object) -> None:
-            self._long_orders -= 1
+            self._long_commands -= 1
             if self.state is State.OVER:
                 return
             if keys is None and isinstance(reply, hiredis.ReplyError):
-                said = self.process.last_words()
-                on_dumped(f"snapshot {snapshot.name}: SAVE was refused: {reply}; the engine said: {said}")
+                last_line = self.process.last_words()
+                on_dumped(
+                    f"snapshot {snapshot.name}: SAVE was refused: {reply}; the engine said: {last_line}"
+                )
             else:
                 self._spawn_task(self._take_dump(snapshot, needs_new_version, on_dumped))
 
         def save(offset: Offset) -> None:
             if self._admin is not None:
-                self._long_orders += 1
+                self._long_commands += 1
                 if self.state is State.DETACHED:
-                    self._say_stream_database()
+                    self._set_stream_database()
                 self._admin.call(on_keyspace, "INFO", "keyspace")
                 self._admin.call(on_ready, "SAVE" if keys is None else "PING")
 
-        self._when_standing(save)
+        self._when_offset_known(save)
 
-    def _say_stream_database(self) -> None:
-        """An RDB tells the engine that loads it in which database the stream is. A replica writes down
-        where its primary was, a primary where its own stream is: a message in that database brings it there.
+    def _set_stream_database(self) -> None:
+        """Make the next RDB record the database that the feed had selected.
+
+        An RDB stores the selected database of the replication stream. A replica stores that of its primary's
+        stream, but a primary stores that of its own stream, so publish a message in the right database.
         """
-        self._order("SELECT", self._stream_database)
-        self._order("PUBLISH", "", "")
-        self._order("SELECT", 0)
+        self._send("SELECT", self._stream_database)
+        self._send("PUBLISH", "", "")
+        self._send("SELECT", 0)
 
     async def _take_dump(
         self, snapshot: Path, needs_new_version: bool, on_dumped: Callable[[str], None]
@@ -692,14 +718,15 @@ class EngineInstance:
     # -- the end
 
     def _on_exit(self, how: str) -> None:
-        """The process is gone, expected or not."""
+        """Handle the exit of the process, expected or not. `how` describes the exit."""
         if self._loading is not None and self.state is not State.OVER:
-            why = self.process.load_trouble()
+            why = self.process.load_error()
             how = f"while loading snapshot {self._loading}: {how}" + (why and f" ({why})")
         self.fail(how)
 
     def fail(self, reason: str) -> None:
-        """End this life and report it."""
+        """Kill the engine and report its death with `reason`. Does nothing if this instance has already
+        ended."""
         if self.state is State.OVER:
             return
         if failure := self.process.memory_failure():
@@ -711,7 +738,7 @@ class EngineInstance:
         self.loop.call_soon(self._on_over, self, reason)
 
     def end(self) -> None:
-        """End this life, silently. Idempotent."""
+        """Kill the engine and close all its connections without reporting its death. Idempotent."""
         if self.state is State.OVER:
             return
         self.state = State.OVER
@@ -751,10 +778,11 @@ class EngineInstance:
             self.fail(f"driver error: {error!r}")
 
     def _later(self, seconds: float, act: Callable[[], None]) -> None:
-        """Unless this life is over by then."""
+        """Call `act` after `seconds`, unless this instance has ended by then."""
         self.loop.call_later(seconds, lambda: None if self.state is State.OVER else act())
 
 
-def says_busy(reply: object) -> bool:
-    """A script keeps it busy, which is no fault of the engine's."""
+def is_busy_error(reply: object) -> bool:
+    """Return whether `reply` is a BUSY error, which means that a script is running and not that the engine
+    failed."""
     return isinstance(reply, hiredis.ReplyError) and str(reply).startswith("BUSY ")

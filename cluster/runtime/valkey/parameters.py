@@ -1,9 +1,9 @@
-"""Settings of the engine that are the users' business: `[engine.parameters]` in cluster.toml.
+"""The engine settings that users may change: `[engine.parameters]` in cluster.toml.
 
-The names are Valkey's, which MemoryDB's parameter groups have, too. What is not listed here belongs to the
-node, or would let engines of one shard differ in what they hold.
+The names are Valkey's, which MemoryDB's parameter groups also use. Other settings are either controlled by
+the node or would let the engines of one shard hold different data.
 
-Every node reads the file again when it changes, and tells its engine: no node has to be restarted.
+Every node reloads the file when it changes and updates its engine, so no restart is needed.
 """
 
 import os
@@ -24,7 +24,7 @@ AUTO: Final = "auto"  # for `maxmemory`: computed by each node (runtime/memory/n
 class Parameter(NamedTuple):
     default: str
     meaning: str
-    choices: tuple[str, ...] = ()  # else a whole number
+    choices: tuple[str, ...] = ()  # empty: the value is an integer
     least: int = 0
     most: int = 2**53
 
@@ -71,7 +71,8 @@ _EVENTS: Final = frozenset("KEg$lshzxetdmnA")
 
 
 def checked(values: Mapping[str, object], where: str) -> dict[str, str]:
-    """As they are written in TOML, or on a command line. ConfigError (one line)."""
+    """Validate parameters from TOML or a command line and return them as strings. Raises ConfigError, with
+    `where` before the parameter's name."""
     return {name: _checked(name, values[name], f"{where}{name}") for name in sorted(values)}
 
 
@@ -96,17 +97,19 @@ def _checked(name: str, value: object, where: str) -> str:
 
 
 def complete(values: Mapping[str, str]) -> dict[str, str]:
-    """With what holds where nothing is said, so that a line that is taken out has its effect."""
+    """Return `values` with defaults for all missing parameters, so that removing a line restores the
+    default."""
     return {name: values.get(name, parameter.default) for name, parameter in PARAMETERS.items()}
 
 
 def for_engine(parameters: Mapping[str, str]) -> dict[str, str]:
-    """All but those that a node minds itself: to its engine, clients are a few connections of the node."""
+    """Return the parameters to send to the engine. The node enforces `timeout` itself, because the engine
+    sees only the node's connections."""
     return {name: with_room(name, value) for name, value in parameters.items() if name != "timeout"}
 
 
 class ParameterFile:
-    """Notices that the description has changed."""
+    """A watcher that calls `on_change` when cluster.toml has changed."""
 
     def __init__(self, path: Path, on_change: Callable[[], None]) -> None:
         self._path = path
@@ -116,12 +119,12 @@ class ParameterFile:
     def _state(self) -> tuple[int, int]:
         try:
             found = os.stat(self._path)
-        except OSError:  # it is being replaced
+        except OSError:  # the file is being replaced
             return 0, 0
         return found.st_mtime_ns, found.st_ino
 
     def look(self) -> None:
-        """Now and then."""
+        """Call `on_change` if the file has changed since the last check. Call this periodically."""
         state = self._state()
         if state != self._seen and state != (0, 0):
             self._seen = state

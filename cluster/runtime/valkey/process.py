@@ -1,7 +1,7 @@
-"""One process of an engine, as the operating system sees it: its directory, its socket, its log, its end.
+"""An engine's operating system process: its directory, socket, log and exit.
 
-`guard.py` starts it so that it dies with ours. It must be started in the process's main thread: on Linux the
-engine is killed when the *thread* that started it ends.
+`guard.py` starts the engine so that it dies with the node. It must be started from the main thread, because
+on Linux the engine is killed when the *thread* that started it ends.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from azimuth.cluster.runtime.valkey.binary import (
     failed_allocation,
     guarded,
     last_words,
-    load_trouble,
+    load_error,
     used_s,
 )
 
@@ -55,23 +55,26 @@ class EngineProcess:
         self._loop = loop
         self._popen: subprocess.Popen[bytes] | None = None
         self._log = directory / LOG_NAME
-        self._log_begin = 0  # bytes in the log before this process's
+        self._log_begin = 0  # the log's size when this process started
         self._oom_kills: deque[int] = deque(maxlen=OOM_SAMPLES)  # recent values of the kernel's counter
 
     def prepare(self) -> None:
-        """The directory, as a new process needs it. OSError if that cannot be."""
+        """Create the engine's directory, remove stale files and choose the socket path. Raises OSError."""
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.directory.chmod(0o700)
         for pattern in _STALE_FILES:
             for stale in self.directory.glob(pattern):
                 stale.unlink()
-        remove_socket_directory(self.directory)  # a SIGKILLed node has left it
+        remove_socket_directory(self.directory)  # left behind if the node was killed
         if len(os.fsencode(self.socket)) > SOCKET_PATH_BYTES_MAX:
             self.socket = make_socket_directory(self.directory) / SOCKET_NAME
 
     def start(self, argv: Sequence[str], guard: str, nice: int, on_exit: Callable[[str], None]) -> None:
-        """Start the guard, which becomes (or watches) the engine. Takes about 1 ms of the loop. `on_exit` is
-        told how it ended. A process with `nice` is also the first to be killed when memory runs out."""
+        """Start the guard, which becomes (or watches) the engine. Blocks the loop for about 1 ms.
+
+        `on_exit` receives a description of the exit. A process with `nice` is also the first to be killed
+        when memory runs out.
+        """
         self.sample_oom_kills()
         with open_engine_log(self._log) as output:
             self._log_begin = output.tell()
@@ -82,7 +85,7 @@ class EngineProcess:
                 stderr=output,
                 close_fds=True,
                 env={**ENGINE_ENVIRONMENT, **os.environ},
-                umask=0o077,  # its snapshots are for us alone
+                umask=0o077,  # keep its snapshots private
                 start_new_session=nice > 0,  # see `be_nice`
             )
         self.pid = self._popen.pid
@@ -96,14 +99,14 @@ class EngineProcess:
         code = self._popen.wait()
         if not self.ended.done():
             self.ended.set_result(None)
-        # What it was writing may have taken the last free space; and it may take long to remove.
+        # A partial dump may have taken the last free space. Removing it can be slow, so use a thread.
         unfinished = self.directory / f"temp-{self._popen.pid}.rdb"
         with contextlib.suppress(RuntimeError):  # the loop is being closed: the next boot removes it
             self._loop.run_in_executor(None, _remove, unfinished)
         on_exit(describe_exit(code, self._log))
 
     def end(self) -> None:
-        """SIGKILL; `ended` follows."""
+        """Kill the process with SIGKILL. `ended` completes once it has been reaped."""
         if self._popen is None:
             self.ended.set_result(None)
         elif self._popen.stdin is not None:
@@ -114,22 +117,23 @@ class EngineProcess:
             remove_socket_directory(self.directory)
 
     def used_s(self) -> float:
-        """Processor time, so far."""
+        """Return the CPU time that the process has used, in seconds."""
         return used_s(self.pid)
 
     def last_words(self) -> str:
         return last_words(self._log)
 
-    def load_trouble(self) -> str:
-        """What it last had against an RDB; "" if nothing."""
-        return load_trouble(self._log, self._log_begin)
+    def load_error(self) -> str:
+        """Return the last RDB load error that this process logged, or ""."""
+        return load_error(self._log, self._log_begin)
 
     def sample_oom_kills(self) -> None:
-        """Records the kernel's count of OOM kills. Called periodically, so that old kills are not blamed."""
+        """Record the kernel's count of OOM kills. Call this periodically, so that old kills are not
+        blamed."""
         self._oom_kills.append(oom_kills())
 
     def memory_failure(self) -> str:
-        """Describes how the process ran out of memory, or returns "" if it did not. Call it before `end`."""
+        """Describe how the process ran out of memory, or return "" if it did not. Call this before `end`."""
         if self._popen is None:
             return ""
         if (size := failed_allocation(self._log, self._log_begin)) is not None:
@@ -139,7 +143,7 @@ class EngineProcess:
         return ""
 
     def memory_pressure(self) -> str:
-        """Describes a shortage of memory that ending this process would relieve, or returns ""."""
+        """Describe a shortage of memory that ending this process would relieve, or return ""."""
         resident = 0 if self.pid is None else process_memory(self.pid).resident_bytes
         pool = exhausted_pool(memory_pools(), resident)
         if pool is None:
@@ -186,14 +190,15 @@ def _remove(path: Path) -> None:
 
 
 def open_engine_log(path: Path) -> IO[bytes]:
-    """The engine's standard output. One older file is kept."""
+    """Open the log file for the engine's output, rotating it first if it is too large."""
     _rotate_log(path)
     flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC
     return os.fdopen(os.open(path, flags, 0o600), "ab")
 
 
 def _rotate_log(path: Path) -> bool:
-    """Of an engine that may be writing: it goes on at the beginning of the file."""
+    """Rotate the log if it is too large, and return whether it was. The file is copied and truncated, so a
+    running engine can keep writing to it."""
     if not path.exists() or path.stat().st_size <= LOG_BYTES_MAX:
         return False
     shutil.copyfile(path, old_of(path))

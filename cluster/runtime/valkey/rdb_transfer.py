@@ -1,10 +1,11 @@
-"""Snapshot files of a real engine: one goes in by its feed, one comes out of its directory.
+"""Transfer snapshot files into an engine over its feed, and out of an engine into the snapshot directory.
 
-A snapshot is a plain RDB. Going in, it is poured from the file into the connection by the kernel, at the word
-of a thread: a gigabyte in the hands of the event loop would keep clients waiting, a moment at a time.
+A snapshot is an ordinary RDB file. A worker thread sends it with sendfile, because passing a gigabyte through
+the event loop would repeatedly delay clients.
 
-Of an encrypted node an engine never sees a file. Going in, the thread opens the blocks itself. Coming out, we
-play a replica that wants everything, and encrypt what it is sent (`receive_dump`): SAVE would write it plain.
+The engine of an encrypted node never sees a file. The thread decrypts the blocks as it sends them. To take a
+snapshot, the node requests a full sync as a replica and encrypts the stream (`receive_dump`), because SAVE
+would write unencrypted data.
 """
 
 import asyncio
@@ -27,14 +28,14 @@ from azimuth.cluster.wal.encrypted_files import BLOCK_BYTES, EncryptedFile
 from azimuth.cluster.wal.encryption import FileKeys
 
 PIECE_BYTES = 1 << 20
-POLL_MS = 100  # after which it is seen that the connection is gone
+POLL_MS = 100  # how often a blocked sender checks whether the connection is gone
 RDB_END = b"\xff"  # the opcode in front of the CRC-64
-TRAILER_BYTES = 9  # both
+TRAILER_BYTES = 9  # the opcode and the CRC-64
 _sendfile = os.sendfile
 
 
 class DataFile(Protocol):
-    """A snapshot's data, to be read."""
+    """A snapshot's data file, open for reading."""
 
     def size(self) -> int: ...
     def read(self, position: int, size: int) -> bytes: ...
@@ -49,12 +50,14 @@ def open_data_file(path: Path, keys: FileKeys | None) -> DataFile:
 async def send_snapshot(
     feed: Feed, head: bytes, path: Path, crc32c: int | None, keys: FileKeys | None = None
 ) -> bool:
-    """`head`, `$<length>` and the file, on a feed on hold, which is released behind it. False if the
-    connection is gone. OSError or EngineError if it cannot be read, or not whole.
+    """Send `head`, `$<length>` and the file on a feed that is on hold, and then release the feed.
 
-    `crc32c`: of the whole file, whose last piece is not sent if it has another. None: the engine compares the
-    RDB's own checksum, and finds all damage but one: bytes behind the RDB's end it would take for effects. So
-    the end is looked at here.
+    Returns False if the connection is lost. Raises OSError or EngineError if the file is unreadable or
+    damaged.
+
+    If the file does not match `crc32c`, its last piece is not sent. Without `crc32c`, the engine verifies the
+    RDB's own checksum. That misses only bytes after the RDB's end, which the engine would take for effects,
+    so the end is checked here.
     """
     file = open_data_file(path, keys)
     try:
@@ -64,11 +67,13 @@ async def send_snapshot(
         descriptor = await feed.hand_off(head + b"$%d\r\n" % size)
         if descriptor is None:
             return False
-        work = asyncio.get_running_loop().run_in_executor(None, pour, file, size, descriptor, feed, crc32c)
+        work = asyncio.get_running_loop().run_in_executor(
+            None, write_to_socket, file, size, descriptor, feed, crc32c
+        )
         try:
             whole = await asyncio.shield(work)
         except asyncio.CancelledError:
-            feed.close()  # then the thread ends, and the files may be closed
+            feed.close()  # makes the thread exit, so that the files can be closed
             await asyncio.wait([work])
             raise
         finally:
@@ -78,12 +83,13 @@ async def send_snapshot(
     if whole:
         feed.release()
     else:
-        feed.close()  # if it does not know yet
+        feed.close()  # the feed may not have noticed the loss yet
     return whole
 
 
-def pour(file: DataFile, size: int, connection: int, feed: Feed, crc32c: int | None) -> bool:
-    """In a thread. `connection` does not block. False if it is gone."""
+def write_to_socket(file: DataFile, size: int, connection: int, feed: Feed, crc32c: int | None) -> bool:
+    """Write `file` to the non-blocking socket `connection`, verifying `crc32c` if given. Returns False if the
+    connection is lost. Runs in a worker thread."""
     poll = select.poll()
     poll.register(connection, select.POLLOUT)
     position = compared = crc = 0
@@ -91,7 +97,7 @@ def pour(file: DataFile, size: int, connection: int, feed: Feed, crc32c: int | N
     while position < size and feed.is_open:
         piece = min(size - position, PIECE_BYTES)
         if not isinstance(file, RealFile):
-            piece = min(piece, PIECE_BYTES - position % PIECE_BYTES)  # no block is opened twice
+            piece = min(piece, PIECE_BYTES - position % PIECE_BYTES)  # so that no block is decrypted twice
         if compared < position + piece and (crc32c is not None or not isinstance(file, RealFile)):
             data = file.read(compared, position + piece - compared)
             compared += len(data)
@@ -118,9 +124,11 @@ def pour(file: DataFile, size: int, connection: int, feed: Feed, crc32c: int | N
 
 
 def receive_dump(listener: Path, version: str, path: Path, keys: FileKeys) -> None:
-    """In a thread: all that the engine behind `listener` holds, as an encrypted file, in place of what is
-    there. `version`: of the engine, if what it writes is to be in its newest format. OSError, EngineError;
-    then there is no file."""
+    """Receive a full sync from the engine at socket `listener` and write it to `path`, encrypted.
+
+    This runs in a worker thread and replaces any existing file. Pass the engine's `version` to get its newest
+    RDB format. Raises OSError or EngineError, and then leaves no file.
+    """
     path.unlink(missing_ok=True)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     file = EncryptedFile(RealFile(descriptor), keys)
@@ -137,7 +145,8 @@ def receive_dump(listener: Path, version: str, path: Path, keys: FileKeys) -> No
 
 
 def _receive(connection: socket.socket, version: str, file: EncryptedFile) -> None:
-    """A stream of unknown length: an RDB, and the mark that was announced before it."""
+    """Request a full sync and write the RDB to `file`. The length is unknown: the stream ends with a marker
+    that the engine announces first."""
     connection.sendall(command("REPLCONF", "capa", "eof"))
     stream = cast(io.BufferedReader, connection.makefile("rb", buffering=PIECE_BYTES))
     if (line := stream.readline()) != b"+OK\r\n":
@@ -147,14 +156,14 @@ def _receive(connection: socket.socket, version: str, file: EncryptedFile) -> No
         stream.readline()  # an engine that refuses this has one format only
     connection.sendall(command("SYNC"))
     while (line := stream.readline()) == b"\n":
-        pass  # it is not ready yet
+        pass  # keepalives until the engine is ready
     if not line.startswith(b"$EOF:"):
         raise EngineError(f"answered SYNC with {line[:80]!r}")
     mark, position, data = line[len(b"$EOF:") :].strip(), 0, b""
     while not data.endswith(mark):
         more = stream.read1(PIECE_BYTES)
         if not more:
-            raise EngineError("broke off while it wrote the snapshot")
+            raise EngineError("closed the connection while sending the snapshot")
         data += more
         whole = (len(data) - len(mark)) // BLOCK_BYTES * BLOCK_BYTES
         if whole > 0:
@@ -164,14 +173,16 @@ def _receive(connection: socket.socket, version: str, file: EncryptedFile) -> No
 
 
 def take_dump(dump: Path, snapshot: Path, needs_new_version: bool) -> None:
-    """What SAVE has written becomes the snapshot. OSError."""
+    """Move the file that SAVE wrote to `snapshot`, labelled with the common RDB version unless
+    `needs_new_version`. Raises OSError."""
     if not needs_new_version:
         rdb_version.claim_common_version(dump)
     move(dump, snapshot)
 
 
 def move(source: Path, target: Path) -> None:
-    """In place of what is there. Across file systems it is copied first, so `target` is always whole."""
+    """Move `source` to `target`, replacing it atomically. Across file systems, copy to a temporary name
+    first."""
     try:
         source.replace(target)
         return

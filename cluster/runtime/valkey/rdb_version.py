@@ -1,8 +1,8 @@
-"""The version that an RDB file claims to have.
+"""Relabel an RDB file with an older format version, so that more engines can load it.
 
-Valkey 9 writes version 80 at the head of every RDB, and whatever came before it refuses that. But the only
-thing in there that it cannot read are hash fields that expire. Without one the file is, byte for byte behind
-its head, of version 11, which Valkey and Redis load from 7.2 on. So it gets the head that is true.
+Valkey 9 writes version 80 in the header of every RDB, which older engines refuse. But the only content that
+they cannot read is hash fields with an expiry time. Without such fields, everything after the header is byte
+for byte version 11, which Valkey and Redis load from 7.2 on.
 """
 
 import os
@@ -11,15 +11,15 @@ from pathlib import Path
 
 NEW_HEADS = (b"VALKEY080",)
 COMMON_HEAD = b"REDIS0011"
-CHECKSUM_BYTES = 8  # CRC-64/Jones of all before it, little-endian; 0: none
+CHECKSUM_BYTES = 8  # CRC-64/Jones of all preceding bytes, little-endian; 0: no checksum
 _POLYNOMIAL = 0x95AC9329AC4BC9B5  # reflected: the highest bit is x^0
 _ONE = 1 << 63
-_BYTE = _ONE >> 8  # x^8, what a further byte multiplies by
+_BYTE = _ONE >> 8  # x^8, the factor for each further byte
 _DATABASE = re.compile(rb"^db\d+:(.*)", re.MULTILINE)
 
 
 def needs_new_version(keyspace: bytes) -> bool:
-    """`keyspace`: what INFO keyspace says. May some hash have a field that expires?"""
+    """Return whether any hash may have an expiring field, according to the reply to INFO keyspace."""
     return any(
         b"keys_with_volatile_items=0" not in database.rstrip().split(b",")
         for database in _DATABASE.findall(keyspace)
@@ -27,7 +27,8 @@ def needs_new_version(keyspace: bytes) -> bool:
 
 
 def claim_common_version(path: Path) -> None:
-    """Of a file in which nothing needs a newer one. One of another version stays as it is."""
+    """Rewrite the header and checksum of a version 80 file to version 11, and leave other versions unchanged.
+    The file must hold no expiring hash fields."""
     with path.open("r+b", buffering=0) as file:
         old = os.pread(file.fileno(), len(COMMON_HEAD), 0)
         if old not in NEW_HEADS:
@@ -39,7 +40,8 @@ def claim_common_version(path: Path) -> None:
 
 
 def with_other_head(checksum: bytes, old: bytes, new: bytes, rest_bytes: int) -> bytes:
-    """The checksum of a file that begins with `new` instead of `old`, without reading the rest."""
+    """Return the file's checksum after its header `old` is replaced with `new`, without reading the remaining
+    `rest_bytes`."""
     value = int.from_bytes(checksum, "little")
     if value:  # CRCs without initial value are linear: that of the difference is the difference of the CRCs
         value ^= _multiply(crc64(old) ^ crc64(new), _power(_BYTE, rest_bytes))
@@ -47,7 +49,7 @@ def with_other_head(checksum: bytes, old: bytes, new: bytes, rest_bytes: int) ->
 
 
 def crc64(data: bytes) -> int:
-    """CRC-64/Jones, as engines compute it. For the head of a file."""
+    """Return the CRC-64/Jones of `data`, as engines compute it. This is slow, and meant only for a header."""
     crc = 0
     for byte in data:
         crc = _multiply(_BYTE, crc ^ byte)
@@ -55,7 +57,7 @@ def crc64(data: bytes) -> int:
 
 
 def _multiply(a: int, b: int) -> int:
-    """Of two polynomials over GF(2), modulo that of the CRC."""
+    """Multiply two polynomials over GF(2), modulo the CRC's polynomial."""
     product = 0
     while a:
         if a & _ONE:

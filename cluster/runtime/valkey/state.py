@@ -1,4 +1,4 @@
-"""What outlasts one start of an engine: its settings and its health."""
+"""The state that survives restarts of an engine: its settings and its health."""
 
 import asyncio
 import re
@@ -16,17 +16,21 @@ from azimuth.cluster.wal.encryption import FileKeys
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class EngineState:
-    """`replication_id` is 40 lower-case hex digits, one for the shard's whole life: a new one would make
-    every engine that holds data look foreign. `directory` is made, 0700, and belongs to this engine alone.
-    `hung_after_s`: a process that answers nothing for this long is killed; `busy_timeout_s`: so is one that
-    answers only that a script keeps it busy, which it says after the script's first 5 s. A node may replace
-    `events`.
-    `snapshot_directory`: where snapshots are; it must be there before they are. `nice`: how much of its share
-    of the processor the process leaves to others.
-    `crc32c_of` a snapshot's file, by name: it is compared here while it is sent, on another core than the
-    engine's. The engine then does not compare the RDB's own checksum, which takes it 40 % of a load, and its
-    dumps have none. EngineError for a name it does not know.
-    `keys`: snapshots are encrypted, and the engine writes no data to any disk.
+    """The settings and health of an engine across its restarts.
+
+    * `replication_id`: 40 lower-case hex digits that never change for a shard. With a new id, the data of
+      every engine would look foreign.
+    * `directory`: created with mode 0700 and used only by this engine.
+    * `events`: the receiver of the engine's events. A node may replace it.
+    * `hung_after_s`: the process is killed if it answers nothing for this long.
+    * `busy_timeout_s`: the process is killed if it answers only BUSY for this long. BUSY starts after a
+      script has run for 5 s.
+    * `snapshot_directory`: the location of snapshots, which must already exist.
+    * `nice`: how much the process's CPU priority is lowered.
+    * `crc32c_of`: returns the checksum of a snapshot file by name, or raises EngineError for an unknown name.
+      If set, the node verifies a snapshot while sending it, on another core than the engine's. The engine
+      then skips the RDB's own checksum, which takes 40 % of a load, and writes dumps without one.
+    * `keys`: if set, snapshots are encrypted and the engine writes no data to any disk.
     """
 
     binary: Path
@@ -46,15 +50,15 @@ class EngineState:
     nice: int = 0
     crc32c_of: Callable[[str], int] | None = None
     parameters: Mapping[str, str] = field(default_factory=dict)  # as CONFIG SET takes them
-    place: str = ""  # what functions read of their node (front/protocol/lua.py)
+    place: str = ""  # the node's details that functions can read (front/protocol/lua.py)
     keys: FileKeys | None = None
     memory: NodeMemory | None = None  # the source of `maxmemory` "auto"; None: "auto" means no limit
     run_id: str = field(default="", init=False)
     busy_reply: bytes = field(default=b"", init=False)
-    trouble: str = field(default="", init=False)  # why it last died; "" once it has booted again
+    trouble: str = field(default="", init=False)  # why the engine last died; "" once it has booted again
     deaths_in_a_row: int = field(default=0, init=False)  # without having booted in between
     deaths: int = field(default=0, init=False)  # since the node started
-    last_death: str = field(default="", init=False)  # the reason of the last one
+    last_death: str = field(default="", init=False)  # the reason for the most recent death
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"[0-9a-f]{40}", self.replication_id):

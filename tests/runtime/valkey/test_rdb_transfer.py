@@ -368,7 +368,7 @@ async def test_an_engine_that_hangs_in_a_dump_is_killed(make_valkey: Maker) -> N
     assert isinstance(engine, ValkeyEngine) and engine.pid is not None
     answers: list[str] = []
     os.kill(engine.pid, signal.SIGSTOP)
-    engine._incarnation._long_orders += 1  # type: ignore[union-attr]  # as if a SAVE had just been sent
+    engine._incarnation._long_commands += 1  # type: ignore[union-attr]  # as if a SAVE had just been sent
     engine.dump("one", answers.append)
     _, reason = await recorder.until_event("died")
     assert str(reason).startswith("hung")
