@@ -1,4 +1,5 @@
-"""One contract, every engine: the model, the bundled Valkey, and a Redis from PATH if there is one."""
+"""Test the `Engine` contract on every engine: the model, the bundled Valkey, and a Redis from PATH if
+present."""
 
 import asyncio
 
@@ -39,7 +40,8 @@ STREAM = b"".join(
 
 
 async def settled(recorder: Recorder, client: Client) -> bytes:
-    """All effects so far, once the tap has reached what ROLE says on the client's lane."""
+    """Wait until the tap reaches the offset that ROLE reports on the client's lane, and return all
+    effects."""
     offset = await client.role_offset()
     await recorder.until(lambda: recorder.position >= offset)
     assert recorder.position == offset
@@ -57,7 +59,7 @@ def in_pieces(stream: bytes, size: int) -> list[bytes]:
     return [stream[at : at + size] for at in range(0, len(stream), size)]
 
 
-async def test_a_new_engine_reports_its_version_and_commands_and_asks_for_everything(make: Maker) -> None:
+async def test_new_engine_reports_version_and_commands_and_requests_a_full_sync(make: Maker) -> None:
     _, recorder = await make()
     assert recorder.version
     assert isinstance(recorder.command_table, list)
@@ -67,7 +69,7 @@ async def test_a_new_engine_reports_its_version_and_commands_and_asks_for_everyt
 
 
 @pytest.mark.parametrize("size", [1, 7, 4096])
-async def test_a_stream_cut_anywhere_gives_the_same_data_and_offset(make: Maker, size: int) -> None:
+async def test_stream_split_anywhere_gives_the_same_data_and_offset(make: Maker, size: int) -> None:
     engine, recorder = await make()
     await fed(engine, recorder, in_pieces(STREAM, size))
     whole, whole_recorder = await make()
@@ -80,7 +82,7 @@ async def test_a_stream_cut_anywhere_gives_the_same_data_and_offset(make: Maker,
     assert await client.call("EXISTS", "k") == 0
 
 
-async def test_a_transaction_without_its_exec_moves_nothing(make: Maker) -> None:
+async def test_transaction_without_exec_changes_neither_data_nor_offset(make: Maker) -> None:
     engine, recorder = await make()
     before = pack("SELECT", 0) + pack("SET", "a", 1)
     await fed(engine, recorder, [before])
@@ -98,7 +100,7 @@ async def test_a_transaction_without_its_exec_moves_nothing(make: Maker) -> None
     assert await client.call("GET", "b") == b"2"
 
 
-async def test_a_dangling_transaction_is_forgotten_by_a_promotion(make: Maker) -> None:
+async def test_promotion_discards_an_incomplete_transaction(make: Maker) -> None:
     engine, recorder = await make()
     before = pack("SELECT", 0) + pack("SET", "a", 1)
     await fed(engine, recorder, [before])
@@ -111,7 +113,7 @@ async def test_a_dangling_transaction_is_forgotten_by_a_promotion(make: Maker) -
     assert await settled(recorder, client) == pack("SELECT", 0) + pack("INCR", "n")
 
 
-async def test_a_promotion_stands_where_the_stream_ended(make: Maker) -> None:
+async def test_promotion_offset_is_the_end_of_the_fed_stream(make: Maker) -> None:
     engine, recorder = await make()
     await fed(engine, recorder, [STREAM])
     engine.promote()
@@ -145,7 +147,7 @@ COMMANDS_AND_EFFECTS: list[tuple[Commands, Commands]] = [
 ]
 
 
-async def test_effects_are_these_bytes(make: Maker) -> None:
+async def test_commands_produce_the_expected_effects(make: Maker) -> None:
     _, recorder, client = await new_primary(make)
     seen = b""
     for commands, effects in COMMANDS_AND_EFFECTS:
@@ -156,7 +158,7 @@ async def test_effects_are_these_bytes(make: Maker) -> None:
         seen = everything
 
 
-async def test_a_place_is_propagated_as_a_score(make: Maker) -> None:
+async def test_geoadd_is_propagated_as_zadd(make: Maker) -> None:
     _, recorder, client = await new_primary(make)
     for place in (("13.361389", "38.115556"), ("13.361389", "38.115556"), ("-180", "85.05112878")):
         await client.call("GEOADD", "g", "CH", *place, "m")
@@ -165,7 +167,7 @@ async def test_a_place_is_propagated_as_a_score(make: Maker) -> None:
     assert (await settled(recorder, client)).lower() == b"".join(effects).lower()
 
 
-async def test_an_expired_key_is_deleted_by_an_effect_of_its_own(make: Maker) -> None:
+async def test_expired_key_produces_a_delete_effect(make: Maker) -> None:
     engine, recorder, client = await new_primary(make)
     await client.call("SET", "k", "v", "PX", 1)
     deletions = (pack("UNLINK", "k"), pack("DEL", "k"))
@@ -188,7 +190,7 @@ async def test_role_on_a_lane_covers_everything_before_it(make: Maker) -> None:
     assert bytes(recorder.effects).endswith(pack("RPUSH", "l", 49))
 
 
-async def test_the_recorded_stream_makes_an_equal_engine(make: Maker) -> None:
+async def test_replaying_the_tapped_stream_gives_an_identical_engine(make: Maker) -> None:
     first, recorder, client = await new_primary(make)
     for n in range(20):
         await client.call("SET", f"k{n % 7}", n, "EX", 100)
@@ -224,7 +226,7 @@ async def test_a_clean_demotion_continues_and_can_be_promoted_again(make: Maker)
     assert await settled(recorder, client) == pack("SELECT", 0) + pack("SET", "k", 3)
 
 
-async def test_a_dirty_demotion_is_wiped_by_a_full_feed(make: Maker) -> None:
+async def test_full_sync_after_demotion_discards_uncommitted_writes(make: Maker) -> None:
     engine, recorder, client = await new_primary(make)
     await client.call("SET", "never-committed", 1)
     stream = await settled(recorder, client)
@@ -273,7 +275,7 @@ async def test_a_demotion_closes_lanes_and_no_more_effects_come(make: Maker) -> 
     client.lane.write(pack("PING"))  # ignored
 
 
-async def test_a_lane_closed_by_us_says_nothing_more(make: Maker) -> None:
+async def test_lane_closed_by_the_node_gets_no_more_callbacks(make: Maker) -> None:
     engine, _, client = await new_primary(make)
     client.lane.write(pack("PING"))
     client.lane.close()
@@ -313,7 +315,7 @@ async def test_a_lane_of_a_stopped_engine_is_closed(make: Maker) -> None:
     assert not ours.closed.is_set(), "we know that we have closed it"
 
 
-async def test_promotion_without_a_stream_is_death(make: Maker) -> None:
+async def test_promotion_before_any_feed_kills_the_engine(make: Maker) -> None:
     engine, recorder = await make()
     await recorder.until_event("feed_requested", None)
     engine.promote()
@@ -346,7 +348,7 @@ async def test_an_engine_may_be_promoted_again_without_being_fed(make: Maker) ->
     assert await settled(recorder, client) == pack("SELECT", 0) + pack("INCR", "k")
 
 
-async def test_an_engine_may_be_promoted_in_the_same_breath_as_it_is_fed(make: Maker) -> None:
+async def test_engine_can_be_promoted_immediately_after_feed_full(make: Maker) -> None:
     engine, recorder = await make()
     await recorder.until_event("feed_requested", None)
     engine.feed_full(Offset(100), None)
@@ -380,7 +382,7 @@ async def test_a_watched_key_that_changed_stops_the_transaction(make: Maker) -> 
     assert await client.call("GET", "k") == b"1"
 
 
-async def test_a_blocked_client_is_served_in_turn_and_leaves_a_pop_in_the_stream(make: Maker) -> None:
+async def test_blocked_clients_are_served_in_order_and_propagated_as_pops(make: Maker) -> None:
     engine, recorder, other = await new_primary(make)
     first, second = Client(engine), Client(engine)
     first.lane.write(pack("BLPOP", "q", "empty", 0) + pack("ROLE"))
@@ -392,15 +394,15 @@ async def test_a_blocked_client_is_served_in_turn_and_leaves_a_pop_in_the_stream
     assert (await first.reply())[0] == b"master", "what follows waited"
     assert await second.reply() == [b"q", b"b"]
     assert await other.call("BLPOP", "q", 0) == [b"q", b"c"]
-    if isinstance(engine, ModelEngine):  # whose time its caller gives
+    if isinstance(engine, ModelEngine):  # the model's clock advances only on tick()
         asyncio.get_running_loop().call_later(0.1, engine.tick)
     assert await other.call("BLPOP", "q", "0.01") is None
     number = await second.call("CLIENT", "ID")
-    for how, heard in (("TIMEOUT", None), ("ERROR", "UNBLOCKED client unblocked via CLIENT UNBLOCK")):
+    for how, expected in (("TIMEOUT", None), ("ERROR", "UNBLOCKED client unblocked via CLIENT UNBLOCK")):
         second.lane.write(pack("BLPOP", "q", 0))
         while await other.call("CLIENT", "UNBLOCK", number, how) == 0:
             pass
-        assert (reply := await second.reply()) is None or str(reply) == heard
+        assert (reply := await second.reply()) is None or str(reply) == expected
     assert await other.call("MULTI") == b"OK"
     assert await other.call("BLPOP", "q", 0) == b"QUEUED"
     assert await other.call("EXEC") == [None], "in a transaction no client waits"
@@ -408,7 +410,7 @@ async def test_a_blocked_client_is_served_in_turn_and_leaves_a_pop_in_the_stream
     assert (await settled(recorder, other)).endswith(pushed + 3 * pack("LPOP", "q"))
 
 
-async def test_a_script_leaves_its_effects_in_one_piece(make: Maker) -> None:
+async def test_script_effects_are_wrapped_in_a_transaction(make: Maker) -> None:
     _, recorder, client = await new_primary(make)
     assert await client.call("EVAL", NUMBERED, 2, "n", "entries", "x") == 1
     assert await client.call("EVAL", NUMBERED, 2, "n", "entries", "y") == 2
@@ -418,22 +420,22 @@ async def test_a_script_leaves_its_effects_in_one_piece(make: Maker) -> None:
 
 
 @pytest.mark.parametrize("prefix", ["", "S"])
-async def test_messages_reach_subscribers_here_and_behind_the_stream(make: Maker, prefix: str) -> None:
+async def test_published_messages_reach_subscribers_on_primary_and_replica(make: Maker, prefix: str) -> None:
     engine, recorder, client = await new_primary(make)
     listener = Client(engine)
     name = f"{prefix}subscribe".lower().encode()
     assert await listener.call(f"{prefix}SUBSCRIBE", "news") == [name, b"news", 1]
     assert await client.call(f"{prefix}PUBLISH", "news", "x") == 1
     assert await client.call(f"{prefix}PUBLISH", "others", "x") == 0
-    told = [f"{prefix}message".lower().encode(), b"news", b"x"]
-    assert await listener.reply() == told
+    message = [f"{prefix}message".lower().encode(), b"news", b"x"]
+    assert await listener.reply() == message
     stream = await settled(recorder, client)
     replica, replica_recorder = await make()
     far = Client(replica)
     await feed_empty(replica, replica_recorder)
     assert await far.call(f"{prefix}SUBSCRIBE", "news") == [name, b"news", 1]
     replica.feed(stream)
-    assert await far.reply() == told
+    assert await far.reply() == message
     assert await listener.call(f"{prefix}UNSUBSCRIBE", "news") == [
         name.replace(b"sub", b"unsub"),
         b"news",

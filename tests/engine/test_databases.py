@@ -1,5 +1,8 @@
-"""The stream names a database only when it changes. So a replica that takes it up in the middle has to know
-in which one it stands: else writes land in another. For every engine."""
+"""Test that every engine tracks the selected database of the effect stream.
+
+The stream contains SELECT only when the database changes. A replica that resumes in the middle must know the
+selected database, or its writes go to the wrong one.
+"""
 
 import asyncio
 
@@ -24,7 +27,7 @@ from tests.support.engine_driver import (
 from tests.support.keys import file_keys
 
 IN_THREE = pack("SELECT", 0) + pack("SET", "k", "zero") + pack("SELECT", 3) + pack("SET", "k", "three")
-MORE = pack("APPEND", "k", "!")  # the same primary goes on, and need not select again
+MORE = pack("APPEND", "k", "!")  # the same primary continues without another SELECT
 
 
 async def fed(make: Maker, stream: bytes = IN_THREE, **options: object) -> tuple[Engine, Recorder]:
@@ -36,7 +39,7 @@ async def fed(make: Maker, stream: bytes = IN_THREE, **options: object) -> tuple
 
 
 async def values(engine: Engine, key: str = "k") -> dict[int, bytes]:
-    """Of a key, by database."""
+    """Return the value of `key` in each database that has it."""
     client = Client(engine)
     found = {}
     for database in range(DATABASES):
@@ -46,7 +49,7 @@ async def values(engine: Engine, key: str = "k") -> dict[int, bytes]:
     return found
 
 
-async def test_effects_name_the_database_where_it_changes(make: Maker) -> None:
+async def test_effects_contain_select_when_the_database_changes(make: Maker) -> None:
     engine, recorder, zero = await new_primary(make)
     three = Client(engine)
     assert await three.call("SELECT", 3) == b"OK"
@@ -59,7 +62,7 @@ async def test_effects_name_the_database_where_it_changes(make: Maker) -> None:
     multi, three_again = pack("MULTI"), pack("SELECT", 3)
     before = pack("SELECT", 3) + 2 * pack("INCR", "n") + pack("SELECT", 0) + pack("INCR", "n")
     after = pack("INCR", "n") + pack("SELECT", 5) + pack("INCR", "n") + pack("EXEC") + pack("INCR", "n")
-    # Redis selects the first one in front of the transaction.
+    # Redis puts the first SELECT before MULTI.
     assert stream in (before + multi + three_again + after, before + three_again + multi + after)
     assert await values(engine, "n") == {0: b"1", 3: b"3", 5: b"2"}
     other, _ = await fed(make, stream)
@@ -80,7 +83,7 @@ async def test_a_key_expires_in_its_own_database(make: Maker) -> None:
     assert await values(other) == {0: b"stays"}
 
 
-async def test_a_feed_that_broke_goes_on_in_its_database(make: Maker) -> None:
+async def test_resumed_feed_keeps_the_selected_database(make: Maker) -> None:
     engine, recorder = await fed(make)
     break_feed(engine)
     assert await recorder.until_event("feed_requested") == ("feed_requested", len(IN_THREE))
@@ -92,10 +95,8 @@ async def test_a_feed_that_broke_goes_on_in_its_database(make: Maker) -> None:
 
 @pytest.mark.parametrize("last_digest", [False, True])
 @pytest.mark.parametrize("encrypted", [False, True])
-async def test_an_engine_that_loads_a_snapshot_goes_on_in_its_database(
-    make: Maker, last_digest: bool, encrypted: bool
-) -> None:
-    """As a node makes one: the digest comes before the dump."""
+async def test_snapshot_keeps_the_selected_database(make: Maker, last_digest: bool, encrypted: bool) -> None:
+    """The digest is taken before the dump, as in a node."""
     options = {"keys": file_keys()} if encrypted else {}
     first, _ = await fed(make, **options)
     digest = await digest_of(first, last=last_digest)
@@ -110,8 +111,8 @@ async def test_an_engine_that_loads_a_snapshot_goes_on_in_its_database(
     assert await values(second) == {0: b"zero", 3: b"three!"}
 
 
-async def test_a_new_primary_says_where_it_is(make: Maker) -> None:
-    """An engine that was one before may stand anywhere."""
+async def test_new_primary_starts_its_stream_with_select(make: Maker) -> None:
+    """The replicas of a new primary may have any database selected."""
     engine, recorder = await fed(make)
     await promoted(engine, recorder)
     client = Client(engine)

@@ -1,7 +1,7 @@
-"""Whose answer is it? A feed's connection can break at any time, so a request may be dead before its answer.
+"""Test races between feed requests and their answers, on every engine.
 
-For every engine, as in `test_contract`. The node answers what it was last asked; what it says to a connection
-that is gone goes nowhere, and must not be taken for the answer to the next request.
+The feed's connection can break at any time, so a request may be obsolete before it is answered. An answer for
+a lost connection must be dropped, and must not be taken as the answer to the next request.
 """
 
 from collections.abc import Callable
@@ -32,32 +32,32 @@ THIRD = pack("SET", "k", 3)
 
 
 def break_feed(engine: Engine) -> None:
-    """The feed's connection is lost, if there is one."""
+    """Close the feed's connection, if there is one."""
     if isinstance(engine, ModelEngine):
         engine.break_feed()
-    elif (feed := life_of(engine)._feed) is not None:
+    elif (feed := instance_of(engine)._feed) is not None:
         feed.close()
 
 
-def life_of(engine: Engine) -> EngineInstance:
+def instance_of(engine: Engine) -> EngineInstance:
     assert isinstance(engine, ValkeyEngine)
     assert engine._incarnation is not None
     return engine._incarnation
 
 
 def when_lost(recorder: Recorder, act: Callable[[], None]) -> None:
-    """In the very turn in which the node is told, so before the engine asks again."""
-    told = recorder.on_feed_lost
+    """Call `act` in the same loop turn as `on_feed_lost`, before the engine can reconnect."""
+    original = recorder.on_feed_lost
 
     def on_feed_lost() -> None:
-        told()
+        original()
         act()
 
     recorder.on_feed_lost = on_feed_lost  # type: ignore[method-assign]
 
 
 async def dirty_replica(make: Maker) -> tuple[Engine, Recorder, int]:
-    """It was primary, has executed what was never committed, and asks for the stream from behind that."""
+    """Return a demoted primary that holds an uncommitted write and requests the stream after it."""
     engine, recorder, client = await new_primary(make)
     await client.call("SET", "never-committed", 1)
     offset = await client.role_offset()
@@ -67,7 +67,7 @@ async def dirty_replica(make: Maker) -> tuple[Engine, Recorder, int]:
 
 
 async def wiped(engine: Engine, recorder: Recorder) -> None:
-    """It asks for everything, gets it, and nothing of the old is left."""
+    """Assert that the engine requests a full sync, and that no old data remains after that sync."""
     assert await recorder.until_event("feed_requested") == ("feed_requested", None)
     engine.feed_full(Offset(0), None)
     engine.feed(FIRST)
@@ -79,7 +79,7 @@ async def wiped(engine: Engine, recorder: Recorder) -> None:
     assert recorder.log == []
 
 
-async def test_a_primary_has_no_feed_that_could_break(make: Maker) -> None:
+async def test_breaking_the_feed_of_a_primary_has_no_effect(make: Maker) -> None:
     engine, recorder, client = await new_primary(make)
     await client.call("SET", "k", 1)
     offset = await client.role_offset()
@@ -113,7 +113,7 @@ async def test_bytes_for_a_feed_that_broke_are_not_applied(make: Maker) -> None:
     assert recorder.log == []
 
 
-async def test_an_offset_asked_while_the_feed_is_down_is_told_when_it_is_up(make: Maker) -> None:
+async def test_offset_requested_while_the_feed_is_down_is_reported_after_it_resumes(make: Maker) -> None:
     engine, recorder = await make()
     await feed_empty(engine, recorder)
     engine.feed(FIRST)
@@ -128,8 +128,8 @@ async def test_an_offset_asked_while_the_feed_is_down_is_told_when_it_is_up(make
     await recorder.until(lambda: recorder.offset == len(FIRST))
 
 
-async def test_an_engine_to_be_wiped_whose_feed_is_down_asks_for_everything(make: Maker) -> None:
-    """Else it would be fed on, with what was never committed."""
+async def test_feed_full_on_a_lost_connection_forces_a_full_sync(make: Maker) -> None:
+    """Otherwise the engine would continue with uncommitted data."""
     engine, recorder, _ = await dirty_replica(make)
     when_lost(recorder, lambda: engine.feed_full(Offset(0), None))
     break_feed(engine)
@@ -137,12 +137,11 @@ async def test_an_engine_to_be_wiped_whose_feed_is_down_asks_for_everything(make
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])
-async def test_a_late_answer_is_not_taken_for_the_answer_to_a_request_that_was_not_seen(
-    make: Maker, kind: str
-) -> None:
-    """The engine has asked on a new connection, and the node is about to be told."""
+async def test_late_answer_is_not_applied_to_an_unreported_request(make: Maker, kind: str) -> None:
+    """The answer comes after the engine has sent PSYNC on a new connection, but before the node is
+    notified."""
     engine, recorder, _ = await dirty_replica(make)
-    incarnation = life_of(engine)
+    incarnation = instance_of(engine)
     on_psync = incarnation.on_psync
 
     def then_answer(feed: Feed, replication_id: bytes, position: bytes) -> None:

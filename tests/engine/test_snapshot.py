@@ -1,4 +1,4 @@
-"""Snapshots: what is dumped is loaded again, whole and at its offset, or not at all. For every engine."""
+"""Test on every engine that a snapshot loads completely and at its offset, or not at all."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -75,7 +75,7 @@ async def loaded(make: Maker, name: str, offset: int) -> tuple[Engine, Recorder]
     return engine, recorder
 
 
-async def test_what_was_dumped_is_loaded_whole_and_fed_on(make: Maker) -> None:
+async def test_dumped_snapshot_loads_completely_and_the_feed_continues(make: Maker) -> None:
     first, first_recorder = await fed(make)
     before = await digest_of(first)
     assert await dumped(first, "one") == ""
@@ -116,7 +116,7 @@ async def test_effects_follow_the_snapshot_without_waiting(make: Maker) -> None:
     assert await digest_of(second) == await digest_of(first)
 
 
-async def test_an_engine_may_be_promoted_in_the_same_breath_as_it_is_given_a_snapshot(make: Maker) -> None:
+async def test_engine_can_be_promoted_immediately_after_it_is_sent_a_snapshot(make: Maker) -> None:
     first, _ = await fed(make)
     assert await dumped(first, "one") == ""
     second, recorder = await make()
@@ -140,13 +140,13 @@ async def test_an_empty_data_set_has_a_snapshot_too(make: Maker) -> None:
     engine, recorder = await make()
     await feed_empty(engine, recorder)
     assert await dumped(engine, "one") == ""
-    assert await dumped(engine, "one") == ""  # in place of it
+    assert await dumped(engine, "one") == ""  # overwrites the first file
     second, _ = await loaded(make, "one", 5)
     assert await digest_of(second) == (5, "0" * 40) or isinstance(second, ModelEngine)
     assert await Client(second).call("DBSIZE") == 0
 
 
-async def test_a_snapshot_takes_the_place_of_what_the_engine_held(make: Maker) -> None:
+async def test_snapshot_replaces_the_existing_data(make: Maker) -> None:
     first, _ = await fed(make)
     assert await dumped(first, "one") == ""
     second, recorder, client = await new_primary(make)
@@ -161,7 +161,7 @@ async def test_a_snapshot_takes_the_place_of_what_the_engine_held(make: Maker) -
     assert await Client(second).call("EXISTS", "never-committed") == 0
 
 
-async def test_a_feed_that_breaks_before_the_snapshot_is_loaded_is_asked_for_again(make: Maker) -> None:
+async def test_engine_requests_a_full_sync_again_if_the_feed_breaks_during_a_load(make: Maker) -> None:
     first, _ = await fed(make)
     assert await dumped(first, "one") == ""
     second, recorder = await make()
@@ -171,7 +171,7 @@ async def test_a_feed_that_breaks_before_the_snapshot_is_loaded_is_asked_for_aga
         second.feed_full(Offset(at), "one")
         second.feed(MORE)
         if isinstance(second, ModelEngine):
-            second._feed = None  # in the middle: what is under way is lost
+            second._feed = None  # break in the middle, losing the data in flight
             second._connect_feed()
         else:
             break_feed(second)
@@ -181,7 +181,7 @@ async def test_a_feed_that_breaks_before_the_snapshot_is_loaded_is_asked_for_aga
     assert await digest_of(second) == await digest_of(first)
 
 
-async def test_a_snapshot_that_is_not_there_is_the_end(make: Maker) -> None:
+async def test_missing_snapshot_kills_the_engine(make: Maker) -> None:
     engine, recorder = await make()
     await recorder.until_event("feed_requested", None)
     engine.feed_full(Offset(5), "nowhere")
@@ -214,7 +214,7 @@ def flipped(raw: bytes, at: int) -> bytes:
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-async def test_a_damaged_snapshot_is_the_end(make: Maker, tmp_path: Path, damage: str) -> None:
+async def test_damaged_snapshot_kills_the_engine(make: Maker, tmp_path: Path, damage: str) -> None:
     writer, _ = await fed(make)
     assert await dumped(writer, "good") == ""
     good = snapshots_beside(tmp_path / "0") / "good"
@@ -232,7 +232,7 @@ async def test_a_damaged_snapshot_is_the_end(make: Maker, tmp_path: Path, damage
     assert recorder.offset == 0
 
 
-async def test_where_no_file_can_be_written_a_dump_says_so_and_the_engine_lives_on(make: Maker) -> None:
+async def test_failed_dump_is_reported_and_the_engine_keeps_running(make: Maker) -> None:
     engine, recorder = await fed(make)
     where = places(engine)
     for snapshot in where.iterdir():
@@ -249,11 +249,11 @@ def places(engine: Engine) -> Path:
         assert engine.snapshot_directory is not None
         return engine.snapshot_directory
     assert isinstance(engine, ModelEngine)
-    return engine._files._directory  # type: ignore[union-attr,no-any-return]  # ours, `Files`
+    return engine._files._directory  # type: ignore[union-attr,no-any-return]  # the test's `Files`
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "/etc/passwd", "a\0b"])
-async def test_names_lead_nowhere_else(make: Maker, name: str) -> None:
+async def test_snapshot_names_cannot_escape_the_directory(make: Maker, name: str) -> None:
     engine, _ = await fed(make)
     with pytest.raises(EngineError):
         engine.feed_full(Offset(0), name)

@@ -1,4 +1,4 @@
-"""What the wrapper of an asynchronous node writes, reads and decides, without processes."""
+"""Test the configuration, parsing and failover decisions of an asynchronous node, without processes."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -39,10 +39,10 @@ def node(number: int, shard: int = 1) -> NodeId:
     return NodeId(f"{shard:04}-{number:03}")
 
 
-# -- the description ---------------------------------------------------------------------------------------
+# -- configuration -----------------------------------------------------------------------------------------
 
 
-def test_durability_is_saved_only_if_it_is_not_the_usual_one(tmp_path: Path) -> None:
+def test_durability_is_saved_only_if_it_is_not_the_default(tmp_path: Path) -> None:
     path = tmp_path / "cluster.toml"
     usual, asynchronous = ClusterConfig(planned()), ClusterConfig(planned(), durability="async")
     assert "durability" not in render(usual)
@@ -53,7 +53,7 @@ def test_durability_is_saved_only_if_it_is_not_the_usual_one(tmp_path: Path) -> 
         load(path)
 
 
-def test_an_asynchronous_cluster_has_a_port_more_and_no_journals() -> None:
+def test_async_cluster_has_a_bus_port_and_no_journal_only_nodes() -> None:
     with_journals = make_topology(replicas=1, azs=("a", "b", "c"), host="h", base_port=1)
     with pytest.raises(ConfigError, match="node 0001-003: journal_only has no meaning"):
         ClusterConfig(with_journals, durability="async")
@@ -84,14 +84,14 @@ def test_a_cluster_does_not_change_its_durability() -> None:
         check_agrees(config, UpOptions(durability="journal"))
 
 
-def test_the_wrapper_runs_no_durable_node(tmp_path: Path) -> None:
+def test_async_wrapper_refuses_a_durable_configuration(tmp_path: Path) -> None:
     path = tmp_path / "cluster.toml"
     save(ClusterConfig(planned()), path)
     with pytest.raises(ConfigError, match='durability is "journal"'):
         run(path, "0001-001", tmp_path / "data")
 
 
-def test_up_takes_the_word_but_no_times_of_raft_with_it(tmp_path: Path) -> None:
+def test_up_refuses_raft_timeouts_with_async_durability(tmp_path: Path) -> None:
     arguments = [
         "up",
         "--dir",
@@ -107,7 +107,9 @@ def test_up_takes_the_word_but_no_times_of_raft_with_it(tmp_path: Path) -> None:
     assert not (tmp_path / "c").exists()
 
 
-def test_node_run_runs_what_the_description_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_run_starts_the_async_wrapper_for_an_async_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ran: list[Sequence[str]] = []
 
     def run_main(arguments: Sequence[str]) -> int:
@@ -124,7 +126,7 @@ def test_node_run_runs_what_the_description_says(tmp_path: Path, monkeypatch: py
 # -- nodes.conf --------------------------------------------------------------------------------------------
 
 
-def test_nodes_conf_says_the_whole_cluster() -> None:
+def test_nodes_conf_describes_the_whole_cluster() -> None:
     topology = planned()
     text = nodes_conf(topology, node(2), direct_addresses(topology))
     lines = text.splitlines()
@@ -164,7 +166,7 @@ LINKS = {
 }  # fmt: skip
 
 
-def test_what_stands_between_the_nodes_is_in_nodes_conf(tmp_path: Path) -> None:
+def test_proxy_addresses_from_the_links_file_appear_in_nodes_conf(tmp_path: Path) -> None:
     path = tmp_path / "links"
     topology = planned()
     path.write_text(json.dumps({"nodes": {node(1): LINKS}}))
@@ -186,7 +188,7 @@ def test_what_stands_between_the_nodes_is_in_nodes_conf(tmp_path: Path) -> None:
         ("{", "not a description of links"),
     ],
 )
-def test_a_mistake_about_links_is_one_line(tmp_path: Path, text: str, error: str) -> None:
+def test_invalid_links_file_gives_a_one_line_error(tmp_path: Path, text: str, error: str) -> None:
     path = tmp_path / "links"
     path.write_text(text)
     with pytest.raises(ConfigError, match=error) as raised:
@@ -194,7 +196,7 @@ def test_a_mistake_about_links_is_one_line(tmp_path: Path, text: str, error: str
     assert "\n" not in str(raised.value)
 
 
-# -- what the engine says ----------------------------------------------------------------------------------
+# -- engine status -----------------------------------------------------------------------------------------
 
 INFO_REPLICA = (
     b"valkey_version:9.1.2\r\nprocess_id:77\r\nloading:0\r\nrole:slave\r\nmaster_link_status:up\r\n"
@@ -233,7 +235,7 @@ def test_a_primary_serves_as_long_as_it_sees_a_majority() -> None:
     assert serving_of(alone) == "recovering"
 
 
-# -- what the control plane does ---------------------------------------------------------------------------
+# -- failover decisions ------------------------------------------------------------------------------------
 
 FIRST = node(1)
 
@@ -249,7 +251,7 @@ def answer(
 
 
 def takers(answers: Mapping[NodeId, admin_pb2.StatusReply], *gone: NodeId) -> list[NodeId]:
-    """Which node of shard 0001 (of one shard and three nodes) would take over from its first node."""
+    """Return the nodes of a three-node shard that would take over from its first node."""
     topology = planned(1)
     nodes = [spec.id for spec in topology.nodes]
     survey = Survey(answers, frozenset(gone))
@@ -262,7 +264,7 @@ def test_the_most_advanced_replica_takes_over() -> None:
     assert takers({node(2): fast, node(3): fast}, node(1)) == [node(2)], "one of equals"
 
 
-def test_no_replica_takes_over_from_a_primary_that_most_can_hear() -> None:
+def test_no_takeover_unless_a_majority_suspects_the_primary() -> None:
     suspicious, content = answer(20, suspects=True), answer(10)
     primary = answer(20, leads=True)
     assert takers({node(1): primary, node(2): suspicious, node(3): content}) == []
@@ -270,12 +272,12 @@ def test_no_replica_takes_over_from_a_primary_that_most_can_hear() -> None:
     assert takers({node(1): primary, node(2): suspicious, node(3): answer(9, suspects=True)}) == [node(2)]
 
 
-def test_a_replica_left_alone_by_a_cut_does_not_take_over() -> None:
+def test_partitioned_replica_does_not_take_over() -> None:
     assert takers({node(2): answer(20, suspects=True)}) == [], "the others are silent, perhaps alive"
     assert takers({node(2): answer(20, suspects=True)}, node(1), node(3)) == [node(2)], "they are dead"
 
 
-def test_an_engine_that_is_dead_counts_for_nothing() -> None:
+def test_dead_engine_is_neither_a_voter_nor_a_candidate() -> None:
     dead, suspicious = answer(0, engine=0), answer(5, suspects=True)
     assert takers({node(1): dead, node(2): suspicious}, node(3)) == [node(2)]
     assert takers({node(1): dead, node(2): suspicious, node(3): answer(9, engine=0)}) == [node(2)]

@@ -1,4 +1,4 @@
-"""The cluster's TOML file: what is saved is what is loaded; every mistake is one line with file and key."""
+"""Test that cluster.toml round-trips, and that every mistake gives one line with the file and the key."""
 
 import os
 import stat
@@ -33,7 +33,7 @@ names = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,20}", fullmatch=True)
 
 @st.composite
 def configs(draw: st.DrawFn) -> ClusterConfig:
-    """Any valid configuration: odd names, scattered slots, several hosts, odd numbers."""
+    """Draw any valid configuration, with unusual names, hosts and numbers, and scattered slots."""
     azs = tuple(Az(az) for az in draw(st.lists(names, min_size=1, max_size=4, unique=True)))
     planned = make_topology(
         shards=draw(st.integers(1, 4)),
@@ -42,7 +42,7 @@ def configs(draw: st.DrawFn) -> ClusterConfig:
         host=draw(st.sampled_from(["127.0.0.1", "::1", "db-1.example"])),
         base_port=draw(st.integers(1, 50000)),
     )
-    cut = draw(st.integers(1, 50))  # slots dealt out like cards, `cut` at a time
+    cut = draw(st.integers(1, 50))  # slots are assigned round-robin, in runs of `cut` * 50
     shards = tuple(
         ShardSpec(
             shard.id,
@@ -85,7 +85,7 @@ def configs(draw: st.DrawFn) -> ClusterConfig:
 
 @given(configs())
 @settings(max_examples=25, deadline=None)
-def test_what_is_saved_is_what_is_loaded(config: ClusterConfig) -> None:
+def test_configuration_round_trips(config: ClusterConfig) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "cluster.toml"
         save(config, path)
@@ -98,7 +98,7 @@ def test_the_largest_cluster_fits(tmp_path: Path) -> None:
     assert load(tmp_path / "c.toml") == config
 
 
-def test_the_file_is_private_and_nothing_else_is_left(tmp_path: Path) -> None:
+def test_saved_file_is_private_and_leaves_no_temporary_file(tmp_path: Path) -> None:
     path = tmp_path / "cluster.toml"
     save(usual(), path)
     save(usual(shards=2), path)
@@ -115,7 +115,7 @@ def test_a_file_that_can_not_be_written_is_one_clear_error(tmp_path: Path) -> No
     assert os.listdir(tmp_path) == ["dir"]
 
 
-def test_only_what_is_needed_has_to_be_there(tmp_path: Path) -> None:
+def test_optional_keys_have_defaults(tmp_path: Path) -> None:
     text = render(usual())
     head, _, shards = text.partition("[raft]")
     path = tmp_path / "c.toml"
@@ -123,7 +123,7 @@ def test_only_what_is_needed_has_to_be_there(tmp_path: Path) -> None:
     assert load(path) == usual()
 
 
-def test_what_differs_from_node_to_node() -> None:
+def test_raft_config_prefers_the_first_node_and_delays_journal_only_nodes() -> None:
     config = usual(replicas=1)
     settings_of = [config.raft_config(NodeId(f"0001-00{n}")) for n in (1, 2, 3)]
     assert [raft.preferred for raft in settings_of] == [True, False, False]
@@ -263,7 +263,7 @@ def expect(path: Path, error: str) -> None:
             "4: shards: there must be 1 to 500, not 0",
         ),
         (b'cluster_id = "c"\nname = "t"\nazs = ["a"]\nshards = [1]\n', "4: shards: must be a table, not 1"),
-        (b'\xef\xbb\xbfname = "t"\n', "1: cluster_id is missing"),  # a byte order mark is nothing
+        (b'\xef\xbb\xbfname = "t"\n', "1: cluster_id is missing"),  # a byte order mark is ignored
         (b'name = "t"\n\xff = 1', "2: not UTF-8"),
         (b"\x00\x01\x02", "1: not TOML"),
         (b"x = " + b"[" * 100_000, "1: nested too deeply"),
@@ -277,7 +277,7 @@ def test_other_files_are_refused_in_one_line(tmp_path: Path, data: bytes, error:
     expect(path, error)
 
 
-def test_a_file_that_is_not_there_or_is_none(tmp_path: Path) -> None:
+def test_missing_file_or_directory_is_refused(tmp_path: Path) -> None:
     expect(tmp_path / "cluster.toml", " no such file or directory")
     expect(tmp_path, " is a directory")
 
@@ -325,7 +325,7 @@ def test_a_node_of_the_file_knows_its_shard(tmp_path: Path) -> None:
     assert node.shard == "0001"
 
 
-def test_paths_in_the_file_may_begin_at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_expand_the_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     config = replace(usual(), tls="~/certs", snapshots=SnapshotSettings(store="$HOME/snapshots"))
     assert config.tls_in(tmp_path) == tmp_path / "home" / "certs"
@@ -337,14 +337,14 @@ def test_paths_in_the_file_may_begin_at_home(tmp_path: Path, monkeypatch: pytest
     assert replace(usual(), tls="tls").tls_in(tmp_path) == tmp_path / "tls"
 
 
-def test_a_number_may_be_whole(tmp_path: Path) -> None:
+def test_integer_is_accepted_for_a_float_setting(tmp_path: Path) -> None:
     save(usual(), tmp_path / "c.toml")
     text = (tmp_path / "c.toml").read_text().replace("size_fraction = 0.5", "size_fraction = 1")
     (tmp_path / "c.toml").write_text(text)
     assert load(tmp_path / "c.toml").snapshots.size_fraction == 1
 
 
-def test_only_where_others_can_connect_a_user_is_needed() -> None:
+def test_users_are_required_only_beyond_loopback() -> None:
     assert not usual().needs_users
     topology = usual().topology
     nodes = tuple(replace(node, host="db-1.example") for node in topology.shards[0].nodes)

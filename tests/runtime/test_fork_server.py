@@ -1,4 +1,4 @@
-"""Nodes that are started together are copies of one process, and look as if each had been started alone."""
+"""Test that nodes from the fork server look as if each had been started on its own."""
 
 import os
 import signal
@@ -24,11 +24,11 @@ def opened(*paths: Path) -> Iterator[list[int]]:
         yield [files.enter_context(path.open("ab")).fileno() for path in paths]
 
 
-def test_a_copy_has_a_session_a_directory_a_log_and_a_command_line_of_its_own(tmp_path: Path) -> None:
+def test_forked_node_has_its_own_session_directory_log_and_command_line(tmp_path: Path) -> None:
     with opened(tmp_path / "a.log", tmp_path / "b.log") as logs:
-        with forker([SLEEP, FAIL], logs) as home:
-            slow = home.spawn(SpawnRequest(SLEEP, str(tmp_path), logs[0]))
-            home.spawn(SpawnRequest(FAIL, str(tmp_path), logs[1]))
+        with forker([SLEEP, FAIL], logs) as server:
+            slow = server.spawn(SpawnRequest(SLEEP, str(tmp_path), logs[0]))
+            server.spawn(SpawnRequest(FAIL, str(tmp_path), logs[1]))
         process = psutil.Process(slow)
         try:
             assert command_line(process) == SLEEP
@@ -44,5 +44,5 @@ def test_a_copy_has_a_session_a_directory_a_log_and_a_command_line_of_its_own(tm
             process.send_signal(signal.SIGKILL)
 
 
-def test_what_is_not_python_is_started_by_itself() -> None:
+def test_fork_server_is_not_used_for_commands_other_than_python() -> None:
     assert not is_possible([SLEEP, ["ip", "netns", "exec", "zone", *SLEEP]])

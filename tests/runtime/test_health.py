@@ -1,4 +1,4 @@
-"""When a node reports that its engine is in a crash loop."""
+"""Test when a node reports that its engine is in a crash loop."""
 
 from types import SimpleNamespace
 

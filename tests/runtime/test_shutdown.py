@@ -1,4 +1,4 @@
-"""A node that is told to end: a primary hands over, and clients that are at work are sent on first."""
+"""Test graceful shutdown: a primary transfers leadership, and active clients are redirected first."""
 
 import asyncio
 from types import SimpleNamespace
@@ -7,13 +7,13 @@ from typing import Any
 from azimuth.cluster.runtime.shutdown import leave
 
 
-class Ending:
-    """As much of a node and its door as is asked."""
+class FakeNode:
+    """A fake node and listener, with only the methods that `leave` uses."""
 
     def __init__(self, *, leads: bool, successors: int, commands: int = 0) -> None:
         self.is_primary = leads
         self.successors = successors
-        self.commands_left = commands  # that clients still send here, one each time the node looks
+        self.commands_left = commands  # clients send one of these each time the node polls
         self.seen = 0
         self.replica = SimpleNamespace(draining_to=None)
         self.did: list[str] = []
@@ -44,29 +44,29 @@ class Ending:
     async def close_gently(self) -> None:
         self.did.append("shut")
 
-    def leave(self, *, is_asked: bool) -> "Ending":
+    def leave(self, *, is_asked: bool) -> "FakeNode":
         node: Any = self
         asyncio.run(leave(node, node, is_asked=is_asked))
         return self
 
 
-def test_a_primary_hands_over_and_sends_its_clients_on() -> None:
-    node = Ending(leads=True, successors=2, commands=3).leave(is_asked=False)
+def test_primary_transfers_leadership_and_then_closes_its_clients() -> None:
+    node = FakeNode(leads=True, successors=2, commands=3).leave(is_asked=False)
     assert not node.is_primary and node.commands_left == 0
     assert node.did == ["dismiss", "shut", "silent ones", "disconnect"]
 
 
-def test_a_replica_waits_only_for_clients_that_are_at_work() -> None:
-    assert Ending(leads=False, successors=0, commands=3).leave(is_asked=True).commands_left == 0
-    assert Ending(leads=False, successors=0, commands=3).leave(is_asked=False).commands_left == 3
+def test_replica_waits_only_for_active_clients() -> None:
+    assert FakeNode(leads=False, successors=0, commands=3).leave(is_asked=True).commands_left == 0
+    assert FakeNode(leads=False, successors=0, commands=3).leave(is_asked=False).commands_left == 3
 
 
-def test_where_no_node_could_take_over_a_primary_goes_at_once() -> None:
-    assert Ending(leads=True, successors=0, commands=3).leave(is_asked=True).commands_left == 3
+def test_primary_without_a_successor_exits_at_once() -> None:
+    assert FakeNode(leads=True, successors=0, commands=3).leave(is_asked=True).commands_left == 3
 
 
 def test_a_primary_stays_until_its_blocked_clients_have_moved() -> None:
-    node = Ending(leads=True, successors=2)
+    node = FakeNode(leads=True, successors=2)
     node.clients.is_moving_blocked = True
 
     def finish() -> None:

@@ -1,4 +1,4 @@
-"""What the consistency check reports as a mismatch, on two real engines that are filled separately."""
+"""Test which mismatches the consistency check reports, on two real engines that are filled separately."""
 
 import asyncio
 import time

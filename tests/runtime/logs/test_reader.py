@@ -1,4 +1,4 @@
-"""Logs that are kept, rotated, and read on from where a reader stopped; and the lines of the audit log."""
+"""Test log rotation, resuming reads from a position, and the lines of the audit log."""
 
 import asyncio
 import json
@@ -41,7 +41,7 @@ def test_a_reader_misses_nothing_while_a_file_is_rotated(tmp_path: Path) -> None
     assert old_of(path).stat().st_size + path.stat().st_size < 700
 
 
-def test_a_file_that_is_copied_and_emptied_is_read_on(tmp_path: Path) -> None:
+def test_reading_resumes_after_copy_and_truncate_rotation(tmp_path: Path) -> None:
     path = tmp_path / "engine.log"
     path.write_text("one\ntwo\n", encoding="utf-8")
     lines, after = read_all(path)
@@ -56,7 +56,7 @@ def test_a_file_that_is_copied_and_emptied_is_read_on(tmp_path: Path) -> None:
     assert read_all(path, after)[0] == []
 
 
-def test_a_position_that_is_long_gone_means_everything_that_is_kept(tmp_path: Path) -> None:
+def test_stale_position_returns_all_remaining_lines(tmp_path: Path) -> None:
     path = tmp_path / "log.jsonl"
     LineFile(path, 1000).add("x")
     assert read_all(path, "1:700")[0] == [b"x"]
@@ -64,7 +64,7 @@ def test_a_position_that_is_long_gone_means_everything_that_is_kept(tmp_path: Pa
         read_after(path, "../../etc/passwd")
 
 
-def test_engine_lines_have_a_time_and_a_crash_has_that_of_the_line_before() -> None:
+def test_engine_lines_without_a_prefix_get_the_previous_timestamp() -> None:
     text = b"7:M 20 Dec 2026 16:49:08.615 * Ready\n7:M 20 Dec 2026 16:49:09.000 # === BUG\nstack:\n\n"
     ready, bug, stack = engine_lines(text)
     assert (ready["message"], ready["level"], ready["role"]) == ("Ready", "notice", "primary")
@@ -72,14 +72,14 @@ def test_engine_lines_have_a_time_and_a_crash_has_that_of_the_line_before() -> N
     assert (stack["message"], stack["timestamp"]) == ("stack:", bug["timestamp"])
 
 
-def test_slow_commands_keep_their_arguments_to_themselves() -> None:
+def test_slow_log_omits_command_arguments() -> None:
     entries = [[8, 1_700_000_001, 20_000, [b"PING"]], [7, 1_700_000_000, 10_000, [b"SET", b"k", b"secret"]]]
     data, after = slow_lines(entries, SlowClients(), 42, "", LABELS)
     lines = [json.loads(line) for line in data.splitlines()]
     assert [line["command"] for line in lines] == ["SET ... (2 more arguments)", "PING"]
     assert lines[0]["duration_us"] == 10_000
     assert slow_lines(entries, SlowClients(), 42, after, LABELS) == (b"", after)
-    assert slow_lines(entries, SlowClients(), 43, after, LABELS)[0] == data, "another engine counts anew"
+    assert slow_lines(entries, SlowClients(), 43, after, LABELS)[0] == data, "a new engine restarts its ids"
 
 
 @pytest.mark.parametrize(
@@ -91,12 +91,12 @@ def test_slow_commands_keep_their_arguments_to_themselves() -> None:
         ("x" * 500, "x" * 200 + "…"),
     ],
 )
-def test_secrets_are_left_out(said: str, kept: str) -> None:
+def test_secrets_are_masked(said: str, kept: str) -> None:
     assert without_secrets(said) == kept
 
 
 class Service:
-    """As the Admin service is called."""
+    """A fake Admin service."""
 
     async def Status(self, request: Any, context: Any) -> str:
         return "status"
@@ -116,7 +116,7 @@ class Context:
         return "not now"
 
 
-def test_each_act_leaves_a_line_and_no_secret(tmp_path: Path) -> None:
+def test_each_admin_request_is_audited_without_secrets(tmp_path: Path) -> None:
     history = History(tmp_path)
     log = JsonLog(history, node="0001-001")
     service = Audited(Service(), log, history, lambda context: {"address": "10.0.0.9:5"})
@@ -125,7 +125,7 @@ def test_each_act_leaves_a_line_and_no_secret(tmp_path: Path) -> None:
     async def administer() -> None:
         context = Context()
         assert await service.Status(None, context) == "status"
-        await service.Access(admin_pb2.AccessRequest(), context)  # only asks
+        await service.Access(admin_pb2.AccessRequest(), context)  # read-only
         for action in ("user create", "user create", "user delete"):
             request = admin_pb2.AccessRequest(action=action, fields=json.dumps(fields).encode())
             await service.Access(request, context)
@@ -148,7 +148,7 @@ def test_each_act_leaves_a_line_and_no_secret(tmp_path: Path) -> None:
     )
 
 
-def test_the_refused_push_no_act_out(tmp_path: Path) -> None:
+def test_refusals_go_to_their_own_file_and_are_read_with_the_audit_log(tmp_path: Path) -> None:
     log = JsonLog(History(tmp_path))
     log.info("administered", what="Transfer")
     log.warning("login_refused", user="x\n{}")

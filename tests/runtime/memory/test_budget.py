@@ -105,7 +105,7 @@ def test_the_cgroup_of_a_nodes_own_unit_is_not_divided() -> None:
     assert shared.limited_by == "cgroup /system.slice"
 
 
-def test_an_rlimit_leaves_room_for_the_largest_command() -> None:
+def test_budget_under_an_rlimit_reserves_memory_for_the_largest_command() -> None:
     nodes = make_topology().nodes
     budget = memory_budget(nodes[0], nodes, [HOST], 200 * MB)
     assert budget.limited_by == "rlimit"
@@ -113,14 +113,14 @@ def test_an_rlimit_leaves_room_for_the_largest_command() -> None:
     assert budget.maxmemory < budget.ceiling < 200 * MB
 
 
-def test_only_a_process_that_matters_is_ended_when_memory_is_low() -> None:
+def test_low_memory_kills_a_process_only_if_that_frees_enough() -> None:
     low = MemoryPool("/", GB, 50 * MB)
     assert exhausted_pool([HOST, low], 300 * MB) == low
     assert exhausted_pool([HOST, low], 10 * MB) is None
     assert exhausted_pool([HOST, MemoryPool("/", GB, 200 * MB)], 300 * MB) is None
 
 
-def test_the_smallest_present_member_counts() -> None:
+def test_smallest_budget_among_current_members_is_used() -> None:
     memory = ShardMemory()
     for member, value in (("0001-002", "500"), ("0001-003", "100"), ("0001-004", "junk"), ("0001-005", "0")):
         memory.on_gossip(

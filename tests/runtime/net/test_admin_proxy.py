@@ -1,4 +1,4 @@
-"""Administration through the port of the log's messages, with grpcio on both sides."""
+"""Test admin calls through the peer port, with grpcio as client and server."""
 
 import asyncio
 from pathlib import Path
@@ -20,15 +20,17 @@ PIECE, PIECES = bytes(1 << 20), 20
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
-def test_a_caller_is_answered_in_full_and_known_by_its_certificate(tmp_path: Path, encrypted: bool) -> None:
+def test_proxied_caller_gets_full_replies_and_is_identified_by_its_certificate(
+    tmp_path: Path, encrypted: bool
+) -> None:
     azs = [Az("az-a"), Az("az-b"), Az("az-c")]
     topology = make_topology(cluster_id="c", azs=azs, base_port=21000)
     if encrypted:
         certificates.ensure_certificates(tmp_path / "tls", topology)
-    heard: list[tuple[bytes, frozenset[str], bool]] = []
+    calls: list[tuple[bytes, frozenset[str], bool]] = []
 
     async def answer(request: bytes, context: Any) -> Any:
-        heard.append((request, administration.caller_names(context), transport.admits(context)))
+        calls.append((request, administration.caller_names(context), transport.admits(context)))
         for _ in range(PIECES):
             yield PIECE
 
@@ -65,4 +67,4 @@ def test_a_caller_is_answered_in_full_and_known_by_its_certificate(tmp_path: Pat
 
     asyncio.run(test())
     names = frozenset({tls.identity("c", tls.ADMIN)}) if encrypted else frozenset()
-    assert heard == [(b"first", names, True), (b"second", names, True)]
+    assert calls == [(b"first", names, True), (b"second", names, True)]

@@ -1,4 +1,4 @@
-"""Dataclasses to protobuf and back, and what a peer may not send."""
+"""Test protobuf round trips of peer messages, and the rejection of invalid input."""
 
 from dataclasses import fields
 
@@ -98,23 +98,21 @@ messages: st.SearchStrategy[Message | Gossip] = st.one_of(
 
 
 @given(st.lists(messages, max_size=5), st.integers(0, 2**62), numbers)
-def test_frames_come_back_as_they_were_sent(
-    sent: list[Message | Gossip], session: int, sequence: int
-) -> None:
+def test_frames_round_trip(sent: list[Message | Gossip], session: int, sequence: int) -> None:
     frame = decode_frame(encode_frame(session, sequence, [encode_message(message) for message in sent]))
     assert (frame.hello, frame.session, frame.sequence) == (None, session, sequence)
     assert frame.messages == sent
 
 
 @given(messages)
-def test_every_message_comes_back_with_its_exact_types(message: Message | Gossip) -> None:
+def test_messages_round_trip_with_their_exact_types(message: Message | Gossip) -> None:
     back = decode_message(encode_message(message))
     assert back == message and type(back) is type(message)
     if isinstance(back, AppendEntries):
         assert all(isinstance(entry.kind, EntryKind) for entry in back.entries)
 
 
-def test_messages_of_nothing_but_zeros_are_still_messages() -> None:
+def test_messages_with_only_default_values_round_trip() -> None:
     for message in (
         TimeoutNow(Term(0)),
         VoteResponse(Term(0), False),
@@ -133,13 +131,13 @@ def test_messages_of_nothing_but_zeros_are_still_messages() -> None:
         assert decode_message(encode_message(message)) == message
 
 
-def test_a_hand_made_frame_is_what_protobuf_itself_would_write() -> None:
+def test_encode_frame_matches_protobuf_serialization() -> None:
     parts = [encode_message(TimeoutNow(Term(3))), encode_message(VoteResponse(Term(4), True)), b"\n" * 0]
     frame = pb.Frame(session=5, sequence=6, messages=[pb.Message.FromString(part) for part in parts])
     assert encode_frame(5, 6, parts) == frame.SerializeToString()
 
 
-def test_a_frame_larger_than_a_short_varint_comes_back() -> None:
+def test_frames_round_trip_across_varint_length_boundaries() -> None:
     for size in (0, 127, 128, 16383, 16384, 3_000_000):
         entry = Entry(Index(1), Term(1), EntryKind.EFFECTS, bytes(size))
         sent = AppendEntries(Term(1), Index(0), Term(0), (entry,), Index(0), 1)
@@ -152,7 +150,7 @@ def test_a_flat_message_has_the_fields_of_its_protobuf(name: str) -> None:
     assert {field.name for field in fields(_FLAT[name])} == set(theirs)
 
 
-def test_hello_comes_back() -> None:
+def test_hello_round_trips() -> None:
     hello = Hello(1, "c", NodeId("0001-001"), NodeId("0001-002"), 77)
     frame = decode_frame(encode_hello(hello))
     assert (frame.hello, frame.session, frame.sequence, frame.messages) == (hello, 77, 0, [])
@@ -212,7 +210,7 @@ def entry(index: int, term: int, kind: int = 1) -> pb.Entry:
         ),
     ],
 )
-def test_what_no_correct_peer_sends_is_a_protocol_error(message: pb.Message, reason: str) -> None:
+def test_invalid_message_raises_protocol_error(message: pb.Message, reason: str) -> None:
     with pytest.raises(ProtocolError, match=reason):
         decode_message(message.SerializeToString())
     with pytest.raises(ProtocolError, match=reason):

@@ -1,5 +1,6 @@
-"""gRPC on the wire: the stream against itself, cut anywhere, and against what breaks the rules. That stock
-grpcio takes it for one of its own is shown in both roles here and in test_peer_transport.py."""
+"""Test the gRPC stream against itself, with input split anywhere, and against protocol violations.
+Compatibility with grpcio is tested here (grpcio as server) and in test_peer_transport.py (grpcio as
+client)."""
 
 import asyncio
 import random
@@ -26,7 +27,7 @@ def frame(kind: int, flags: int, stream: int, body: bytes = b"") -> bytes:
 
 
 def pair() -> tuple[MessageStream, MessageStream]:
-    """Caller and called, past their headers."""
+    """Return a client and a server stream that have exchanged their headers."""
     caller, called = MessageStream(PATH, MOST, authority="there"), MessageStream(PATH, MOST)
     exchange(caller, called)
     assert called.is_open and caller.ended is called.ended is None
@@ -36,16 +37,16 @@ def pair() -> tuple[MessageStream, MessageStream]:
 def exchange(
     a: MessageStream, b: MessageStream, cut: Callable[[int], int] = lambda size: size
 ) -> list[bytes]:
-    """Let both say all they have to say, in pieces. Returns what b got."""
+    """Exchange all pending output in pieces chosen by `cut`, and return the messages that `b` received."""
     got: list[bytes] = []
     while True:
         from_a, from_b = a.take(), b.take()
         if not from_a and not from_b:
             return got
-        for data, to, heard in ((from_a, b, got), (from_b, a, [])):
+        for data, to, received in ((from_a, b, got), (from_b, a, [])):
             while data:
                 size = max(1, cut(len(data)))
-                heard += to.receive(data[:size])
+                received += to.receive(data[:size])
                 data = data[size:]
 
 
@@ -77,7 +78,7 @@ def test_no_more_is_sent_than_the_other_side_gives_credit_for() -> None:
     assert called.receive(caller.take()) == [b"one more"]
 
 
-def test_a_peer_that_ends_says_why_and_the_other_side_hears_it() -> None:
+def test_ending_a_call_sends_its_status_to_the_peer() -> None:
     caller, called = pair()
     called.end(module.FAILED_PRECONDITION, "näh: 100 % wrong\n")
     caller.receive(called.take())
@@ -90,7 +91,7 @@ def test_a_peer_that_ends_says_why_and_the_other_side_hears_it() -> None:
     assert caller.ended == Status(module.OK)
 
 
-def test_a_message_is_refused_from_its_length_on() -> None:
+def test_oversized_or_compressed_message_is_refused_at_its_prefix() -> None:
     _, called = pair()
     assert called.receive(frame(0, 0, 1, struct.pack(">BL", 0, MOST + 1))) == []
     assert called.ended is not None and called.ended.code == module.RESOURCE_EXHAUSTED
@@ -113,7 +114,7 @@ def test_a_message_is_refused_from_its_length_on() -> None:
         struct.pack(">HBBBL", 0xFF, 0xFF, 1, 0, 1),
     ],
 )
-def test_a_peer_that_breaks_the_rules_is_told_and_heard_no_more(data: bytes) -> None:
+def test_protocol_violation_sends_goaway_and_ends_the_call(data: bytes) -> None:
     _, called = pair()
     assert called.receive(data + frame(0, 0, 1, bytes(5))) == []
     assert called.ended is not None and called.ended.code == module.INTERNAL
@@ -122,7 +123,7 @@ def test_a_peer_that_breaks_the_rules_is_told_and_heard_no_more(data: bytes) -> 
 
 @settings(max_examples=200, deadline=None)
 @given(st.binary(max_size=200), st.booleans())
-def test_no_bytes_raise(data: bytes, begins_well: bool) -> None:
+def test_arbitrary_input_never_raises(data: bytes, begins_well: bool) -> None:
     called = MessageStream(PATH, MOST)
     called.receive(PREFACE + frame(4, 0, 0) + data if begins_well else data)
     _, called = pair()
@@ -130,7 +131,7 @@ def test_no_bytes_raise(data: bytes, begins_well: bool) -> None:
 
 
 @pytest.mark.parametrize("path", ["/azimuth.admin.Admin/Status", "/azimuth.raft.Peer/Other"])
-def test_another_request_is_for_another_service(path: str) -> None:
+def test_request_for_another_path_is_marked_foreign(path: str) -> None:
     caller, called = MessageStream(path, MOST, authority="there"), MessageStream(PATH, MOST)
     caller.send(b"question")
     assert called.receive(caller.take()) == []
@@ -138,23 +139,26 @@ def test_another_request_is_for_another_service(path: str) -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from([0, 1, 4, 8]), st.booleans(), st.binary(max_size=40))), st.data())
-def test_one_acknowledgement_of_settings_is_held_back(
+def test_first_settings_acknowledgement_is_removed(
     frames: list[tuple[int, bool, bytes]], data: st.DataObject
 ) -> None:
-    heard = [frame(kind, ack, 1, b"" if kind == 4 and ack else body) for kind, ack, body in frames]
-    rest, first = list(heard), next((n for n, (kind, ack, _) in enumerate(frames) if kind == 4 and ack), None)
+    received = [frame(kind, ack, 1, b"" if kind == 4 and ack else body) for kind, ack, body in frames]
+    rest, first = (
+        list(received),
+        next((n for n, (kind, ack, _) in enumerate(frames) if kind == 4 and ack), None),
+    )
     if first is not None:
         del rest[first]
-    filtered, said, whole = _WithoutAcknowledgement(), b"", PREFACE + b"".join(heard)
+    filtered, output, whole = _WithoutAcknowledgement(), b"", PREFACE + b"".join(received)
     while whole:
         size = data.draw(st.integers(1, len(whole)))
-        said += filtered(whole[:size])
+        output += filtered(whole[:size])
         whole = whole[size:]
-    assert said == PREFACE + b"".join(rest)
+    assert output == PREFACE + b"".join(rest)
 
 
-async def test_a_server_of_grpcio_takes_it_for_one_of_its_own() -> None:
-    """As old nodes are servers."""
+async def test_stream_works_with_a_grpcio_server() -> None:
+    """Nodes of older versions use grpcio's server."""
 
     async def echo(requests: Any, context: Any) -> None:
         while (message := await context.read()) is not aio.EOF:  # type: ignore[attr-defined]
@@ -189,7 +193,7 @@ class Caller(asyncio.Protocol):
         self.gone.set()
 
 
-async def test_what_comes_for_a_caller_that_has_gone_is_dropped() -> None:
+async def test_data_for_a_disconnected_caller_is_dropped() -> None:
     server = await asyncio.start_server(lambda reader, writer: None, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     transport, caller = await asyncio.get_running_loop().create_connection(Caller, "127.0.0.1", port)

@@ -1,4 +1,4 @@
-"""A client that comes in is counted before it has said a word."""
+"""Test that the listener counts and filters connections before they send anything."""
 
 import asyncio
 import socket
@@ -8,7 +8,7 @@ from azimuth.cluster.runtime.net.listener import Listener
 from azimuth.cluster.types import NullLog
 
 
-async def test_silent_connections_take_no_more_than_their_share() -> None:
+async def test_pending_tls_handshakes_are_limited() -> None:
     listening = socket.create_server(("127.0.0.1", 0))
     address = listening.getsockname()
     listener = Listener(
@@ -24,7 +24,7 @@ async def test_silent_connections_take_no_more_than_their_share() -> None:
             for reader, _ in silent[3:]:
                 assert await reader.read() == b"", "closed at once"
             assert not any(reader.at_eof() for reader, _ in silent[:3])
-            silent[0][1].close()  # one goes, and the next one may try
+            silent[0][1].close()  # frees a place for the next connection
             while True:
                 reader, writer = await asyncio.open_connection(*address)
                 try:
@@ -37,7 +37,7 @@ async def test_silent_connections_take_no_more_than_their_share() -> None:
         listener.close()
 
 
-async def test_a_client_that_is_not_admitted_is_not_listened_to() -> None:
+async def test_client_that_is_not_admitted_is_disconnected_unread() -> None:
     listening = socket.create_server(("127.0.0.1", 0))
     made: list[asyncio.Protocol] = []
 
@@ -58,20 +58,20 @@ async def test_a_client_that_is_not_admitted_is_not_listened_to() -> None:
         listener.close()
 
 
-def test_clients_that_the_kernel_has_let_in_are_heard_when_the_door_closes() -> None:
+def test_close_gently_accepts_connections_in_the_backlog() -> None:
     async def test() -> None:
-        listening, heard = socket.create_server(("127.0.0.1", 0)), []
+        listening, received = socket.create_server(("127.0.0.1", 0)), []
         address = listening.getsockname()
 
         def adopt(connection: socket.socket, *_: object) -> None:
             with connection:
                 connection.settimeout(30)
-                heard.append(connection.recv(4))
+                received.append(connection.recv(4))
 
         listener = Listener(listening, asyncio.Protocol, lambda *_: "", None, NullLog(), adopt)
         with socket.create_connection(address) as early, socket.socket() as late:
             early.sendall(b"PING")
             await listener.close_gently()
-            assert heard == [b"PING"] and late.connect_ex(address) != 0
+            assert received == [b"PING"] and late.connect_ex(address) != 0
 
     asyncio.run(test())

@@ -42,7 +42,7 @@ class RecordingLog:
 
 
 class Peer:
-    """A transport and what arrived at it."""
+    """A transport and the messages that it has received."""
 
     def __init__(self, node_id: NodeId, ports: dict[NodeId, int], cluster_id: str = "c") -> None:
         self.got: list[tuple[NodeId, PeerMessage]] = []
@@ -106,7 +106,7 @@ async def test_messages_arrive_in_order_both_ways_and_share_frames() -> None:
         assert b.transport.counters["messages_received"] == 500
 
 
-def test_a_request_for_grace_leaves_in_the_same_turn_and_the_end_of_a_link_is_told() -> None:
+def test_grace_request_is_sent_immediately_and_a_lost_link_is_reported() -> None:
     async def test() -> None:
         async with pair() as (a, b):
             gone: list[NodeId] = []
@@ -118,7 +118,7 @@ def test_a_request_for_grace_leaves_in_the_same_turn_and_the_end_of_a_link_is_to
             await a.transport.close()
             await until(lambda: gone == [A])
 
-    uvloop.run(asyncio.wait_for(test(), 60))  # as in a node: it has to write at once, too
+    uvloop.run(asyncio.wait_for(test(), 60))  # nodes use uvloop, which must also write immediately
 
 
 async def test_a_large_entry_is_neither_copied_nor_dropped_behind_a_small_message() -> None:
@@ -141,7 +141,7 @@ async def test_messages_of_the_largest_entries_arrive() -> None:
         await until(lambda: b.got[-1][1] == word(2))
 
 
-async def test_a_message_too_large_for_a_frame_is_dropped_and_nothing_else() -> None:
+async def test_oversized_message_is_dropped_without_affecting_others() -> None:
     async with pair() as (a, b):
         a.transport.send(B, big(module.MESSAGE_BYTES_MAX + 1))
         a.transport.send(B, word(1))
@@ -151,7 +151,7 @@ async def test_a_message_too_large_for_a_frame_is_dropped_and_nothing_else() -> 
 
 
 @pytest.mark.parametrize("restarted", [A, B])
-async def test_the_stream_comes_back_after_either_side_was_closed_and_reopened(restarted: NodeId) -> None:
+async def test_stream_reconnects_after_either_side_restarts(restarted: NodeId) -> None:
     ports = two_ports()
     peers = {node: Peer(node, ports) for node in (A, B)}
     try:
@@ -175,8 +175,8 @@ async def test_the_stream_comes_back_after_either_side_was_closed_and_reopened(r
 
 
 async def raw_stream(port: int, hello: Hello) -> tuple[aio.Channel, Any]:
-    """A stream of grpcio's that says hello and lets the test say the rest."""
-    own = ("grpc.use_local_subchannel_pool", 1)  # a connection for each, as between nodes
+    """Open a grpcio stream and send `hello`. The test sends the remaining frames."""
+    own = ("grpc.use_local_subchannel_pool", 1)  # a separate connection per stream, as between nodes
     channel: Any = aio.insecure_channel(f"127.0.0.1:{port}", options=[own])
     stream = channel.stream_stream(module.PATH)()
     await stream.write(encode_hello(hello))
@@ -201,7 +201,7 @@ async def test_frames_of_another_session_or_out_of_sequence_are_ignored_and_end_
         await b.transport.close()
 
 
-async def test_a_newer_stream_replaces_the_older_one_and_the_older_one_is_not_heard() -> None:
+async def test_newer_stream_replaces_the_older_stream() -> None:
     ports = two_ports()
     b = Peer(B, ports)
     await b.transport.start()
@@ -258,7 +258,7 @@ async def test_the_wrong_cluster_version_or_node_is_refused_with_one_line(
 
 
 async def test_a_returning_member_and_a_new_one_find_each_other() -> None:
-    """The smaller id dials, and it does not know the other one."""
+    """The node with the smaller id normally dials, but here it does not know the new member."""
     comes = NodeId("0001-004")
     ports = dict(zip((A, B, comes), free_ports(3), strict=True))
     was_away, newcomer = Peer(B, {A: ports[A], B: ports[B]}), Peer(comes, ports)
@@ -273,7 +273,7 @@ async def test_a_returning_member_and_a_new_one_find_each_other() -> None:
         await newcomer.transport.close()
 
 
-async def test_two_clusters_never_connect_and_both_say_why() -> None:
+async def test_nodes_of_different_clusters_refuse_each_other_and_log_why() -> None:
     ports = two_ports()
     a, b = Peer(A, ports, "one"), Peer(B, ports, "two")
     await a.transport.start()
@@ -286,7 +286,7 @@ async def test_two_clusters_never_connect_and_both_say_why() -> None:
         await b.transport.close()
 
 
-async def test_garbage_after_the_hello_ends_the_stream_and_leaves_the_node_well() -> None:
+async def test_garbage_after_the_hello_ends_only_that_stream() -> None:
     ports = two_ports()
     b = Peer(B, ports)
     await b.transport.start()
@@ -295,7 +295,7 @@ async def test_garbage_after_the_hello_ends_the_stream_and_leaves_the_node_well(
             channel, stream = await raw_stream(ports[B], Hello(1, "c", A, B, 7))
             await stream.read()
             await stream.write(junk)
-            # Not only "not connected": that it is also before the answered hello has become a link.
+            # Wait for the counter too: "not connected" is also true before the hello has become a link.
             await until(lambda: b.transport.counters["frames_ignored"] == count)  # noqa: B023
             await until(lambda: not b.transport.connected(A))
             await channel.close(None)
@@ -305,7 +305,7 @@ async def test_garbage_after_the_hello_ends_the_stream_and_leaves_the_node_well(
 
 
 @pytest.mark.parametrize("blocking", [A, B])
-async def test_blocked_peers_get_nothing_and_are_heard_of_nothing_until_healed(blocking: NodeId) -> None:
+async def test_messages_to_and_from_blocked_peers_are_dropped_until_unblocked(blocking: NodeId) -> None:
     async with pair() as (a, b):
         peer = a if blocking == A else b
         peer.transport.set_blocked({B if blocking == A else A})
@@ -324,7 +324,7 @@ async def test_blocked_peers_get_nothing_and_are_heard_of_nothing_until_healed(b
 
 
 class TakesAll:
-    """A wire, as far as a link needs one."""
+    """A fake `Wire` that accepts every frame."""
 
     has_room = True
 
@@ -335,7 +335,7 @@ class TakesAll:
         self.frames.append(b"".join(pieces))
 
 
-async def test_a_link_that_was_woken_for_a_queue_that_was_then_cut_off_waits_for_the_next_message() -> None:
+async def test_flush_after_the_queue_was_cleared_sends_nothing() -> None:
     """`set_blocked` may clear the queue between the wake-up and the link's turn."""
     wire = TakesAll()
     link = Link(B, 1, wire, lambda size: None)
@@ -385,7 +385,7 @@ async def test_sending_to_an_unknown_peer_is_counted_and_harmless() -> None:
     await a.transport.close()
 
 
-async def test_a_peer_that_connects_and_says_nothing_takes_no_more_than_a_few_descriptors(
+async def test_silent_connections_to_the_peer_port_are_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "CONNECTIONS_BESIDE", 3)
@@ -416,7 +416,7 @@ async def test_a_peer_that_connects_and_says_nothing_takes_no_more_than_a_few_de
     await b.transport.close()
 
 
-async def test_a_port_in_use_is_one_clear_line() -> None:
+async def test_port_in_use_raises_config_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         a = Peer(A, {A: port})
@@ -481,7 +481,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("child_id", [A, B])
-async def test_killed_and_stopped_processes_are_survived_and_found_again(child_id: NodeId) -> None:
+async def test_transport_recovers_from_killed_and_stopped_peers(child_id: NodeId) -> None:
     ports = two_ports()
     me = A if child_id == B else B
     arguments = [sys.executable, "-c", CHILD, child_id, str(ports[child_id]), me, str(ports[me])]
@@ -516,8 +516,8 @@ async def test_killed_and_stopped_processes_are_survived_and_found_again(child_i
         await peer.transport.close()
 
 
-async def test_a_link_is_not_lent_again_before_it_has_read_what_came_back() -> None:
-    """Else it would go on to read, and to send pings, on a socket that the core uses."""
+async def test_link_is_not_handed_off_again_before_its_unread_bytes_are_processed() -> None:
+    """Otherwise Python would read from, and send pings on, a socket that the C core is using."""
     async with pair() as (a, _):
         link = a.transport._links[B]
         handed_off = link.hand_off(lambda: None, lambda message: None)
@@ -530,8 +530,9 @@ async def test_a_link_is_not_lent_again_before_it_has_read_what_came_back() -> N
         link.resume(handed_off, b"", b"")
 
 
-async def test_a_link_that_is_lent_keeps_back_no_credit() -> None:
-    """The core keeps back up to half a window itself: together the sender would stand still."""
+async def test_handoff_returns_pending_flow_control_credit() -> None:
+    """The C core withholds up to half a window itself. If Python withheld credit too, the sender would
+    stall."""
     async with pair() as (a, b):
         b.transport.send(A, big(7 << 20))
         await until(lambda: bool(a.got))

@@ -1,4 +1,4 @@
-"""Slots on their way: every message comes out of the wire as it went in, and nonsense does not come out."""
+"""Test protobuf round trips of slot migration messages, and the rejection of invalid input."""
 
 import pytest
 
@@ -34,7 +34,7 @@ MESSAGES: tuple[SlotMessage, ...] = (
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_messages_cross_the_wire(message: SlotMessage) -> None:
+def test_slot_messages_round_trip(message: SlotMessage) -> None:
     assert decode_message(encode_message(message)) == message
 
 
@@ -53,6 +53,6 @@ def test_messages_cross_the_wire(message: SlotMessage) -> None:
         pb.Message(move_question=pb.MoveQuestion(move=pb.MoveId(source="a\nb"))),
     ],
 )
-def test_nonsense_is_a_protocol_error(message: pb.Message) -> None:
+def test_invalid_slot_message_raises_protocol_error(message: pb.Message) -> None:
     with pytest.raises(ProtocolError):
         decode_message(message.SerializeToString())

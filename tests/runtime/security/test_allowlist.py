@@ -11,7 +11,7 @@ from azimuth.cluster.runtime.security.allowlist import (
 )
 
 
-def test_networks_are_taken_as_people_write_them() -> None:
+def test_networks_are_normalized_and_validated() -> None:
     given = ["10.1.2.3/16", " 192.168.7.9 ", "10.1.0.0/24", "2001:DB8::/32"]
     assert sorted_networks(map(checked_network, given)) == ("10.1.0.0/16", "192.168.7.9/32", "2001:db8::/32")
     for wrong in ("10.0.0.0/33", "example.com", ""):
@@ -19,7 +19,7 @@ def test_networks_are_taken_as_people_write_them() -> None:
             checked_network(wrong)
 
 
-def test_only_a_client_that_is_named_may_connect_and_this_machine() -> None:
+def test_only_allowed_networks_and_loopback_may_connect() -> None:
     some = Admitted(("10.1.0.0/16", "2001:db8::/32"))
     assert all(host in some for host in ("10.1.255.1", "::ffff:10.1.0.1", "2001:db8::1", "127.0.0.1", "::1"))
     assert not any(
@@ -29,7 +29,7 @@ def test_only_a_client_that_is_named_may_connect_and_this_machine() -> None:
     assert "192.0.2.1" not in Admitted(())
 
 
-def test_what_was_allowed_can_be_denied_although_it_was_joined_with_its_neighbour() -> None:
+def test_network_can_be_denied_after_it_was_merged_with_a_neighbour() -> None:
     allowed = sorted_networks(["10.0.0.0/24", "10.0.1.0/24", "2001:db8::/32"])
     assert without_network(allowed, "10.0.1.0/24") == ("10.0.0.0/24", "2001:db8::/32")
     assert without_network(allowed, "0.0.0.0/0") == ("2001:db8::/32",)

@@ -1,4 +1,4 @@
-"""Tokens as AWS' own signer makes them."""
+"""Test IAM tokens that are signed by AWS's own signer."""
 
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
@@ -26,7 +26,7 @@ def token(
     service: str = "memorydb",
 ) -> str:
     credentials = Credentials(key, secret)
-    events = HierarchicalEmitter()  # the signer does not keep it alive
+    events = HierarchicalEmitter()  # the signer holds only a weak reference
     signer = RequestSigner(ServiceId(service), region, service, "v4", credentials, events)
     request = {
         "method": "GET",
@@ -43,7 +43,7 @@ def verified(given: str, *, later: timedelta = timedelta(0), user: str = "app") 
     return verifies(given, user, "shop", KEYS, (datetime.now(UTC) + later).timestamp())
 
 
-def test_a_token_of_aws_signer_is_taken_for_a_quarter_of_an_hour() -> None:
+def test_token_from_the_aws_signer_is_valid_for_15_minutes() -> None:
     assert verified(token())
     assert verified(token(service="elasticache"))
     assert verified(token(key="AKONLY", secret="other"))
@@ -67,7 +67,7 @@ def test_a_token_for_anything_else_is_refused(changed: dict[str, str]) -> None:
     assert not verified(token(**changed))
 
 
-def test_a_key_logs_in_only_its_users_and_nonsense_no_user() -> None:
+def test_token_for_a_user_outside_the_key_or_a_malformed_token_is_refused() -> None:
     assert not verified(token(key="AKONLY", secret="other", user="admin"), user="admin")
     good = token()
     for nonsense in (
@@ -83,7 +83,7 @@ def test_a_key_logs_in_only_its_users_and_nonsense_no_user() -> None:
         assert not verified(nonsense)
 
 
-def test_a_file_of_keys_that_is_half_copied_lets_no_client_in_and_ends_no_node(tmp_path: Path) -> None:
+def test_truncated_key_file_refuses_all_tokens_without_raising(tmp_path: Path) -> None:
     file = iam_keys.KeyFile(tmp_path)
     (tmp_path / iam_keys.NAME).write_text('{"AKID": {"sec')
     assert file.keys() == {}
@@ -93,7 +93,7 @@ def test_a_file_of_keys_that_is_half_copied_lets_no_client_in_and_ends_no_node(t
     assert file.keys() == KEYS
 
 
-def test_keys_that_are_made_at_once_are_all_kept(tmp_path: Path) -> None:
+def test_concurrently_added_keys_are_all_kept(tmp_path: Path) -> None:
     def add(name: str) -> None:
         with iam_keys.changing(tmp_path) as keys:
             keys[name] = KEYS["AKID"]

@@ -1,4 +1,4 @@
-"""Where the master key is kept, and what a node makes of a lost, wrong or changed one."""
+"""Test key providers, and how a node handles a lost, wrong or rotated master key."""
 
 import asyncio
 import stat
@@ -52,7 +52,7 @@ def closed(found: OpenedData) -> None:
 
 
 def filled(data: Path, provider: str = "") -> None:
-    """A node has voted and written something."""
+    """Create a data directory with a vote and one log entry that contains MARK."""
     found = opened(data, provider)
     entry = Entry(Index(1), Term(3), EntryKind.EFFECTS, MARK)
     found.wal._journal.write([(HardState(Term(3), NodeId("0001-002")), [entry])])
@@ -62,7 +62,7 @@ def filled(data: Path, provider: str = "") -> None:
 
 
 def shown(data: Path) -> list[str]:
-    """Files in which the value can be read."""
+    """Return the files under `data` that contain MARK unencrypted."""
     return [str(path) for path in data.rglob("*") if path.is_file() and MARK in path.read_bytes()]
 
 
@@ -87,16 +87,16 @@ def test_a_key_file_is_private_and_keeps_older_keys(tmp_path: Path) -> None:
         ("not base64!\n", "not base64"),
     ],
 )
-def test_a_key_file_that_is_none_is_told_in_one_line(tmp_path: Path, text: str, says: str) -> None:
+def test_invalid_key_file_gives_a_one_line_error(tmp_path: Path, text: str, says: str) -> None:
     path = tmp_path / "a.keys"
     path.write_text(text, encoding="utf-8")
-    with pytest.raises(KeyUnavailable, match=says) as told:
+    with pytest.raises(KeyUnavailable, match=says) as raised:
         FileProvider(path).wrap(KEY)
-    assert "\n" not in str(told.value) and str(path) in str(told.value)
+    assert "\n" not in str(raised.value) and str(path) in str(raised.value)
 
 
-def test_a_key_file_may_come_from_an_editor(tmp_path: Path) -> None:
-    """With a byte order mark, other line ends, and blanks around."""
+def test_key_file_tolerates_changes_by_an_editor(tmp_path: Path) -> None:
+    """The file gets a byte order mark, CRLF line endings and extra whitespace."""
     path = tmp_path / "a.keys"
     FileProvider(path).create()
     wrapped = FileProvider(path).wrap(KEY)
@@ -106,7 +106,7 @@ def test_a_key_file_may_come_from_an_editor(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "file:", "nobody:x", "/etc/key", "kms: "])
-def test_what_is_no_provider_is_refused(text: str) -> None:
+def test_invalid_provider_name_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="not a key provider"):
         checked_provider(text)
 
@@ -119,7 +119,7 @@ print(line[::-1])
 """
 
 
-def test_a_command_wraps(tmp_path: Path) -> None:
+def test_command_provider_wraps_keys_and_reports_errors(tmp_path: Path) -> None:
     script = tmp_path / "wrap.py"
     script.write_text(SCRIPT, encoding="utf-8")
     keys = provider_of(f"command:{sys.executable} {script}")
@@ -133,7 +133,7 @@ def test_a_command_wraps(tmp_path: Path) -> None:
         provider_of(f"command:{tmp_path}/nothing").wrap(KEY)
 
 
-def test_a_kms_wraps_and_says_what_is_wrong(amazon: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kms_provider_wraps_keys_and_reports_errors(amazon: str, monkeypatch: pytest.MonkeyPatch) -> None:
     import boto3
 
     monkeypatch.setenv("AWS_ENDPOINT_URL", amazon)
@@ -143,12 +143,12 @@ def test_a_kms_wraps_and_says_what_is_wrong(amazon: str, monkeypatch: pytest.Mon
         wrapped = keys.wrap(KEY)
         assert KEY not in wrapped.encode()
         assert keys.unwrap(wrapped) == KEY
-    with pytest.raises(KeyUnavailable, match=r"^KMS key alias/nobody: .*NotFound") as told:
+    with pytest.raises(KeyUnavailable, match=r"^KMS key alias/nobody: .*NotFound") as raised:
         provider_of("kms:alias/nobody").wrap(KEY)
-    assert "\n" not in str(told.value)
+    assert "\n" not in str(raised.value)
 
 
-def test_a_lost_or_wrong_key_is_one_line_and_moves_nothing(tmp_path: Path, provider: str) -> None:
+def test_lost_or_wrong_key_gives_a_one_line_error_and_changes_no_files(tmp_path: Path, provider: str) -> None:
     data = tmp_path / "data"
     filled(data, provider)
     assert shown(data) == []
@@ -162,9 +162,9 @@ def test_a_lost_or_wrong_key_is_one_line_and_moves_nothing(tmp_path: Path, provi
         (f"file:{other}", "has no key"),
         ("", "names no key provider"),
     ):
-        with pytest.raises(ConfigError, match=says) as told:
+        with pytest.raises(ConfigError, match=says) as raised:
             opened(data, asked)
-        assert "\n" not in str(told.value)
+        assert "\n" not in str(raised.value)
         assert sorted(data.rglob("*")) == before
     kept.rename(master)
     own = (data / NAME).rename(tmp_path / NAME)
@@ -177,9 +177,7 @@ def test_a_lost_or_wrong_key_is_one_line_and_moves_nothing(tmp_path: Path, provi
     closed(found)
 
 
-def test_another_provider_takes_over_at_whatever_moment_it_is_interrupted(
-    tmp_path: Path, provider: str
-) -> None:
+def test_key_opens_at_every_stage_of_a_provider_change(tmp_path: Path, provider: str) -> None:
     other = tmp_path / "other.keys"
     FileProvider(other).create()
     first = open_keys(tmp_path, provider, needed=False)
@@ -194,7 +192,7 @@ def test_another_provider_takes_over_at_whatever_moment_it_is_interrupted(
     assert first.trouble() == ""
 
 
-class Told(NullLog):
+class RecordingLog(NullLog):
     def __init__(self) -> None:
         self.events: list[str] = []
 
@@ -205,10 +203,10 @@ class Told(NullLog):
         self.events.append(event)
 
 
-def test_a_provider_that_is_lost_is_told_once_and_so_is_its_return(tmp_path: Path, provider: str) -> None:
+def test_provider_loss_and_recovery_are_each_logged_once(tmp_path: Path, provider: str) -> None:
     keys = open_keys(tmp_path, provider, needed=False)
     assert keys is not None
-    master, log = Path(provider.removeprefix("file:")), Told()
+    master, log = Path(provider.removeprefix("file:")), RecordingLog()
 
     async def until(event: str) -> None:
         async with asyncio.timeout(30):
@@ -227,11 +225,11 @@ def test_a_provider_that_is_lost_is_told_once_and_so_is_its_return(tmp_path: Pat
     assert log.events == ["key_provider_lost", "key_provider_back"]
 
 
-def test_a_plain_node_becomes_an_encrypted_one(tmp_path: Path, provider: str) -> None:
+def test_unencrypted_node_is_encrypted_at_startup(tmp_path: Path, provider: str) -> None:
     data = tmp_path / "data"
     filled(data)
     assert shown(data)
-    closed(opened(data))  # a plain one opens as ever
+    closed(opened(data))  # without a provider it opens as before
     found = opened(data, provider)
     assert found.wal.hard_state == HardState(Term(3), NodeId("0001-002"))
     assert found.wal.entries(Index(1), Index(1), 1 << 20)[0].payload == MARK
@@ -242,10 +240,11 @@ def test_a_plain_node_becomes_an_encrypted_one(tmp_path: Path, provider: str) ->
 
 @pytest.mark.parametrize("call", ["os.rename", "shutil.rmtree", "opening.copy_log"])
 @pytest.mark.parametrize("number", [1, 2])
-def test_a_start_that_encrypts_may_be_interrupted(
+def test_encryption_at_startup_survives_interruption(
     tmp_path: Path, provider: str, call: str, number: int
 ) -> None:
-    """Before the n-th such call; what is there then is all that counts."""
+    """The start is interrupted before call number `number`. The next start must succeed from the files that
+    are left."""
     data, calls = tmp_path / "data", 0
     filled(data)
     name = call.split(".")[1]
@@ -279,7 +278,7 @@ def test_a_start_that_encrypts_may_be_interrupted(
     assert shown(data) == []
 
 
-def test_a_plain_log_that_is_damaged_is_not_kept_by_an_encrypted_node(tmp_path: Path, provider: str) -> None:
+def test_encrypted_node_does_not_keep_a_corrupt_unencrypted_log(tmp_path: Path, provider: str) -> None:
     data = tmp_path / "data"
     filled(data)
     segment = next((data / "wal").glob("*.wal"))
@@ -292,7 +291,7 @@ def test_a_plain_log_that_is_damaged_is_not_kept_by_an_encrypted_node(tmp_path: 
     assert not (data / "wal.bad").exists()
 
 
-def test_a_small_shard_refuses_a_damaged_log_as_ever(tmp_path: Path, provider: str) -> None:
+def test_small_shard_refuses_a_corrupt_encrypted_log(tmp_path: Path, provider: str) -> None:
     data = tmp_path / "data"
     filled(data, provider)
     segment = next((data / "wal").glob("*.wal"))

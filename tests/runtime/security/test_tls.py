@@ -1,4 +1,4 @@
-"""Certificates as files: made once, renewed in time, and refused in one line when they are wrong."""
+"""Test issuing, renewing, validating and reloading certificate files."""
 
 import shutil
 import ssl
@@ -29,7 +29,7 @@ def contents(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
-def test_they_are_made_once_and_then_left_alone(tmp_path: Path) -> None:
+def test_certificates_are_issued_once_with_private_keys(tmp_path: Path) -> None:
     made = certificates.ensure_certificates(tmp_path / "tls", planned())
     assert made == ["admin", "0001-001", "0001-002", "0001-003"]
     before = contents(tmp_path / "tls")
@@ -39,9 +39,7 @@ def test_they_are_made_once_and_then_left_alone(tmp_path: Path) -> None:
     assert keys == [], "others can read a key"
 
 
-def test_one_that_is_missing_or_ends_soon_is_made_anew(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_or_expiring_certificate_is_reissued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     certificates.ensure_certificates(tmp_path, planned())
     (tmp_path / "0001-002.crt").unlink()
     assert certificates.ensure_certificates(tmp_path, planned()) == ["0001-002"]
@@ -56,21 +54,21 @@ def test_one_that_is_missing_or_ends_soon_is_made_anew(
     assert len(certificates.ensure_certificates(tmp_path, planned(), renew=True)) == 4
 
 
-def test_those_of_an_earlier_cluster_in_the_same_place_are_replaced(tmp_path: Path) -> None:
+def test_certificates_of_another_cluster_are_replaced(tmp_path: Path) -> None:
     certificates.ensure_certificates(tmp_path, planned())
     other = replace(planned(), cluster_id="4567cdef")
     assert len(certificates.ensure_certificates(tmp_path, other)) == 4
     assert certificates.ensure_certificates(tmp_path, other) == []
 
 
-def test_one_with_the_key_of_another_node_is_made_anew(tmp_path: Path) -> None:
+def test_certificate_with_a_mismatched_key_is_reissued(tmp_path: Path) -> None:
     certificates.ensure_certificates(tmp_path, planned())
     (tmp_path / "0001-002.key").write_bytes((tmp_path / "0001-001.key").read_bytes())
     assert certificates.ensure_certificates(tmp_path, planned()) == ["0001-002"]
     assert certificates.ensure_certificates(tmp_path, planned()) == []
 
 
-def test_those_of_an_authority_that_is_gone_are_made_anew(tmp_path: Path) -> None:
+def test_certificates_are_reissued_if_the_authority_is_missing(tmp_path: Path) -> None:
     certificates.ensure_certificates(tmp_path, planned())
     for name in ("ca.crt", "ca.key", "0001-002.crt"):
         (tmp_path / name).unlink()
@@ -78,8 +76,8 @@ def test_those_of_an_authority_that_is_gone_are_made_anew(tmp_path: Path) -> Non
     assert certificates.ensure_certificates(tmp_path, planned()) == []
 
 
-def test_one_of_an_authority_in_between_is_good(tmp_path: Path) -> None:
-    """A company's own: the file holds the node's certificate and that of its issuer."""
+def test_certificate_from_an_intermediate_authority_is_accepted(tmp_path: Path) -> None:
+    """As with a company's own authority, the file holds the node's certificate and that of its issuer."""
     certificates.ensure_certificates(tmp_path, planned())
     certificates.ensure_certificates(tmp_path / "root", planned())
     root, root_key = certificates._authority(tmp_path / "root", "0123abcd")
@@ -104,7 +102,9 @@ def test_one_of_an_authority_in_between_is_good(tmp_path: Path) -> None:
         ("0001-001.crt", b"nonsense", "0001-001.crt is not a certificate"),
     ],
 )
-def test_what_is_wrong_is_one_line(tmp_path: Path, name: str, data: bytes | None, complaint: str) -> None:
+def test_missing_or_invalid_file_gives_a_one_line_error(
+    tmp_path: Path, name: str, data: bytes | None, complaint: str
+) -> None:
     certificates.ensure_certificates(tmp_path, planned())
     (tmp_path / name).unlink()
     if data is not None:
@@ -121,7 +121,7 @@ def test_clients_need_tls_1_2_at_least(tmp_path: Path) -> None:
     assert context.minimum_version is ssl.TLSVersion.TLSv1_2
 
 
-def test_a_pair_that_does_not_fit_is_not_used(tmp_path: Path) -> None:
+def test_mismatched_certificate_and_key_are_refused(tmp_path: Path) -> None:
     certificates.ensure_certificates(tmp_path, planned())
     (tmp_path / "0001-001.key").write_bytes((tmp_path / "0001-002.key").read_bytes())
     with pytest.raises(ConfigError, match="cannot be used"):
@@ -129,7 +129,7 @@ def test_a_pair_that_does_not_fit_is_not_used(tmp_path: Path) -> None:
 
 
 def shakes_hands(server: ssl.SSLContext, authority: Path) -> bytes | None:
-    """The certificate that was shown; None if the client did not accept it."""
+    """Perform a handshake and return the server's certificate, or None if the client rejected it."""
     client = ssl.create_default_context(cafile=str(authority))
     client.check_hostname = False
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -147,8 +147,8 @@ def shakes_hands(server: ssl.SSLContext, authority: Path) -> bytes | None:
     return client_side.getpeercert(binary_form=True) if not sides else None
 
 
-def test_files_that_are_replaced_are_used_next_unless_they_do_not_fit(tmp_path: Path) -> None:
-    """A certificate is copied first, say, and its key a moment later."""
+def test_replaced_files_are_reloaded_once_certificate_and_key_match(tmp_path: Path) -> None:
+    """An operator may copy the certificate first and its key a moment later."""
     certificates.ensure_certificates(tmp_path, planned())
     own = tls.Identity(tmp_path, "0123abcd", "0001-001")
     context = tls.Reloaded(own, own.client_port, NullLog())
@@ -162,8 +162,8 @@ def test_files_that_are_replaced_are_used_next_unless_they_do_not_fit(tmp_path: 
 
 
 def test_a_renewed_certificate_may_have_a_key_of_another_type(tmp_path: Path) -> None:
-    """Of an authority of one's own, say. OpenSSL keeps one certificate for each type, so the old one would
-    still be shown out of the same context."""
+    """OpenSSL keeps one certificate per key type, so a reused context would still present the old
+    certificate."""
     certificates.ensure_certificates(tmp_path, planned())
     own = tls.Identity(tmp_path, "0123abcd", "0001-001")
     context = tls.Reloaded(own, own.client_port, NullLog())

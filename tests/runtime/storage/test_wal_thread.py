@@ -32,7 +32,7 @@ def entry(index: int, term: int = 1, payload: bytes = b"") -> Entry:
 
 
 class Loop:
-    """Stands for the event loop: callbacks queue up until the test runs them on its own thread."""
+    """A fake event loop: callbacks queue up until the test runs them on its own thread."""
 
     def __init__(self) -> None:
         self._condition = threading.Condition()
@@ -72,7 +72,7 @@ def never_fails(error: BaseException) -> None:
 
 
 class SlowDisk(MemoryDisk):
-    """Each durable write waits at a gate."""
+    """A disk whose durable writes block until `gate` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -111,7 +111,7 @@ def test_appends_are_there_after_reopening(tmp_path: Path) -> None:
     again.close()
 
 
-def test_what_gathers_during_a_sync_becomes_one_batch_and_one_wakeup() -> None:
+def test_appends_queued_during_a_sync_share_one_batch_and_one_wakeup() -> None:
     disk = SlowDisk()
     loop = Loop()
     wal = Wal(disk, IDENTITY, 64 << 10, NullLog(), 1 << 20)
@@ -168,7 +168,7 @@ def test_a_failed_write_is_final(again: int) -> None:
     acked: list[int] = []
     wal.append(None, [entry(2)], lambda: acked.append(2))
     loop.run_until(lambda: bool(failures))
-    disk.trip_at = None  # the next fsync would say that all is well
+    disk.trip_at = None  # the next fsync would report success
     wal.append(None, [entry(3)], lambda: acked.append(3))
     wal.seal()
     wal.close()
@@ -178,7 +178,7 @@ def test_a_failed_write_is_final(again: int) -> None:
     assert wal.last_index == 1
 
 
-def test_close_writes_what_was_appended_and_seals_it(tmp_path: Path) -> None:
+def test_close_writes_pending_appends_and_a_sync_marker(tmp_path: Path) -> None:
     loop = Loop()
     wal = open_wal(tmp_path)
     wal.start(loop.call_soon_threadsafe, never_fails)
@@ -194,7 +194,7 @@ def test_close_writes_what_was_appended_and_seals_it(tmp_path: Path) -> None:
     again.close()
 
 
-def test_a_seal_is_written_once_for_everything_before_it() -> None:
+def test_sync_marker_is_written_only_once() -> None:
     disk = MemoryDisk()
     loop = Loop()
     wal = Wal(disk, IDENTITY, 64 << 10, NullLog(), 1 << 20)
@@ -214,7 +214,7 @@ def test_a_seal_is_written_once_for_everything_before_it() -> None:
     wal.close()
 
 
-def test_two_cannot_open_one_log(tmp_path: Path) -> None:
+def test_log_cannot_be_opened_twice(tmp_path: Path) -> None:
     wal = open_wal(tmp_path)
     with pytest.raises(ConfigError, match="in use"):
         open_wal(tmp_path)
@@ -222,29 +222,31 @@ def test_two_cannot_open_one_log(tmp_path: Path) -> None:
     open_wal(tmp_path).close()
 
 
-def test_another_identity_is_refused_and_the_lock_given_back(tmp_path: Path) -> None:
+def test_another_identity_is_refused_and_the_lock_is_released(tmp_path: Path) -> None:
     open_wal(tmp_path).close()
     with pytest.raises(ConfigError, match="0001-009"):
         open_wal(tmp_path, identity="c/0001-009")
     open_wal(tmp_path).close()
 
 
-def test_what_cannot_be_read_back_is_no_plain_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """uvloop keeps an OSError to itself that leaves a protocol's callback, and the node would go on."""
+def test_read_error_raises_wal_corrupt_instead_of_os_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """uvloop swallows an OSError from a protocol's callback, so the node would keep running."""
 
     def read(self: RealFile, position: int, size: int) -> bytes:
         raise OSError(errno.EIO, "Input/output error")
 
     wal = Wal.open(tmp_path, identity="c/n", log=NullLog(), cache_bytes=0)
-    told = threading.Event()
+    notified = threading.Event()
 
     def on_loop(callback: Callable[..., object], *args: object) -> None:
         callback(*args)
-        told.set()
+        notified.set()
 
     wal.start(on_loop, lambda error: None)
     wal.append(None, [Entry(Index(1), Term(1), EntryKind.EFFECTS, bytes(100))], lambda: None)
-    assert told.wait(60)
+    assert notified.wait(60)
     monkeypatch.setattr(RealFile, "read", read)
     with pytest.raises(WalCorrupt, match="cannot be read back"):
         wal.entries(Index(1), Index(1), 100)
@@ -285,7 +287,7 @@ def test_files_are_private_and_links_are_not_followed(tmp_path: Path) -> None:
         open_wal(log)
 
 
-def test_a_file_in_place_of_the_directory_is_one_clear_line(tmp_path: Path) -> None:
+def test_file_in_place_of_the_directory_raises_config_error(tmp_path: Path) -> None:
     (tmp_path / "log").write_text("not a directory")
     with pytest.raises(ConfigError, match="log directory"):
         open_wal(tmp_path / "log")
@@ -307,22 +309,22 @@ def test_short_writes_are_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("cache_bytes", [0, 300, 1 << 20])
 @pytest.mark.parametrize("seed", range(4))
-def test_the_log_equals_its_twin_through_overwrites_and_restarts(
+def test_log_matches_the_reference_through_overwrites_and_restarts(
     tmp_path: Path, seed: int, cache_bytes: int
 ) -> None:
     rng = random.Random(seed)
-    twin = MemoryStorage()
+    reference = MemoryStorage()
     for _ in range(4):
         loop = Loop()
         wal = open_wal(tmp_path, segment_bytes=4096, cache_bytes=cache_bytes)
         wal.start(loop.call_soon_threadsafe, never_fails)
         for _ in range(25):
             state = None
-            term = Term(twin.hard_state.term)
+            term = Term(reference.hard_state.term)
             if term == 0 or rng.random() < 0.2:
                 term = Term(term + 1)
                 state = HardState(term, rng.choice([None, NodeId("0001-002")]))
-            low = twin.last_index + 1
+            low = reference.last_index + 1
             if state is not None:
                 low = rng.randint(max(1, low - 5), low)
             entries = [
@@ -330,19 +332,21 @@ def test_the_log_equals_its_twin_through_overwrites_and_restarts(
                 for n in range(rng.randint(0, 4))
             ]
             append_durably(wal, loop, state, entries)
-            twin.append(state, entries)
-            assert (wal.hard_state, wal.last_index) == (twin.hard_state, twin.last_index)
-            if twin.last_index:
-                first = Index(rng.randint(1, twin.last_index))
-                last = Index(rng.randint(first, twin.last_index))
+            reference.append(state, entries)
+            assert (wal.hard_state, wal.last_index) == (reference.hard_state, reference.last_index)
+            if reference.last_index:
+                first = Index(rng.randint(1, reference.last_index))
+                last = Index(rng.randint(first, reference.last_index))
                 bytes_max = rng.choice([0, 100, 5000, 1 << 20])
-                assert list(wal.entries(first, last, bytes_max)) == list(twin.entries(first, last, bytes_max))
-                assert wal.term(last) == twin.term(last)
+                assert list(wal.entries(first, last, bytes_max)) == list(
+                    reference.entries(first, last, bytes_max)
+                )
+                assert wal.term(last) == reference.term(last)
         assert wal.bytes_on_disk >= 4096
         wal.close()
 
 
-def test_recent_entries_forget_the_oldest_and_what_was_replaced() -> None:
+def test_recent_entries_cache_drops_old_and_replaced_entries() -> None:
     recent = RecentEntries(100)
     for index in range(1, 11):
         recent.put(entry(index, 1, bytes(20)))

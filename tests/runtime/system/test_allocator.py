@@ -1,4 +1,4 @@
-"""What the allocator does with large values."""
+"""Test that the allocator reuses the memory of large values."""
 
 import platform
 import subprocess

@@ -1,4 +1,4 @@
-"""Directories of the journal: what systems say of them, and how large files give their space back."""
+"""Test real directories: locking, spare descriptors, and the gradual removal of large files."""
 
 import errno
 import os
@@ -17,7 +17,7 @@ LARGE = 20 << 20
 
 @pytest.fixture
 def gone(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Sizes of the files that were given back, a few blocks at a time."""
+    """Record the sizes of the files that are freed gradually."""
     found: list[int] = []
     original = files.give_back
 
@@ -35,7 +35,7 @@ def large_file(path: Path) -> Path:
 
 
 @pytest.mark.skipif(files._SET_LEASE is None, reason="only Linux tells whether a file is open elsewhere")
-def test_a_large_file_is_given_back_in_pieces(tmp_path: Path, gone: list[int]) -> None:
+def test_large_file_is_freed_gradually(tmp_path: Path, gone: list[int]) -> None:
     directory = RealDirectory(tmp_path / "d")
     large_file(tmp_path / "d" / "a")
     directory.unlink("a")
@@ -50,9 +50,7 @@ def test_a_large_file_is_given_back_in_pieces(tmp_path: Path, gone: list[int]) -
     directory.close()
 
 
-def test_a_process_that_has_it_open_or_under_another_name_keeps_it_whole(
-    tmp_path: Path, gone: list[int]
-) -> None:
+def test_open_or_hard_linked_file_is_not_truncated(tmp_path: Path, gone: list[int]) -> None:
     directory = RealDirectory(tmp_path / "d")
     with large_file(tmp_path / "d" / "a").open("rb") as reader:
         directory.unlink("a")
@@ -64,9 +62,7 @@ def test_a_process_that_has_it_open_or_under_another_name_keeps_it_whole(
     directory.close()
 
 
-def test_what_is_old_goes_also_when_no_descriptor_is_to_be_had(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unlink_works_without_a_free_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = RealDirectory(tmp_path / "d")
     large_file(tmp_path / "d" / "a")
 
@@ -80,8 +76,8 @@ def test_what_is_old_goes_also_when_no_descriptor_is_to_be_had(
     directory.close()
 
 
-def test_the_next_file_is_made_when_others_have_taken_all_descriptors(tmp_path: Path) -> None:
-    """Connections of clients, say; the log must go on, or the node ends."""
+def test_spare_descriptors_allow_creating_files_at_the_limit(tmp_path: Path) -> None:
+    """Client connections may use up all descriptors, and the node exits if its WAL cannot continue."""
     directory = RealDirectory(tmp_path / "log")
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     taken: list[int] = []
@@ -104,7 +100,7 @@ def test_the_next_file_is_made_when_others_have_taken_all_descriptors(tmp_path: 
         directory.close()
 
 
-def test_only_the_holder_of_the_lock_is_another_process(
+def test_lock_held_by_another_process_is_distinguished_from_unsupported_locks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = RealDirectory(tmp_path)
@@ -120,8 +116,8 @@ def test_only_the_holder_of_the_lock_is_another_process(
         RealDirectory(tmp_path)
 
 
-def test_directories_that_are_there_are_not_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of those, systems say different things: of `/`, macOS says that it is a directory."""
+def test_existing_directories_are_not_created_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Systems differ in mkdir's error for an existing directory: macOS reports EISDIR for `/`."""
     made: list[Path] = []
     mkdir = os.mkdir
 

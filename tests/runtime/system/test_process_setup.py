@@ -1,4 +1,4 @@
-"""What the node says goes to stderr, which may be a file on the very disk that fails."""
+"""Test logging to stderr, which may be a file on the disk that has failed."""
 
 import json
 import subprocess
@@ -11,7 +11,7 @@ from tests.support.waiting import DEADLINE_S
 
 FULL = Path("/dev/full")  # every write to it fails with ENOSPC
 
-SAY = """
+LOG_AND_EXIT = """
 import sys
 from azimuth.cluster.runtime.system.process_setup import JsonLog
 log = JsonLog(node="0001-001")
@@ -22,14 +22,14 @@ sys.exit(74)
 
 
 @pytest.mark.skipif(not FULL.exists(), reason="/dev/full is Linux's")
-def test_a_full_disk_under_the_log_lines_changes_nothing_but_them() -> None:
+def test_logging_to_a_full_disk_does_not_change_the_exit_code() -> None:
     with FULL.open("wb") as full:
-        said = subprocess.run([sys.executable, "-P", "-c", SAY], stderr=full, timeout=DEADLINE_S)
-    assert said.returncode == 74
+        result = subprocess.run([sys.executable, "-P", "-c", LOG_AND_EXIT], stderr=full, timeout=DEADLINE_S)
+    assert result.returncode == 74
 
 
 @pytest.mark.skipif(not FULL.exists(), reason="/dev/full is Linux's")
-def test_the_exit_code_is_right_though_the_reason_cannot_be_said(tmp_path: Path) -> None:
+def test_startup_error_has_the_right_exit_code_when_stderr_is_full(tmp_path: Path) -> None:
     argv = ["--config", str(tmp_path / "none.toml"), "--node", "0001-001"]
     with FULL.open("wb") as full:
         ended = subprocess.run(
@@ -41,8 +41,10 @@ def test_the_exit_code_is_right_though_the_reason_cannot_be_said(tmp_path: Path)
 
 
 def test_each_event_is_one_line_of_json(tmp_path: Path) -> None:
-    said = subprocess.run([sys.executable, "-P", "-c", SAY], stderr=subprocess.PIPE, timeout=DEADLINE_S)
-    lines = [json.loads(line) for line in said.stderr.splitlines()]
+    result = subprocess.run(
+        [sys.executable, "-P", "-c", LOG_AND_EXIT], stderr=subprocess.PIPE, timeout=DEADLINE_S
+    )
+    lines = [json.loads(line) for line in result.stderr.splitlines()]
     assert [line["number"] for line in lines] == list(range(3000))
     assert {(line["event"], line["level"], line["node"]) for line in lines} == {
         ("disk_failed", "error", "0001-001")

@@ -1,4 +1,4 @@
-"""Which program is taken for an engine, and which is refused."""
+"""Test finding and checking the engine's executable."""
 
 import tempfile
 from pathlib import Path
@@ -12,11 +12,11 @@ from azimuth.cluster.runtime.valkey.binary import check_engine, checked_version,
 from tests.support.engine_driver import fake_engine
 
 
-def test_the_bundled_engine_is_found_and_good() -> None:
+def test_bundled_engine_is_found_and_accepted() -> None:
     assert check_engine(find_engine(None)).startswith("Valkey ")
 
 
-def test_a_missing_engine_is_one_clear_line(tmp_path: Path) -> None:
+def test_missing_engine_raises_engine_error(tmp_path: Path) -> None:
     with pytest.raises(EngineError, match="no such file"):
         find_engine(str(tmp_path / "nothing"))
     with pytest.raises(EngineError, match="no such file"):
@@ -25,9 +25,7 @@ def test_a_missing_engine_is_one_clear_line(tmp_path: Path) -> None:
         find_engine(str(tmp_path))
 
 
-def test_a_program_that_goes_by_its_name_is_run_under_that_name(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_symbolic_link_to_the_engine_is_not_resolved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Debian's redis-server is a symbolic link to redis-check-rdb: one file, told apart by argv[0]."""
     real = tmp_path / "redis-check-rdb"
     real.write_text(
@@ -43,7 +41,7 @@ def test_a_program_that_goes_by_its_name_is_run_under_that_name(
     assert find_engine("redis-server") == link
 
 
-def test_a_file_that_cannot_be_executed_is_one_clear_line(tmp_path: Path) -> None:
+def test_non_executable_file_raises_engine_error(tmp_path: Path) -> None:
     plain = tmp_path / "plain"
     plain.write_text("")
     with pytest.raises(EngineError, match="not executable"):
@@ -70,7 +68,7 @@ def test_versions_are_compared_as_numbers() -> None:
         checked_version("Redis", "6.10.0")
 
 
-def test_a_program_that_cannot_run_is_one_clear_line(tmp_path: Path) -> None:
+def test_program_that_cannot_run_raises_engine_error(tmp_path: Path) -> None:
     broken = tmp_path / "broken"
     broken.write_bytes(b"\x7fELF nonsense")
     broken.chmod(0o755)
@@ -78,7 +76,7 @@ def test_a_program_that_cannot_run_is_one_clear_line(tmp_path: Path) -> None:
         check_engine(broken)
 
 
-def test_a_sound_engine_passes_its_trial() -> None:
+def test_bundled_engine_passes_the_trial_start() -> None:
     try_engine(find_engine(None))
 
 
@@ -91,10 +89,10 @@ def test_a_sound_engine_passes_its_trial() -> None:
     ],
     ids=["ends", "crashes", "hangs"],
 )
-def test_an_engine_that_cannot_start_is_one_line_and_leaves_nothing(
+def test_failed_trial_start_is_reported_and_cleaned_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, does: str, complaint: str
 ) -> None:
-    short = Path(tempfile.mkdtemp(prefix="azt"))  # a path that is too long for a socket is not tried
+    short = Path(tempfile.mkdtemp(prefix="azt"))  # the trial is skipped if the path is too long for a socket
     monkeypatch.setattr(tempfile, "tempdir", str(short))
     engine = tmp_path / "engine"
     engine.write_text(
@@ -105,5 +103,5 @@ def test_an_engine_that_cannot_start_is_one_line_and_leaves_nothing(
     with pytest.raises(EngineError, match=complaint) as caught:
         try_engine(engine, timeout_s=0.3 if "sleep" in does else 30)
     assert str(caught.value).startswith(f"engine '{engine}': ")
-    short.rmdir()  # it is empty
+    short.rmdir()  # fails unless it is empty
     assert not [p for p in psutil.Process().children(recursive=True) if "sleep" in p.name()]

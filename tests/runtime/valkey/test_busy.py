@@ -1,11 +1,11 @@
-"""An engine that works on something long is silent, and not hung."""
+"""Test that an engine that is silent during a long command is not treated as hung."""
 
 from pathlib import Path
 
 from tests.support.engine_driver import engines, feed_empty, new_primary, pack, run, until_offset
 
 
-def test_an_engine_that_applies_something_long_lives(tmp_path: Path) -> None:
+def test_replica_applying_a_long_effect_is_not_killed(tmp_path: Path) -> None:
     async def story() -> None:
         async with engines("valkey", tmp_path) as make:
             engine, recorder = await make(hung_after_s=0.3, ping_interval_s=0.02)
@@ -17,7 +17,7 @@ def test_an_engine_that_applies_something_long_lives(tmp_path: Path) -> None:
     run(story())
 
 
-def test_it_gets_no_more_processor_time_than_a_script(tmp_path: Path) -> None:
+def test_replica_is_killed_once_an_effect_exceeds_the_script_timeout(tmp_path: Path) -> None:
     async def story() -> None:
         async with engines("valkey", tmp_path) as make:
             engine, recorder = await make(hung_after_s=0.3, ping_interval_s=0.02, busy_timeout_s=0.05)
@@ -29,7 +29,7 @@ def test_it_gets_no_more_processor_time_than_a_script(tmp_path: Path) -> None:
     run(story())
 
 
-async def test_a_primary_that_executes_something_long_lives(tmp_path: Path) -> None:
+async def test_primary_running_a_long_command_is_not_killed(tmp_path: Path) -> None:
     async with engines("valkey", tmp_path) as make:
         _, _, client = await new_primary(make, hung_after_s=0.3, ping_interval_s=0.02)
         assert await client.call("EVAL", "for i = 1, 2e8 do end return 1", 0) == 1

@@ -1,4 +1,4 @@
-"""What only a real process can do: die, hang, be orphaned, be the wrong program."""
+"""Test behaviour that needs a real engine process: crashes, hangs, a killed node, and a wrong executable."""
 
 import asyncio
 import os
@@ -70,7 +70,8 @@ async def until_gone(pid: int) -> None:
 
 @pytest.fixture
 def short_path() -> Iterator[Path]:
-    """A directory whose name leaves room for a socket: nothing tidies up after a SIGKILLed node."""
+    """Yield a directory whose path is short enough for a socket. Otherwise a killed node would leave a
+    temporary socket directory behind."""
     with tempfile.TemporaryDirectory(prefix="az-test-") as directory:
         yield Path(directory)
 
@@ -131,7 +132,7 @@ async def test_a_process_that_answers_is_not_hung(make_valkey: Maker) -> None:
 
 
 async def test_an_engine_that_a_script_keeps_busy_without_end_is_killed(make_valkey: Maker) -> None:
-    """One that has written cannot be killed otherwise."""
+    """SCRIPT KILL cannot end a script that has written."""
     engine, recorder, client = await new_primary(make_valkey, busy_timeout_s=0.2, ping_interval_s=0.02)
     await client.call("CONFIG", "SET", "busy-reply-threshold", 10)
     client.lane.write(pack("EVAL", "redis.call('SET', KEYS[1], 1) while true do end", 1, "k"))
@@ -140,10 +141,10 @@ async def test_an_engine_that_a_script_keeps_busy_without_end_is_killed(make_val
     await valkey(engine).wait_ended()
 
 
-async def test_an_engine_that_a_script_keeps_busy_for_a_while_says_later_where_it_stands(
+async def test_offset_requested_during_a_long_script_is_reported_afterwards(
     make_valkey: Maker,
 ) -> None:
-    """`azimuth status` asks for that."""
+    """`azimuth status` makes this request."""
     engine, recorder, client = await new_primary(make_valkey)
     await client.call("CONFIG", "SET", "busy-reply-threshold", 10)
     client.lane.write(pack("EVAL", "while true do end", 0))
@@ -166,7 +167,7 @@ async def test_a_parameter_that_changes_during_a_long_script_is_not_lost(make_va
     while "BUSY" not in str(await other.call("PING")):
         pass
     valkey(engine).set_parameters({"slowlog-max-len": "77"})
-    for _ in range(3):  # by then it has been refused
+    for _ in range(3):  # by then the engine has refused CONFIG SET
         await other.call("PING")
     assert await other.call("SCRIPT", "KILL") == b"OK"
     async with asyncio.timeout(20):
@@ -261,7 +262,7 @@ async def test_data_left_in_the_directory_is_not_loaded(make_valkey: Maker, tmp_
 
 
 def failed_start(binary: Path, directory: Path, **options: str) -> str:
-    """The reason that an engine reports for its death."""
+    """Boot an engine that fails, and return the reported reason."""
     reasons = []
 
     async def story() -> None:
@@ -287,7 +288,7 @@ def test_a_program_that_is_no_engine_is_reported_as_dead(tmp_path: Path) -> None
     assert "exit code 0" in failed_start(fake_engine(tmp_path, "I am no engine"), tmp_path)
 
 
-def test_a_start_that_fails_says_what_the_engine_said(tmp_path: Path) -> None:
+def test_failed_start_reports_the_last_log_line(tmp_path: Path) -> None:
     assert "exit code 1; it said: " in failed_start(find_engine(None), tmp_path, backlog="nonsense")
 
 
@@ -303,7 +304,7 @@ def test_a_directory_that_cannot_be_made_is_reported(tmp_path: Path) -> None:
 
 
 async def feed_port(engine: object) -> int:
-    """Where the engine looks for its primary, as INFO tells."""
+    """Return the feed port, which the engine reports as its primary's port."""
     info = (await Client(valkey(engine)).call("INFO", "replication")).decode()
     return int(info.split("master_port:")[1].split("\r\n")[0])
 
@@ -319,7 +320,7 @@ async def feed_port(engine: object) -> int:
         (b"*1\r\n$100\r\n" + bytes(5000), b""),
     ],
 )
-async def test_a_stranger_on_the_feed_port_gets_nothing(
+async def test_unauthenticated_connection_to_the_feed_port_is_closed(
     make_valkey: Maker, sent: bytes, answer: bytes
 ) -> None:
     engine, recorder = await make_valkey()
@@ -337,7 +338,7 @@ async def test_a_stranger_on_the_feed_port_gets_nothing(
     assert recorder.log == []
 
 
-async def test_an_engine_whose_feed_breaks_asks_again_from_where_it_stands(make_valkey: Maker) -> None:
+async def test_engine_resumes_from_its_offset_after_the_feed_breaks(make_valkey: Maker) -> None:
     engine, recorder = await make_valkey()
     await feed_empty(engine, recorder)
     stream = pack("SELECT", 0) + pack("SET", "k", 1)
@@ -354,7 +355,7 @@ async def test_an_engine_whose_feed_breaks_asks_again_from_where_it_stands(make_
     assert await client.call("GET", "k") == b"3"
 
 
-async def test_an_answer_to_an_older_request_makes_it_ask_again(make_valkey: Maker) -> None:
+async def test_stale_answer_makes_the_engine_request_the_feed_again(make_valkey: Maker) -> None:
     engine, recorder = await make_valkey()
     await recorder.until_event("feed_requested", None)
     engine.feed_continue(Offset(17))
@@ -398,7 +399,7 @@ async def test_a_tap_that_cannot_resume_is_lost(make_valkey: Maker) -> None:
     await promoted(engine, recorder)
 
 
-async def test_expiry_is_not_the_replicas_business(make_valkey: Maker) -> None:
+async def test_replica_hides_expired_keys_but_does_not_delete_them(make_valkey: Maker) -> None:
     engine, recorder = await make_valkey()
     await feed_empty(engine, recorder)
     stream = pack("SELECT", 0) + pack("SET", "old", 1, "PXAT", 1)
@@ -410,8 +411,8 @@ async def test_expiry_is_not_the_replicas_business(make_valkey: Maker) -> None:
     assert await client.call("DBSIZE") == 1
 
 
-async def test_what_a_script_drew_is_the_same_everywhere(make_valkey: Maker) -> None:
-    """Its effects are in the stream, not its lots."""
+async def test_script_with_random_results_replicates_exactly(make_valkey: Maker) -> None:
+    """The stream holds the script's effects, so a replica draws no random values of its own."""
     script = """
         local now = server.call('TIME')
         server.call('SET', 'at', now[1] .. '.' .. now[2])
@@ -441,10 +442,10 @@ async def test_a_script_cannot_migrate_keys_away(make_valkey: Maker) -> None:
 
 
 @pytest.mark.parametrize("order", ["promote", "demote"])
-async def test_orders_to_an_engine_whose_life_is_already_over_are_harmless(
+async def test_promote_and_demote_are_harmless_after_the_instance_has_failed(
     make_valkey: Maker, order: str
 ) -> None:
-    """It is dead, and `on_died` is about to say so."""
+    """The engine is dead, but `on_died` has not been called yet."""
     engine, recorder, _ = await new_primary(make_valkey)
     incarnation = valkey(engine)._incarnation
     assert incarnation is not None
@@ -453,7 +454,7 @@ async def test_orders_to_an_engine_whose_life_is_already_over_are_harmless(
     await recorder.until_event("died")
 
 
-async def test_effects_meant_for_an_older_feed_do_not_come_before_the_answer_on_a_new_one(
+async def test_effects_for_an_older_feed_are_not_sent_before_the_psync_answer(
     make_valkey: Maker,
 ) -> None:
     engine, recorder = await make_valkey()

@@ -62,7 +62,7 @@ async def until_maxmemory(client: Client, condition) -> None:
 
 
 async def write_megabytes(client: Client, count: int) -> list[str]:
-    """Returns the first word of each reply."""
+    """Write `count` values of about 1 MB, and return "OK" or the error prefix for each."""
     replies = [await client.call("SETRANGE", f"new{number}", MB - 100, "x") for number in range(count)]
     return ["OK" if isinstance(reply, int) else str(reply).split()[0] for reply in replies]
 
@@ -169,7 +169,7 @@ async def test_sigkill_is_blamed_on_memory_only_if_the_kernel_counted_a_kill(
 
 
 @on_linux
-async def test_the_snapshot_engine_goes_first_under_memory_pressure(
+async def test_snapshot_engine_is_killed_first_under_memory_pressure(
     make_valkey: Maker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     serving, _, client = await new_primary(make_valkey, **options(FixedMemory()))

@@ -1,4 +1,4 @@
-"""`[engine.parameters]`: what may stand there, and that nodes notice a change."""
+"""Test the validation of `[engine.parameters]`, and that nodes notice changes to the file."""
 
 import os
 from pathlib import Path
@@ -9,7 +9,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.valkey.parameters import PARAMETERS, ParameterFile, checked, complete
 
 
-def test_values_are_taken_as_people_write_them() -> None:
+def test_values_are_normalized_to_strings() -> None:
     given = {"activedefrag": True, "maxmemory": 1_000_000, "slowlog-log-slower-than": "-1"}
     assert checked(given, "") == {
         "activedefrag": "yes",
@@ -29,12 +29,12 @@ def test_values_are_taken_as_people_write_them() -> None:
         ("maxmemory-samples", 0, "whole number from 1"),
     ],
 )
-def test_a_mistake_is_one_line_with_the_name(name: str, value: object, says: str) -> None:
+def test_invalid_parameter_gives_a_one_line_error_with_its_name(name: str, value: object, says: str) -> None:
     with pytest.raises(ConfigError, match=f"^engine.parameters.{name}: .*{says}[^\n]*$"):
         checked({name: value}, "engine.parameters.")
 
 
-def test_a_description_that_has_changed_is_noticed_once(tmp_path: Path) -> None:
+def test_changed_configuration_file_is_noticed_once(tmp_path: Path) -> None:
     path = tmp_path / "cluster.toml"
     path.write_text("a")
     changes: list[int] = []

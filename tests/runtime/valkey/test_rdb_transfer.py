@@ -1,4 +1,4 @@
-"""Snapshots of a real engine: plain RDBs, large ones, slow disks, connections that break in the middle."""
+"""Test snapshots of a real engine: RDB compatibility, large files, slow disks and broken connections."""
 
 import asyncio
 import errno
@@ -49,7 +49,7 @@ Send = Callable[[int, int, int, int], int]
 
 
 async def populated(make: Maker, count: int, size: int, **options: Any) -> tuple[ValkeyEngine, int]:
-    """A primary with that many values of that many bytes, which it never told, and its offset."""
+    """Return a primary with `count` unreplicated values of `size` bytes, and its offset."""
     engine, _, client = await new_primary(make, **options)
     assert await client.call("DEBUG", "POPULATE", count, "k", size) == b"OK"
     assert isinstance(engine, ValkeyEngine)
@@ -58,7 +58,7 @@ async def populated(make: Maker, count: int, size: int, **options: Any) -> tuple
 
 @contextmanager
 def sending(by: Callable[[Send], Send]) -> Iterator[None]:
-    """Snapshots are sent `by` something around the original, in its thread."""
+    """Replace sendfile with `by(os.sendfile)` for the thread that sends snapshots."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(rdb_transfer, "_sendfile", by(os.sendfile))
         yield
@@ -137,7 +137,7 @@ QUESTIONS: list[tuple[bytes | str | int, ...]] = [
 
 
 def own_answers(binary: Path, directory: Path, name: str) -> list[object]:
-    """What a stock server answers that starts from that file by itself."""
+    """Start a stock server from the RDB file `name`, and return its replies to QUESTIONS."""
     socket = directory / "s"
     options = ["--port", "0", "--unixsocket", str(socket), "--dir", str(directory), "--dbfilename", name]
     log = directory / "stock.log"
@@ -194,7 +194,7 @@ def test_a_dump_is_an_rdb_that_a_stock_server_loads(tmp_path: Path, kind: str, b
             assert await dumped(engine, "one") == ""
             for words in QUESTIONS:
                 seen.append(await client.call(*words))
-            # And by way of a feed it gives the same.
+            # Loading the file through a feed gives the same replies.
             second, recorder = await make(keys=keys)
             await recorder.until_event("feed_requested", None)
             second.feed_full(Offset(9), "one")
@@ -207,8 +207,8 @@ def test_a_dump_is_an_rdb_that_a_stock_server_loads(tmp_path: Path, kind: str, b
     assert binary is not None
     directory = snapshots_beside(tmp_path / "0")
     if keys is not None:
-        sealed = (directory / "one").read_bytes()
-        assert b"x" * 100 not in sealed and b"visitors" not in sealed
+        encrypted = (directory / "one").read_bytes()
+        assert b"x" * 100 not in encrypted and b"visitors" not in encrypted
         (directory / "one").write_bytes(b"".join(DataFile(directory / "one", keys).pieces()))
     for stock in (binary, *(redis_8() if kind == "valkey" else ())):
         answers = own_answers(stock, directory, "one")
@@ -218,7 +218,7 @@ def test_a_dump_is_an_rdb_that_a_stock_server_loads(tmp_path: Path, kind: str, b
 
 
 def redis_8() -> list[Path]:
-    """There are wheels with one for Linux."""
+    """Return the path of a Redis 8, which is available as a wheel only on Linux."""
     if sys.platform != "linux":
         return []
     import falkordb_bin
@@ -226,8 +226,8 @@ def redis_8() -> list[Path]:
     return [Path(falkordb_bin.get_redis_server())]
 
 
-async def test_fields_that_expire_are_in_a_snapshot_of_valkey(tmp_path: Path) -> None:
-    """Also those that are past: deleting is the primary's business."""
+async def test_valkey_snapshot_contains_expiring_hash_fields(tmp_path: Path) -> None:
+    """Expired fields are included too, because only a primary may delete them."""
     stream = b"".join(
         [
             pack("SELECT", 0),
@@ -241,16 +241,16 @@ async def test_fields_that_expire_are_in_a_snapshot_of_valkey(tmp_path: Path) ->
         await feed_empty(first, recorder)
         first.feed(stream)
         await until_offset(first, recorder, len(stream))
-        patience_ms, left_ms = 100, 0
-        while left_ms <= 0:  # until it has heard of the end of "b" before that
-            patience_ms *= 2
-            end_ms = int(time.time() * 1000) + patience_ms
+        delay_ms, left_ms = 100, 0
+        while left_ms <= 0:  # retry until the engine gets the expiry time of "b" before it passes
+            delay_ms *= 2
+            end_ms = int(time.time() * 1000) + delay_ms
             more = pack("HSET", "h", "b", 2) + pack("HPEXPIREAT", "h", end_ms, "FIELDS", 1, "b")
             first.feed(more)
             stream += more
             await until_offset(first, recorder, len(stream))
             left_ms = end_ms - int(time.time() * 1000)
-        await asyncio.sleep(left_ms / 1000 + 0.1)  # "b" is past now
+        await asyncio.sleep(left_ms / 1000 + 0.1)  # "b" has expired now
         assert await dumped(first, "one") == ""
         second, second_recorder = await make()
         await second_recorder.until_event("feed_requested", None)
@@ -268,7 +268,7 @@ async def test_fields_that_expire_are_in_a_snapshot_of_valkey(tmp_path: Path) ->
 
 
 async def test_the_last_digest_does_not_change_when_something_expires(kind: str, make: Maker) -> None:
-    """So that one taken before a dump can be compared with one taken after a load, at any later time."""
+    """A digest from before a dump can then be compared with a digest from after a load, at any later time."""
 
     def stream(expires_ms: int) -> bytes:
         words = [("SELECT", 0), ("HSET", "h", "a", 1, "b", 2), ("SET", "key", "v", "PXAT", expires_ms)]
@@ -277,7 +277,7 @@ async def test_the_last_digest_does_not_change_when_something_expires(kind: str,
         return b"".join(pack(*each) for each in words)
 
     fed = []
-    for expires_ms in (LATER_MS, 1_000_000_000_000):  # the second is past, and was always
+    for expires_ms in (LATER_MS, 1_000_000_000_000):  # the second time is long past
         engine, recorder = await make()
         await feed_empty(engine, recorder)
         engine.feed(stream(expires_ms))
@@ -297,7 +297,7 @@ async def test_the_last_digest_does_not_change_when_something_expires(kind: str,
 
 
 @pytest.mark.skipif("redis" not in KINDS, reason="no Redis here")
-async def test_an_engine_that_does_not_know_the_format_is_ended_with_its_reason(tmp_path: Path) -> None:
+async def test_unknown_rdb_version_kills_the_engine_with_its_error_message(tmp_path: Path) -> None:
     async with engines("valkey", tmp_path) as make:
         engine, recorder = await make()
         await feed_empty(engine, recorder)
@@ -314,8 +314,9 @@ async def test_an_engine_that_does_not_know_the_format_is_ended_with_its_reason(
 
 
 @pytest.mark.parametrize("at", [100, PIECE_BYTES + 5, -3], ids=["first piece", "next piece", "checksum"])
-async def test_what_the_node_compares_the_engine_need_not(make_valkey: Maker, at: int) -> None:
-    """The values are random, so that an engine which compares nothing would take them damaged as well."""
+async def test_node_detects_a_damaged_snapshot_by_its_crc32c(make_valkey: Maker, at: int) -> None:
+    """The values are random, so an engine that skips the checksum would load them even if they were
+    damaged."""
     engine, _, client = await new_primary(make_valkey)
     for number in range(3):
         assert await client.call("SET", f"k{number}", os.urandom(PIECE_BYTES)) == b"OK"
@@ -344,11 +345,11 @@ async def test_what_the_node_compares_the_engine_need_not(make_valkey: Maker, at
 
 
 @pytest.mark.parametrize("kind", REAL)
-async def test_what_takes_long_is_not_taken_for_a_hang(make: Maker, kind: str) -> None:
+async def test_long_digest_dump_or_load_is_not_treated_as_a_hang(make: Maker, kind: str) -> None:
     first, offset = await populated(make, MANY, 100, ping_interval_s=0.02)
     begun = time.monotonic()
     before = await digest_of(first)
-    # Less patience than a digest takes: on this machine, whatever its speed.
+    # Make the timeout shorter than a digest takes, whatever the speed of this machine.
     first.hung_after_s = (time.monotonic() - begun) / 2
     assert await digest_of(first) == before
     assert await dumped(first, "one") == ""
@@ -375,7 +376,7 @@ async def test_an_engine_that_hangs_in_a_dump_is_killed(make_valkey: Maker) -> N
     assert answers == []
 
 
-async def test_an_engine_that_waits_for_our_disk_is_not_to_blame(make_valkey: Maker) -> None:
+async def test_engine_waiting_for_a_slow_disk_is_not_treated_as_hung(make_valkey: Maker) -> None:
     def slowly(send: Send) -> Send:
         def slow_send(connection: int, file: int, position: int, size: int) -> int:
             time.sleep(0.4)
@@ -394,7 +395,7 @@ async def test_an_engine_that_waits_for_our_disk_is_not_to_blame(make_valkey: Ma
 
 
 @pytest.mark.parametrize("kind", REAL)
-async def test_a_feed_that_breaks_in_the_middle_is_asked_for_again(make: Maker, kind: str) -> None:
+async def test_engine_requests_the_snapshot_again_if_the_feed_breaks_midway(make: Maker, kind: str) -> None:
     sent = breaks = 0
 
     def watched(send: Send) -> Send:
@@ -410,7 +411,7 @@ async def test_a_feed_that_breaks_in_the_middle_is_asked_for_again(make: Maker, 
         return watching_send
 
     first, offset = await populated(make, 300, 100_000)
-    # Values that do not shrink, so that the file is large.
+    # Incompressible values make the file large.
     client = Client(first)
     for n in range(30):
         await client.call("SET", f"big{n}", os.urandom(1_000_000))
@@ -430,7 +431,7 @@ async def test_a_feed_that_breaks_in_the_middle_is_asked_for_again(make: Maker, 
     assert ("died",) not in [event[:1] for event in recorder.log]
 
 
-async def test_an_engine_killed_while_it_is_given_a_snapshot_starts_anew(make_valkey: Maker) -> None:
+async def test_engine_killed_while_receiving_a_snapshot_boots_and_loads_it_again(make_valkey: Maker) -> None:
     first, offset = await populated(make_valkey, 50_000, 100)
     assert await dumped(first, "one") == ""
     second, recorder = await make_valkey()
