@@ -1,22 +1,25 @@
-"""User snapshots: a whole cluster's data under a name, in a place of the user's own.
+"""User snapshots: a named copy of a whole cluster's data, kept in a directory or an S3 bucket.
 
-    store.py   where they are kept: the interface, and a directory behind it
-    s3.py           the same on anything that speaks S3 (optional, needs boto3)
-    catalog.py         what a snapshot is, and what can be done to one without a cluster
-    scratch_engine.py      a short-lived engine that holds one data file, to look into it
-    create.py       from a running cluster into a store
-    control/snapshots/restore/run.py      from data files into a cluster
+    store.py           the repository interface, and its implementation on a directory
+    s3.py              the implementation on S3 (optional, needs boto3)
+    locations.py       opens a repository or a file by its path or URL
+    catalog.py         the manifest, and listing, copying, exporting and deleting snapshots
+    data_files.py      data files and their encryption; rewrap.py changes the master key
+    create.py          takes a snapshot of a running cluster; daily.py does so once a day
+    scratch_engine.py  a short-lived engine that loads one data file for inspection
+    verify.py          verifies a snapshot without a cluster
+    rdb_records.py     splits an RDB file into records; functions.py rewrites its libraries
+    restore/           loads snapshots and RDB files into a cluster
 
 Rules:
-1. A snapshot exists once its `manifest.json` has its name. That is written last and removed first, so an
-   interrupted command leaves no half of one. Its data files lie under a name drawn for each attempt: two
-   commands at once cannot mix theirs.
-2. Nothing that was read is believed before its SHA-256 is that of the manifest, and the manifest's own
-   checksum is right. What does not fit is `SnapshotInvalid`, one line that names the piece.
-3. Every shard is at one committed point of its own. Shards are not at the same moment: there are no writes
-   across shards that this could tear.
-4. Commands that fail leave nothing: no snapshot, no cluster that was made for it, no file.
+1. A snapshot exists once its `manifest.json` does. That file is written last and removed first, so an
+   interrupted command leaves no partial snapshot. Each attempt stores its data files under a random name, so
+   concurrent commands cannot mix their files.
+2. No data is trusted until the manifest's own checksum is valid and the data has the manifest's SHA-256. A
+   mismatch raises `SnapshotInvalid` with a one-line message that names the shard.
+3. Each shard is captured at its own committed point. That is consistent because no write spans shards.
+4. A failed command leaves nothing behind: no snapshot, no new cluster and no file.
 
-Left out: encryption, incremental snapshots, deletion of the leftovers of a command that was killed with
-SIGKILL (they are shown by `list` as unfinished; `delete` removes them).
+Left out: incremental snapshots, and automatic cleanup after SIGKILL (`list` shows such leftovers as
+unfinished, and `delete` removes them).
 """

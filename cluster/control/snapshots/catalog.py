@@ -1,15 +1,14 @@
-"""What a user snapshot is, and what can be done to one without a cluster.
+"""The manifest of a user snapshot, and the operations on snapshots that need no cluster.
 
     NAME/manifest.json          written last, removed first
     NAME/<attempt>/0001.rdb     one RDB file a shard; `<attempt>` is 16 hex digits
 
-The manifest names the cluster, holds each shard's own manifest (cluster/shard/snapshot/manifest.py) and ends
-in a SHA-256 of itself. A user's name is letters, digits and `-`; automatic ones are `automatic.CLUSTER-DATE`,
-so that neither can be taken for the other. If the data are encrypted (data_files.py), the manifest has their
-key, and format 2, which older versions refuse.
+The manifest names the cluster, contains each shard's own manifest (cluster/shard/snapshot/manifest.py) and
+carries its own SHA-256. Names chosen by users consist of letters, digits and `-`. Automatic names are
+`automatic.CLUSTER-DATE`, so the two cannot collide. The manifest of an encrypted snapshot (data_files.py)
+holds the wrapped data key and has format 2, which older versions refuse.
 
-A store may be any directory, and hold more than snapshots. What is ours we know by these names; everything
-else is left alone.
+A store may be any directory and may contain other files. Only files with the names above are ever touched.
 """
 
 import errno
@@ -53,44 +52,45 @@ _NAME: Final = re.compile(r"[A-Za-z0-9-]{1,255}")
 _AUTOMATIC: Final = re.compile(r"automatic\.[A-Za-z0-9_.-]{1,63}-\d{4}-\d\d-\d\d")
 _FILE: Final = re.compile(r"[0-9a-f]{16}/[0-9]{4}\.rdb")
 _SHARD: Final = re.compile(r"[0-9]{4}")
-# Whatever we write under a name. `.new-…` is a directory's temporary file (store.py).
+# Matches every key written under a snapshot's name. `.new-…` is a directory store's temporary file
+# (store.py).
 _OURS: Final = re.compile(r"manifest\.json|[0-9a-f]{16}/[0-9]{4}\.rdb|([0-9a-f]{16}/)?\.new-[0-9a-f]{16}")
 
-# What is being done; how much of it is done, and of how much (bytes or keys; 0: not known).
+# A progress callback: the activity, the amount done, and the total (in bytes or keys; 0 if unknown).
 Report = Callable[[str, int, int], None]
 
 
 def no_report(what: str, done: int, total: int) -> None:
-    """For callers that show nothing."""
+    """Ignore a progress report."""
 
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """One shard of a snapshot."""
+    """The data file and manifest of one shard in a snapshot."""
 
-    file: str  # its key behind "NAME/"
+    file: str  # object key relative to "NAME/"
     snapshot: Snapshot
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotSet:
-    """A cluster-level manifest."""
+    """The manifest of a user snapshot, which covers all shards of a cluster."""
 
     name: str
     cluster_name: str
     cluster_id: str
-    created_ms: int  # wall clock, since 1970
-    pieces: tuple[Piece, ...]  # by shard
-    key: WrappedKey | None = None  # of the data files; None: they are plain
+    created_ms: int  # Unix time
+    pieces: tuple[Piece, ...]  # sorted by shard
+    key: WrappedKey | None = None  # key of the data files; None if they are unencrypted
 
     @property
     def size(self) -> int:
-        """Bytes of all data files."""
+        """The total size of the data files in bytes."""
         return sum(piece.snapshot.size for piece in self.pieces)
 
     @property
     def engine_version(self) -> str:
-        """Of the engines that wrote it; shards may differ while a cluster is being upgraded."""
+        """The versions of the engines that wrote the snapshot. Shards may differ during an upgrade."""
         return ", ".join(sorted({piece.snapshot.engine_version for piece in self.pieces}))
 
     @property
@@ -120,7 +120,7 @@ class SnapshotSet:
 
 
 def check_name(name: str) -> str:
-    """Of a snapshot that is to be made. Returns it; ConfigError."""
+    """Validate the name for a new snapshot and return it. Raises ConfigError if it is invalid."""
     if not _NAME.fullmatch(name):
         raise ConfigError(
             f"snapshot name {name[:80]!r}: must be letters, digits and '-', at most {NAME_CHARS_MAX} of them"
@@ -129,12 +129,14 @@ def check_name(name: str) -> str:
 
 
 def check_any_name(name: str) -> str:
-    """Of one that is there: automatic ones too. Returns it; ConfigError."""
+    """Validate the name of an existing snapshot, which may be automatic, and return it. Raises ConfigError if
+    it is invalid."""
     return name if _AUTOMATIC.fullmatch(name) else check_name(name)
 
 
 def decode_set(name: str, data: bytes) -> SnapshotSet:
-    """Raises SnapshotInvalid with one line that names the snapshot and says what is wrong."""
+    """Parse and validate the manifest of snapshot `name`. Raises SnapshotInvalid with a one-line reason if it
+    is invalid."""
     try:
         return _decode_set(name, data)
     except SnapshotInvalid as error:
@@ -153,7 +155,7 @@ def _decode_set(name: str, data: bytes) -> SnapshotSet:
         )
     if record.get("sha256") != checksum(record, "sha256"):
         raise SnapshotInvalid("the manifest was altered: its checksum is not that of its text")
-    # From here on it is undamaged, but another program may have written it.
+    # The manifest is undamaged, but another program may have written it.
     for key, kind in (("name", str), ("cluster_name", str), ("cluster_id", str), ("created_ms", int)):
         if type(record.get(key)) is not kind:
             raise SnapshotInvalid(f"the manifest's {key!r} is missing or no {kind.__name__}")
@@ -188,7 +190,8 @@ def _decode_piece(record: object) -> Piece:
 
 
 def check_pieces(found: SnapshotSet) -> None:
-    """SnapshotInvalid unless the pieces are all of one cluster, and all of it."""
+    """Raise SnapshotInvalid unless all pieces belong to the same cluster and cover every slot exactly
+    once."""
     shards = [piece.snapshot.shard for piece in found.pieces]
     for piece in found.pieces:
         snapshot = piece.snapshot
@@ -210,12 +213,13 @@ def check_pieces(found: SnapshotSet) -> None:
 
 
 def new_attempt() -> str:
-    """Under which the data files of one command lie."""
+    """Return a random directory name for the data files of one command."""
     return secrets.token_hex(8)
 
 
 def load_set(store: SnapshotRepository, name: str) -> SnapshotSet:
-    """ConfigError if there is none of that name; SnapshotInvalid if its manifest cannot be used."""
+    """Read the manifest of snapshot `name`. Raises ConfigError if there is no such snapshot, and
+    SnapshotInvalid if the manifest is invalid."""
     check_any_name(name)
     try:
         data = store.read(f"{name}/{MANIFEST}")
@@ -225,12 +229,12 @@ def load_set(store: SnapshotRepository, name: str) -> SnapshotSet:
 
 
 def _is_ours(key: str) -> bool:
-    """Whether an object looks like a part of a snapshot, whole or not."""
+    """Return whether an object key has the form of a file of a complete or unfinished snapshot."""
     return _OURS.fullmatch(key.partition("/")[2]) is not None
 
 
 def check_free(store: SnapshotRepository, name: str) -> None:
-    """ConfigError if there is one of that name already, or anything else."""
+    """Raise ConfigError if a snapshot or any foreign file already exists under `name`."""
     keys = [each.key for each in store.list(f"{name}/")]
     foreign = next((key for key in keys if not _is_ours(key)), None)
     if foreign is not None:
@@ -245,9 +249,9 @@ def check_free(store: SnapshotRepository, name: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    sets: list[SnapshotSet]  # the oldest first
-    damaged: dict[str, str]  # name: what is wrong with its manifest, or which piece is not there
-    unfinished: list[str]  # names under which there are files of ours alone, and no manifest
+    sets: list[SnapshotSet]  # oldest first
+    damaged: dict[str, str]  # name -> what is wrong with the manifest or a data file
+    unfinished: list[str]  # names that have only snapshot files, but no manifest
 
 
 def list_sets(store: SnapshotRepository) -> Listing:
@@ -275,8 +279,9 @@ def list_sets(store: SnapshotRepository) -> Listing:
 
 
 def delete_set(store: SnapshotRepository, name: str) -> bool:
-    """Returns whether it was a whole one; False: leftovers of an unfinished one. What is not ours stays.
-    ConfigError if there is no snapshot under that name.
+    """Delete a snapshot or the leftovers of an unfinished one, and return whether it was complete.
+
+    Foreign files are kept. Raises ConfigError if there is no snapshot of that name.
     """
     check_any_name(name)
     keys = [each.key for each in store.list(f"{name}/")]
@@ -288,8 +293,8 @@ def delete_set(store: SnapshotRepository, name: str) -> bool:
 
 
 def _check_snapshot(store: SnapshotRepository, name: str, keys: Sequence[str]) -> None:
-    """ConfigError unless these are a snapshot, or what is left of one."""
-    # A `manifest.json` is no proof: others write files of that name, too.
+    """Raise ConfigError unless `keys` are a snapshot or the leftovers of one."""
+    # A `manifest.json` alone proves nothing, because other programs use that name too.
     if all(map(_is_ours, keys)) and any(key != f"{name}/{MANIFEST}" for key in keys):
         return
     try:
@@ -299,12 +304,13 @@ def _check_snapshot(store: SnapshotRepository, name: str, keys: Sequence[str]) -
 
 
 def publish(store: SnapshotRepository, found: SnapshotSet) -> None:
-    """The last step: from here on it exists. ConfigError if another command was faster."""
+    """Write the manifest, which makes the snapshot exist. Raises ConfigError if another command took the name
+    first."""
     key, data = f"{found.name}/{MANIFEST}", found.encode()
     try:
         store.create(key, data)
     except ObjectExists:
-        if store.read(key) != data:  # else a store's answer was lost, and its library has asked again
+        if store.read(key) != data:  # equal data: the store's client retried after a lost reply
             raise _overtaken(store, found.name) from None
 
 
@@ -313,15 +319,17 @@ def _overtaken(store: SnapshotRepository, name: str) -> ConfigError:
 
 
 def remove_other_attempts(store: SnapshotRepository, name: str, attempt: str) -> None:
-    """Of commands that were killed, or are too slow: the name is taken, and no command can finish one."""
-    with suppress(StoreError):  # one that is still at work undoes its own
+    """Delete the data files of other attempts under `name`. The name is taken now, so none of them can
+    complete."""
+    with suppress(StoreError):  # an attempt that is still running cleans up after itself
         for key, _ in store.list(f"{name}/"):
             if _is_ours(key) and key != f"{name}/{MANIFEST}" and not key.startswith(f"{name}/{attempt}/"):
                 store.delete(key)
 
 
 def _unpublish(store: SnapshotRepository, name: str, attempt: str) -> None:
-    """The manifest may be there although `publish` failed: a snapshot must not outlive its data."""
+    """Delete the manifest if it belongs to `attempt`. A failed `publish` may have written it, and it must not
+    outlive its data."""
     key = f"{name}/{MANIFEST}"
     with suppress(ObjectMissing):
         if f'"{attempt}/'.encode() in store.read(key):
@@ -330,8 +338,8 @@ def _unpublish(store: SnapshotRepository, name: str, attempt: str) -> None:
 
 @contextmanager
 def undone_on_error(store: SnapshotRepository, name: str, attempt: str) -> Iterator[None]:
-    """What was put under `name/attempt/` goes if the block does not end well, also at Ctrl-C. ConfigError if
-    another command was faster."""
+    """Delete the attempt's files if the block fails or is interrupted. Raises ConfigError if another command
+    took the name first."""
     from azimuth.cluster.control.local.processes import uninterrupted
 
     try:
@@ -341,7 +349,7 @@ def undone_on_error(store: SnapshotRepository, name: str, attempt: str) -> Itera
             _unpublish(store, name, attempt)
             store.delete_prefix(f"{name}/{attempt}/")
         if isinstance(error, ObjectMissing) and any(store.list(f"{name}/{MANIFEST}")):
-            raise _overtaken(store, name) from None  # and removed what we had put
+            raise _overtaken(store, name) from None  # that command deleted this attempt's files
         raise
 
 
@@ -356,8 +364,11 @@ def fetched(
     report: Report = no_report,
     keys: FileKeys | None = None,
 ) -> Iterator[DataFile]:
-    """A piece's data file on this machine, its size and SHA-256 checked. SnapshotInvalid otherwise. `keys` of
-    an encrypted snapshot: here, too, the file is encrypted."""
+    """Yield a piece's data file on this machine, downloading it if necessary.
+
+    Raises SnapshotInvalid if it is missing or has the wrong size or SHA-256. With `keys` the local file is
+    encrypted too.
+    """
     key, snapshot = f"{name}/{piece.file}", piece.snapshot
     label, done = f"reading shard {snapshot.shard}", 0
 
@@ -386,7 +397,8 @@ def fetched(
 def check_file(
     name: str, snapshot: Snapshot, file: DataFile, on_bytes: Callable[[int], None] = lambda count: None
 ) -> DataFile:
-    """Returns it. SnapshotInvalid unless the file is what the manifest says."""
+    """Check a data file's size and SHA-256 against the manifest, and return the file. Raises SnapshotInvalid
+    on a mismatch."""
     size = file.size()
     if size != snapshot.size:
         raise SnapshotInvalid(
@@ -407,7 +419,8 @@ def check_file(
 
 
 def check_digest(label: str, snapshot: Snapshot, digest: str) -> None:
-    """SnapshotInvalid unless an engine that loaded the file has the manifest's digest."""
+    """Raise SnapshotInvalid unless `digest`, reported by an engine that loaded the file, matches the
+    manifest."""
     if digest != snapshot.digest:
         raise SnapshotInvalid(
             f"{label} loads, but its digest is {digest[:12]}… and the manifest says {snapshot.digest[:12]}…"
@@ -415,7 +428,7 @@ def check_digest(label: str, snapshot: Snapshot, digest: str) -> None:
 
 
 def check_present(store: SnapshotRepository, found: SnapshotSet) -> None:
-    """Every piece is there and has its size: what can be known before anything is read."""
+    """Raise SnapshotInvalid unless every data file exists and has the right size. No data is read."""
     _check_sizes(found, {each.key: each.size for each in store.list(f"{found.name}/")})
 
 
@@ -433,9 +446,8 @@ def _check_sizes(found: SnapshotSet, sizes: dict[str, int]) -> None:
 def check_here(
     store: SnapshotRepository, found: SnapshotSet, report: Report, keys: FileKeys | None = None
 ) -> None:
-    """SnapshotInvalid if a piece whose file is on this machine is not what the manifest says. Others are
-    checked when they are fetched.
-    """
+    """Verify the data files that are on this machine, and raise SnapshotInvalid on a mismatch. Remote files
+    are verified when they are fetched."""
     for piece in found.pieces:
         if store.local(f"{found.name}/{piece.file}") is not None:
             with fetched(store, found.name, piece, report, keys):
@@ -451,8 +463,11 @@ def copy_set(
     provider: str = "",
     encryption: str = "",
 ) -> SnapshotSet:
-    """Under another name, into the same store or another. Every byte is checked on the way. `provider`: as
-    for `open_key`. `encryption`: the provider for the copy, which else has the key of the original."""
+    """Copy a snapshot to `new_name` in the same or another store, verifying all its data.
+
+    `provider` is the trusted key provider (see `open_key`). If `encryption` names a provider, the copy gets a
+    new key from it; otherwise it keeps the original's key.
+    """
     check_name(new_name)
     found = load_set(source, name)
     keys = open_key(name, found.key, provider)
@@ -496,8 +511,10 @@ def export_set(
     provider: str = "",
     finish: Callable[[Path], None] = lambda path: None,
 ) -> Sequence[Path]:
-    """One `NAME-SHARD.rdb` a shard, not encrypted, in a directory that is made if need be. Returns them.
-    ConfigError if one of them is there already. `provider`: as for `open_key`. `finish` may rewrite a file.
+    """Write one unencrypted `NAME-SHARD.rdb` per shard into `directory`, and return the paths.
+
+    The directory is created if necessary. `provider` is the trusted key provider (see `open_key`). `finish`
+    is called for each file and may rewrite it. Raises ConfigError if one of the files already exists.
     """
     from azimuth.cluster.control.snapshots.store import open_new, write_all
 

@@ -1,21 +1,20 @@
-"""From a running cluster into a store: `azimuth snapshot create`.
+"""Takes a snapshot of a running cluster and writes it to a store (`azimuth snapshot create`).
 
-Each shard is asked for a snapshot of itself (the Admin service's `Snapshot`), one shard after the other: a
-node that makes one runs a second engine for a while. An up-to-date replica is preferred; if a node fails, the
-next one of its shard is asked. What arrives is written to a file beside the cluster, its SHA-256 computed on
-the way, and put into the store only when it is the manifest's and covers everything that the shard had
-committed when we asked. Only a primary that a majority follows knows what that is: without one, say in a
-zone that is cut off, there is no snapshot.
+The shards are asked one at a time (the Admin service's `Snapshot`), because a node runs a second engine while
+it creates a snapshot. An up-to-date replica is preferred, and if a node fails, the next node of its shard is
+asked. The data is received into a file in the cluster's directory. It is stored only if it has the manifest's
+SHA-256 and covers everything that the shard had committed when it was asked. Only a primary that a majority
+follows knows that offset, so without one, for example in an isolated zone, no snapshot is taken.
 
-Automatic ones: one a day, from `daily_at` (UTC) on, named `automatic.CLUSTER-DATE`; those of this cluster
-that are older than `retention_days` go when today's is there. A running cluster sees to it by itself
-(cluster/runtime/daily_snapshot.py).
+Automatic snapshots are taken once a day from `daily_at` (UTC) on, and are named `automatic.CLUSTER-DATE`.
+Once today's exists, this cluster's automatic snapshots older than `retention_days` are deleted. A running
+cluster does this by itself (cluster/runtime/daily_snapshot.py).
 
-Slots do not move while a snapshot is made, or it is none: each shard's manifest says which slots its data
-are of, and together they must be all, each once.
+A snapshot fails if slots move while it is taken: each shard's manifest lists its slots, and together they
+must cover every slot exactly once.
 
-What a killed command leaves behind, the next one removes: what it had received, and under the same name what
-it had stored.
+The next command removes the leftovers of a killed one: its received files, and the files that it stored under
+the same name.
 """
 
 import fcntl
@@ -62,14 +61,14 @@ from azimuth.cluster.types import NodeId
 from azimuth.cluster.wal.encryption import FileKeys
 
 STATUS_TIMEOUT_S: Final = 3.0
-ELECTED_S: Final = 15.0  # by then a shard that can have a primary has one
+ELECTED_S: Final = 15.0  # how long to wait for a shard to elect a primary
 DAY_CHARS: Final = len("2026-12-31")
 _RECEIVING: Final = ".receiving-"
 OnReply = Callable[[admin_pb2.SnapshotReply], None]
 
 
 class Source(Protocol):
-    """A cluster to be saved. A Launcher is one."""
+    """The cluster to take a snapshot of. `Launcher` implements this protocol."""
 
     @property
     def config(self) -> ClusterConfig: ...
@@ -77,12 +76,12 @@ class Source(Protocol):
     def config_path(self) -> Path: ...
     @property
     def directory(self) -> Path:
-        """On a disk with room for the data of one shard."""
+        """A directory with enough free space for the data of one shard."""
         ...
 
 
 class AsksNodes(Protocol):
-    """What is needed of an AdminClient."""
+    """The methods of `AdminClient` that taking a snapshot needs."""
 
     def statuses(
         self, nodes: Sequence[NodeId], timeout_s: float = 1.0
@@ -100,8 +99,11 @@ def create_set(
     now: datetime,
     encryption: str = "",
 ) -> SnapshotSet:
-    """`encryption`: another key provider than the cluster's. Raises AzimuthError; then there is nothing under
-    that name."""
+    """Take a snapshot of all shards, store it as `name` and return its manifest.
+
+    `encryption` overrides the cluster's key provider. Raises AzimuthError on failure, and then stores
+    nothing.
+    """
     check_any_name(name)
     config = source.config
     if config.durability == "async":
@@ -133,7 +135,8 @@ def create_set(
 
 
 def check_whole(found: SnapshotSet) -> None:
-    """One shard's piece is made after another's. If a slot has moved in between, it is in two, or in none."""
+    """Raise SnapshotInvalid unless every slot is in exactly one piece. Shards are captured one after another,
+    so a slot that moved meanwhile may be in two pieces or in none."""
     try:
         check_pieces(found)
     except SnapshotInvalid as error:
@@ -149,15 +152,17 @@ def _received(
     admin: AsksNodes,
     report: Report,
 ) -> Iterator[tuple[Snapshot, Path]]:
-    """One shard's manifest and data file, checked, encrypted with `keys`; the file goes with the block."""
+    """Receive and verify one shard's snapshot, and yield its manifest and a temporary data file encrypted
+    with `keys`."""
     answers, committed = _ask_committed(shard, admin)
     order = preferred(shard, answers)
-    with _beside(directory) as temporary:
+    with _receiving_directory(directory) as temporary:
         path = temporary / f"{shard.id}.rdb"
         for node in order:
             try:
                 snapshot = _receive(config, shard, node, keys, admin, path, report)
-                # A restored file is the newest snapshot of a node that has not heard of a primary since.
+                # A node that has had no primary since a restore still has the restored file as its newest
+                # snapshot.
                 if snapshot.offset < committed or snapshot.digest == NO_DIGEST:
                     raise Unreachable(
                         f"node {node} has not yet applied all that shard {shard.id} has committed"
@@ -170,7 +175,8 @@ def _received(
 
 
 def _ask_committed(shard: ShardSpec, admin: AsksNodes) -> tuple[dict[NodeId, admin_pb2.StatusReply], int]:
-    """What the shard's nodes say, and how far it has committed. Waits while it elects."""
+    """Return the statuses of the shard's nodes and its committed offset, waiting for an election if
+    necessary. Raises Unreachable if there is no confirmed primary."""
     deadline = time.monotonic() + ELECTED_S * slowness()
     while True:
         answers = admin.statuses([node.id for node in shard.nodes], STATUS_TIMEOUT_S)
@@ -187,9 +193,10 @@ def _ask_committed(shard: ShardSpec, admin: AsksNodes) -> tuple[dict[NodeId, adm
 
 
 @contextmanager
-def _beside(directory: Path) -> Iterator[Path]:
-    """A temporary directory on the cluster's disk, where even SIGKILL leaves nothing that is in the way of a
-    later `up`. What a killed command has left is removed. AzimuthError if there can be none.
+def _receiving_directory(directory: Path) -> Iterator[Path]:
+    """Yield a temporary directory inside the cluster's directory, after removing those of killed commands.
+
+    It is placed where leftovers cannot block a later `up`. Raises AzimuthError if it cannot be created.
     """
     parent = directory / SNAPSHOTS_NAME
     try:
@@ -208,7 +215,7 @@ def _beside(directory: Path) -> Iterator[Path]:
     finally:
         os.close(lock)
         with suppress(OSError):
-            parent.rmdir()  # if it was made for this alone
+            parent.rmdir()  # succeeds only if the directory is empty
 
 
 @contextmanager
@@ -221,7 +228,10 @@ def _locked(directory: Path, how: int = 0) -> Iterator[None]:
 
 
 def _open_locked(directory: Path, how: int) -> int:
-    """Held until the descriptor is closed, or its process is gone. BlockingIOError with LOCK_NB."""
+    """Lock `directory` exclusively and return the descriptor, which holds the lock until it is closed.
+
+    With LOCK_NB in `how`, raises BlockingIOError if the directory is already locked.
+    """
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | how)
@@ -232,8 +242,9 @@ def _open_locked(directory: Path, how: int) -> int:
 
 
 def preferred(shard: ShardSpec, answers: dict[NodeId, admin_pb2.StatusReply]) -> list[NodeId]:
-    """Nodes with an engine that serves: replicas that have applied all that the primary has committed, then
-    the primary, then the other replicas, the most advanced first.
+    """Return the shard's serving nodes in the order in which to ask them for a snapshot.
+
+    Up-to-date replicas come first, then the primary, then the other replicas with the most advanced first.
     """
     engines = {node.id for node in shard.nodes if not node.journal_only}
     serving = {node: answers[node] for node in sorted(answers) if node in engines}
@@ -249,7 +260,7 @@ def preferred(shard: ShardSpec, answers: dict[NodeId, admin_pb2.StatusReply]) ->
 
 @dataclass(slots=True)
 class _Receiver:
-    """Takes replies in their order: progress, manifest, data."""
+    """A consumer of a node's Snapshot replies, which arrive in the order progress, manifest, data."""
 
     write: Callable[[bytes], None]
     label: str
@@ -273,7 +284,8 @@ class _Receiver:
             self.report(f"{self.label}: receiving", self.size, self.manifest.size)
 
     def checked(self) -> Snapshot:
-        """SnapshotInvalid unless what arrived is what the manifest says."""
+        """Return the manifest. Raises SnapshotInvalid if it is missing or the received data does not match
+        it."""
         if self.manifest is None:
             raise SnapshotInvalid(f"{self.label}: the node sent no manifest")
         if self.size != self.manifest.size:
@@ -313,12 +325,13 @@ def _receive(
     return snapshot
 
 
-# -- automatic ---------------------------------------------------------------------------------------------
+# -- automatic snapshots --
 
 
 @dataclass(frozen=True, slots=True)
 class Automatic:
-    """What a call did. `why` says why there is no new one; empty if there is."""
+    """The result of `create_automatic`. `why` is the reason that no snapshot was taken, or empty if one
+    was."""
 
     name: str
     made: SnapshotSet | None
@@ -333,8 +346,9 @@ def automatic_name(config: ClusterConfig, now: datetime) -> str:
 def create_automatic(
     store: SnapshotRepository, source: Source, admin: AsksNodes, report: Report, now: datetime
 ) -> Automatic:
-    """Today's, if it is due and not there, then the retention. Idempotent. Raises as `create_set`; then
-    nothing is deleted either.
+    """Take today's automatic snapshot if it is due and missing, then delete expired ones.
+
+    The call is idempotent. Raises AzimuthError if the snapshot fails, and then deletes nothing.
     """
     config, settings = source.config, source.config.snapshots
     name = automatic_name(config, now)
@@ -358,8 +372,8 @@ def create_automatic(
 
 
 def _retain(store: SnapshotRepository, config: ClusterConfig, there: Listing, now: datetime) -> list[str]:
-    """Delete this cluster's automatic snapshots that are too old, and what was never finished on the days
-    before; returns them."""
+    """Delete this cluster's expired automatic snapshots and unfinished ones of earlier days. Return the
+    deleted names."""
     oldest = now - timedelta(days=config.snapshots.retention_days)
     old = [
         each.name
@@ -369,17 +383,17 @@ def _retain(store: SnapshotRepository, config: ClusterConfig, there: Listing, no
         and each.created_ms < oldest.timestamp() * 1000
     ]
     old += _named_before(there.damaged, config, oldest)
-    # One of today, or of the midnight just over, may be under way.
+    # A snapshot of today, or one started just before midnight, may still be running.
     old += _named_before(there.unfinished, config, now - timedelta(days=1))
     deleted = []
     for name in sorted(old):
-        with suppress(ConfigError):  # deleted meanwhile, or a user has put other things there
+        with suppress(ConfigError):  # deleted meanwhile, or a user has put other files there
             delete_set(store, name)
             deleted.append(name)
     return deleted
 
 
 def _named_before(names: Iterable[str], config: ClusterConfig, day: datetime) -> list[str]:
-    """Automatic ones of a cluster of our name that are of an earlier day: it is in the name."""
+    """Return those `names` that are automatic snapshots of this cluster's name with a date before `day`."""
     limit = automatic_name(config, day)
     return [name for name in names if name[:-DAY_CHARS] == limit[:-DAY_CHARS] and name < limit]

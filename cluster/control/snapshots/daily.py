@@ -1,8 +1,7 @@
-"""`python -m azimuth.cluster.control.snapshots.daily CONFIG SCRATCH NODE`, started by
-runtime/daily_snapshot.py.
+"""The subprocess that takes a cluster's daily snapshot, like `azimuth snapshot create --automatic`.
 
-Does what `azimuth snapshot create --automatic` does. Prints one JSON object, or one line that says why not
-(exit code 1).
+runtime/daily_snapshot.py starts it as `python -m azimuth.cluster.control.snapshots.daily CONFIG SCRATCH
+NODE`. It prints one JSON object, or a one-line error with exit code 1.
 """
 
 import json
@@ -22,12 +21,12 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.config import ClusterConfig, load
 from azimuth.cluster.runtime.security.tls import caller
 
-NICE = 5  # beside engines that serve
+NICE = 5  # lower priority than the serving engines
 
 
 @dataclass(frozen=True, slots=True)
-class Described:
-    """A `Source`: a cluster of which nothing is here but its description."""
+class ConfiguredCluster:
+    """A `Source` for a cluster of which only the configuration is available locally."""
 
     config: ClusterConfig
     config_path: Path
@@ -42,7 +41,7 @@ def main(argv: Sequence[str]) -> int:
         store = open_repository(config.snapshots.store_in(path.parent))
         with AdminClient(config.topology.nodes, caller(config, path.parent, node)) as admin:
             done = create_automatic(
-                store, Described(config, path, scratch), admin, no_report, datetime.now(UTC)
+                store, ConfiguredCluster(config, path, scratch), admin, no_report, datetime.now(UTC)
             )
     except AzimuthError as error:
         print(error)

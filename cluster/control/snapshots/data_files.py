@@ -1,7 +1,7 @@
-"""The data files of user snapshots. Those of an encrypted cluster are encrypted wherever they lie.
+"""The data files of user snapshots. Those of an encrypted cluster are never stored unencrypted.
 
-A snapshot has a key of its own. Its manifest holds it, wrapped by the cluster's key provider, and names that
-provider: so a snapshot outlives its cluster, but not the master key.
+Each snapshot has its own data key. The manifest holds that key, wrapped by the cluster's key provider, and
+names the provider. So a snapshot stays readable without its cluster, but not without the master key.
 """
 
 import os
@@ -27,7 +27,7 @@ PIECE_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class WrappedKey:
-    """As a manifest has it."""
+    """A wrapped data key and its key provider, as stored in a manifest."""
 
     key: str
     provider: str
@@ -35,7 +35,7 @@ class WrappedKey:
 
 @dataclass(frozen=True, slots=True)
 class DataFile:
-    """`keys`: what is in it is encrypted. Sizes and bytes are those of the RDB file."""
+    """A local RDB file, encrypted if `keys` is set. Its methods return the decrypted size and bytes."""
 
     path: Path
     keys: FileKeys | None = None
@@ -57,7 +57,8 @@ class DataFile:
 
 
 def writer(descriptor: int, keys: FileKeys | None) -> Callable[[bytes], None]:
-    """Appends to a new file, encrypted with `keys`."""
+    """Return a function that appends to the new file `descriptor`, encrypting with `keys` if they are
+    given."""
     if keys is None:
         return partial(write_all, descriptor)
     file = EncryptedFile(RealFile(descriptor), keys)
@@ -67,7 +68,8 @@ def writer(descriptor: int, keys: FileKeys | None) -> Callable[[bytes], None]:
 
 @contextmanager
 def encrypted(file: DataFile, keys: FileKeys | None) -> Iterator[Path]:
-    """A copy that `keys` open, as long as the block lasts; without them the file as it is."""
+    """Yield the path of a temporary copy of `file` that is encrypted with `keys`, or the file's own path if
+    `keys` is None."""
     if keys is None:
         yield file.path
         return
@@ -79,12 +81,13 @@ def encrypted(file: DataFile, keys: FileKeys | None) -> Iterator[Path]:
 
 
 def stored_size(size: int, key: WrappedKey | None) -> int:
-    """Of a data file in a store."""
+    """Return the size that `size` bytes of data take in a store, including any encryption overhead."""
     return size if key is None else encrypted_size(size)
 
 
 def make_key(provider: str) -> tuple[FileKeys, WrappedKey]:
-    """For a new snapshot. Raises KeyUnavailable."""
+    """Generate a data key for a new snapshot and wrap it with `provider`. Raises KeyUnavailable if the
+    provider fails."""
     key = secrets.token_bytes(KEY_BYTES)
     return _keys(key), WrappedKey(provider_of(provider).wrap(key), provider)
 
@@ -107,6 +110,7 @@ def unwrap_key(name: str, key: WrappedKey, trusted: Container[str]) -> bytes:
 
 
 def _keys(key: bytes) -> FileKeys:
-    """From now on this process, and the engines that it starts, have the data in memory."""
+    """Return the file keys for `key`. Also disable core dumps, because this process and its engines will hold
+    decrypted data."""
     leave_no_core()
     return FileKeys(key, os.urandom)

@@ -1,10 +1,11 @@
-"""The functions in an exported RDB file, made fit for other servers.
+"""Rewrites the function libraries in an exported RDB file so that other servers can load it.
 
-Valkey 8 and later call their API `server` as well as `redis`. A library that says `server.…` where it
-registers its functions makes Redis, and Valkey before 8, refuse the whole file. So an export says `redis.…`
-instead, and leaves out what a node has added to a library (front/protocol/lua.py).
+Valkey 8 and later expose their Lua API as `server` as well as `redis`. A library that registers its functions
+through `server.…` makes Redis, and Valkey before 8, refuse the whole file. So an export uses `redis.…`
+instead, and drops the edits that a node made to the library (front/protocol/lua.py).
 
-Functions stand at the head of a file. Only that is parsed, and the rest is copied only if a library changes.
+Functions are at the start of an RDB file. Only that part is parsed, and the rest is copied only if a library
+changes.
 """
 
 import mmap
@@ -23,8 +24,11 @@ _NAME: Final = re.compile(rb"\bname=[\"']?(\w+)", re.IGNORECASE)
 
 
 def make_portable(rdb: Path) -> dict[str, bool]:
-    """Rewrite the file. Returns the libraries that were written for Valkey only, and whether Redis knows each
-    of them now. Raises OSError."""
+    """Rewrite the libraries in `rdb` so that Redis can load them. Raises OSError if the file cannot be
+    rewritten.
+
+    Returns the names of the Valkey-only libraries, each with whether it could be converted.
+    """
     found = {}
     with open(rdb, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         at = len(COMMON_HEAD)
@@ -64,20 +68,21 @@ def _replace_head(rdb: Path, data: mmap.mmap, head_bytes: int, head: bytes) -> N
 
 
 def _string(data: mmap.mmap, at: int) -> tuple[bytes, int]:
-    """The string that begins there, and where it ends."""
+    """Decode the RDB string at position `at`, and return it with its end position. An integer string is
+    returned as b""."""
     if data[at] >> 6 < 3:
         size, at = _length(data, at)
         return data[at : at + size], at + size
     encoding = data[at] & 0x3F
-    if encoding < 3:  # an integer of 1, 2 or 4 bytes, which no library is
+    if encoding < 3:  # an integer of 1, 2 or 4 bytes, so not a library
         return b"", at + 1 + (1 << encoding)
     size, at = _length(data, at + 1)
     _, at = _length(data, at)
-    return _unpacked(data[at : at + size]), at + size
+    return _decompressed(data[at : at + size]), at + size
 
 
-def _unpacked(lzf: bytes) -> bytes:
-    """LZF is a series of literal runs, and of references to what was unpacked before."""
+def _decompressed(lzf: bytes) -> bytes:
+    """Decompress LZF data, which consists of literal runs and back references."""
     text, source = bytearray(), iter(lzf)
     for control in source:
         size, low_bits = divmod(control, 32)
@@ -92,7 +97,7 @@ def _unpacked(lzf: bytes) -> bytes:
 
 
 def _length(data: mmap.mmap, at: int) -> tuple[int, int]:
-    """A length, and where it ends."""
+    """Decode the RDB length at position `at`, and return it with its end position."""
     first = data[at]
     if first >> 6 == 0:
         return first, at + 1

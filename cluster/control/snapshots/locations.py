@@ -1,4 +1,4 @@
-"""What a place stands for: a repository, or a file in a bucket."""
+"""Opens a snapshot repository or a single file, given a local path or an S3 URL."""
 
 import os
 import tempfile
@@ -19,12 +19,13 @@ S3 = "s3://"
 
 
 def open_repository(store: str) -> SnapshotRepository:
-    """`s3://bucket/prefix`, or a directory, which need not be there yet. ConfigError otherwise."""
+    """Open the repository at `s3://bucket/prefix` or in a directory, which need not exist yet. Raises
+    ConfigError for any other location."""
     if store.startswith(S3):
         from azimuth.cluster.control.snapshots.s3 import S3Repository
 
         return S3Repository.open(store)
-    if not store:  # "$UNSET", and not the current directory
+    if not store:  # probably an unset shell variable, not the current directory
         raise ConfigError("the store's name is empty: must be a directory or s3://BUCKET/PREFIX")
     if "://" in store:
         raise ConfigError(f"{store}: must be a directory or s3://BUCKET/PREFIX")
@@ -33,7 +34,8 @@ def open_repository(store: str) -> SnapshotRepository:
 
 @contextmanager
 def file_from(place: str, report: Report) -> Iterator[Path]:
-    """The file of a path, or a copy of the object `s3://BUCKET/KEY`. ConfigError if there is none."""
+    """Yield a local path unchanged, or a temporary download of `s3://BUCKET/KEY`. Raises ConfigError if the
+    S3 object does not exist."""
     if not place.startswith(S3):
         yield Path(place)
         return

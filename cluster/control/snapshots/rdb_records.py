@@ -1,8 +1,8 @@
-"""An RDB file as its records: each key with the bytes that hold it. No value is decoded, only stepped over.
+"""Splits an RDB file into records: each key with the bytes that store it. Values are skipped, not decoded.
 
-That is several times faster than having an engine load the file and dump every key. It knows what Valkey 7.2
-to 9.1 write, and is for files whose checksum is proven. What is put together from the records is compared
-with the file (control/snapshots/restore/new_cluster.py).
+This is several times faster than loading the file into an engine and dumping every key. It supports the
+formats of Valkey 7.2 to 9.1 and expects a file whose checksum has been verified. Files assembled from the
+records are checked against the source (restore/new_cluster.py).
 """
 
 from collections import Counter
@@ -15,49 +15,50 @@ from azimuth.cluster.runtime.valkey.rdb_version import COMMON_HEAD, NEW_HEADS
 
 _FUNCTION, _AUX, _RESIZE, _EXPIRES, _SELECT, _END = 0xF5, 0xFA, 0xFB, 0xFC, 0xFE, 0xFF
 _IDLE, _FREQUENCY = 0xF8, 0xF9
-_LENGTH_32, _LENGTH_64, _INTEGER_8, _COMPRESSED = 0x80, 0x81, 0xC0, 0xC3  # how a string may begin
-_ID_BYTES: Final = 16  # of a stream's entry
+_LENGTH_32, _LENGTH_64, _INTEGER_8, _COMPRESSED = 0x80, 0x81, 0xC0, 0xC3  # first byte of an encoded string
+_ID_BYTES: Final = 16  # size of a stream entry's id
 _TIME_BYTES: Final = 8
 
-Skip = Callable[[bytes, int], int]  # from where something begins to where it ends
+Skip = Callable[[bytes, int], int]  # maps the start position of an item to its end position
 
 
 class Unknown(Exception):
-    """The file has something that only an engine can read."""
+    """The file contains something that this parser does not support, so an engine must read it."""
 
 
 class Records(NamedTuple):
     database: int
     keys: list[bytes]
-    records: list[bytes]  # each with its key and its time to live
+    records: list[bytes]  # each record includes its key and expiry time
 
 
 class Reader:
-    """Its attributes are complete once all has been read."""
+    """A streaming parser of one RDB file. Its attributes are complete once `read` has finished."""
 
     def __init__(self) -> None:
         self.head = b""
-        self.functions: list[bytes] = []  # records, too
-        self.counts: Counter[int] = Counter()  # of keys by database, as the engine that wrote it says
+        self.functions: list[bytes] = []  # the records of function libraries
+        self.counts: Counter[int] = Counter()  # keys per database, as declared in the file
         self._database = 0
         self._is_over = False
 
     def read(self, pieces: Iterable[bytes]) -> Iterator[Records]:
-        """Raises Unknown."""
+        """Parse the file's bytes and yield its keys and records in batches. Raises Unknown if the file is
+        unsupported or truncated."""
         waiting, size, wanted = list[bytes](), 0, 0
         for piece in chain(pieces, [b""]):
             waiting.append(piece)
             size += len(piece)
             if size >= wanted or not piece:
                 data = b"".join(waiting)
-                rest = data[(yield from self._whole_ones(data)) :]
-                # A long record is tried again when there is twice as much of it.
+                rest = data[(yield from self._complete_records(data)) :]
+                # Retry an incomplete record only when the buffer has doubled.
                 waiting, size, wanted = [rest], len(rest), 2 * len(rest)
         if not self._is_over:
             raise Unknown("it has no end")
 
-    def _whole_ones(self, data: bytes) -> Generator[Records, None, int]:
-        """Returns how many bytes they are."""
+    def _complete_records(self, data: bytes) -> Generator[Records, None, int]:
+        """Yield the complete records in `data`, and return the number of bytes consumed."""
         at = 0
         if not self.head:
             if len(data) < len(COMMON_HEAD):
@@ -77,7 +78,8 @@ class Reader:
         return at
 
     def _other(self, data: bytes, at: int) -> int:
-        """What is no key. IndexError if it is one, or is not whole."""
+        """Parse one record that is not a key, and return its end. Raises IndexError if it is a key or is
+        incomplete."""
         kind = data[at]
         if kind == _SELECT:
             self._database, end = _length(data, at + 1)
@@ -100,7 +102,8 @@ class Reader:
 
 
 def _keys(data: bytes, begin: int, found: Records) -> int:
-    """Adds the whole ones that stand there in a row, and returns where they end. It runs for every key."""
+    """Append consecutive complete key records to `found`, and return the position after them. This is the hot
+    loop."""
     _, keys, records = found
     size, skip_of = len(data), _VALUES.get
     try:
@@ -127,7 +130,7 @@ def _keys(data: bytes, begin: int, found: Records) -> int:
         return begin
 
 
-# -- lengths and strings: an end may lie behind the data; reading there is an IndexError -------------------
+# -- lengths and strings: a returned end may lie beyond the data, and reading there raises IndexError --
 
 
 def _within(data: bytes, end: int) -> int:
@@ -169,14 +172,15 @@ def _string(data: bytes, at: int) -> int:
 def _decoded(data: bytes, at: int) -> tuple[bytes, int]:
     first, end = data[at], _within(data, _string(data, at))
     if first == _COMPRESSED:
-        return _expanded(data[_lengths(data, at + 1, 2) : end]), end
+        return _decompressed(data[_lengths(data, at + 1, 2) : end]), end
     if first >= _INTEGER_8:
         return b"%d" % int.from_bytes(data[at + 1 : end], "little", signed=True), end
     return data[_lengths(data, at, 1) : end], end
 
 
-def _expanded(lzf: bytes) -> bytes:
-    """Runs of bytes as they are, and references to what came before, which may overlap themselves."""
+def _decompressed(lzf: bytes) -> bytes:
+    """Decompress LZF data, which consists of literal runs and back references that may overlap their own
+    output."""
     plain, at = b"", 0
     while at < len(lzf):
         count, low = divmod(lzf[at], 32)
@@ -201,7 +205,7 @@ def _fixed(size: int) -> Skip:
 
 
 def _many(*parts: Skip) -> Skip:
-    """A count, and so many times these."""
+    """Return a function that skips a count followed by that many repetitions of `parts`."""
 
     def skip(data: bytes, at: int) -> int:
         count, at = _length(data, at)
@@ -214,7 +218,7 @@ def _many(*parts: Skip) -> Skip:
 
 
 def _stream(data: bytes, at: int) -> int:
-    """Its packs of entries; its length, three ids and a counter; its groups."""
+    """Skip a stream value: its listpacks, its length, three ids, a counter and its consumer groups."""
     return _GROUPS(data, _lengths(data, _PAIRS(data, at), 8))
 
 

@@ -23,7 +23,7 @@ class SnapshotKey:
     store: str
     name: str  # "" if the store cannot be listed
     provider: str
-    trouble: str  # "" if the cluster's current master key opens it
+    trouble: str  # why the cluster's current master key does not open the snapshot; "" if it does
     other_cluster: bool = False  # another cluster made it, so it may use another key
 
 

@@ -1,10 +1,10 @@
-"""User snapshots in a bucket: `--store s3://BUCKET/PREFIX`.
+"""Stores user snapshots in an S3 bucket: `--store s3://BUCKET/PREFIX`. Needs `pip install azimuth-db[s3]`.
 
-boto3 finds credentials, region and endpoint as it always does (`AWS_ENDPOINT_URL` for another server than
-Amazon's); none of them is looked at or stored here. Needs `pip install azimuth-db[s3]`. Large files go up in
-parts, which boto3 retries; S3 shows an object only when it is whole. Parts that a killed command has left are
-kept, and paid for, until the upload is ended: `list` shows it as an empty object, and `delete` ends it.
-`create` relies on conditional writes (`If-None-Match: *`), which Amazon S3 and MinIO have.
+boto3 finds the credentials, region and endpoint in its usual way (`AWS_ENDPOINT_URL` for a server other than
+Amazon's). This module neither reads nor stores them. Large files are uploaded in parts, which boto3 retries,
+and S3 shows an object only when it is complete. The parts left by a killed command are kept, and billed,
+until the upload is aborted: `list` shows such an upload as an empty object, and `delete` aborts it. `create`
+relies on conditional writes (`If-None-Match: *`), which Amazon S3 and MinIO support.
 """
 
 import re
@@ -28,8 +28,8 @@ from azimuth.cluster.errors import ConfigError, one_line
 _URL = re.compile(r"s3://([a-z0-9][a-z0-9.-]{1,61}[a-z0-9])(?:/([A-Za-z0-9._/-]*))?")
 _MISSING = {"404", "NoSuchKey", "NotFound", "NoSuchUpload"}
 _EXISTS = {"412", "PreconditionFailed"}
-_BUSY = {"ConditionalRequestConflict", "OperationAborted"}  # another request is at work on this key
-BUSY_RETRIES, BUSY_RETRY_S = 6, 0.1  # each pause is twice as long as the one before
+_BUSY = {"ConditionalRequestConflict", "OperationAborted"}  # a concurrent request on the same key
+BUSY_RETRIES, BUSY_RETRY_S = 6, 0.1  # the delay doubles with each retry
 DELETE_BATCH = 1000
 
 
@@ -41,7 +41,8 @@ class S3Repository:
 
     @classmethod
     def open(cls, url: str) -> "S3Repository":
-        """ConfigError if the URL is wrong, or boto3 is not there or knows no region or credentials."""
+        """Open the repository at an `s3://` URL. Raises ConfigError if the URL is invalid, or boto3 is
+        missing or cannot create a client."""
         found = _URL.fullmatch(url)
         if found is None:
             raise ConfigError(f"{url}: must be s3://BUCKET/PREFIX")
@@ -62,13 +63,13 @@ class S3Repository:
         return f"s3://{self._bucket}/{self._prefix}".rstrip("/")
 
     def put(self, key: str, path: Path, on_bytes: OnBytes) -> None:
-        with self._told(key):
+        with self._translated_errors(key):
             self._client.upload_file(
                 str(path), self._bucket, self._prefix + key, Callback=one_at_a_time(on_bytes)
             )
 
     def get(self, key: str, path: Path, on_bytes: OnBytes) -> None:
-        with self._told(key):
+        with self._translated_errors(key):
             try:
                 self._client.download_file(
                     self._bucket, self._prefix + key, str(path), Callback=one_at_a_time(on_bytes)
@@ -82,17 +83,17 @@ class S3Repository:
         return None
 
     def create(self, key: str, data: bytes) -> None:
-        with self._told(key):
+        with self._translated_errors(key):
             self._client.put_object(Bucket=self._bucket, Key=self._prefix + key, Body=data, IfNoneMatch="*")
 
     def read(self, key: str) -> bytes:
-        with self._told(key):
+        with self._translated_errors(key):
             answer = self._client.get_object(Bucket=self._bucket, Key=self._prefix + key)
             data: bytes = answer["Body"].read(OBJECT_BYTES_MAX + 1)
         return checked_size(key, data)
 
     def list(self, prefix: str) -> "list[StoredObject]":
-        with self._told(prefix):
+        with self._translated_errors(prefix):
             pages = self._client.get_paginator("list_objects_v2").paginate(
                 Bucket=self._bucket, Prefix=self._prefix + prefix
             )
@@ -100,12 +101,13 @@ class S3Repository:
                 each["Key"][len(self._prefix) :]: each["Size"]
                 for page in pages
                 for each in page.get("Contents", [])
-                if not each["Key"].endswith("/")  # an empty folder, as consoles make them
+                if not each["Key"].endswith("/")  # skip the folder markers that web consoles create
             }
         return [StoredObject(key, size) for key, size in sorted(sizes.items())]
 
     def _uploads(self, prefix: str) -> Iterator[tuple[str, str]]:
-        """Key and id of unfinished ones. None where we may not see them, or a store has no such list."""
+        """Yield the key and id of each unfinished multipart upload. Yields nothing if listing them is
+        forbidden or unsupported."""
         import botocore.exceptions
 
         with suppress(botocore.exceptions.ClientError):
@@ -116,17 +118,17 @@ class S3Repository:
                     yield each["Key"][len(self._prefix) :], each["UploadId"]
 
     def _end_uploads(self, prefix: str) -> None:
-        """Of one key, or of all below a prefix that ends with a slash."""
+        """Abort the multipart uploads of one key, or of all keys under a prefix that ends with a slash."""
         for key, upload in self._uploads(prefix):
             if key != prefix and not prefix.endswith("/"):
                 continue
-            with suppress(ObjectMissing), self._told(key):
+            with suppress(ObjectMissing), self._translated_errors(key):
                 self._client.abort_multipart_upload(
                     Bucket=self._bucket, Key=self._prefix + key, UploadId=upload
                 )
 
     def delete(self, key: str) -> None:
-        with self._told(key):
+        with self._translated_errors(key):
             self._client.delete_object(Bucket=self._bucket, Key=self._prefix + key)
         self._end_uploads(key)
 
@@ -134,7 +136,7 @@ class S3Repository:
         assert prefix.endswith("/")
         self._end_uploads(prefix)
         keys = [{"Key": self._prefix + each.key} for each in self.list(prefix)]
-        with self._told(prefix):
+        with self._translated_errors(prefix):
             for first in range(0, len(keys), DELETE_BATCH):
                 answer = self._client.delete_objects(
                     Bucket=self._bucket,
@@ -144,8 +146,8 @@ class S3Repository:
                     raise StoreError(f"{self.location}: cannot delete {failed['Key']}: {failed['Code']}")
 
     @contextmanager
-    def _told(self, key: str) -> Iterator[None]:
-        """boto3's errors as a StoreError."""
+    def _translated_errors(self, key: str) -> Iterator[None]:
+        """Convert boto3's errors and OSError in the block to StoreError."""
         import boto3.exceptions
         import botocore.exceptions
 
@@ -153,7 +155,7 @@ class S3Repository:
             try:
                 yield
             except boto3.exceptions.S3UploadFailedError as error:
-                raise error.__context__ or error from None  # which says what it was
+                raise error.__context__ or error from None  # the underlying error has the error code
         except botocore.exceptions.ClientError as error:
             code = str(error.response.get("Error", {}).get("Code", ""))
             if code in _MISSING:
@@ -163,18 +165,19 @@ class S3Repository:
             raise StoreError(f"{self.location}: {key}: {one_line(str(error))}") from None
         except (botocore.exceptions.BotoCoreError, boto3.exceptions.Boto3Error) as error:
             raise StoreError(f"{self.location}: {key}: {one_line(str(error))}") from None
-        except OSError as error:  # of the file on this side
+        except OSError as error:  # an error of the local file
             raise StoreError(f"{self.location}: {key}: {(error.strerror or str(error)).lower()}") from None
 
 
 def _pause_if_busy(response: Any, attempts: int, **_: object) -> float | None:
-    """For botocore: after how many seconds it asks again, None if it is not for us to say."""
+    """Return the seconds after which botocore should retry a conflicting request, or None to leave the
+    decision to botocore."""
     code = response[1].get("Error", {}).get("Code") if response else None
     return BUSY_RETRY_S * 2**attempts if code in _BUSY and attempts <= BUSY_RETRIES else None
 
 
 def one_at_a_time(on_bytes: OnBytes) -> OnBytes:
-    """boto3 calls back from several threads."""
+    """Wrap a progress callback in a lock, because boto3 calls it from several threads."""
     lock = threading.Lock()
 
     def locked(count: int) -> None:

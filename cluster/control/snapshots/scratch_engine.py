@@ -1,7 +1,7 @@
-"""A short-lived engine that has loaded one data file, to look into it. It writes nothing.
+"""A short-lived engine that loads one data file for inspection and writes nothing to disk.
 
-It runs as a replica without a primary: a primary drops what has expired while it loads, and its digest would
-not be that of the manifest. One database more than the file may use is free for comparing payloads.
+It runs as a replica without a primary, because a primary drops expired keys while loading, and its digest
+would then differ from the manifest's. It has one extra database for comparing DUMP payloads.
 """
 
 import os
@@ -31,7 +31,7 @@ from azimuth.cluster.runtime.valkey.binary import GUARD, SOCKET_PATH_BYTES_MAX, 
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_database
 
 POLL_S = 0.01
-BATCH_KEYS: Final = 4096  # a shard takes them in one go: each go waits for a commit
+BATCH_KEYS: Final = 4096  # large, because each batch waits for one commit on its shard
 BATCH_BYTES: Final = 1 << 20
 FREE_DATABASE = DATABASES
 NO_PRIMARY: Final = ("127.0.0.1", "1")  # nothing listens there
@@ -44,12 +44,13 @@ _REASONS: Final = (
     re.compile(r"The RDB file contains .*"),
     re.compile(r"Can't load database .*|FATAL: .*"),
 )
-# By default redis-py gives up after 5 s, which a digest of much data takes, and then sends the command again.
+# By default redis-py times out after 5 s and resends the command, but the digest of a large data set takes
+# longer.
 _make_client: Any = partial(redis.Redis, socket_timeout=None, retry=Retry(NoBackoff(), 0))
 
 
 class Scratch:
-    """What an engine has loaded. Errors of the connection are EngineErrors."""
+    """A client for the data in a scratch engine. `loaded` converts its connection errors to EngineError."""
 
     def __init__(self, listener: Path) -> None:
         self._listener = str(listener)
@@ -58,7 +59,7 @@ class Scratch:
         self._database = 0
 
     def batch_keys(self) -> int:
-        """So many keys of average size make a batch."""
+        """Return the number of keys of average size that fit into one batch."""
         keys = sum(self.keys_of_databases().values())
         return max(1, min(BATCH_KEYS, keys * BATCH_BYTES // self.memory_bytes()))
 
@@ -66,31 +67,34 @@ class Scratch:
         return int(self.client.info("memory")["used_memory"])
 
     def expiries(self, keys: Sequence[bytes]) -> list[int]:
-        """In ms since 1970; below 0: never."""
+        """Return each key's expiry as Unix time in milliseconds, or a negative number if it has none."""
         return _each(self._raw_client(), b"PEXPIRETIME", keys)
 
     def dumps(self, keys: Sequence[bytes]) -> list[bytes | None]:
         return _each(self._raw_client(), b"DUMP", keys)
 
     def strings(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """None for those of other types."""
+        """Return the value of each key, or None for keys that are not strings."""
         return list(_checked(ask_raw(self._raw_client(), [(b"MGET", *keys)]))[0])
 
     def _raw_client(self) -> Any:
-        """For one thread."""
+        """Return the shared single-connection client. It is not thread-safe."""
         if self._raw is None:
             listener, database = self._listener, self._database
             self._raw = _make_client(unix_socket_path=listener, db=database, single_connection_client=True)
         return self._raw
 
     def digest(self) -> str:
-        """40 hex digits over all that is in the file, as those of a manifest: what has expired since counts,
-        hash fields too (`ValkeyEngine.ask_last_digest` says how)."""
+        """Return the digest of all data in the file, as 40 hex digits like a manifest's.
+
+        It includes keys and hash fields that have expired since (see `ValkeyEngine.ask_last_digest`).
+        """
         with self._importer() as importer:
             return str(importer.execute_command("DEBUG", "DIGEST").decode())
 
     def everything(self) -> Iterator[tuple[int, list[bytes], list[int], list[bytes]]]:
-        """All that the digest covers, in batches: a database, keys, their `expiries` and their `dumps`."""
+        """Yield all keys that the digest covers, in batches of (database, keys, expiry times, DUMP
+        payloads)."""
         count = self.batch_keys()
         with self._importer() as importer:
             for database, (_, expiring) in self.key_counts().items():
@@ -103,7 +107,7 @@ class Scratch:
 
     @contextmanager
     def _importer(self) -> Iterator[Any]:
-        """A client that sees what has expired, if the engine has such clients."""
+        """Yield a client that also sees expired keys, if the engine supports import mode."""
         with _make_client(unix_socket_path=self._listener, single_connection_client=True) as importer:
             if not importer.config_get("import-mode"):
                 yield importer
@@ -116,47 +120,48 @@ class Scratch:
             importer.config_set("import-mode", "no")
 
     def select(self, database: int) -> None:
-        """The one that `client` and `key_count` are about; at first it is 0."""
+        """Select the database for `client`, `key_count` and the other reads. The default is 0."""
         self._database = database
         self.client = _make_client(unix_socket_path=self._listener, db=database)
         self._raw = None
 
     def key_count(self) -> int:
-        """Expired ones included."""
+        """Return the number of keys in the selected database, including expired ones."""
         return int(self.client.dbsize())
 
     def any_expires(self) -> bool:
         return bool(self.client.info("keyspace").get(f"db{self._database}", {}).get("expires"))
 
     def keys_of_databases(self) -> dict[int, int]:
-        """How many each holds, of those that hold something."""
+        """Return the number of keys in each non-empty database."""
         return {database: keys for database, (keys, _) in self.key_counts().items()}
 
     def key_counts(self) -> dict[int, tuple[int, int]]:
-        """By database: all its keys, and how many of them may expire, also with their last field."""
+        """Return, per database, the number of keys and how many of them may expire, including hashes with
+        expiring fields."""
         return {
             int(name.removeprefix("db")): (
-                said["keys"],
-                min(said["keys"], said["expires"] + said.get("keys_with_volatile_items", 0)),
+                stats["keys"],
+                min(stats["keys"], stats["expires"] + stats.get("keys_with_volatile_items", 0)),
             )
-            for name, said in self.client.info("keyspace").items()
+            for name, stats in self.client.info("keyspace").items()
         }
 
     def expired_count(self) -> int:
-        """In all databases. A replica keeps such keys, and hides them."""
+        """Return the number of expired keys in all databases. A replica keeps such keys but hides them."""
         shown = "redis.call('SELECT', ARGV[1]) return #redis.call('KEYS', '*')"
         counts = self.key_counts().items()
         return sum(keys - self.client.eval(shown, 0, database) for database, (keys, some) in counts if some)
 
     def has_expiring_fields(self) -> bool:
-        return any(said.get("keys_with_volatile_items") for said in self.client.info("keyspace").values())
+        return any(stats.get("keys_with_volatile_items") for stats in self.client.info("keyspace").values())
 
     def other_databases(self) -> list[int]:
-        """Those besides 0 that hold something."""
+        """Return the non-empty databases other than 0."""
         return sorted(self.keys_of_databases().keys() - {0})
 
     def functions(self) -> dict[str, bytes]:
-        """Code by name of library."""
+        """Return the original source code of each function library, by name."""
         found = {}
         for library in self.client.execute_command("FUNCTION", "LIST", "WITHCODE"):
             pairs = (
@@ -166,8 +171,10 @@ class Scratch:
         return found
 
     def meanings(self, payloads: Sequence[bytes]) -> list[bytes]:
-        """A digest of the value in each payload of DUMP, where sets and hashes come in any order and a
-        score of -0 equals 0. For any thread."""
+        """Return a digest of the value in each DUMP payload. This method is thread-safe.
+
+        The digest ignores the order within sets and hashes, and treats a score of -0 as 0.
+        """
         names = [b"%d" % number for number in range(len(payloads))]
         commands: list[Words] = [("MULTI",)]
         commands += [("RESTORE", name, 0, payload) for name, payload in zip(names, payloads, strict=True)]
@@ -180,7 +187,8 @@ class Scratch:
 
 
 def _each(client: Any, command: bytes, keys: Sequence[bytes]) -> list[Any]:
-    """In a pipeline, which takes the engine half as long as a script's loop."""
+    """Run `command` for each key and return the replies. A pipeline takes half as long as a loop in a
+    script."""
     return _checked(ask_raw(client, for_each(command, keys)))
 
 
@@ -192,8 +200,9 @@ def _checked(replies: list[Any]) -> list[Any]:
 
 @contextmanager
 def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) -> Iterator[Scratch]:
-    """An engine that holds `rdb`; it ends with the block. `label` is the file's name in messages.
-    SnapshotInvalid if the engine does not load it.
+    """Start an engine that loads `rdb`, yield a client for it, and stop it when the block ends.
+
+    `label` names the file in messages. Raises SnapshotInvalid if the engine cannot load the file.
     """
     with tempfile.TemporaryDirectory(prefix="azimuth-load-") as name:
         directory = Path(name)
@@ -215,7 +224,7 @@ def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) 
             )
         try:
             if rdb.keys is not None:
-                threading.Thread(target=_pour, args=(rdb, file, process), daemon=True).start()
+                threading.Thread(target=_stream_to_engine, args=(rdb, file, process), daemon=True).start()
             scratch = Scratch(listener)
             _wait_loaded(process, scratch, log, label, report)
             yield scratch
@@ -223,15 +232,15 @@ def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) 
             raise EngineError(f"{label}: the engine that had loaded it is gone ({error})") from None
         finally:
             if process.stdin is not None:
-                process.stdin.close()  # the guard ends it
+                process.stdin.close()  # the guard then stops the engine
             else:
                 process.kill()
             process.wait()
 
 
-def _pour(rdb: DataFile, pipe: Path, process: "subprocess.Popen[bytes]") -> None:
-    """What is encrypted on the disk goes to the engine through a pipe, and is nowhere plain. If it breaks
-    off, the engine says so."""
+def _stream_to_engine(rdb: DataFile, pipe: Path, process: "subprocess.Popen[bytes]") -> None:
+    """Decrypt `rdb` into the engine through a named pipe, so that no unencrypted copy is written to disk. If
+    the stream breaks off, the engine reports the error."""
     while process.poll() is None:
         try:
             descriptor = os.open(pipe, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -240,7 +249,7 @@ def _pour(rdb: DataFile, pipe: Path, process: "subprocess.Popen[bytes]") -> None
             time.sleep(POLL_S)
     else:
         return
-    pipe.unlink()  # an engine that looks for the reason of a failure must not wait for more
+    pipe.unlink()  # an engine that reopens the file to diagnose a failure must not block
     os.set_blocking(descriptor, True)
     with os.fdopen(descriptor, "wb", buffering=0) as target, suppress(OSError):
         rdb.copy_to(partial(write_all, target.fileno()))
@@ -262,18 +271,18 @@ def _wait_loaded(
             )
         except (redis.exceptions.ConnectionError, OSError):
             if process.poll() is not None:
-                raise SnapshotInvalid(f"{label}: the engine does not load it: {_why(log)}") from None
+                raise SnapshotInvalid(f"{label}: the engine does not load it: {_load_error(log)}") from None
         time.sleep(POLL_S)
 
 
-def _why(log: Path) -> str:
-    """The line of an engine's log that says what is wrong with a data file."""
+def _load_error(log: Path) -> str:
+    """Return the line of the engine's log that explains why it could not load a data file."""
     text = log.read_bytes()[-(1 << 16) :].decode(errors="replace")
     for reason in _REASONS:
         found = reason.search(text)
         if found is not None:
-            said = found[1] if found.groups() else found[0]
-            return " ".join(said.split())
+            line = found[1] if found.groups() else found[0]
+            return " ".join(line.split())
     return last_words(log) or "it said nothing"
 
 

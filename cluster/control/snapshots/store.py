@@ -1,8 +1,8 @@
-"""Where user snapshots are kept: objects by key, in a directory or in a bucket.
+"""The object store interface for user snapshots, and its implementation on a directory.
 
-A key is `NAME/…` with `/` between its parts, of letters, digits, `.`, `_` and `-`. An object appears whole or
-not at all, and is durable when `put` or `create` returns. Errors of the place itself are `StoreError`, one
-line that names the object.
+A key has the form `NAME/…`, with parts that consist of letters, digits, `.`, `_` and `-`. An object appears
+atomically and is durable when `put` or `create` returns. Storage errors are raised as `StoreError`, with a
+one-line message that names the object.
 """
 
 import errno
@@ -18,24 +18,24 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.system.directory import make_directories, sync_directory
 
 CHUNK_BYTES: Final = 1 << 20
-OBJECT_BYTES_MAX: Final = 16 << 20  # of what `read` returns
+OBJECT_BYTES_MAX: Final = 16 << 20  # limit for `read`
 KEY_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]+(/[A-Za-z0-9._-]+)*")
 _TEMPORARY: Final = ".new-"
 _NO_LINKS: Final = {errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.EMLINK}
 
-OnBytes = Callable[[int], None]  # so many bytes more are done
+OnBytes = Callable[[int], None]  # progress callback; gets the number of bytes transferred since the last call
 
 
 class StoreError(AzimuthError):
-    """A store could not be read or written. One line."""
+    """A store could not be read or written."""
 
 
 class ObjectMissing(StoreError):
-    """There is no object of that key."""
+    """The requested object does not exist."""
 
 
 class ObjectExists(StoreError):
-    """`create` found one of that key."""
+    """The object that `create` was to write already exists."""
 
 
 class StoredObject(NamedTuple):
@@ -46,44 +46,49 @@ class StoredObject(NamedTuple):
 class SnapshotRepository(Protocol):
     @property
     def location(self) -> str:
-        """For people, and for --store."""
+        """The store's path or URL, as shown to users and accepted by `--store`."""
         ...
 
     def put(self, key: str, path: Path, on_bytes: OnBytes) -> None:
-        """Store a file; replaces what was there."""
+        """Store a file under `key`, replacing any existing object."""
         ...
 
     def get(self, key: str, path: Path, on_bytes: OnBytes) -> None:
-        """Write an object to a new file. Raises ObjectMissing; then there is no file."""
+        """Download an object to a new file. Raises ObjectMissing, and leaves no file, if the object does not
+        exist."""
         ...
 
     def local(self, key: str) -> Path | None:
-        """The object as a file of this machine, only to be read; None if it has to be fetched with `get`."""
+        """Return a local path from which the object may be read, or None if it must be downloaded with
+        `get`."""
         ...
 
     def create(self, key: str, data: bytes) -> None:
-        """Store a small object. Raises ObjectExists if there is one: of two at once, one wins."""
+        """Store a small object under a new key. Raises ObjectExists if the key is taken, so only one of two
+        concurrent calls succeeds."""
         ...
 
     def read(self, key: str) -> bytes:
-        """A small object. Raises ObjectMissing; StoreError if it is larger than OBJECT_BYTES_MAX."""
+        """Return the content of a small object. Raises ObjectMissing if it does not exist, and StoreError if
+        it exceeds OBJECT_BYTES_MAX."""
         ...
 
     def list(self, prefix: str) -> "list[StoredObject]":
-        """All objects whose key begins with `prefix`, by key."""
+        """Return all objects whose key begins with `prefix`, sorted by key."""
         ...
 
     def delete(self, key: str) -> None:
-        """An object that is not there is no error."""
+        """Delete an object. A missing object is not an error."""
         ...
 
     def delete_prefix(self, prefix: str) -> None:
-        """Everything whose key begins with `prefix`, which ends with a slash."""
+        """Delete all objects whose key begins with `prefix`, which must end with a slash."""
         ...
 
 
 class DirectoryRepository:
-    """Files 0600 in directories 0700. Written under a temporary name, synced, then renamed."""
+    """A repository in a local directory. Files (mode 0600, in directories 0700) are written under a temporary
+    name, synced and renamed."""
 
     def __init__(self, root: Path) -> None:
         self._root = root.absolute()
@@ -93,21 +98,21 @@ class DirectoryRepository:
         return str(self._root)
 
     def put(self, key: str, path: Path, on_bytes: OnBytes) -> None:
-        with self._told(key), self._writing(key) as (temporary, target):
+        with self._translated_errors(key), self._writing(key) as (temporary, target):
             copy_file(path, temporary, on_bytes)
             os.replace(temporary, target)
 
     def get(self, key: str, path: Path, on_bytes: OnBytes) -> None:
-        with self._told(key):
+        with self._translated_errors(key):
             copy_file(self._path(key), path, on_bytes)
 
     def local(self, key: str) -> Path | None:
         path = self._path(key)
-        with self._told(key), open(path, "rb"):
+        with self._translated_errors(key), open(path, "rb"):
             return path
 
     def create(self, key: str, data: bytes) -> None:
-        with self._told(key), self._writing(key) as (temporary, target):
+        with self._translated_errors(key), self._writing(key) as (temporary, target):
             with open_new(temporary) as descriptor:
                 write_all(descriptor, data)
                 os.fsync(descriptor)
@@ -119,25 +124,25 @@ class DirectoryRepository:
                 _replace_claimed(temporary, target)
 
     def read(self, key: str) -> bytes:
-        with self._told(key), open(self._path(key), "rb") as file:
+        with self._translated_errors(key), open(self._path(key), "rb") as file:
             data = file.read(OBJECT_BYTES_MAX + 1)
         return checked_size(key, data)
 
     def list(self, prefix: str) -> "list[StoredObject]":
         found = []
-        with self._told(prefix or "."):
+        with self._translated_errors(prefix or "."):
             for directory, _, names in os.walk(self._root):
                 for name in names:
                     path = Path(directory, name)
                     key = path.relative_to(self._root).as_posix()
                     if key.startswith(prefix):
-                        with suppress(FileNotFoundError):  # another command's, and gone meanwhile
+                        with suppress(FileNotFoundError):  # another command removed the file meanwhile
                             found.append(StoredObject(key, path.lstat().st_size))
         return sorted(found)
 
     def delete(self, key: str) -> None:
         path = self._path(key)
-        with self._told(key), suppress(FileNotFoundError):
+        with self._translated_errors(key), suppress(FileNotFoundError):
             path.unlink()
             sync_directory(path.parent)
             self._remove_empty_above(path)
@@ -145,7 +150,7 @@ class DirectoryRepository:
     def delete_prefix(self, prefix: str) -> None:
         assert prefix.endswith("/")
         top = self._path(prefix[:-1])
-        with self._told(prefix):
+        with self._translated_errors(prefix):
             for directory, _, names in os.walk(top, topdown=False):
                 for name in names:
                     Path(directory, name).unlink(missing_ok=True)
@@ -155,7 +160,7 @@ class DirectoryRepository:
             self._remove_empty_above(top)
 
     def _remove_empty_above(self, path: Path) -> None:
-        """Directories that were made for it alone."""
+        """Remove the empty parent directories of `path`, up to the root."""
         with suppress(OSError):
             while (path := path.parent) != self._root:
                 path.rmdir()
@@ -166,7 +171,8 @@ class DirectoryRepository:
 
     @contextmanager
     def _writing(self, key: str) -> "Iterator[tuple[Path, Path]]":
-        """A temporary name beside the target's; afterwards the directory is synced, and that name is gone."""
+        """Yield a temporary path and the target path for `key`. Afterwards sync the directory and remove the
+        temporary file."""
         target = self._path(key)
         try:
             make_directories(target.parent)
@@ -180,8 +186,8 @@ class DirectoryRepository:
             temporary.unlink(missing_ok=True)
 
     @contextmanager
-    def _told(self, key: str) -> Iterator[None]:
-        """OSError as a StoreError."""
+    def _translated_errors(self, key: str) -> Iterator[None]:
+        """Convert an OSError in the block to a StoreError."""
         try:
             yield
         except (FileNotFoundError, NotADirectoryError):
@@ -193,8 +199,11 @@ class DirectoryRepository:
 
 
 def _replace_claimed(temporary: Path, target: Path) -> None:
-    """For file systems without hard links (USB disks, network shares): an empty file claims the name first.
-    If we are killed in between, it stays, and counts as a damaged manifest."""
+    """Create `target` exclusively on a file system without hard links (USB disks, network shares).
+
+    An empty file claims the name first. If the process is killed before the rename, that file stays and
+    counts as a damaged manifest.
+    """
     with open_new(target):
         os.replace(temporary, target)
 
@@ -210,7 +219,7 @@ def checked_size(key: str, data: bytes) -> bytes:
 
 @contextmanager
 def open_new(path: Path) -> Iterator[int]:
-    """A descriptor of a new file, 0600, which is removed again if anything goes wrong."""
+    """Create a file with mode 0600 and yield its descriptor. The file is removed if the block fails."""
     flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     descriptor = os.open(path, flags, 0o600)
     try:
@@ -229,7 +238,7 @@ def write_all(descriptor: int, data: bytes) -> None:
 
 
 def copy_file(source: Path, target: Path, on_bytes: OnBytes) -> None:
-    """To a new file, synced. OSError; then there is no target."""
+    """Copy `source` to the new file `target` and sync it. After an OSError no partial copy is left."""
     with open(source, "rb") as file, open_new(target) as descriptor:
         while chunk := file.read(CHUNK_BYTES):
             write_all(descriptor, chunk)

@@ -1,4 +1,4 @@
-"""Proves that a snapshot can be used, without a cluster."""
+"""Verifies that a snapshot can be loaded, without a cluster."""
 
 from dataclasses import dataclass
 
@@ -11,20 +11,22 @@ from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """One shard, loaded."""
+    """The result of verifying one shard's data file."""
 
     shard: str
     size: int  # bytes
-    keys: int  # expired ones that are still in the file included
+    keys: int  # includes expired keys that are still in the file
     digest: str
 
 
 def verify_set(
     store: SnapshotRepository, name: str, engine: str | None, report: Report, provider: str = ""
 ) -> list[Verified]:
-    """Sizes and SHA-256 of all pieces. Then each is loaded into an engine (`engine`, or the bundled one), and
-    its digest must be the manifest's. SnapshotInvalid, one line, at the first that is not right. `provider`:
-    as for `open_key`.
+    """Check each data file's size and SHA-256, load it into an engine, and compare its digest with the
+    manifest.
+
+    `engine` is the engine binary, or None for the bundled one. `provider` is the trusted key provider (see
+    `open_key`). Raises SnapshotInvalid at the first mismatch.
     """
     found = load_set(store, name)
     keys = open_key(name, found.key, provider)

@@ -1,11 +1,12 @@
-"""The keys of a data file as batches of commands: some thousand keys of one shard, which are written alike.
+"""Turns the keys of a data file into batches of commands. A batch holds up to a few thousand keys of one
+shard that are written in the same way:
 
     short strings that never expire   MSETNX, many to a command   read back with MGET
     short strings that expire         SET … NX PXAT               read back with MGET
     everything else                   RESTORE of a DUMP           read back with DUMP
 
-None of these overwrites a key. A batch holds columns, because an object for each key would cost us more than
-the write costs the shard.
+None of these commands overwrites a key. A batch stores columns, because creating an object per key would take
+longer than the shard needs for the write.
 """
 
 import itertools
@@ -20,11 +21,11 @@ from azimuth.cluster.control.snapshots.scratch_engine import BATCH_BYTES, BATCH_
 from azimuth.cluster.shard.routing.slots import key_slots
 from azimuth.cluster.types import ShardId
 
-# One command of so many strings, each so long with its key, still takes a node's fast path (cluster/native).
+# A command with this many strings, each this long with its key, still takes a node's native path.
 STRINGS_TOGETHER: Final = 31
 STRING_BYTES: Final = 2000
-SAMPLE_EVERY: Final = 64  # where short strings are rare, looking for them costs more than it saves
-RESTORE_BYTES: Final = 128  # what a RESTORE takes besides key and payload
+SAMPLE_EVERY: Final = 64  # sample the keys first, because fetching strings is wasted work if few are short
+RESTORE_BYTES: Final = 128  # size of a RESTORE command besides its key and payload
 _RESTORE: Final = b"*4\r\n$7\r\nRESTORE\r\n$%d\r\n%b\r\n$1\r\n0\r\n$%d\r\n%b\r\n"
 _RESTORE_UNTIL: Final = b"*5\r\n$7\r\nRESTORE\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$6\r\nABSTTL\r\n"
 _SET_UNTIL: Final = b"*6\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$2\r\nNX\r\n$4\r\nPXAT\r\n$%d\r\n%b\r\n"
@@ -33,9 +34,9 @@ _SET_UNTIL: Final = b"*6\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$2\r\nNX\r\n$
 @dataclass(frozen=True)
 class Batch:
     shard: ShardId
-    keys: list[bytes]  # those of a slot stand together
-    values: list[Any]  # bytes; None where the engine gave none
-    expiries: list[int]  # ms since 1970; empty if the keys never expire
+    keys: list[bytes]  # keys of the same slot are adjacent
+    values: list[Any]  # bytes; None where the engine returned no value
+    expiries: list[int]  # Unix time in ms; empty if the keys never expire
     is_dumped: bool = False  # the values are payloads of DUMP
 
     def only(self, places: Sequence[int]) -> "Batch":
@@ -62,7 +63,8 @@ class Batch:
         return [(b"MSETNX", *words[2 * some.start : 2 * some.stop]) for some in self._together]
 
     def places_of(self, write: int) -> range:
-        """The keys of one of the `writes`. It writes all of them, or none."""
+        """Return the positions of the keys that command number `write` of `writes` covers. It writes all of
+        them or none."""
         return range(write, write + 1) if self.is_dumped or self.expiries else self._together[write]
 
     def reads(self) -> Sequence[Command]:
@@ -71,7 +73,7 @@ class Batch:
         return [(b"MGET", *self.keys[some.start : some.stop]) for some in self._together]
 
     def found(self, replies: list[Any]) -> list[Any]:
-        """The replies to `reads`, one for each key."""
+        """Flatten the replies to `reads` into one value per key."""
         if self.is_dumped:
             return replies
         values: list[Any] = []
@@ -81,7 +83,7 @@ class Batch:
 
     @cached_property
     def _together(self) -> list[range]:
-        """Keys that one command may name."""
+        """The ranges of keys that can share a command: at most `STRINGS_TOGETHER` keys of one slot."""
         found, end = list[range](), 0
         for _, same in itertools.groupby(key_slots(self.keys)):
             first, end = end, end + len(list(same))
@@ -97,25 +99,26 @@ def _filled(pattern: bytes, *columns: list[bytes]) -> list[Command]:
 
 
 def in_turn(sources: Sequence[Iterator[Batch]]) -> Iterator[Batch]:
-    """So that all shards have work at the same time."""
+    """Interleave the batches of `sources` round-robin, so that all shards have work at the same time."""
     return filter(None, itertools.chain.from_iterable(itertools.zip_longest(*sources)))
 
 
 class Reading:
-    """Of the database that `scratch` has selected. Its digest is another one afterwards."""
+    """A reader that yields the selected database of `scratch` as batches. Reading may change the engine's
+    digest."""
 
     def __init__(self, scratch: Scratch, shard_of: Sequence[ShardId], command_bytes_max: int) -> None:
         self.scratch = scratch
         self.total = scratch.key_count()
         self.expired = 0
-        # Keys that no single command can carry, and when they expire (ms since 1970, or 0).
+        # Keys that are too large for one command, with their expiry (Unix time in ms, or 0).
         self.large: dict[bytes, int] = {}
         self._bytes_max = command_bytes_max - RESTORE_BYTES
         self._count, self._any_expires = scratch.batch_keys(), scratch.any_expires()
         self.batches = in_turn([self._of_shard(*each) for each in self._keys(shard_of).items()])
 
     def _keys(self, shard_of: Sequence[ShardId]) -> dict[ShardId, list[bytes]]:
-        """Every key once, slot after slot."""
+        """Return all keys grouped by shard, without duplicates and ordered by slot."""
         slots: defaultdict[int, list[bytes]] = defaultdict(list)
         cursor = None
         while cursor != 0:
@@ -124,7 +127,7 @@ class Reading:
                 slots[slot].append(key)
         shards: defaultdict[ShardId, list[bytes]] = defaultdict(list)
         for slot in sorted(slots):
-            shards[shard_of[slot]] += dict.fromkeys(slots.pop(slot))  # SCAN may give one twice
+            shards[shard_of[slot]] += dict.fromkeys(slots.pop(slot))  # SCAN may return a key twice
         return shards
 
     def _of_shard(self, shard: ShardId, every: list[bytes]) -> Iterator[Batch]:
@@ -146,7 +149,7 @@ class Reading:
         dumped = Batch(shard, keys, self.scratch.dumps(keys), expiries, is_dumped=True)
         small, rest = _split(dumped, self._bytes_max)
         for key, payload, expire_ms in itertools.zip_longest(rest.keys, rest.values, rest.expiries):
-            # It must not go while its parts are read.
+            # Remove the expiry, so that the key does not vanish while its parts are read.
             if payload is not None and (not expire_ms or self.scratch.client.persist(key)):
                 self.large[key] = expire_ms or 0
             else:
@@ -155,7 +158,7 @@ class Reading:
 
 
 def _split(batch: Batch, bytes_max: int) -> tuple[Batch, Batch]:
-    """The keys that have a value and are no longer than that with it, and the others."""
+    """Split a batch into the keys that have a value and fit into `bytes_max` with it, and the rest."""
     fit, others = list[int](), list[int]()
     for place, (key, value) in enumerate(zip(batch.keys, batch.values, strict=True)):
         (fit if value is not None and len(key) + len(value) <= bytes_max else others).append(place)
@@ -163,7 +166,8 @@ def _split(batch: Batch, bytes_max: int) -> tuple[Batch, Batch]:
 
 
 def _bounded(batch: Batch) -> Iterator[Batch]:
-    """Its values may be far larger than the average."""
+    """Halve a batch until each part fits into `BATCH_BYTES` or has one key. Its values may be far larger than
+    average."""
     count = len(batch.keys)
     if count > 1 and batch.size > BATCH_BYTES:
         yield from _bounded(batch.only(range(count // 2)))

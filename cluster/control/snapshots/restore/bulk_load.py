@@ -1,12 +1,16 @@
-"""An empty cluster that runs gets a data file for each shard (cluster/shard/snapshot/bulk_load.py).
+"""Restores into an empty running cluster by sending each shard a data file (shard/snapshot/bulk_load.py).
 
-That is faster than writes, but its nodes begin anew, and its clients wait meanwhile. So it is for much data.
+This is faster than writing keys, but the nodes restart their engines and clients wait meanwhile. So it is
+used only for large data sets.
 
-1. The files are made and verified as those of a new cluster (new_cluster.py).
-2. All shards get all pieces before the first is told to use them. Until then nothing has to be undone.
-3. Whatever was answered, a shard has its file if that is a member's snapshot by the time a primary serves.
-4. A shard that has not, because it failed over or was written to, gets the keys of its file as writes.
-5. A shard that has its file is restored. What clients do there next is theirs: its keys are not counted,
+1. The files are built and verified like those of a new cluster (new_cluster.py).
+2. All shards receive their whole file before the first is told to load it. Until then nothing needs to be
+   undone.
+3. Whatever the reply was, a shard has loaded its file if that is a member's snapshot by the time a primary
+   serves.
+4. A shard that has not loaded its file, because it failed over or was written to, gets the keys as ordinary
+   writes.
+5. A shard that has loaded its file counts as restored, and clients may change it. Its keys are not counted,
    and an undo leaves the shard alone once a client has written to it (undo.py).
 """
 
@@ -45,16 +49,19 @@ from azimuth.cluster.shard.snapshot.bulk_load import patience_us
 from azimuth.cluster.types import NodeId, ShardId
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 
-LOAD_BYTES_MIN: Final = 16 << 20  # less is written before the nodes would have begun anew
-MEMORY_FACTOR: Final = 10  # times its file, an engine may take
-DISK_FACTOR: Final = 3  # a node's log, its snapshot, and the removal of the keys
-POLL_S: Final = 0.2  # answering costs nodes that load
+LOAD_BYTES_MIN: Final = 16 << 20  # for less data, writing keys is faster than restarting the engines
+MEMORY_FACTOR: Final = 10  # an engine may need this multiple of its file's size
+DISK_FACTOR: Final = 3  # space for a node's log, its snapshot, and the undo
+POLL_S: Final = 0.2  # frequent status requests slow down nodes that are loading
 
 
 def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
-    """Each shard's primary, if files of that size together can be loaded; else nothing. See that the
-    cluster is empty afterwards."""
-    if size < LOAD_BYTES_MIN or not can_seed(launcher) or not _has_room(launcher, size):
+    """Return the status of each shard's primary if a bulk load of `size` bytes in total is possible and
+    worthwhile, or else an empty dict.
+
+    The caller must check that the cluster is empty after this call.
+    """
+    if size < LOAD_BYTES_MIN or not can_seed(launcher) or not _has_space(launcher, size):
         return {}
     ours, nodes = major_minor_of(check_engine(find_engine(launcher.config.engine_path))), launcher.node_ids()
     with launcher.admin() as admin:
@@ -70,7 +77,7 @@ def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
     return primaries if members <= able and len(primaries) == len(launcher.topology.shards) else {}
 
 
-def _has_room(launcher: Launcher, size: int) -> bool:
+def _has_space(launcher: Launcher, size: int) -> bool:
     try:
         DiskSpace(launcher).check(DISK_FACTOR * size)
     except ConfigError:
@@ -80,12 +87,14 @@ def _has_room(launcher: Launcher, size: int) -> bool:
 
 
 class Loading:
-    """`taken`: the shards that have their file. `left`: what the others are still to get."""
+    """A bulk load into a running cluster. `taken` holds the shards that loaded their file, and `left` the
+    files that must be written key by key."""
 
     def __init__(
         self, launcher: Launcher, target: Target, primaries: dict[ShardId, StatusReply], directory: Path
     ) -> None:
-        """`directory`: for the files, until those in `left` are written."""
+        """Prepare the load. The files are built in `directory`, which must exist until those in `left` are
+        written."""
         self.taken: dict[ShardId, ShardFile] = {}
         self.left: list[Source] = []
         self._launcher = launcher
@@ -93,12 +102,13 @@ class Loading:
         self._primaries = primaries
         self._directory = directory
         self._files: dict[ShardId, ShardFile] = {}
-        self._awaited: list[ShardId] = []  # were told to use their file, and do not serve again yet
+        self._awaited: list[ShardId] = []  # shards that were told to load and are not serving yet
 
     def run(
         self, sources: Sequence[Source], inspect: Inspect, functions: dict[str, bytes], report: Report
     ) -> None:
-        """Raises AzimuthError."""
+        """Build a file for each shard, upload the files and wait until the shards serve again. Raises
+        AzimuthError on failure."""
         keys = FileKeys(os.urandom(KEY_BYTES), os.urandom) if self._launcher.config.encryption else None
         places = {shard: [DataFile(self._directory / shard, keys)] for shard in self._primaries}
         seeding = Seeding(self._launcher, known_owners(self._launcher), places, inspect)
@@ -108,13 +118,14 @@ class Loading:
         self._target.await_loads = self._await_quietly
         fits = all(self._target.has_memory(shard, made.memory) for shard, made in self._files.items())
         with self._launcher.admin() as admin:
-            if fits and self._upload(admin, report) and self._nodes_have_room(admin):
+            if fits and self._upload(admin, report) and self._nodes_have_space(admin):
                 self._finish(admin)
             self._await(admin, report)
         self.left = [_source(made) for shard, made in self._files.items() if shard not in self.taken]
 
     def _upload(self, admin: AdminClient, report: Report) -> bool:
-        """To all shards in turn, so that they work at the same time. False if one does not take its file."""
+        """Upload the files to all shards round-robin, so that they work in parallel. Returns False if a shard
+        refuses its file."""
         done, total = 0, sum(made.manifest.size for made in self._files.values())
         for shard, made in self._files.items():
             seen = self._primaries[shard].commit_offset
@@ -128,14 +139,17 @@ class Loading:
             report("sending the data", done, total)
         return True
 
-    def _nodes_have_room(self, admin: AdminClient) -> bool:
-        """Still: a node that has none for the snapshot ends. They count with its copy in the log, too."""
+    def _nodes_have_space(self, admin: AdminClient) -> bool:
+        """Return whether every node still has disk space for its snapshot; a node that lacks it would stop.
+
+        `load_bytes_max` allows for a second copy in the log, which is already written, so it is doubled here.
+        """
         answers = admin.statuses(self._launcher.node_ids(), STATUS_TIMEOUT_S).values()
         sizes = {shard: made.manifest.size for shard, made in self._files.items()}
         return all(2 * one.counters["load_bytes_max"] >= sizes[ShardId(one.shard)] for one in answers)
 
     def _finish(self, admin: AdminClient) -> None:
-        with uninterrupted():  # or the call might arrive after we have looked at its outcome
+        with uninterrupted():  # otherwise the call might arrive after its outcome was checked
             for shard in self._files:
                 self._awaited.append(shard)
                 self._step(admin, shard, finish=True)
@@ -144,13 +158,16 @@ class Loading:
         return admin.load(NodeId(self._primaries[shard].node), step)
 
     def _await(self, admin: AdminClient, report: Report) -> None:
-        """Rule 3. It waits for replicas as well, but they may fail to come. RestoreFailed."""
+        """Wait until the shards serve again, and record which of them loaded their file.
+
+        Replicas are awaited only until the timeout. Raises RestoreFailed if a shard has no primary by then.
+        """
         nodes, size = self._launcher.node_ids(), sum(made.manifest.size for made in self._files.values())
         deadline = time.monotonic() + 2 * patience_us(size) / 1e6 * slowness()
         while self._awaited:
             answers = list(admin.statuses(nodes, STATUS_TIMEOUT_S).values())
             self.taken |= {
-                shard: self._files[shard] for shard in self._awaited if self._shown(shard, answers)
+                shard: self._files[shard] for shard in self._awaited if self._is_loaded(shard, answers)
             }
             report("the nodes load the data", sum(map(self._is_ready, answers)), len(nodes))
             is_late = time.monotonic() > deadline
@@ -170,10 +187,10 @@ class Loading:
             time.sleep(POLL_S if self._awaited else 0)
 
     def _end_of(self, shard: ShardId) -> int:
-        """The offset of its stream behind the file."""
+        """Return the shard's stream offset after its file is loaded."""
         return self._primaries[shard].commit_offset + self._files[shard].manifest.size
 
-    def _shown(self, shard: ShardId, answers: Sequence[StatusReply]) -> bool:
+    def _is_loaded(self, shard: ShardId, answers: Sequence[StatusReply]) -> bool:
         wanted = shard, self._end_of(shard), self._files[shard].manifest.size
         return any(
             (one.shard, one.counters["snapshot_offset"], one.counters["snapshot_bytes"]) == wanted
@@ -185,7 +202,7 @@ class Loading:
         return serves and status.commit_offset >= self._end_of(ShardId(status.shard))
 
     def _note_loaded(self, shard: ShardId, primaries: Sequence[StatusReply]) -> None:
-        self._target.note_loaded(shard, counts_from_file=self._shown(shard, primaries))
+        self._target.note_loaded(shard, counts_from_file=self._is_loaded(shard, primaries))
         for database, (keys, expiring) in self._files[shard].counts.items():
             self._target.expect(database, shard, keys, expiring)
 
@@ -195,7 +212,8 @@ class Loading:
 
 
 def _source(made: ShardFile) -> Source:
-    """It was verified when it was made: its checksum says that it still is that file."""
+    """Return a shard's file as a `Source`. It was verified when it was built, so opening it only rechecks the
+    checksum."""
 
     def opened(report: Report) -> AbstractContextManager[DataFile]:
         for _ in checked_pieces(made.file, made.manifest.crc32c):

@@ -1,7 +1,7 @@
-"""Room on the disk of a cluster that is being filled.
+"""Checks free disk space and memory during a restore.
 
-A disk that fills up ends the nodes on it, and then we cannot take back what was written. So filling stops
-while there is room for that, and for the snapshots by which the logs get short again.
+A full disk stops the nodes on it, and then the restore cannot be undone. So a restore stops while there is
+still space for the undo, and for the snapshots that let the logs be compacted.
 """
 
 import shutil
@@ -13,12 +13,13 @@ from typing import Final
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
 
-UNDER_WAY_BYTES: Final = 8 << 20  # a node: writes sent before the last check, its engine's files
-UNDO_BYTES: Final = 64  # that the log of one key's removal takes besides the key
+IN_FLIGHT_BYTES: Final = 8 << 20  # per node: writes sent before the last check, and the engine's files
+UNDO_BYTES: Final = 64  # log bytes for deleting one key, besides the key itself
 
 
 def memory_bytes() -> int:
-    """What is free on this machine, and in this container. 0 where that cannot be told."""
+    """Return the available memory in bytes, within the container's limit if there is one. Returns 0 if it is
+    unknown."""
     free = 0
     with suppress(OSError, ValueError, IndexError):  # a container's limit may be absent, or "max"
         free = int(Path("/proc/meminfo").read_bytes().split(b"MemAvailable:")[1].split()[0]) << 10
@@ -28,21 +29,21 @@ def memory_bytes() -> int:
 
 
 class DiskSpace:
-    """On this machine. Of disks elsewhere nothing is known."""
+    """A check of the free space on the cluster's local disk. Disks on other machines are not checked."""
 
     def __init__(self, launcher: Launcher) -> None:
         topology = launcher.config.topology
         here = [node for node in topology.nodes if launcher.node_directory(node.id).exists()]
         self._directory = launcher.directory
-        self._copies = len(here) / len(topology.shards)  # of each byte, on this disk
+        self._copies = len(here) / len(topology.shards)  # copies of each byte on this disk
         settings = launcher.config.snapshots
-        # Logs that are written alike ask for their next segments at the same moment.
-        each = settings.segment_bytes + UNDER_WAY_BYTES
+        # Logs that get the same writes allocate their next segments at the same moment.
+        each = settings.segment_bytes + IN_FLIGHT_BYTES
         self._reserve = settings.reserve_bytes + len(here) * each if here else 0
         self._undo = 0
 
     def check(self, size: int) -> None:
-        """ConfigError if that many bytes more cannot fit, as far as is known."""
+        """Raise ConfigError if `size` more bytes of data would not fit on the local disk."""
         need = int((size + self._undo) * self._copies) + self._reserve
         free = shutil.disk_usage(self._directory).free
         if need > free:
@@ -52,5 +53,5 @@ class DiskSpace:
             )
 
     def note_written(self, keys: Collection[bytes]) -> None:
-        """They would have to be removed again."""
+        """Reserve the log space that deleting `keys` in an undo would need."""
         self._undo += sum(map(len, keys)) + UNDO_BYTES * len(keys)

@@ -1,7 +1,7 @@
-"""The cluster that data files are written to, key by key.
+"""Writes the data of a restore to a running cluster, key by key.
 
-Clients may use the cluster meanwhile. No command here replaces a key or a library, or changes a key after it
-has appeared. undo.py has the rule for removing keys after a failure.
+Clients may use the cluster meanwhile. No command here replaces a key or a library, or changes a key once it
+is visible. See undo.py for when keys are removed after a failure.
 """
 
 import itertools
@@ -40,10 +40,10 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 
 STATUS_TIMEOUT_S: Final = 3.0
-IN_FLIGHT: Final = 4  # batches a shard
+IN_FLIGHT: Final = 4  # batches per shard
 UNDOING: Final = "removing the restored keys"
-TAKEN: Final = frozenset({b"OK", 1})  # replies to a write
-ATTEMPTS_MAX: Final = 10  # of a batch whose replies are lost
+TAKEN: Final = frozenset({b"OK", 1})  # the replies to a successful write
+ATTEMPTS_MAX: Final = 10  # attempts for a batch whose replies are lost
 LIBRARIES_SPREAD_S: Final = 15.0  # for the first shard to send its libraries to the others
 # Returns the number of write commands that it executed, and whether the key existed already. The deadline is
 # set in the same step, or it could hit a value that a client has written in between.
@@ -55,7 +55,7 @@ return {2, 0}"""
 
 
 class RestoreFailed(AzimuthError):
-    """The cluster did not take everything, or does not hold what it took. One line."""
+    """The cluster refused some of the restored data, or does not hold what was written."""
 
 
 def printable(key: bytes) -> str:
@@ -66,25 +66,27 @@ def printable(key: bytes) -> str:
 
 
 def shards_of_slots(owners: ShardMap) -> list[ShardId]:
-    """By slot: it is asked for each key."""
+    """Return the owner of every slot as a list, for a fast lookup per key."""
     return [owners.owner(Slot(slot)) for slot in range(SLOT_COUNT)]
 
 
 class Given:
-    """What one database was given, by shard."""
+    """The number of keys written to one database, by shard."""
 
     def __init__(self) -> None:
         self.permanent: Counter[ShardId] = Counter()  # keys without a time to live
-        self.passing: Counter[ShardId] = Counter()  # the others
+        self.passing: Counter[ShardId] = Counter()  # keys with a time to live
 
 
 class Target:
-    """A running cluster that is written to and read back: one thread and one connection a shard."""
+    """The running cluster that a restore writes to and reads back from, with one thread and one connection
+    per shard."""
 
     def __init__(self, launcher: Launcher, login: Login | None = None, *, undoes: bool = True) -> None:
-        """`undoes`: after an error it is taken back, for which there must be room."""
+        """Prepare the connections. `undoes` means that written keys are removed after an error, so disk space
+        is reserved for that."""
         config = self.config = launcher.config
-        self.room = DiskSpace(launcher)
+        self.disk_space = DiskSpace(launcher)
         self.shard_of = shards_of_slots(ShardMap(config.topology))
         self.undoes = undoes
         self._stopped = threading.Event()
@@ -97,14 +99,14 @@ class Target:
             shard.id: ThreadPoolExecutor(1, thread_name_prefix=f"restore-{shard.id}") for shard in shards
         }
         self._pending: dict[ShardId, deque[Future[Any]]] = {shard.id: deque() for shard in shards}
-        self.database = 0  # that is written to
+        self.database = 0  # the selected database
         self._given = {self.database: Given()}
         self.scratch: Scratch | None = None  # compares payloads
         self._counts: dict[ShardId, undo.WriteCount] = {}  # changed in the shard's thread
         self._changed: set[ShardId] = set()  # shards that were sent keys or a file
         self._unfinished: dict[ShardId, bytes] = {}  # the temporary name of a large value
         self._libraries_before: dict[str, bytes] = {}
-        # Waits until it is known which shards have loaded a file. Called before an undo.
+        # Waits until it is known which shards have loaded a file. It is called before an undo.
         self.await_loads: Callable[[], None] = lambda: None
 
     def __enter__(self) -> "Target":
@@ -124,27 +126,28 @@ class Target:
         return self._given[self.database]
 
     def select(self, database: int) -> None:
-        """What follows is for this one."""
+        """Select `database` on all shards for the following commands."""
         if database != self.database:
             for shard, link in self._links.items():
-                self._threads[shard].submit(link.select, database).result()  # behind whatever is under way
+                self._threads[shard].submit(link.select, database).result()  # runs after the pending batches
             self.database = database
             self._given.setdefault(database, Given())
 
     def learn_owners(self, launcher: Launcher) -> None:
-        """Of a cluster that was there before: slots may have moved."""
+        """Fetch the current slot owners, because slots of an existing cluster may have moved."""
         self.shard_of = shards_of_slots(known_owners(launcher))
 
     def check_empty(self) -> None:
-        """Start counting write commands, and raise ConfigError if there is a key."""
+        """Start counting write commands, and raise ConfigError if the cluster holds any key."""
         for shard in self._links:
-            count = self._read_count(shard)  # first, so that it cannot include a write that made a key
+            # Read first, so that it cannot include a write that created a key
+            count = self._read_count(shard)
             keys, functions = self._key_count(shard), self._functions(shard)
             if keys:
                 raise ConfigError(
                     f"the cluster is not empty: shard {shard} holds {counted(keys, 'key')} and "
                     f"{len(functions)} function librar{'y' if len(functions) == 1 else 'ies'}; "
-                    "only an empty one is filled"
+                    "the target must be empty"
                 )
             if count is not None:
                 self._counts[shard] = count
@@ -156,7 +159,7 @@ class Target:
         if others := sorted(self._libraries_before.items() - functions.items()):
             raise ConfigError(
                 f"the cluster is not empty: it holds the function library {others[0][0]!r}; "
-                "only an empty one is filled"
+                "the target must be empty"
             )
 
     def _key_count(self, shard: ShardId) -> int:
@@ -164,12 +167,12 @@ class Target:
         if not self.config.plain:
             return int(self._ask(shard, [("DBSIZE",)])[0])
         (databases,) = self._ask(shard, [("INFO", "keyspace")])
-        return sum(said["keys"] for said in databases.values())
+        return sum(stats["keys"] for stats in databases.values())
 
     def has_memory(self, shard: ShardId, size: int) -> bool:
-        """Would `maxmemory` let it take so many bytes?"""
-        (said,) = self._ask(shard, [("INFO", "memory")])
-        return not said.get("maxmemory") or size <= int(said["maxmemory"])
+        """Return whether the shard's `maxmemory` allows `size` bytes."""
+        (stats,) = self._ask(shard, [("INFO", "memory")])
+        return not stats.get("maxmemory") or size <= int(stats["maxmemory"])
 
     def load_functions(self, functions: dict[str, bytes]) -> None:
         """Load libraries on every shard. Raises RestoreFailed if a client has taken the name of one."""
@@ -192,20 +195,21 @@ class Target:
     def check_functions(self, functions: dict[str, bytes]) -> None:
         for shard in self._links:
             if not functions.items() <= self._functions(shard).items():
-                raise RestoreFailed(
-                    f"shard {shard} does not hold the libraries of functions that it was given"
-                )
+                raise RestoreFailed(f"shard {shard} does not hold the function libraries that were restored")
 
     def _functions(self, shard: ShardId) -> dict[str, bytes]:
         (there,) = self._ask(shard, [("FUNCTION", "LIST", "WITHCODE")])
         return {each[b"library_name"].decode(): bytes(each[b"library_code"]) for each in map(_pairs, there)}
 
     def write(self, batch: Batch) -> None:
-        """And read back, when it is committed. Raises RestoreFailed, ShardSilent: perhaps of an earlier call.
-        And ConfigError: see disk_space.py."""
-        self.room.check(batch.size)
+        """Queue a batch to be written and then read back for verification.
+
+        Raises RestoreFailed or ShardSilent, possibly for an earlier batch, and ConfigError if the disk is too
+        full.
+        """
+        self.disk_space.check(batch.size)
         if self.undoes:
-            self.room.note_written(batch.keys)
+            self.disk_space.note_written(batch.keys)
         (self.given.passing if batch.expiries else self.given.permanent)[batch.shard] += len(batch.keys)
         self._changed.add(batch.shard)
         pending = self._pending[batch.shard]
@@ -220,7 +224,7 @@ class Target:
         self._count(batch.shard, sum(outcome in TAKEN for outcome in outcomes))
         if not TAKEN.issuperset(outcomes):
             self._resolve(batch, outcomes)
-        # A read may have come too early, when its write had to be sent again.
+        # If a write had to be resent, its read may have come too early.
         suspect = batch if IN_DOUBT in values else batch.only(self._differing(batch, values))
         if wrong := self._lacking(suspect):
             raise RestoreFailed(
@@ -258,7 +262,8 @@ class Target:
         return RestoreFailed(f"key {printable(key)} is there already: another client writes, too")
 
     def _lacking(self, batch: Batch) -> list[bytes]:
-        """The keys that do not have our value now, but for those that are gone because their time is over."""
+        """Return the keys of `batch` that are missing or have another value, except those that have
+        expired."""
         replies = self._read(batch)
         found, now_ms = batch.found(replies), time.time() * 1000
         gone = {
@@ -270,39 +275,46 @@ class Target:
         return self._links[batch.shard].run(batch.reads(), raw=True) if batch.keys else []
 
     def _differing(self, batch: Batch, replies: list[Any]) -> list[int]:
-        """The places where the replies to its reads do not have our value."""
+        """Return the positions in `batch` for which the `replies` to its reads differ from the written
+        value."""
         found = batch.found(replies)
         if found == batch.values:
             return []
         places = {at for at, value in enumerate(batch.values) if found[at] != value}
         dumps = [at for at in places if batch.is_dumped and isinstance(found[at], bytes)]
         if dumps and self.scratch is not None:
-            said = self.scratch.meanings([it for at in dumps for it in (batch.values[at], found[at])])
-            places -= {at for at, ours, its in zip(dumps, said[::2], said[1::2], strict=True) if ours == its}
+            digests = self.scratch.meanings([it for at in dumps for it in (batch.values[at], found[at])])
+            places -= {
+                at for at, ours, its in zip(dumps, digests[::2], digests[1::2], strict=True) if ours == its
+            }
         return sorted(places)
 
     def write_large(self, client: Any, key: bytes, expire_ms: int) -> int:
-        """Copy a value in parts from the engine that has it, and return its bytes. The key appears only when
-        it is whole. `expire_ms` is its deadline, or 0. Raises as `write`."""
+        """Copy a large value in parts from the engine behind `client`, and return the number of bytes
+        written.
+
+        The key appears only when the value is complete. `expire_ms` is its expiry time, or 0. Raises the same
+        errors as `write`.
+        """
         shard, name, size = self.owner(key), name_beside(key), 0
         self._changed.add(shard)
         self._unfinished[shard] = name
         if self.undoes:
-            self.room.note_written([key])
+            self.disk_space.note_written([key])
         for part in parts(client, key, name):
             written = sum(len(word) for words in part.writes for word in words if isinstance(word, bytes))
-            self.room.check(written)
+            self.disk_space.check(written)
             self._threads[shard].submit(self._write_part, shard, part.writes).result()
             size += written
         self._threads[shard].submit(self._publish, shard, name, key, expire_ms).result()
         return size
 
     def _write_part(self, shard: ShardId, writes: Sequence[Words]) -> None:
-        """Send commands that each execute one write, and that may be repeated."""
+        """Send idempotent commands that each execute one write. Raises RestoreFailed if one is refused."""
         doubtful: set[int] = set()
         replies = self._links[shard].run(writes, doubtful, raw=True) if writes else []
         certain = [(writes[at], reply) for at, reply in enumerate(replies) if at not in doubtful]
-        # A null reply is that of a script which found the list changed, and wrote nothing.
+        # A null reply comes from a script that found the list changed and wrote nothing.
         self._count(shard, sum(not isinstance(reply, Exception | None) for _, reply in certain))
         for words, reply in certain:
             if isinstance(reply, Exception):
@@ -322,14 +334,14 @@ class Target:
         del self._unfinished[shard]
 
     def holds_large(self, client: Any, key: bytes) -> bool:
-        """With the value that this engine has."""
+        """Return whether the cluster's value of `key` equals the value in the engine behind `client`."""
         link, thread = self._links[self.owner(key)], self._threads[self.owner(key)]
 
         def is_same(reads: Sequence[Words]) -> bool:
             ours = [client.execute_command(*words) for words in reads]
             return ours == list(thread.submit(link.run, reads).result())
 
-        # The second time, if a field of a hash has expired between the two.
+        # Compare a second time in case a hash field expired between the two reads.
         return all(is_same(part.reads) or is_same(part.reads) for part in parts(client, key, b""))
 
     def note_loaded(self, shard: ShardId, *, counts_from_file: bool) -> None:
@@ -342,7 +354,7 @@ class Target:
 
     def has_client_writes(self, shard: ShardId) -> bool:
         """Return whether a client may have written to the shard. Raises ShardSilent."""
-        found = self._read_count(shard)  # waits for the batches under way
+        found = self._read_count(shard)  # waits for the pending batches
         return found is None or found != self._counts.get(shard)
 
     def may_have_client_writes(self) -> bool:
@@ -354,12 +366,12 @@ class Target:
             return True
 
     def _count(self, shard: ShardId, writes: int) -> None:
-        """Add write commands of ours that were certainly executed."""
+        """Add `writes` commands that the restore has certainly executed to the shard's expected count."""
         if shard in self._counts:
             self._counts[shard].writes += writes
 
     def _read_count(self, shard: ShardId) -> undo.WriteCount | None:
-        """Return None if the shard has no slot, or refuses the script."""
+        """Return the shard's current write count, or None if the shard has no slot or refuses the script."""
         if shard not in self.shard_of:
             return None
         command = undo.read_count(self._key_of(shard))
@@ -374,17 +386,21 @@ class Target:
         """Drop the batches that have not been sent yet."""
         for pending in self._pending.values():
             for batch in pending:
-                batch.cancel()  # or a shard that is silent is waited for once for each
+                batch.cancel()  # otherwise each batch would wait for an unresponsive shard
             pending.clear()
 
     def take_back(self, report: Report) -> list[ShardId]:
-        """Remove the restored keys from the shards to which no client has written. Returns the shards that
-        keep restored keys. Raises ShardSilent, RestoreFailed."""
-        self.undoes = False  # it is tried once
+        """Remove the restored keys from the shards that no client has written to, and return the shards that
+        keep some.
+
+        Raises ShardSilent or RestoreFailed if a shard does not answer or refuses.
+        """
+        self.undoes = False  # the undo is attempted only once
         self.cancel_writes()
         self.await_loads()
         for shard in sorted(self._changed):
-            self._threads[shard].submit(self._remove_unfinished, shard).result()  # behind what is under way
+            # Runs after the batch in progress
+            self._threads[shard].submit(self._remove_unfinished, shard).result()
         for database in sorted(self._given):
             self.select(database)
             for shard in sorted(self._changed & self._counts.keys()):
@@ -411,18 +427,19 @@ class Target:
                 return
 
     def wait(self) -> None:
-        """Until everything is written. Raises as `write`."""
+        """Wait until all queued batches are written. Raises RestoreFailed or ShardSilent if one failed."""
         for pending in self._pending.values():
             while pending:
                 pending.popleft().result()
 
     def expect(self, database: int, shard: ShardId, keys: int, expiring: int) -> None:
-        """It has begun with so many."""
+        """Record that a database of a shard was loaded with `keys` keys, of which `expiring` may expire."""
         given = self._given.setdefault(database, Given())
         given.permanent[shard], given.passing[shard] = keys - expiring, expiring
 
     def check_counts(self, but: Container[ShardId] = ()) -> None:
-        """RestoreFailed unless each shard holds as many keys as it was given, but for those that expire."""
+        """Raise RestoreFailed unless each shard not in `but` holds as many keys as it was given, allowing for
+        expiries."""
         for database in sorted(self._given):
             self.select(database)
             self._check_count([shard for shard in self._links if shard not in but])
@@ -437,13 +454,13 @@ class Target:
                     f"shard {shard} holds {count} keys instead of {most}: another client may have written"
                 )
 
-    # -- all shards alike
+    # -- helpers
 
     def owner(self, key: bytes) -> ShardId:
         return self.shard_of[key_slot(key)]
 
     def _ask(self, shard: ShardId, commands: Sequence[Words]) -> list[Any]:
-        """Return the replies. Raises RestoreFailed if one is an error."""
+        """Run commands on a shard and return the replies. Raises RestoreFailed if a reply is an error."""
         replies = self._threads[shard].submit(self._links[shard].run, commands).result()
         for words, reply in zip(commands, replies, strict=True):
             if isinstance(reply, redis.exceptions.ResponseError):
@@ -452,7 +469,7 @@ class Target:
 
 
 def name_beside(key: bytes) -> bytes:
-    """An unused name, in the key's slot."""
+    """Return a random temporary key name in the same slot as `key`."""
     slot, stem = key_slot(key), f"azimuth-restore-{secrets.token_hex(8)}-".encode()
     return next(name for name in (b"%s%d" % (stem, n) for n in itertools.count()) if key_slot(name) == slot)
 

@@ -1,12 +1,12 @@
-"""Values that are too large for one command: written and compared in parts.
+"""Splits values that are too large for one command into parts that can be written and compared.
 
-A value grows by many commands, and one RESTORE of it may exceed `command_bytes_max`. So it is built under a
-name of our own in the same slot and gets its right one when it is whole (run.py). Every command of a
-part does the same when it is sent twice; one that says an error the second time had been executed.
+A value can grow over many commands, so a single RESTORE of it may exceed `command_bytes_max`. Such a value is
+built under a temporary name in the same slot and renamed when it is complete (key_writer.py). Every write of
+a part is idempotent: if a repeat returns an error, the first attempt was executed.
 
-Both engines answer the same reads, and equal answers are equal values. Left out: single elements that are too
-large for a command, which only scripts can make; and entries of a stream that were deleted and are still
-pending in a group, which Valkey drops itself when a consumer claims them.
+To compare values, both engines run the same reads. Left out: single elements that are too large for a
+command, which only scripts can create; and deleted stream entries that are still pending in a group, which
+Valkey drops itself when a consumer claims them.
 """
 
 import itertools
@@ -17,13 +17,13 @@ import redis
 
 from azimuth.cluster.control.snapshots.restore.shard_link import Words
 
-PART_BYTES: Final = 512 << 10  # half of what a cluster allows at least
-PART_ELEMENTS: Final = 2_000  # Lua can unpack some thousand
-_PAST_LAST_ID: Final = b"(%d-%d" % (2**64 - 1, 2**64 - 1)  # an engine refuses a range that begins there
+PART_BYTES: Final = 512 << 10  # half of the smallest command size limit that a cluster may have
+PART_ELEMENTS: Final = 2_000  # Lua can unpack only a few thousand values
+_PAST_LAST_ID: Final = b"(%d-%d" % (2**64 - 1, 2**64 - 1)  # the engine refuses a range that begins here
 _PUSH: Final = """if redis.call('LLEN', KEYS[1]) == tonumber(ARGV[1]) then
 return redis.call('RPUSH', KEYS[1], unpack(ARGV, 2)) end"""
-# Past a client's own parser, which makes other things of scores, and of fields that repeat.
-_PLAIN: Final = "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
+# Bypasses redis-py's reply parsing, which converts scores and merges repeated fields.
+_UNPARSED: Final = "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
 # The sign of a zero score depends on the encoding of the set (runtime/valkey/negative_zero.py).
 _SCORES: Final = """local flat = redis.call('ZRANGE', KEYS[1], ARGV[1], ARGV[2], 'WITHSCORES')
 for at = 2, #flat, 2 do if flat[at] == '-0' then flat[at] = '0' end end
@@ -31,12 +31,13 @@ return flat"""
 
 
 class Part(NamedTuple):
-    writes: list[Words]  # under the name of our own
-    reads: list[Words]  # under the right one
+    writes: list[Words]  # commands on the temporary name
+    reads: list[Words]  # commands on the real key
 
 
 def parts(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
-    """Of what `client` has under `key`, in their order; `name` is where it is built."""
+    """Yield the parts of the value that `client` holds under `key`, in order. The writes build the value
+    under `name`."""
     kind = client.type(key).decode()
     make = {"string": _string, "list": _list, "set": _set, "zset": _sorted_set, "hash": _hash}
     yield from make.get(kind, _stream)(client, key, name)
@@ -74,7 +75,7 @@ def _sorted_set(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
     step = _step(client, key, count)
     for begin in range(0, count, step):
         read: Words = ("EVAL", _SCORES, 1, key, begin, begin + step - 1)
-        flat = client.eval(_PLAIN, 1, key, "ZRANGE", begin, begin + step - 1, "WITHSCORES")
+        flat = client.eval(_UNPARSED, 1, key, "ZRANGE", begin, begin + step - 1, "WITHSCORES")
         scores = dict(zip(flat[::2], flat[1::2], strict=True))
         writes: list[Words] = [
             ("ZADD", name, *(word for member in some for word in (scores[member], member)))
@@ -100,7 +101,8 @@ def _hash(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
 
 
 def _expiries(client: Any, key: bytes, fields: Sequence[bytes]) -> dict[bytes, int]:
-    """When fields expire, of those that do. Older engines have no such fields."""
+    """Return the expiry time of each of `fields` that has one. Older engines do not support field expiry and
+    yield none."""
     try:
         times = client.execute_command("HPEXPIRETIME", key, "FIELDS", len(fields), *fields)
     except redis.exceptions.ResponseError:
@@ -112,10 +114,10 @@ def _stream(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
     writes: list[Words]
     step, after = _step(client, key, client.xlen(key)), b"-"
     while after != _PAST_LAST_ID and (
-        entries := client.eval(_PLAIN, 1, key, "XRANGE", after, "+", "COUNT", step)
+        entries := client.eval(_UNPARSED, 1, key, "XRANGE", after, "+", "COUNT", step)
     ):
         writes = [("XADD", name, number, *fields) for number, fields in entries]
-        yield Part(writes, [("EVAL", _PLAIN, 1, key, "XRANGE", entries[0][0], entries[-1][0])])
+        yield Part(writes, [("EVAL", _UNPARSED, 1, key, "XRANGE", entries[0][0], entries[-1][0])])
         after = b"(" + entries[-1][0]
     writes_left = _groups(client, key, name)
     while writes := list(itertools.islice(writes_left, PART_ELEMENTS)):
@@ -147,13 +149,13 @@ def _groups(client: Any, key: bytes, name: bytes) -> Iterator[Words]:
 
 
 def _step(client: Any, key: bytes, count: int) -> int:
-    """So many elements are about PART_BYTES."""
+    """Return how many of the key's `count` elements take about `PART_BYTES`."""
     size = client.memory_usage(key, samples=0) or 1
     return max(1, min(PART_ELEMENTS, count * PART_BYTES // size))
 
 
 def _split(names: Sequence[bytes], values: dict[bytes, bytes] | None = None) -> Iterator[list[bytes]]:
-    """In pieces that fit into a command, with their values if they have some."""
+    """Split `names` into groups that each fit into a command, counting their `values` if given."""
     some: list[bytes] = []
     size = 0
     for name in names:

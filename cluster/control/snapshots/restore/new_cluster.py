@@ -1,19 +1,19 @@
-"""A data file for each shard of a cluster, from files with any slots.
+"""Builds one data file per shard from source files with any distribution of slots.
 
-A new cluster begins with them (`seed`): all members of a shard get the same snapshot, at index 1, so it is
-committed by construction, and they start from it as after any restart. One that runs is sent them
-(bulk_load.py).
+A new cluster starts from these files (`seed`): all members of a shard get the same snapshot at index 1, so it
+is committed by construction, and they load it as after any restart. A running cluster receives them through
+its log (bulk_load.py).
 
-1. A data file that has just the slots of a new shard is taken as it is.
-2. Any other is cut into its records (control/snapshots/rdb_records.py), which are put together to a file for
-   each shard. Where that cannot be done, and of a file from elsewhere, an engine dumps every key: a dump is a
-   record but for key and expiry.
-3. An engine loads each shard's file. Its digest must be that of the source; for files that were put together,
-   the digests of all of them together must be those of all their sources.
-4. A digest takes longer than all the rest, so it is not taken again of the same records with the engine that
-   rehearsed them (shard/snapshot/job.py). Checksums say that they are the same, and the engines must find as
-   many keys as the sources name.
-5. Keys that have expired come along, or digests would differ. The primaries delete them.
+1. A source file that has exactly the slots of a new shard is used as it is.
+2. Any other file is split into records (rdb_records.py), which are assembled into one file per shard. If the
+   parser cannot do that, or the file is not from a snapshot, an engine dumps every key instead: a DUMP
+   payload is a record without its key and expiry.
+3. An engine loads each shard's file, and its digest must equal the source's. For assembled files, the
+   combined digest of all files must equal that of all their sources.
+4. Computing a digest takes longer than everything else. It is skipped if the same engine version already
+   verified these records when the snapshot was taken (shard/snapshot/job.py). Checksums then prove that the
+   records are unchanged, and the engines must find as many keys as the sources declare.
+5. Expired keys are included, because the digests would differ otherwise. The primaries delete them.
 """
 
 import hashlib
@@ -52,23 +52,24 @@ from azimuth.cluster.shard.snapshot.store import TEMPORARY_SUFFIX, publish, temp
 from azimuth.cluster.types import NodeId, ShardId
 from azimuth.cluster.wal.encrypted_files import EncryptedDirectory
 
-ENGINES: Final = "Valkey 9."  # they show expired keys, and runtime/valkey/rdb_version.py knows their files
-AT_ONCE: Final = 8  # engines; together they hold no more than the new cluster will
+# These can show expired keys, and runtime/valkey/rdb_version.py knows their format
+ENGINES: Final = "Valkey 9."
+AT_ONCE: Final = 8  # parallel engines; together they hold no more data than the new cluster will
 REPORT_S: Final = 0.1
 DUMP_TRAILER_BYTES: Final = 10  # version and checksum
-# Of an RDB file. A length of 32 bits follows 0x80.
+# RDB opcodes. The byte 0x80 introduces a 32-bit length.
 _SELECT: Final = partial(struct.Struct(">BBI").pack, 0xFE, 0x80)
 _FUNCTION: Final = partial(struct.Struct(">BBI").pack, 0xF5, 0x80)
-_END: Final = RDB_END + bytes(CHECKSUM_BYTES)  # no checksum: a manifest has two
+_END: Final = RDB_END + bytes(CHECKSUM_BYTES)  # no RDB checksum, because the manifest has two
 _RESIZE: Final = struct.Struct(">BBIB").pack
 _EXPIRES: Final = partial(struct.Struct("<Bq").pack, 0xFC)
 _TYPE_AND_LENGTH: Final = struct.Struct(">BBI").pack
-# What an engine's digest has for the number of database 0, before it adds each key with XOR.
+# The part of an engine's digest that comes from the number of database 0. Each key is added to it with XOR.
 _DATABASE_0: Final = int(hashlib.sha1(hashlib.sha1(bytes(4)).digest()).hexdigest(), 16)
 
 
 class Source(NamedTuple):
-    """A data file."""
+    """A data file to restore from."""
 
     label: str  # its name in messages
     size: int
@@ -77,24 +78,25 @@ class Source(NamedTuple):
 
 
 class ShardFile(NamedTuple):
-    """One that an engine has loaded."""
+    """A shard's data file that an engine has loaded and verified."""
 
     label: str
     file: DataFile
     manifest: Snapshot
-    counts: dict[int, tuple[int, int]]  # as `Scratch.key_counts`
+    counts: dict[int, tuple[int, int]]  # see `Scratch.key_counts`
     expired: int
-    memory: int  # that the engine took
+    memory: int  # bytes that the engine used
 
 
 class _Share(NamedTuple):
-    """What a shard gets of one source."""
+    """The key count and checksum of the records that one shard gets from one source."""
 
     keys: int = 0  # in database 0
     crc: int = 0
 
 
-Inspect = Callable[[Scratch, str, dict[str, bytes]], None]  # sees each file and its label; adds its libraries
+# A callback that checks a loaded file, given with its label, and adds the file's libraries to the dict.
+Inspect = Callable[[Scratch, str, dict[str, bytes]], None]
 
 
 def can_seed(launcher: Launcher) -> bool:
@@ -103,7 +105,7 @@ def can_seed(launcher: Launcher) -> bool:
 
 
 class Seeding:
-    """Makes a data file for each shard. After an error it is of no use."""
+    """A builder of one data file per shard. It cannot be reused after an error."""
 
     def __init__(
         self,
@@ -112,7 +114,7 @@ class Seeding:
         places: Mapping[ShardId, Sequence[DataFile]],
         inspect: Inspect,
     ) -> None:
-        """`places`: where the copies of each shard's file are to be."""
+        """Prepare the build. `places` lists the paths at which to write the copies of each shard's file."""
         self.functions: dict[str, bytes] = {}
         self._launcher = launcher
         self._inspect = inspect
@@ -122,16 +124,16 @@ class Seeding:
         self._slots = {shard: tuple(map(str, owners.slots_of(shard))) for shard in places}
         self._places = places
         self._stopped = threading.Event()
-        self._lock = threading.Lock()  # for all that threads change
+        self._lock = threading.Lock()  # guards all state that the threads change
         self._made: dict[ShardId, ShardFile] = {}
-        self._dealt: dict[ShardId, dict[int, _Share]] = {shard: {} for shard in places}  # by source
+        self._shares: dict[ShardId, dict[int, _Share]] = {shard: {} for shard in places}  # by source number
         self._head = COMMON_HEAD
-        # What was taken apart, less what was put together:
-        self._difference = 0  # by its digests
-        self._counts: Counter[int] | None = Counter()  # or, by rule 4, by its keys in each database
+        # The split sources minus the assembled files, which must come out as zero:
+        self._difference = 0  # XOR of their digests
+        self._counts: Counter[int] | None = Counter()  # or keys per database, if digests are skipped
 
     def run(self, sources: Sequence[Source], report: Report) -> dict[ShardId, ShardFile]:
-        """Raises AzimuthError."""
+        """Build and verify the files, and return them by shard. Raises AzimuthError on failure."""
         try:
             self._make(sources, report)
         except OSError as error:
@@ -149,19 +151,20 @@ class Seeding:
                 left.remove(same)
             else:
                 jobs.append(partial(self._split, source, number))
-        self._side_by_side("reading the data", jobs, report)
-        self._side_by_side("verifying", [partial(self._join, shard) for shard in left], report)
+        self._run_parallel("reading the data", jobs, report)
+        self._run_parallel("verifying", [partial(self._join, shard) for shard in left], report)
         if self._counts is not None and any(self._counts.values()):
             raise RestoreFailed("the files for the shards have another number of keys than their source")
         if self._counts is None and self._difference:
-            for source in sources:  # only now it is worth the time to find out which one it is
+            for source in sources:  # only now is it worth finding out which source is wrong
                 if source.manifest is not None:
                     with source.open(report) as file, loaded(self._binary, file, source.label) as scratch:
                         check_digest(source.label, source.manifest, scratch.digest())
             raise RestoreFailed("the files for the shards have another digest than their source")
 
-    def _side_by_side(self, what: str, jobs: Sequence[Callable[[Report], None]], report: Report) -> None:
-        """After an error or Ctrl-C, a job ends when it next says how far it is."""
+    def _run_parallel(self, what: str, jobs: Sequence[Callable[[Report], None]], report: Report) -> None:
+        """Run `jobs` in parallel and report their combined progress. After an error or Ctrl-C, each job stops
+        at its next progress report."""
         percent = [0] * len(jobs)
 
         def note(number: int, _: str, done: int, total: int) -> None:
@@ -184,7 +187,7 @@ class Seeding:
             threads.shutdown(cancel_futures=True)
 
     def _take(self, source: Source, shard: ShardId, report: Report) -> None:
-        """Rule 1."""
+        """Use a source that has exactly the shard's slots as the shard's file, and verify it."""
         manifest = source.manifest
         assert manifest is not None
         known = manifest.digest if self._has_rehearsed(source) else ""
@@ -198,7 +201,8 @@ class Seeding:
         return source.manifest is not None and source.manifest.engine_version == self._engine_version
 
     def _split(self, source: Source, number: int, report: Report) -> None:
-        """Rule 2."""
+        """Distribute a source's records to the shards, using the RDB parser if possible and an engine
+        otherwise."""
         with source.open(_part(report, 0, 5)) as file:
             digest = "" if source.manifest is None else source.manifest.digest
             counts = self._cut(source, file, number, report) if digest else None
@@ -212,7 +216,8 @@ class Seeding:
                 self._counts = None
 
     def _cut(self, source: Source, file: DataFile, number: int, report: Report) -> Counter[int] | None:
-        """Returns `Reader.counts`; None if it takes an engine."""
+        """Distribute a file's records with the RDB parser, and return its key counts per database. Returns
+        None if the parser does not support the file."""
 
         def pieces() -> Iterator[bytes]:
             for count, piece in enumerate(file.pieces()):
@@ -221,13 +226,13 @@ class Seeding:
 
         reader = Reader()
         try:
-            self._deal(reader.read(pieces()), number)
+            self._distribute(reader.read(pieces()), number)
         except Unknown:
             return None
         if reader.head != COMMON_HEAD:
             self._head = reader.head
         if reader.functions:
-            libraries = self._beside(next(iter(self._places)), f"functions-{number}")
+            libraries = self._temporary_file(next(iter(self._places)), f"functions-{number}")
             _write([reader.head, *reader.functions, _END], [libraries], DiskSpace(self._launcher))
             with loaded(self._binary, libraries, source.label) as scratch, self._lock:
                 self._inspect(scratch, source.label, self.functions)
@@ -235,7 +240,8 @@ class Seeding:
         return reader.counts
 
     def _dump(self, source: Source, file: DataFile, number: int, report: Report) -> str:
-        """Returns the file's digest."""
+        """Distribute a file's records by loading it into an engine and dumping every key. Return the file's
+        digest."""
 
         def dumped(scratch: Scratch) -> Iterator[Records]:
             done, total = 0, sum(scratch.keys_of_databases().values())
@@ -250,34 +256,35 @@ class Seeding:
                 self._inspect(scratch, source.label, self.functions)
             if scratch.has_expiring_fields():
                 self._head = NEW_HEADS[-1]
-            self._deal(dumped(scratch), number)
+            self._distribute(dumped(scratch), number)
         return digest
 
-    def _deal(self, batches: Iterable[Records], number: int) -> None:
-        """A source's records to their shards, in place of what an earlier try has left."""
-        room, shard_of = DiskSpace(self._launcher), self._shard_of
+    def _distribute(self, batches: Iterable[Records], number: int) -> None:
+        """Write the records of source `number` to one temporary file per shard, replacing those of an earlier
+        attempt."""
+        disk_space, shard_of = DiskSpace(self._launcher), self._shard_of
         writers, shares = dict[ShardId, Callable[[bytes], None]](), defaultdict[ShardId, _Share](_Share)
         for shard in self._places:
-            self._beside(shard, number).path.unlink(missing_ok=True)
+            self._temporary_file(shard, number).path.unlink(missing_ok=True)
         with ExitStack() as files:
             for database, keys, records in batches:
-                dealt: defaultdict[ShardId, list[bytes]] = defaultdict(list)
+                by_shard: defaultdict[ShardId, list[bytes]] = defaultdict(list)
                 for slot, record in zip(key_slots(keys), records, strict=True):
-                    dealt[shard_of[slot]].append(record)
-                room.check(0)
-                for shard, some in dealt.items():
+                    by_shard[shard_of[slot]].append(record)
+                disk_space.check(0)
+                for shard, some in by_shard.items():
                     if shard not in writers:
-                        file = self._beside(shard, number)
+                        file = self._temporary_file(shard, number)
                         writers[shard] = writer(files.enter_context(open_new(file.path)), file.keys)
                     data, (count, crc) = b"".join([_SELECT(database), *some]), shares[shard]
                     writers[shard](data)
                     count += 0 if database else len(some)
                     shares[shard] = _Share(count, google_crc32c.extend(crc, data))
         for shard, share in shares.items():
-            self._dealt[shard][number] = share
+            self._shares[shard][number] = share
 
-    def _beside(self, shard: ShardId, name: object) -> DataFile:
-        """One that is needed for a while."""
+    def _temporary_file(self, shard: ShardId, name: object) -> DataFile:
+        """Return a temporary file next to the shard's data file."""
         place = self._places[shard][0]
         return DataFile(place.path.with_suffix(f".{name}{TEMPORARY_SUFFIX}"), place.keys)
 
@@ -285,9 +292,9 @@ class Seeding:
         def pieces() -> Iterator[bytes]:
             yield self._head
             yield from (_FUNCTION(len(code)) + code for code in self.functions.values())
-            yield _SELECT(0) + _RESIZE(0xFB, 0x80, sum(one.keys for one in self._dealt[shard].values()), 0)
-            for number, share in sorted(self._dealt[shard].items()):
-                records = self._beside(shard, number)
+            yield _SELECT(0) + _RESIZE(0xFB, 0x80, sum(one.keys for one in self._shares[shard].values()), 0)
+            for number, share in sorted(self._shares[shard].items()):
+                records = self._temporary_file(shard, number)
                 yield from checked_pieces(records, share.crc)
                 records.path.unlink()
             yield _END
@@ -302,7 +309,8 @@ class Seeding:
     def _seed(
         self, shard: ShardId, pieces: Iterable[bytes], label: str, report: Report, digest: str
     ) -> ShardFile:
-        """This is its file. An engine loads it, and takes its digest unless there is one."""
+        """Write `pieces` as the shard's file and load it into an engine. The digest is computed only if
+        `digest` is empty."""
         files = self._places[shard]
         size, sha256, crc = _write(pieces, files, DiskSpace(self._launcher))
         with loaded(self._binary, files[0], label, _part(report, 10, 50)) as scratch:
@@ -310,7 +318,7 @@ class Seeding:
             with self._lock:
                 self._inspect(scratch, label, self.functions)
             digest = digest or scratch.digest()
-        # As if the file had been the beginning of the shard's stream of effects.
+        # The manifest treats the file as the beginning of the shard's effect stream.
         manifest = Snapshot(
             cluster_id=self._launcher.topology.cluster_id, shard=shard, slots=self._slots[shard],
             index=1, term=1, offset=size, stream_crc32c=crc, digest=digest,
@@ -325,8 +333,10 @@ class Seeding:
 def seed(
     launcher: Launcher, sources: Sequence[Source], inspect: Inspect, report: Report
 ) -> tuple[dict[ShardId, ShardFile], dict[str, bytes]]:
-    """A cluster that is described and has never run. Returns the libraries of functions, too. Raises
-    AzimuthError, OSError."""
+    """Write initial snapshots for all nodes of a configured cluster that has never run.
+
+    Returns the shards' files and the function libraries. Raises AzimuthError or OSError on failure.
+    """
     topology = launcher.topology
     places = {shard.id: [_place_of(launcher, node.id) for node in shard.nodes] for shard in topology.shards}
     seeding = Seeding(launcher, ShardMap(topology), places, inspect)
@@ -348,14 +358,14 @@ def _place_of(launcher: Launcher, node: NodeId) -> DataFile:
     return DataFile(data / SNAPSHOTS_NAME / temporary_name(1), None if keys is None else keys.files)
 
 
-def _write(pieces: Iterable[bytes], files: Sequence[DataFile], room: DiskSpace) -> tuple[int, str, int]:
-    """To each of them, durably. Returns size, SHA-256 and CRC-32C."""
+def _write(pieces: Iterable[bytes], files: Sequence[DataFile], disk_space: DiskSpace) -> tuple[int, str, int]:
+    """Write `pieces` to every file and sync it. Return the size, SHA-256 and CRC-32C of the data."""
     size, sha256, crc = 0, hashlib.sha256(), 0
     with ExitStack() as opened:
         descriptors = {opened.enter_context(open_new(file.path)): file.keys for file in files}
         writers = [writer(descriptor, keys) for descriptor, keys in descriptors.items()]
         for piece in pieces:
-            room.check(len(piece))
+            disk_space.check(len(piece))
             size, crc = size + len(piece), google_crc32c.extend(crc, piece)
             sha256.update(piece)
             for write in writers:
@@ -366,13 +376,14 @@ def _write(pieces: Iterable[bytes], files: Sequence[DataFile], room: DiskSpace) 
 
 
 def checked_pieces(file: DataFile, crc: int) -> Iterator[bytes]:
-    """Of one that we wrote. RestoreFailed behind the last."""
+    """Yield the contents of `file` in pieces. Raises RestoreFailed after the last piece if the CRC-32C is not
+    `crc`."""
     found = 0
     for piece in file.pieces():
         found = google_crc32c.extend(found, piece)
         yield piece
     if found != crc:
-        raise RestoreFailed(f"{file.path}: does not hold what was written to it; is the disk sound?")
+        raise RestoreFailed(f"{file.path}: does not hold what was written to it; the disk may be faulty")
 
 
 def _record(key: bytes, expire_ms: int, dump: bytes) -> bytes:
@@ -381,11 +392,14 @@ def _record(key: bytes, expire_ms: int, dump: bytes) -> bytes:
 
 
 def _of_keys(digest: str) -> int:
-    """What adds up by XOR over shards. Data in other databases than 0 are one shard before and after."""
+    """Return the part of a digest that comes from its keys, which can be combined across shards with XOR.
+
+    Only database 0 needs this: a cluster with other databases has a single shard before and after.
+    """
     number = int(digest, 16)
     return number ^ _DATABASE_0 if number else 0
 
 
 def _part(report: Report, first: int, last: int) -> Report:
-    """For a step that is so many percent of a job."""
+    """Return a progress callback that maps a step to the range from `first` to `last` percent of its job."""
     return lambda what, done, total: report(what, first + (last - first) * done // (total or 1), 100)

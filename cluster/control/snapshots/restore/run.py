@@ -1,19 +1,19 @@
-"""From data files into a cluster: every key to the owner of its slot, then everything read back.
+"""Restores data files into a cluster: writes every key to the owner of its slot and reads it back.
 
-Where that can be done, shards get files instead: those of a new cluster (new_cluster.py), or of one that runs
-(bulk_load.py).
+Where possible, shards get whole files instead: see new_cluster.py for a new cluster and bulk_load.py for a
+running one.
 
-Each file is loaded into a short-lived engine, several side by side if memory allows. Its keys go to their
-slots' primaries in large batches of ordinary writes (batches.py), which are committed like any others. So the
-number of shards may be another one. What is too large for one command goes in parts (large_values.py).
-Libraries of functions go to every shard.
+Each file is loaded into a short-lived engine, several in parallel if memory allows. Its keys go to their
+slots' primaries in large batches of ordinary writes (batches.py), so the number of shards may differ from the
+source. Values too large for one command are written in parts (large_values.py). Function libraries go to
+every shard.
 
-1. Before any of a file is written: it is that of its manifest (SHA-256), the engine loads it, its digest is
-   the manifest's, and the cluster is empty.
-2. Every key is read back when it is committed, and compared; at the end the number of keys in every shard.
-3. Keys that expire meanwhile may be missing. Nothing else may.
-4. A cluster that was made for this and did not get everything is ended and deleted. From any other the keys
-   are removed again. Neither happens where a client has written (undo.py).
+1. Before any key of a file is written, the file must have its manifest's SHA-256 and digest, and the cluster
+   must be empty.
+2. Every key is read back and compared after it commits. At the end the keys of every shard are counted.
+3. Only keys that expire during the restore may be missing.
+4. After a failure, a cluster that was created for the restore is stopped and deleted. From any other cluster
+   the restored keys are removed. Neither happens where a client has written (undo.py).
 """
 
 import time
@@ -61,17 +61,17 @@ from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.types import ShardId
 
-MEMORY_FACTOR: Final = 32  # an engine may take ten times its file, and nodes on this machine need theirs
+MEMORY_FACTOR: Final = 32  # an engine may need ten times its file's size, and local nodes need memory too
 
 
 @dataclass(slots=True)
 class Restored:
-    """What was done."""
+    """The statistics of a restore."""
 
     keys: int = 0
-    bytes: int = 0  # of keys and their payloads
-    expired: int = 0  # keys whose time was over before they were written
-    functions: int = 0  # libraries
+    bytes: int = 0  # total size of keys and payloads
+    expired: int = 0  # keys that expired before they were written
+    functions: int = 0  # number of libraries
     copy_s: float = 0.0
     verify_s: float = 0.0
     seconds: float = 0.0
@@ -84,13 +84,14 @@ class Restored:
 def copy_files(
     sources: Sequence[Source], target: Target, functions: dict[str, bytes], done: Restored, report: Report
 ) -> None:
-    """Side by side. `functions` gets their libraries."""
+    """Load `sources` into one engine each and write their keys to the cluster. Their libraries are added to
+    `functions`."""
     binary = find_engine(target.config.engine_path)
     label = sources[0].label + (f" and {len(sources) - 1} more" if sources[1:] else "")
     read = partial(
         Reading, shard_of=target.shard_of, command_bytes_max=target.config.limits.command_bytes_max
     )
-    # The engines end first, and with them what the threads wait for.
+    # The engines stop first, which unblocks the threads.
     with ThreadPoolExecutor(len(sources)) as threads, ExitStack() as engines:
         scratches, digests, readings = list[Scratch](), dict[Scratch, Future[str]](), list[Reading]()
         for source in sources:
@@ -117,7 +118,8 @@ def copy_files(
 
 
 def side_by_side(sources: Sequence[Source], free_bytes: int) -> Iterator[list[Source]]:
-    """Those that may be loaded together; one at least."""
+    """Yield groups of sources that fit into `free_bytes` of memory together. Each group has at least one
+    source."""
     some: list[Source] = []
     for source in sources:
         size = source.size + sum(other.size for other in some)
@@ -132,7 +134,7 @@ def side_by_side(sources: Sequence[Source], free_bytes: int) -> Iterator[list[So
 def copy_data(
     readings: Sequence[Reading], target: Target, label: str, done: Restored, report: Report
 ) -> None:
-    """Everything of one database, written and read back. Raises RestoreFailed, ShardSilent."""
+    """Write all keys of one database and read them back. Raises RestoreFailed or ShardSilent on failure."""
     begin = time.monotonic()
     total, before = sum(reading.total for reading in readings), done.keys
     for batch in in_turn([reading.batches for reading in readings]):
@@ -156,7 +158,7 @@ def copy_data(
 
 
 def check_databases(scratch: Scratch, label: str, *, plain: bool) -> None:
-    """ConfigError if the cluster has not all that the file needs."""
+    """Raise ConfigError if the file has keys in a database that the cluster does not have."""
     others = scratch.other_databases()
     if others and not plain:
         named = ", ".join(f"db{database}" for database in others)
@@ -168,7 +170,7 @@ def check_databases(scratch: Scratch, label: str, *, plain: bool) -> None:
 
 
 def verify_large(reading: Reading, target: Target, label: str, report: Report) -> None:
-    """RestoreFailed unless every key that went in parts, and has not expired, is there with its value."""
+    """Raise RestoreFailed unless every unexpired key that was written in parts has the right value."""
     for count, (key, expire_ms) in enumerate(sorted(reading.large.items()), start=1):
         if not target.holds_large(reading.scratch.client, key) and not 0 < expire_ms <= time.time() * 1000:
             raise RestoreFailed(f"after the restore key {printable(key)} has another value")
@@ -179,14 +181,14 @@ def verify_large(reading: Reading, target: Target, label: str, report: Report) -
 
 
 def check_vacant(launcher: Launcher) -> None:
-    """ConfigError unless a new cluster can be made there."""
+    """Raise ConfigError unless a new cluster can be created in the launcher's directory."""
     launcher.check_usable()
     if launcher.exists():
         raise ConfigError(f"--dir {launcher.directory}: holds a cluster already; choose another directory")
 
 
 def check_up(launcher: Launcher) -> None:
-    """Unreachable if a shard has no node that answers: we would wait for it in vain."""
+    """Raise Unreachable if no node of some shard answers, so that the restore does not wait in vain."""
     with launcher.admin() as admin:
         answers = admin.statuses(launcher.node_ids(), STATUS_TIMEOUT_S)
     for shard in launcher.topology.shards:
@@ -202,8 +204,10 @@ def new_cluster(
     begin: Seed = lambda: None,
     has_writes: Callable[[], bool] | None = None,
 ) -> Iterator[None]:
-    """Start a new cluster, and remove it as `removed_on_error` does if the block fails. Until the block ends
-    the cluster is marked as one that lacks data, in case this process is killed."""
+    """Start a new cluster, and remove it as `removed_on_error` does if the block fails.
+
+    Until the block ends the cluster is marked as incomplete, in case this process is killed.
+    """
     check_vacant(launcher)
     made_directory = not launcher.directory.exists()
     up(launcher, options, lambda text: report(f"starting: {text}", 0, 0), seed=begin)
@@ -222,9 +226,12 @@ def restore_set(
     *,
     may_pause: bool = True,
 ) -> Restored:
-    """What the snapshot holds, in a new cluster, or without `options` in the empty one of `launcher`.
-    `may_pause`: its clients. Raises AzimuthError; then there is no new cluster, and the old one is empty
-    again, unless a client has written to it."""
+    """Restore snapshot `name` into a new cluster, or into the launcher's empty running cluster if `options`
+    is None.
+
+    `may_pause` allows a bulk load, during which clients wait. Raises AzimuthError on failure. A new cluster
+    is then removed and an existing one emptied again, unless a client has written to it.
+    """
     begin = time.monotonic()
     if options is None:
         check_up(launcher)
@@ -236,7 +243,8 @@ def restore_set(
 
 
 def seed_set(store: SnapshotRepository, name: str, launcher: Launcher, report: Report) -> Restored:
-    """Into the nodes' directories of a cluster that has never run, and is not started. AzimuthError."""
+    """Restore a snapshot into the node directories of a cluster that has never run, without starting it.
+    Raises AzimuthError on failure."""
     if not can_seed(launcher):
         raise ConfigError("--restore needs Valkey 9: start an empty cluster, and restore into that")
     done = Restored()
@@ -281,14 +289,14 @@ def _restore(
                 loading = Loading(launcher, target, primaries, Path(directory))
             fill(target, sources, done, report, loading)
     else:
-        _restore_anew(sources, launcher, options, done, report)
+        _restore_to_new_cluster(sources, launcher, options, done, report)
     nodes = [node for node in launcher.topology.nodes if not node.journal_only]
     done.endpoints = [f"{node.host}:{node.port}" for node in nodes]
     done.seconds = time.monotonic() - begin
     return done
 
 
-def _restore_anew(
+def _restore_to_new_cluster(
     sources: Sequence[Source], launcher: Launcher, options: UpOptions, done: Restored, report: Report
 ) -> None:
     files, functions = dict[ShardId, ShardFile](), dict[str, bytes]()
@@ -301,7 +309,8 @@ def _restore_anew(
     target: Target | None = None
 
     def has_writes() -> bool:
-        # Keys that were written one by one are commits too, so only the engines can tell whose they are.
+        # The restore's own writes are commits too, so only the engines' counters can show whether a client
+        # wrote.
         return freeze_and_find_writes(launcher) if files or not target else target.may_have_client_writes()
 
     with ExitStack() as links, new_cluster(launcher, options, report, begin, has_writes):
@@ -354,10 +363,11 @@ def _count(files: dict[ShardId, ShardFile], done: Restored, begin: float) -> Non
 def fill(
     target: Target, sources: Sequence[Source], done: Restored, report: Report, loading: Loading | None = None
 ) -> None:
-    """An empty cluster that runs: with writes, but for what `loading` takes."""
+    """Fill an empty running cluster, by bulk load where `loading` succeeds and with ordinary writes
+    otherwise."""
     begin = time.monotonic()
     target.check_empty()
-    target.room.check(sum(source.size for source in sources))
+    target.disk_space.check(sum(source.size for source in sources))
     functions: dict[str, bytes] = {}
     with _undone_on_error(target, report):
         if loading is not None:
@@ -372,7 +382,8 @@ def fill(
 def _finish(
     target: Target, functions: dict[str, bytes], done: Restored, serving: Collection[ShardId] = ()
 ) -> None:
-    """`serving`: shards that have had all their data for a while. Clients may have changed them."""
+    """Check the key counts and load the function libraries. Shards in `serving` are not counted, because
+    clients may already have changed them."""
     begin = time.monotonic()
     target.check_counts(but=serving)
     # Libraries come last, because an undo cannot remove them. The first shard keeps them for all shards.
@@ -386,13 +397,11 @@ def _finish(
 
 
 def _inspect(scratch: Scratch, label: str, functions: dict[str, bytes], *, plain: bool) -> None:
-    """Whether the cluster can take the file. `functions` gets its libraries."""
+    """Check that the cluster can accept a loaded file, and add the file's libraries to `functions`."""
     check_databases(scratch, label, plain=plain)
     for library, code in sorted(scratch.functions().items()):
         if functions.setdefault(library, code) != code:
-            raise SnapshotInvalid(
-                f"{label}: the library of functions {library!r} differs from another shard's"
-            )
+            raise SnapshotInvalid(f"{label}: the function library {library!r} differs from another shard's")
 
 
 def check_file(rdb: Path) -> None:
@@ -409,9 +418,10 @@ def import_file(
     *,
     may_pause: bool = True,
 ) -> Restored:
-    """The data of any RDB file that the engine loads, into the empty cluster of `launcher`; with `options`
-    into a new one. Raises AzimuthError; then the keys are removed again, or the new cluster is gone. If
-    not, the error says what is left.
+    """Import an RDB file into the launcher's empty cluster, or into a new cluster if `options` is given.
+
+    Raises AzimuthError on failure. The keys or the new cluster are then removed, or the error reports what is
+    left.
     """
     begin = time.monotonic()
     check_file(rdb)
@@ -431,7 +441,7 @@ def _undone_on_error(target: Target, report: Report) -> Iterator[None]:
     """Remove the restored keys if the block fails or is interrupted, and add to the error what is left."""
 
     def report_if_possible(what: str, done: int, total: int) -> None:
-        with suppress(BaseException):  # it may be what has failed: a terminal is gone, a task is cancelled
+        with suppress(BaseException):  # reporting may be the failure: a closed terminal, a cancelled task
             report(what, done, total)
 
     try:

@@ -1,7 +1,7 @@
-"""A connection to one shard's primary that follows it: for a restore, which must outlive a failover.
+"""A connection to a shard's primary that follows failovers, so that a restore survives them.
 
-A command that was refused during a failover is sent again. So is one whose outcome is in doubt, unless the
-caller asks to decide that: a client may have deleted the key that the first attempt wrote.
+A command that was refused during a failover is resent. So is a command whose outcome is in doubt, unless the
+caller opts out: a client may have deleted the key that the first attempt wrote.
 """
 
 import re
@@ -17,23 +17,23 @@ import redis
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.errors import AzimuthError, ConfigError
 
-RETRY_S: Final = 30.0  # without any progress
+RETRY_S: Final = 30.0  # give up after this long without progress
 PAUSE_S: Final = 0.05
 SOCKET_TIMEOUT_S: Final = 60.0
-RECEIVE_BYTES: Final = 64 << 10  # each call allocates so much
-_AGAIN: Final = re.compile(r"^(INDOUBT|CLUSTERDOWN|TRYAGAIN|LOADING|MASTERDOWN|READONLY)\b")
-_make_client: Any = redis.Redis  # only half annotated
-_pack: Any = hiredis.pack_command  # its stub knows one-tuples only
+RECEIVE_BYTES: Final = 64 << 10  # each recv allocates this much
+_TRANSIENT: Final = re.compile(r"^(INDOUBT|CLUSTERDOWN|TRYAGAIN|LOADING|MASTERDOWN|READONLY)\b")
+_make_client: Any = redis.Redis  # typed as Any because its annotations are incomplete
+_pack: Any = hiredis.pack_command  # its type stub accepts only one-element tuples
 
 Words = tuple[bytes | str | int, ...]
-Command = Words | bytes  # or packed already, which only `raw` takes
+Command = Words | bytes  # bytes are an encoded command, which requires `raw`
 
 
 IN_DOUBT: Final = object()  # in place of the reply to a command that may or may not have been executed
 
 
 class Login(NamedTuple):
-    """A user of the cluster that is written to. It needs rights to everything."""
+    """The credentials for the target cluster. The user needs all permissions."""
 
     user: str
     password: str
@@ -44,7 +44,7 @@ class ShardSilent(AzimuthError):
 
 
 class ShardLink:
-    """Not for several threads at once."""
+    """A retrying connection to one shard's primary. It is not thread-safe."""
 
     def __init__(
         self,
@@ -54,8 +54,8 @@ class ShardLink:
         login: Login | None = None,
         authority: Path | None = None,
     ) -> None:
-        """`stopped` ends what is waiting for a primary. `authority`: of the nodes' certificates, in a
-        cluster with TLS."""
+        """Prepare the link. Setting `stopped` aborts the wait for a primary. `authority` is the CA
+        certificate of a cluster with TLS."""
         self.shard = shard
         self._addresses = [(node.host, node.port) for node in shard.nodes if not node.journal_only]
         self._address = self._addresses[0]
@@ -67,7 +67,7 @@ class ShardLink:
         self._database = 0
 
     def select(self, database: int) -> None:
-        """For the commands that follow."""
+        """Select `database` for the following commands."""
         self._database = database
         self.close()
 
@@ -79,17 +79,20 @@ class ShardLink:
         raw: bool = False,
         resend: bool = True,
     ) -> list[Any]:
-        """The replies, errors among them as redis's ResponseError. `doubtful` is given the places of commands
-        that may have been executed before they were sent again. `raw`: as they come, which is faster by far.
-        Without `resend` such commands are not sent again, and their reply is IN_DOUBT.
-        Raises ShardSilent; ConfigError if we are not let in.
+        """Run commands on the primary, retrying across failovers, and return the replies. Errors are returned
+        as ResponseError.
+
+        The positions of commands that may have been executed by a failed attempt are added to `doubtful`. If
+        `resend` is False, such commands are not retried and their reply is IN_DOUBT. `raw` skips redis-py's
+        reply processing, which is far faster. Raises ShardSilent after a timeout, and ConfigError if the
+        login fails.
         """
         replies: list[Any] = [IN_DOUBT] * len(commands)
         left = list(range(len(commands)))
         doubtful = set() if doubtful is None else doubtful
         deadline = time.monotonic() + self._retry_s
         while True:
-            trouble, still = self._attempt(commands, left, replies, doubtful, raw=raw)
+            last_error, still = self._attempt(commands, left, replies, doubtful, raw=raw)
             if not resend:
                 still = [index for index in still if index not in doubtful]
             if not still:
@@ -98,7 +101,7 @@ class ShardLink:
                 deadline = time.monotonic() + self._retry_s
             left = still
             if time.monotonic() > deadline or self._stopped.is_set():
-                raise ShardSilent(f"shard {self.shard.id} does not take writes: {trouble}")
+                raise ShardSilent(f"shard {self.shard.id} does not take writes: {last_error}")
             self._stopped.wait(PAUSE_S)
 
     def _attempt(
@@ -110,7 +113,8 @@ class ShardLink:
         *,
         raw: bool,
     ) -> tuple[str, list[int]]:
-        """What went wrong, and which commands have to be sent again."""
+        """Send the commands at the positions in `left` once. Return the last error text and the positions to
+        retry."""
         sent = False
         try:
             if self._client is None:
@@ -125,30 +129,30 @@ class ShardLink:
         except (redis.exceptions.RedisError, OSError) as error:
             if isinstance(error, redis.exceptions.ResponseError):
                 raise
-            self._turn()
+            self._switch_node()
             doubtful.update(left if sent else ())
             return str(error), list(left)
         if len(left) == len(commands) and not has_errors(answers):
             replies[:] = answers
             return "", []
-        trouble, still = "", []
+        last_error, still = "", []
         for index, answer in zip(left, answers, strict=True):
             if isinstance(answer, redis.exceptions.MovedError):
-                trouble = f"MOVED to {answer.host}:{answer.port}"
-                self._turn((answer.host, answer.port))
-            elif isinstance(answer, redis.exceptions.RedisError) and _may_pass(answer):
-                trouble = str(answer)
-                if trouble.startswith("INDOUBT"):
+                last_error = f"MOVED to {answer.host}:{answer.port}"
+                self._switch_node((answer.host, answer.port))
+            elif isinstance(answer, redis.exceptions.RedisError) and _is_transient(answer):
+                last_error = str(answer)
+                if last_error.startswith("INDOUBT"):
                     doubtful.add(index)
-                self._turn()
+                self._switch_node()
             else:
                 replies[index] = answer
                 continue
             still.append(index)
-        return trouble, still
+        return last_error, still
 
-    def _turn(self, address: tuple[str, int] | None = None) -> None:
-        """To another node of the shard."""
+    def _switch_node(self, address: tuple[str, int] | None = None) -> None:
+        """Switch to `address`, or to the shard's next node."""
         place = self._addresses.index(self._address) if self._address in self._addresses else -1
         self._address = address or self._addresses[(place + 1) % len(self._addresses)]
         self.close()
@@ -168,11 +172,13 @@ def _ask(client: Any, commands: Sequence[Command]) -> list[Any]:
 
 
 def ask_raw(client: Any, commands: Sequence[Command]) -> list[Any]:
-    """Past all that a client does for each command besides sending it. It has a single connection."""
+    """Pipeline commands on a single-connection client and return the raw replies, bypassing redis-py's
+    per-command overhead."""
     packed = [it if isinstance(it, bytes) else _pack(it) for it in commands]
     connection, incomplete = client.connection, object()
     connection.send_packed_command([b"".join(packed)])
-    # A call for each reply would take longer than all the rest. Nothing waits in the connection's own reader.
+    # Read the socket directly, because one call per reply would dominate. The connection's own buffer is
+    # empty.
     reader = hiredis.Reader(replyError=connection._parser.parse_error, notEnoughData=incomplete)
     answers: list[Any] = []
     while len(answers) < len(commands):
@@ -193,7 +199,7 @@ def has_errors(answers: Sequence[object]) -> bool:
     return any(issubclass(kind, Exception) for kind in set(map(type, answers)))
 
 
-def _may_pass(error: Exception) -> bool:
+def _is_transient(error: Exception) -> bool:
     if isinstance(error, redis.exceptions.ResponseError):
         again = (
             redis.exceptions.BusyLoadingError,
@@ -201,7 +207,7 @@ def _may_pass(error: Exception) -> bool:
             redis.exceptions.TryAgainError,
             redis.exceptions.ReadOnlyError,
         )
-        return isinstance(error, again) or _AGAIN.match(str(error)) is not None
+        return isinstance(error, again) or _TRANSIENT.match(str(error)) is not None
     return True
 
 

@@ -100,7 +100,7 @@ def test_failed_import_removes_its_keys_if_clients_only_read(why, step, client, 
             os.kill(run_import.target.scratch.client.info()["process_id"], signal.SIGKILL)
         elif why == "disk is too full":
             monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=100 << 20))
-            run_import.target.room.check(0)
+            run_import.target.disk_space.check(0)
         else:
             raise KeyboardInterrupt(why)
 
