@@ -14,7 +14,7 @@ from azimuth.cluster.front.protocol.resp import (
 )
 
 KEPT: Final = 128  # as in the engine
-_USUAL: Final = 10  # the default count of ACL LOG
+_DEFAULT_COUNT: Final = 10  # the default count of ACL LOG
 _SAME_US: Final = 60_000_000  # failures of one user within a minute share an entry
 
 
@@ -51,7 +51,7 @@ class RefusedLogins:
             if reply == b"+OK\r\n":
                 self._entries.clear()
             return reply
-        wanted = strict_integer(args[2]) if len(args) > 2 else _USUAL
+        wanted = strict_integer(args[2]) if len(args) > 2 else _DEFAULT_COUNT
         entries = [_encode(entry, now_us, protocol) for entry in self._entries]
         position = reply.index(b"\r\n") + 2
         while position < len(reply):

@@ -16,7 +16,7 @@ from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, str
 
 TIMEOUT: Final = "timeout"  # for idle clients; the node applies it, since the engine sees only lanes
 VALUE_CHARS_MAX: Final = 200  # every gossip message carries the value
-_OTHERS: Final = {
+_ALIASES: Final = {
     "commandlog-execution-slower-than": "slowlog-log-slower-than",
     "commandlog-slow-execution-max-len": "slowlog-max-len",
     "list-max-ziplist-size": "list-max-listpack-size",
@@ -28,7 +28,7 @@ LOG_LENGTHS: Final = {
     b"large-reply": "commandlog-large-reply-max-len",
 }
 _OK: Final = b"+OK\r\n"
-_NOTHING: Final = (TIMEOUT.encode(), b"0")  # a no-op for CONFIG SET: the engine's timeout is always 0
+_NO_OP: Final = (TIMEOUT.encode(), b"0")  # a no-op for CONFIG SET: the engine's timeout is always 0
 
 
 class Parameters(Protocol):
@@ -50,7 +50,7 @@ class Parameters(Protocol):
 def _name(word: bytes) -> str:
     """Return the name that `azimuth parameters` uses for a CONFIG parameter, resolving aliases."""
     name = word.decode("utf-8", "replace").lower()
-    return _OTHERS.get(name) or re.sub("^(hash|zset)-max-ziplist-", r"\1-max-listpack-", name)
+    return _ALIASES.get(name) or re.sub("^(hash|zset)-max-ziplist-", r"\1-max-listpack-", name)
 
 
 def with_room(name: str, value: str) -> str:
@@ -82,26 +82,32 @@ def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewri
     foreign = [word for word, _ in pairs if _name(word) not in {**parameters.values, **parameters.facts}]
     if foreign:
         return encode_command([b"CONFIG", b"GET", foreign[0]]), partial(_refusal, name=foreign[0])
-    said = {_name(word): value.decode("utf-8", "replace") for word, value in pairs}
-    faults = list(filter(None, (_fault(name, said[name], parameters.facts.get(name)) for name in said)))
-    told = [
-        (word, with_room(_name(word), said[_name(word)]).encode())
+    requested = {_name(word): value.decode("utf-8", "replace") for word, value in pairs}
+    errors = list(
+        filter(
+            None, (_validation_error(name, requested[name], parameters.facts.get(name)) for name in requested)
+        )
+    )
+    engine_pairs = [
+        (word, with_room(_name(word), requested[_name(word)]).encode())
         for word, _ in pairs
-        if not faults and _name(word) not in parameters.facts
+        if not errors and _name(word) not in parameters.facts
     ]
 
-    def heard(reply: bytes) -> bytes:
+    def on_reply(reply: bytes) -> bytes:
         if reply != _OK:
             return reply
-        if faults:
-            return Err(f"CONFIG SET failed {faults[0]}").resp()
-        parameters.say({name: value for name, value in said.items() if name in parameters.values})
+        if errors:
+            return Err(f"CONFIG SET failed {errors[0]}").resp()
+        parameters.say({name: value for name, value in requested.items() if name in parameters.values})
         return _OK
 
-    return encode_command([b"CONFIG", b"SET", *(word for pair in told or [_NOTHING] for word in pair)]), heard
+    return encode_command(
+        [b"CONFIG", b"SET", *(word for pair in engine_pairs or [_NO_OP] for word in pair)]
+    ), on_reply
 
 
-def _fault(name: str, value: str, fact: str | None) -> str:
+def _validation_error(name: str, value: str, fact: str | None) -> str:
     """Return why a parameter cannot be set to `value`, or "". Covers only the checks that the engine cannot
     make. `fact` is the current value if the node manages the setting."""
     seconds = strict_integer(value.encode())
@@ -114,7 +120,7 @@ def _fault(name: str, value: str, fact: str | None) -> str:
     ):
         fault = "percentage argument must be less or equal to 100"
     elif name != TIMEOUT and fact not in (None, value, value.lower()):
-        fault = "can't set immutable config: the node minds it"
+        fault = "can't set immutable config: Azimuth manages it"
     else:
         return ""
     return f"(possibly related to argument '{name}') - {fault}"
@@ -130,5 +136,5 @@ def _refusal(found: bytes, name: bytes) -> bytes:
         return Err(f"Unknown option or number of arguments for CONFIG SET - '{text}'").resp()
     return Err(
         f"CONFIG SET failed (possibly related to argument '{text}') - can't set immutable config: "
-        "the node minds it; `azimuth parameters list` shows what can be set"
+        "Azimuth manages it; `azimuth parameters list` shows what can be set"
     ).resp()

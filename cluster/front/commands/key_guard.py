@@ -33,7 +33,7 @@ _ELEMENT: Final = re.compile(rb",\s*(\w+)\s*\[[^\[\]]*\]\s*(?=[,)])")
 _SINGLE_VALUES: Final = re.compile(rb"((?:,(?:[^(),{.]|\.(?!\.\.))*+)*+)\)")  # no call and no `...`
 _ASSIGNED: Final = re.compile(rb"(?:\s*,\s*[\w.\[\]]+){0,8}\s*=(?!=)")
 _CALLBACK: Final = rb"(?:register_function\s*\(\s*\"[\w ]*\"\s*,|\bcallback\s*=)\s*"
-_DOORS: Final = b"_G|getfenv|load|loadstring"  # globals that give access to the real `redis`
+_API_GLOBALS: Final = b"_G|getfenv|load|loadstring"  # globals that give access to the real `redis`
 _SET: Final = re.compile(rb"\s*=(?!=)")
 # In `redis.call, x = …` it is unclear whether `redis.call` is assigned or is an element of a table.
 _FIELD: Final = re.compile(rb"\s*\.\s*(?!p?call\s*(?=,)%b)\w" % _ASSIGNED.pattern)
@@ -327,11 +327,11 @@ def _hides_calls(bare: bytes, api: bytes, aliased: set[int]) -> bool:
     """Return whether the script may make calls that the source does not show: it uses `redis` other than as
     `redis.name`, or can reach it under another name. Attempts to change globals are left for the engine to
     reject."""
-    for use in _uses(api + b"|" + _DOORS, bare):
+    for use in _uses(api + b"|" + _API_GLOBALS, bare):
         before = bare[max(use.start() - 80, 0) : use.start()].rstrip()
         is_set = _SET.match(bare, use.end()) or (use[0] == b"_G" and before.endswith(b"metatable("))
-        is_plain = use.start() in aliased or (use[0] != b"_G" and _FIELD.match(bare, use.end()))
-        if not (is_set or is_plain):
+        is_visible = use.start() in aliased or (use[0] != b"_G" and _FIELD.match(bare, use.end()))
+        if not (is_set or is_visible):
             return True
     return False
 

@@ -52,7 +52,7 @@ class Monitors:
     def remove(self, listener: Client) -> None:
         self._listeners.pop(listener.id, None)
 
-    def hear(
+    def report(
         self, client: Client, command: Command, gathered: list[Command] | None, table: CommandTable
     ) -> None:
         """Report a received command to all monitors. The commands queued since MULTI (`gathered`) are
@@ -65,12 +65,12 @@ class Monitors:
             return
         if spec.name == "exec":
             for each in gathered or ():
-                self._hear(client, each, table.lookup(each.args))
+                self._report(client, each, table.lookup(each.args))
         if spec.name == "reset":  # RESET ends monitoring
             self.remove(client)
-        self._hear(client, command, spec)
+        self._report(client, command, spec)
 
-    def _hear(self, client: Client, command: Command, spec: CommandSpec) -> None:
+    def _report(self, client: Client, command: Command, spec: CommandSpec) -> None:
         if "admin" in spec.flags or not (client.user or "no_auth" in spec.flags):
             return
         words = [quoted(word) for word in command.args]
@@ -79,7 +79,7 @@ class Monitors:
         elif spec.name == "hello":
             words[3:] = [_SECRET] * len(words[3:])
         now_ms = self._wall_ms()
-        self._tell(
+        self._broadcast(
             b"+%d.%06d [%d %b] %b\r\n"
             % (
                 now_ms // 1000,
@@ -90,7 +90,7 @@ class Monitors:
             )
         )
 
-    def _tell(self, line: bytes) -> None:
+    def _broadcast(self, line: bytes) -> None:
         for listener in list(self._listeners.values()):
             listener.push(line)
 
@@ -114,4 +114,4 @@ class Monitors:
         *lines, self._rest = (self._rest + data).split(b"\r\n")
         for line in lines:
             if _FROM_SCRIPT in line[:64]:
-                self._tell(line + b"\r\n")
+                self._broadcast(line + b"\r\n")

@@ -194,8 +194,8 @@ def _as_written(reply: bytes) -> bytes:
 
 def _flags_of(text: bytes) -> list[bytes]:
     found = _FLAGS.match(text)
-    said = found[1].split(b",") if found else []
-    return [flag for flag in (b"no-cluster", b"no-writes") if flag in said]
+    declared = found[1].split(b",") if found else []
+    return [flag for flag in (b"no-cluster", b"no-writes") if flag in declared]
 
 
 def _with_digest(theirs: bytes, ours: bytes, reply: bytes) -> bytes:

@@ -26,7 +26,7 @@ class Listener(Protocol):
     closed: bool
     relays: "set[Relay]"  # the relays that deliver to this client
 
-    def hear_invalidation(self, frame: bytes) -> None:
+    def send_invalidation(self, frame: bytes) -> None:
         """Send an invalidation to the client. `frame` is a RESP3 push message."""
         ...
 
@@ -54,11 +54,11 @@ class Relay:
 
     def deliver(self, data: bytes, count: int) -> None:
         if not self.listener.closed:
-            self.listener.hear_invalidation(data)
+            self.listener.send_invalidation(data)
 
-    def as_clients_know(self, said: bytes) -> bytes:
+    def with_listener_id(self, reply: bytes) -> bytes:
         """Replace the engine's ID for the relay connection in a reply with the listener's client ID."""
-        return said.replace(b":%d\r\n" % self.number, b":%d\r\n" % self.listener.id)
+        return reply.replace(b":%d\r\n" % self.number, b":%d\r\n" % self.listener.id)
 
     def for_engine(self, args: list[bytes]) -> bytes:
         at = redirect_at(args) + 1

@@ -83,7 +83,7 @@ class LeaderFront:
         greeting = self._greeting()
         due, early = len(greeting), b""
 
-        def hear(data: bytes) -> None:
+        def on_leader_data(data: bytes) -> None:
             nonlocal due, early
             if data.endswith(self._farewell):
                 self._guest.disconnect()
@@ -110,6 +110,6 @@ class LeaderFront:
                 self._on_unreached()
             on_closed()
 
-        lane = self._connect(self.node, hear, end)
+        lane = self._connect(self.node, on_leader_data, end)
         lane.write(b"".join(greeting))
         return lane

@@ -210,7 +210,7 @@ class ClientLane:
         database: int = 0,
         learns_id: bool = False,
         turns: Turns | None = None,
-        on_slow: Callable[[list[tuple[Receiver, bytes]]], None] = lambda said: None,
+        on_slow: Callable[[list[tuple[Receiver, bytes]]], None] = lambda commands: None,
         now_us: Callable[[], int] = lambda: 0,
         slow_us: Callable[[], int] = lambda: SLOW_US,
     ) -> None:
@@ -222,7 +222,7 @@ class ClientLane:
         self._pending: deque[Receiver | _Local | _Marker] = deque()
         self._out: list[bytes] = []
         self._on_slow, self._now_us, self._slow_us = on_slow, now_us, slow_us
-        self._said: list[tuple[Receiver, bytes]] = []  # commands submitted since the last flush
+        self._submitted: list[tuple[Receiver, bytes]] = []  # commands submitted since the last flush
         self._sent: list[tuple[Receiver, bytes]] = []  # flushed commands, kept for `on_slow`
         self._sent_us = 0
         self._runs: list[_Run] = []  # replies of the batch whose ROLE has not been answered yet
@@ -295,7 +295,7 @@ class ClientLane:
     def _submit(self, receiver: Receiver, raw: bytes) -> None:
         self._pending.append(receiver)
         self._gathered += 1
-        self._said.append((receiver, raw))
+        self._submitted.append((receiver, raw))
         self._out.append(raw)
         self._out_bytes += len(raw)
         self._out_commands += 1
@@ -356,7 +356,7 @@ class ClientLane:
         self._roles_pending, self._roles_out = self._roles_out, 0
         if out and not self._sent:  # without a gate, several batches can be in flight
             self._sent_us = self._now_us()
-        self._sent, self._said = self._sent[-BATCH_COMMANDS_MAX:] + self._said, []
+        self._sent, self._submitted = self._sent[-BATCH_COMMANDS_MAX:] + self._submitted, []
         if out:
             self._turns.expect(sum(map(len, out)))
             self._lane.write(out[0] if len(out) == 1 else b"".join(out))
@@ -380,7 +380,7 @@ class ClientLane:
             return
         gathered = [self._pending.pop() for _ in range(min(self._gathered, len(self._pending)))]
         self._out.clear()
-        self._said.clear()
+        self._submitted.clear()
         self._gathered = self._out_bytes = self._out_commands = self._roles_out = 0
         early = [] if self._early is None else self._early[0]
         receivers = [*self._pending, *(run[0] for run in (*early, *self._runs))]
@@ -418,7 +418,7 @@ class ClientLane:
         position = self._split(data)
         self._rest = data[position:] if position < len(data) else b""
         if self._rest and not self._pending and not self.closed:
-            self._on_unasked()
+            self._on_unexpected_data()
         if len(self._rest) > SLOW_BYTES:
             # A huge reply in many pieces: the splitter scans each element once, not once per piece.
             self._splitter = ReplySplitter()
@@ -470,7 +470,7 @@ class ClientLane:
         if self.closed:
             return
         if not self._pending or reply[0] == _PUSH:
-            self._on_unasked()
+            self._on_unexpected_data()
             return
         item = self._pending.popleft()
         if isinstance(item, _Marker):
@@ -519,7 +519,7 @@ class ClientLane:
             elif kind in _ONE_LINE:
                 end = line + 2
             elif kind == _PUSH:
-                self._on_unasked()
+                self._on_unexpected_data()
                 return total
             else:
                 end = reply_end(data, position)
@@ -547,7 +547,7 @@ class ClientLane:
             runs.append((receiver, data[start:position], count))
         return position
 
-    def _on_unasked(self) -> None:
+    def _on_unexpected_data(self) -> None:
         """Close the lane after unexpected data from the engine, because later replies can no longer be
         matched to commands."""
         self.close()
@@ -616,7 +616,7 @@ class ClientLane:
         if offset is None:
             # Either the engine was demoted, and the lane is about to be closed and the batch abandoned. Or a
             # script keeps the engine busy (-BUSY), and replies that show data wait for the next offset.
-            self._let_refusals_out(self._gate)
+            self._release_refusals(self._gate)
             self._on_role_refused(self)
             return
         self._on_boundary(offset)
@@ -640,7 +640,7 @@ class ClientLane:
             (runs, offset), self._early = self._early, None
             self._hand_over(self._gate, runs, offset)
 
-    def _let_refusals_out(self, gate: GateLike) -> None:
+    def _release_refusals(self, gate: GateLike) -> None:
         """Release the leading replies that show no data, such as BUSY errors and the front's own replies,
         since an offset may never arrive. Stop at the first reply that has to wait, so that each client's
         replies stay in order."""
@@ -652,7 +652,7 @@ class ClientLane:
 
     def _hand_over(self, gate: GateLike, runs: list[_Run], offset: Offset) -> None:
         if offset > gate.committed:
-            runs = self._let_reads_out(gate, runs, offset)
+            runs = self._release_reads(gate, runs, offset)
         if runs and not self.closed:
             size = 0
             for _, data, _ in runs:
@@ -661,7 +661,7 @@ class ClientLane:
         else:
             self._undelivered.pop()
 
-    def _let_reads_out(self, gate: GateLike, runs: list[_Run], offset: Offset) -> list[_Run]:
+    def _release_reads(self, gate: GateLike, runs: list[_Run], offset: Offset) -> list[_Run]:
         """Deliver the single-key reads that show only committed data. Returns the replies that have to
         wait."""
         waiting = []

@@ -37,7 +37,7 @@ LEASE_STEP_US = 20_000  # smaller extensions of the lease are not passed to the 
 IS_COMMON, READS_A_KEY, MAY_WRITE, CHANGES_ANY, UNLESS_KEEPTTL = 1, 2, 4, 8, 16  # as in commands.h
 SCRIPTED = frozenset({"eval", "eval_ro", "evalsha", "evalsha_ro", "fcall", "fcall_ro"})
 _SLOW = struct.Struct("=QQ")  # a client ID, and the size of the command that follows
-NOT_COMMON = SCRIPTED | CURSOR_AT.keys() | LIMITED_COMMANDS  # besides commands without fixed key positions
+NOT_NATIVE = SCRIPTED | CURSOR_AT.keys() | LIMITED_COMMANDS  # besides commands without fixed key positions
 
 
 class NativeState(NamedTuple):
@@ -128,7 +128,7 @@ class NativePathHost(Protocol):
         """Handle the loss of the native path's connection to the engine."""
         ...
 
-    def on_slow(self, said: list[tuple[object, bytes]]) -> None:
+    def on_slow(self, commands: list[tuple[object, bytes]]) -> None:
         """Record slow commands for SLOWLOG, each paired with its session."""
         ...
 
@@ -192,7 +192,7 @@ class NativePath:
             None  # a pending ReadIndex round, and the reply count that it covers
         )
         self._proven = 0
-        self._told = (0, 0, 0)  # last passed to the core: committed, end of the lease, proven
+        self._last_update = (0, 0, 0)  # last passed to the core: committed, end of the lease, proven
         self._settling: list[tuple[int, Receiver]] = []
 
     # -- state passed to the core -------------------------------------------------------------------------
@@ -223,7 +223,7 @@ class NativePath:
         `RECONNECT_US`."""
         if self._host.now_us() >= self._next_try_us and self._connect(engine):
             self._proven, self._round = 0, None
-            self._told = (0, 0, 0)
+            self._last_update = (0, 0, 0)
             self.closed = False
 
     def _connect(self, engine: Engine) -> bool:
@@ -294,20 +294,20 @@ class NativePath:
         lease_until_us = proof.lease_until_us()
         if lease_until_us <= self._host.now_us():
             self._prove(proof)
-        if self._is_news(committed, lease_until_us):
-            self._told = committed, lease_until_us, self._proven
+        if self._needs_update(committed, lease_until_us):
+            self._last_update = committed, lease_until_us, self._proven
             self.core.advance(committed, lease_until_us, self._proven)
             if self._settling or not self.has_thread:
                 self.wake()
 
-    def _is_news(self, committed: Offset, lease_until_us: int) -> bool:
+    def _needs_update(self, committed: Offset, lease_until_us: int) -> bool:
         """Return whether the core needs an update. A shortened lease always requires one; a small extension
         does not."""
-        told_committed, told_until_us, told_proven = self._told
+        last_committed, last_until_us, last_proven = self._last_update
         return (
-            committed != told_committed
-            or self._proven != told_proven
-            or not told_until_us <= lease_until_us < told_until_us + LEASE_STEP_US
+            committed != last_committed
+            or self._proven != last_proven
+            or not last_until_us <= lease_until_us < last_until_us + LEASE_STEP_US
         )
 
     def _prove(self, proof: Proof) -> None:
@@ -394,10 +394,10 @@ class NativePath:
     def _say(self) -> None:
         """Run the core and write its output to the engine and to clients. Returned clients are not resumed
         here: their sessions would continue at once, while the caller may be closing lanes."""
-        for_engine, news = self.core.turn(self._host.now_us())
+        for_engine, outputs = self.core.turn(self._host.now_us())
         if for_engine and self._lane is not None:
             self._lane.write(for_engine)
-        for client, replies, unread in news:
+        for client, replies, unread in outputs:
             if replies and client in self._native_clients:
                 self._native_clients[client].send_on_native_path(replies)
             if unread is not None:
@@ -443,7 +443,7 @@ class NativePath:
 
 def _flags(spec: CommandSpec) -> int:
     by_place = spec.first_key > 0 and not spec.subcommands and spec.variant is None
-    common = by_place and spec.disposition is Disposition.PLAIN and spec.name not in NOT_COMMON
+    common = by_place and spec.disposition is Disposition.PLAIN and spec.name not in NOT_NATIVE
     any_key = not by_place and ("write" in spec.flags or bool(spec.subcommands) or not spec.is_keyless)
     return (
         IS_COMMON * common

@@ -52,7 +52,7 @@ class Subscriptions:
         self._names: tuple[dict[bytes, None], dict[bytes, None], dict[bytes, None]] = ({}, {}, {})
         self._lane: Lane | None = None
         self._splitter = ReplySplitter()
-        self._unheard = 0  # outstanding replies to this object's own commands
+        self._own_replies_due = 0  # outstanding replies to this object's own commands
         # Commands held until AUTH is answered; None: no AUTH is pending
         self._held: list[bytes] | None = None
         self.lost = False  # the connection is gone, and the subscriptions must be renewed
@@ -68,7 +68,7 @@ class Subscriptions:
     def count(self) -> int:
         return sum(self.counts)
 
-    def hears(self, channel: bytes) -> bool:
+    def has_channel(self, channel: bytes) -> bool:
         """Return whether the client is subscribed to `channel` by name. Patterns are not checked."""
         return channel in self._names[0]
 
@@ -95,8 +95,8 @@ class Subscriptions:
         gone = [name for name in self._names[2] if is_gone(name)]
         for name in gone:
             del self._names[2][name]
-            said = [encode_bulk(b"sunsubscribe"), encode_bulk(name), encode_integer(len(self._names[2]))]
-            self._on_message((b">3\r\n" if self._protocol == 3 else b"*3\r\n") + b"".join(said))
+            elements = [encode_bulk(b"sunsubscribe"), encode_bulk(name), encode_integer(len(self._names[2]))]
+            self._on_message((b">3\r\n" if self._protocol == 3 else b"*3\r\n") + b"".join(elements))
         if gone and not self.lost:
             self._on_closed()
 
@@ -113,24 +113,24 @@ class Subscriptions:
         self._open(engine)
         for command, names in zip(_ADDING, self._names, strict=True):
             for name in names:
-                self._say(command, name)
+                self._send_own(command, name)
 
     def _open(self, engine: OpensLanes) -> None:
         self._splitter = ReplySplitter()
-        self._unheard, self._held = 0, None
+        self._own_replies_due, self._held = 0, None
         self._lane = engine.open_lane(self._on_data, self._on_closed)
         if self._user is not None:
-            self._say(b"AUTH", self._user.encode(), b"")
+            self._send_own(b"AUTH", self._user.encode(), b"")
             self._held = []  # after a failed login, commands would run with the node's permissions
         if self._protocol == 3:
-            self._say(b"HELLO", b"3")
+            self._send_own(b"HELLO", b"3")
 
     def _on_closed(self) -> None:
         self.lose()
         self._on_lost()
 
-    def _say(self, *words: bytes) -> None:
-        self._unheard += 1
+    def _send_own(self, *words: bytes) -> None:
+        self._own_replies_due += 1
         self.send(encode_command(words))
 
     def _on_data(self, data: bytes) -> None:
@@ -149,8 +149,8 @@ class Subscriptions:
                     return
                 for raw in held:
                     self.send(raw)
-            if self._unheard:
-                self._unheard -= 1
+            if self._own_replies_due:
+                self._own_replies_due -= 1
                 if reply[:5] == b"-BUSY":  # a script is running: subscribe again later
                     self._on_closed()
                 elif reply[:1] == b"-":

@@ -41,7 +41,7 @@ from azimuth.cluster.front.session.state_commands import is_transient
 from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.types import Log
 
-UNTOLD: Final = -1
+UNCONFIGURED: Final = -1
 DEFAULT: Final = "default"
 LANE_RULES: Final = ("+role", "+multi", "+exec", "+unwatch", "+hello", "+auth")
 # With their arity: commands that change a connection's state, and those that add to the script cache.
@@ -70,7 +70,7 @@ class EngineUsers:
     waiting for becomes available."""
 
     def __init__(self, engine: Engine, log: Log, on_change: Callable[[], None]) -> None:
-        self.version = UNTOLD  # the version of the users that the engine has completely received
+        self.version = UNCONFIGURED  # the version of the users that the engine has completely received
         self._engine = engine
         self._log = log
         self._on_change = on_change
@@ -123,9 +123,9 @@ class EngineUsers:
             rules = ["reset", "on", "nopass", *user.access.split(), *LANE_RULES, *determinism.ACL_RULES]
             self._send(["ACL", "SETUSER", engine_name(name), *rules], partial(answered, name))
 
-        def told(reply: bytes) -> None:
+        def on_users_set(reply: bytes) -> None:
             if busy:
-                self.version = UNTOLD  # the next tick sends the users again
+                self.version = UNCONFIGURED  # the next tick sends the users again
                 return
             self._confirmed, self.refused = names, refused
             for name in refused:
@@ -137,10 +137,10 @@ class EngineUsers:
             self._send(["PING"], ready)
 
         def ready(reply: bytes) -> None:
-            self.version = UNTOLD if busy else version
+            self.version = UNCONFIGURED if busy else version
             self._on_change()
 
-        self._send(["PING"], told)
+        self._send(["PING"], on_users_set)
 
     def probe(self, access: str, on_done: Callable[[str], None]) -> None:
         """Check whether the engine accepts an access string. `on_done` receives "" or the engine's error, and
@@ -254,7 +254,7 @@ class EngineUsers:
         self._splitter = ReplySplitter()
         self._expected.clear()
         self._rights = {}
-        self.version = UNTOLD
+        self.version = UNCONFIGURED
         questions, self._questions = self._questions, []
         for on_reply in questions:
             on_reply(TryAgain("The engine could not be asked").resp())

@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 TURN_WORK: Final = 5_000
 LARGE_BYTES: Final = 2 << 20  # smaller work needs no `expect`
-BYTES_A_WORK: Final = 128  # bytes that pass through a shard in one unit of work
+BYTES_PER_WORK: Final = 128  # bytes that pass through a shard in one unit of work
 COMMAND_WORK: Final = 16  # the cost of the smallest command, including its reply
 
 
@@ -55,7 +55,7 @@ class Turns:
     def _call(self) -> None:
         # Before the next iteration, the loop reads from all active clients and closes all that have
         # disconnected.
-        self.expect((len(self._waiting) * COMMAND_WORK - self.left) * BYTES_A_WORK)
+        self.expect((len(self._waiting) * COMMAND_WORK - self.left) * BYTES_PER_WORK)
         if not self._called:
             self._called = True
             self._call_soon(self._next)

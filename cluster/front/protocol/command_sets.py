@@ -15,9 +15,9 @@ IN_SLOTS = frozenset({"cluster|countkeysinslot", "cluster|getkeysinslot"})
 ANSWERED_ALONE = frozenset({"wait", "waitaof", "hello", "reset", "auth", "client|reply"})
 LEAVING = frozenset({"quit", "reset"})  # executed at once, also inside a transaction
 IN_RESP2_SUBSCRIBED = frozenset({"ping", "quit", "reset"})  # allowed besides the pub/sub commands
-ON_ITS_CONNECTION = REMEMBERED | {"client|getredir", "client|trackinginfo"}
+NEED_OWN_LANE = REMEMBERED | {"client|getredir", "client|trackinginfo"}
 # Commands about the connection itself. A node answers them even if it forwards other commands to the leader.
-ON_THE_SPOT = frozenset({
+NEVER_FORWARDED = frozenset({
     "asking", "auth", "azimuth.client", "client|capa", "client|getname", "client|id", "client|info",
     "client|no-evict", "client|reply", "client|setinfo", "client|setname", "echo", "hello", "monitor", "ping",
     "quit", "readonly", "readwrite", "reset", "select",

@@ -420,7 +420,7 @@ def _has_block(args: Sequence[bytes]) -> bool:
     return any(len(arg) == 5 and arg.upper() == b"BLOCK" for arg in args)
 
 
-def _copies_away(args: Sequence[bytes]) -> bool:
+def _copies_to_other_database(args: Sequence[bytes]) -> bool:
     """Return whether COPY source destination [DB n] [REPLACE] targets a database other than 0."""
     return any(option.upper() == b"DB" and strict_integer(number) for option, number in pairwise(args[3:]))
 
@@ -432,16 +432,16 @@ def _loses_writes(args: Sequence[bytes]) -> bool:
     another shard. Neither clients nor slot migration reach keys in other databases. The check is textual, so
     an obfuscated call passes.
     """
-    return _says(args, _LUA_KEEPS_WRITES, _LUA_FLUSHES, _LUA_SELECTS, _LUA_MOVES, _LUA_COPIES)
+    return _contains_call(args, _LUA_KEEPS_WRITES, _LUA_FLUSHES, _LUA_SELECTS, _LUA_MOVES, _LUA_COPIES)
 
 
-def _keeps_writes(args: Sequence[bytes]) -> bool:
+def _calls_set_repl(args: Sequence[bytes]) -> bool:
     """Return whether a script calls `set_repl`, which keeps its writes out of the log. A plain cluster
     rejects only this call."""
-    return _says(args, _LUA_KEEPS_WRITES)
+    return _contains_call(args, _LUA_KEEPS_WRITES)
 
 
-def _says(args: Sequence[bytes], *what: re.Pattern[bytes]) -> bool:
+def _contains_call(args: Sequence[bytes], *what: re.Pattern[bytes]) -> bool:
     script = args[1] if args[0].lower() == b"eval" else args[-1]
     if not _LOSES_WRITES.search(script):
         return False
@@ -462,18 +462,18 @@ def _with_variant(spec: CommandSpec) -> CommandSpec:
     match spec.full_name:
         case "eval" | "script|load" | "function|load":
             refusal = (
-                f"'{spec.full_name}' is refused: a script's set_repl keeps writes from the log, SELECT, "
-                "MOVE, SWAPDB and COPY with DB lead them to where no client is, and FLUSHALL or FLUSHDB "
-                "could take keys that another shard is giving to this one"
+                f"'{spec.full_name}' is refused: a script's set_repl keeps writes out of the log; SELECT, "
+                "MOVE, SWAPDB and COPY with DB write to databases that no client can read; FLUSHALL and "
+                "FLUSHDB could delete keys that are being migrated to this shard"
             )
             variant = replace(spec, disposition=Disposition.REFUSED, refusal=refusal)
-            return replace(spec, variant=variant, varies=_keeps_writes if spec.together else _loses_writes)
+            return replace(spec, variant=variant, varies=_calls_set_repl if spec.together else _loses_writes)
         case "xread" | "xreadgroup":
             return replace(spec, variant=replace(spec, disposition=Disposition.BLOCKING), varies=_has_block)
         case "copy" if not spec.together or PLAIN_DATABASES == 1:
             refusal = f"'copy' to another database is refused: {_ONE_DATABASE}"
             variant = replace(spec, disposition=Disposition.REFUSED, refusal=refusal)
-            return replace(spec, variant=variant, varies=_copies_away)
+            return replace(spec, variant=variant, varies=_copies_to_other_database)
         case _:
             return spec
 

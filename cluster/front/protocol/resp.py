@@ -271,7 +271,7 @@ class CommandParser:
         if words is None:
             raise self._fail("unbalanced quotes in request")
         if words and words[0].lower() in (b"post", b"host:"):
-            raise self._fail("this is no HTTP server")
+            raise self._fail("this is not an HTTP server")
         self._position = end + 1
         self._consume()
         return words
@@ -340,7 +340,7 @@ def strict_integer(digits: bytes) -> int | None:
 
 # -- inline commands ---------------------------------------------------------------------------------------
 
-_PLAIN_WORD: Final = re.compile(rb"[^ \t\r\n]+")
+_UNQUOTED_WORD: Final = re.compile(rb"[^ \t\r\n]+")
 _BLANKS: Final = re.compile(rb"[ \t\r\n\v\f]*")
 # A part of a word. A backslash before a quote that ends the line does not escape it (an off-by-one in 9.1).
 # The alternatives are mutually exclusive, so there is no backtracking and no need for possessive quantifiers,
@@ -360,7 +360,7 @@ def split_inline(line: bytes) -> list[bytes] | None:
     before a word.
     """
     if b'"' not in line and b"'" not in line:
-        words = (word.lstrip(b"\v\f") for word in _PLAIN_WORD.findall(line))
+        words = (word.lstrip(b"\v\f") for word in _UNQUOTED_WORD.findall(line))
         return [word for word in words if word]
     args: list[bytes] = []
     position = _skip_blanks(line, 0)

@@ -205,8 +205,8 @@ def chosen(session: Session, words: Sequence[bytes], view: ClientsView, *, skip_
         if at == len(words):
             raise Err("syntax error")
         value, at = words[at], at + 1
-        plain = option.removeprefix(b"NOT-")
-        if plain == b"ID":
+        base_option = option.removeprefix(b"NOT-")
+        if base_option == b"ID":
             numbers = ids.setdefault(option, set())
             number = strict_integer(value)
             if number is None:
@@ -221,9 +221,9 @@ def chosen(session: Session, words: Sequence[bytes], view: ClientsView, *, skip_
             skip_me = value.lower() == b"yes"
         elif option in _ONLY_POSITIVE:
             filters[option] = _ONLY_POSITIVE[option](value, view)
-        elif plain in _FILTERS:
-            matches = _FILTERS[plain](value, view)
-            filters[option] = matches if plain == option else _not(matches)
+        elif base_option in _FILTERS:
+            matches = _FILTERS[base_option](value, view)
+            filters[option] = matches if base_option == option else _not(matches)
         else:
             raise Err("syntax error")
     return [
@@ -338,7 +338,7 @@ def client(session: Session, args: list[bytes], view: ClientsView) -> bytes:
             words = set(map(bytes.lower, args[2:]))
             if b"redirect" in words:  # only reported: the node forwards commands or replies MOVED
                 session.capabilities = "r"
-            session.knows_doubt |= b"indoubt" in words
+            session.accepts_indoubt |= b"indoubt" in words
             return OK
         case b"pause":
             view.pause_clients(_pause_us(args), writes_only=args[3:4] != [] and args[3].lower() == b"write")

@@ -113,7 +113,7 @@ class Connection(Client):
         self._limits = ParserLimits(command_bytes_max=command_bytes_max)
         self._parser = CommandParser(self._limits if self.user else BEFORE_AUTH, in_steps=True)
         self._inflight: deque[int | bytes | Command] = deque()
-        self._again: deque[Command] = deque()  # commands to retry before any new ones
+        self._retries: deque[Command] = deque()  # commands to retry before any new ones
         self._lane: ClientLane | None = None  # the lane of the commands in flight
         self._stall: Stall | None = None
         self._held: Command | None = None  # the command that the stall holds back
@@ -141,12 +141,12 @@ class Connection(Client):
         self._may_wait_long = False
         self._unblocked = False  # CLIENT UNBLOCK was sent for that command
         self._ended = False  # the client has closed its sending side
-        self._heard = True  # bytes arrived since the last `sweep`
+        self._received_input = True  # bytes arrived since the last `sweep`
         self._seconds_quiet = 0  # without input, in the middle of a command
         self._seconds_begun = 0  # since the incomplete command began
         self._commands_swept = 0  # `commands` at the last `sweep`
         self._taken = 0  # work done in this turn
-        self._seconds_unnamed = 0
+        self._seconds_unauthenticated = 0
         self._seconds_closing = 0  # without reading
         self._sent_closing = 0
         # If the native path has a thread, that thread owns the sockets, and bytes that arrive here are for
@@ -166,7 +166,7 @@ class Connection(Client):
         in flight."""
 
     @abstractmethod
-    def _as_heard(self, pushed: bytes) -> bytes:
+    def _translate_push(self, pushed: bytes) -> bytes:
         """Translate a push message from the engine into the form that the client should receive."""
 
     @property
@@ -183,7 +183,7 @@ class Connection(Client):
         """Reply with `error` to a command that was not executed."""
 
     @abstractmethod
-    def _give_up(self, command: Command) -> None:
+    def _on_wait_timeout(self, command: Command) -> None:
         """Clean up after a command whose wait for a primary has timed out."""
 
     @abstractmethod
@@ -227,11 +227,11 @@ class Connection(Client):
         native_path = self._host.native_path
         if native_path is None or not self.native_id or self.closed:
             return own
-        count, last, bytes_in, bytes_out, heard_us = native_path.core.taken(self.native_id)
+        count, last, bytes_in, bytes_out, last_input_us = native_path.core.taken(self.native_id)
         commands, last_command = own.commands + count, last.decode() or self.last_command
         if not native_path.has_thread:
             return own._replace(commands=commands, last_command=last_command)
-        idle = (self._host.now_us() - heard_us) // 1_000_000
+        idle = (self._host.now_us() - last_input_us) // 1_000_000
         return Usage(commands, last_command, bytes_in, bytes_out, idle)
 
     # -- from the shell --------------------------------------------------------------------------------
@@ -239,7 +239,7 @@ class Connection(Client):
     def receive(self, data: bytes) -> None:
         if self._stall is Stall.CLOSING:
             return
-        self._heard = True
+        self._received_input = True
         self.bytes_in += len(data)
         native_path = self._native_path
         if native_path is not None and (self._on_native_path or (native_path.serves and self.is_plain)):
@@ -261,8 +261,10 @@ class Connection(Client):
         """Handle the client closing its sending side. Returns True if the socket must stay open for
         outstanding replies (`… | nc host port`); the session then closes it later. A blocked client counts as
         disconnected."""
-        dials = self.leader is not None and not self.leader.reached
-        if (self._blocks and self._may_wait_long) or (self._stall is Stall.UNAVAILABLE and not dials):
+        is_connecting_to_leader = self.leader is not None and not self.leader.reached
+        if (self._blocks and self._may_wait_long) or (
+            self._stall is Stall.UNAVAILABLE and not is_connecting_to_leader
+        ):
             self._close_own_lane()  # now, before another client's command can serve the blocked one
             return False
         if self._stall is Stall.CLOSING:
@@ -298,18 +300,18 @@ class Connection(Client):
             if self._seconds_closing >= CLOSE_S:
                 self._transport.abort()  # the client does not read the remaining output
             return
-        heard, self._heard = self._heard, False
-        self.seconds_idle = 0 if heard else self.seconds_idle + 1
+        received_input, self._received_input = self._received_input, False
+        self.seconds_idle = 0 if received_input else self.seconds_idle + 1
         awaits_rest = self._parser.buffered > 0 and self._stall is None and not self._backpressured
-        self._seconds_quiet = self._seconds_quiet + 1 if awaits_rest and not heard else 0
+        self._seconds_quiet = self._seconds_quiet + 1 if awaits_rest and not received_input else 0
         same_command = awaits_rest and self.commands == self._commands_swept
         self._seconds_begun = self._seconds_begun + 1 if same_command else 0
         self._commands_swept = self.commands
-        self._seconds_unnamed = 0 if self.user else self._seconds_unnamed + 1
+        self._seconds_unauthenticated = 0 if self.user else self._seconds_unauthenticated + 1
         if (
             self._seconds_quiet >= REST_OF_COMMAND_S
             or self._seconds_begun >= WHOLE_COMMAND_S + self._parser.buffered // WHOLE_COMMAND_BYTES_S
-            or self._seconds_unnamed >= LOGIN_S
+            or self._seconds_unauthenticated >= LOGIN_S
         ):
             self.disconnect()
 
@@ -345,10 +347,10 @@ class Connection(Client):
         inflight = self._inflight
         if self.closed or (self._stall is Stall.CLOSING and not inflight):
             return  # closed or killed: the commands in flight have been answered
-        if self._unblocked and count and self._take_back(data):
+        if self._unblocked and count and self._requeue_unblocked(data):
             return
         if not count:
-            data = self._as_heard(data)
+            data = self._translate_push(data)
         if data and not (count and (self._silent or self._skipping)):  # CLIENT REPLY does not suppress pushes
             self._transport.write(data)
             self.bytes_out += len(data)
@@ -378,7 +380,7 @@ class Connection(Client):
     def blocked_by(self) -> Command | None:
         return self._blocks if self.only_blocks else None
 
-    def _take_back(self, reply: bytes) -> bool:
+    def _requeue_unblocked(self, reply: bytes) -> bool:
         """Requeue a command that the node unblocked for a failover, so that it waits for the new primary.
         Returns False if `reply` must go to the client instead, for example because the command got a result
         first."""
@@ -482,8 +484,8 @@ class Connection(Client):
             self.cork(True)
         while self._stall is None and not self.closed and not self._backpressured:
             command = self._held
-            if command is None and self._again:
-                command = self._again.popleft()
+            if command is None and self._retries:
+                command = self._retries.popleft()
             if command is None:
                 try:
                     command = self._parser.next()
@@ -493,8 +495,8 @@ class Connection(Client):
                     self._refuse(too_large)
                     self._skipping = False
                     continue
-                except ProtocolError as nonsense:
-                    self._reply(nonsense.resp())
+                except ProtocolError as protocol_error:
+                    self._reply(protocol_error.resp())
                     self._close_when_drained()
                     break
                 if command is None and self._parser.has_more:
@@ -503,12 +505,12 @@ class Connection(Client):
                     turns.wait(self)
                     break
                 if command is None:
-                    if self._ended or self._may_go:
+                    if self._ended or self._may_close:
                         self._close_when_drained()
                     break
                 self.commands += 1
                 if self._host.monitors and self._host.table is not None:
-                    self._host.monitors.hear(self, command, self.gathered, self._host.table)
+                    self._host.monitors.report(self, command, self.gathered, self._host.table)
             self._held = None
             if len(self._inflight) >= INFLIGHT_MAX:
                 self._hold(command, Stall.DRAIN)
@@ -553,7 +555,7 @@ class Connection(Client):
         so_far_us = self._wait_until_us
         self._wait_until_us = self._host.wait_deadline_us(so_far_us)
         if so_far_us == self._wait_until_us <= self._host.now_us():
-            self._give_up(command)
+            self._on_wait_timeout(command)
             # Standalone clients understand LOADING: the command was not executed and can be retried.
             error = ClusterDown if self._host.cluster_enabled else Loading
             raise error("The shard has no serving primary")
@@ -572,9 +574,9 @@ class Connection(Client):
             self._inflight.append(data)
             self._lane.submit_local(self, data)
         else:
-            self._say(data)
+            self._write_reply(data)
 
-    def _say(self, data: bytes) -> None:
+    def _write_reply(self, data: bytes) -> None:
         if data and not (self._silent or self._skipping):
             self._transport.write(data)
             self.bytes_out += len(data)
@@ -630,7 +632,7 @@ class Connection(Client):
             self.disconnect()
 
     @property
-    def _may_go(self) -> bool:
+    def _may_close(self) -> bool:
         return self._dismissed and not self._parser.buffered
 
     def expel(self) -> None:

@@ -37,14 +37,14 @@ from azimuth.cluster.types import Slot
 
 CONNECT_US = 5_000_000  # the timeout of a connection to the leader of a plain cluster
 _CLIENT_ID = b"*2\r\n$6\r\nCLIENT\r\n$2\r\nID\r\n"
-_FORGET_ALL = b">2\r\n$10\r\ninvalidate\r\n_\r\n"
+_INVALIDATE_ALL = b">2\r\n$10\r\ninvalidate\r\n_\r\n"
 
 
 class _Confirming(NamedTuple):
     """The state of a subscription command inside a transaction that is waiting for its confirmations."""
 
     expected: int
-    heard: list[bytes]
+    confirmations: list[bytes]
     on_done: Callable[[bytes], None]
 
 
@@ -55,7 +55,7 @@ class EngineClient(Connection):
         super().__init__(session_id, host, transport, address, command_bytes_max)
         self.server_state = SharedServerState()
         self.capabilities = ""  # CLIENT CAPA
-        self.knows_doubt = False  # the client accepts the error INDOUBT even in a plain cluster
+        self.accepts_indoubt = False  # the client accepts the error INDOUBT even in a plain cluster
         self.no_evict = False  # only reported: no client is evicted for its memory in the engine
         self._own: ClientLane | None = None
         self._own_route: Route | None = None
@@ -66,7 +66,7 @@ class EngineClient(Connection):
         # The commands that set per-connection state in the engine, by name. They are replayed on every new
         # lane.
         self._remembered: dict[str, list[bytes]] = {}
-        self._forgotten = False  # the engine rejected that replay on the current lane
+        self._replay_failed = False  # the engine rejected that replay on the current lane
         self._confirming: _Confirming | None = None
         self._relay: Relay | None = None  # set if this client's invalidations are redirected
         self.relays: set[Relay] = set()  # relays of other clients that redirect to this one
@@ -98,8 +98,8 @@ class EngineClient(Connection):
             receiver = Rewritten(self, rewrite)
         elif spec.name == "info":
             receiver = Rewritten(self, partial(at_this_port, self._host))
-        can_be_said_again = (spec.is_read and not spec.is_blocking) or spec.name == "select"
-        self._inflight.append(command if can_be_said_again else Mark.WRITE)
+        is_retryable = (spec.is_read and not spec.is_blocking) or spec.name == "select"
+        self._inflight.append(command if is_retryable else Mark.WRITE)
         own.submit_block(receiver, self._caching + raw, skipped=bool(self._caching))
         self._use_caching(spec)
         return True
@@ -121,7 +121,7 @@ class EngineClient(Connection):
         if spec.name != "client":
             self._caching = b""
 
-    def _tell_leader(self, command: Command) -> None:
+    def _copy_to_leader(self, command: Command) -> None:
         """Send a copy of a locally answered command to the client's session on the leader, and discard the
         reply."""
         if self._own is not None and self._own_route is Route.LEADER:
@@ -147,7 +147,7 @@ class EngineClient(Connection):
         return lane if self._switch_lane(lane, command) else None
 
     def sweep(self) -> None:
-        if self._forgotten:
+        if self._replay_failed:
             self._own_lane_lost()  # the next command opens a new lane
         super().sweep()
 
@@ -206,8 +206,8 @@ class EngineClient(Connection):
         invalidate the client's cache. This engine will send no more messages about them."""
         if self.subscriptions is not None:
             self.subscriptions.end_channels(lambda channel: key_slot(channel) in slots)
-        if self._hears_changes:
-            self._transport.write(_FORGET_ALL)
+        if self._gets_invalidations:
+            self._transport.write(_INVALIDATE_ALL)
 
     @property
     def can_be_unblocked(self) -> bool:
@@ -219,11 +219,11 @@ class EngineClient(Connection):
         self._unblocked = True
         return self.engine_client
 
-    def _take_back(self, reply: bytes) -> bool:
-        is_taken_back = super()._take_back(reply)
-        if is_taken_back and not (self._watching or self._remembered):
+    def _requeue_unblocked(self, reply: bytes) -> bool:
+        is_requeued = super()._requeue_unblocked(reply)
+        if is_requeued and not (self._watching or self._remembered):
             self._close_own_lane()  # now, or the node would close thousands at once when it steps down
-        return is_taken_back
+        return is_requeued
 
     @property
     def is_connecting(self) -> bool:
@@ -254,7 +254,7 @@ class EngineClient(Connection):
         """Close the client's engine connections and fail its commands in flight: INDOUBT for writes, TRYAGAIN
         for reads. In a plain cluster, forwarded reads are retried, and otherwise the connection is closed
         unless the client accepts INDOUBT."""
-        self._say_subscriptions_again()
+        self._resubscribe()
         self._close_own_lane()
         self.leader = None
         self._confirming = None
@@ -264,14 +264,14 @@ class EngineClient(Connection):
             return
         inflight = list(self._inflight)
         self._inflight.clear()
-        hears_errors = self._host.cluster_enabled or self.knows_doubt
+        understands_errors = self._host.cluster_enabled or self.accepts_indoubt
         can_go_on = not self._host.cluster_enabled and all(isinstance(mark, Command) for mark in inflight)
-        if can_go_on or not hears_errors:
-            self._go_on_without(inflight)
+        if can_go_on or not understands_errors:
+            self._retry_or_close(inflight)
             return
         self._on_replies_lost()
         replies = [lost_reply(mark, why) for mark in inflight][: 1 if subscribes else None]
-        self._say(b"".join(replies))
+        self._write_reply(b"".join(replies))
         self._push_late(INFLIGHT_MAX)
         if self._stall is not None:
             self._on_drained()
@@ -280,7 +280,7 @@ class EngineClient(Connection):
     def _on_replies_lost(self) -> None:
         """React to the loss of all replies, just before the commands in flight get TRYAGAIN or INDOUBT."""
 
-    def _go_on_without(self, inflight: list[int | bytes | Command]) -> None:
+    def _retry_or_close(self, inflight: list[int | bytes | Command]) -> None:
         """Retry the lost commands at the next leader if all of them are retryable reads. Otherwise close the
         connection, which is the only sign of an unknown outcome that standalone clients understand."""
         again = [mark for mark in inflight if isinstance(mark, Command)]
@@ -291,7 +291,7 @@ class EngineClient(Connection):
         if self._held is not None:
             again.append(self._held)
             self._held = None
-        self._again.extendleft(reversed(again))
+        self._retries.extendleft(reversed(again))
         if self._stall is None:
             self._pump()
         else:
@@ -304,7 +304,7 @@ class EngineClient(Connection):
         else:
             self._close_own_lane()
 
-    def _say_subscriptions_again(self) -> None:
+    def _resubscribe(self) -> None:
         """Close the subscription connection, and resubscribe on a new one as soon as possible."""
         if self.subscriptions is not None and not self.subscriptions.lost:
             self.subscriptions.lose()
@@ -339,12 +339,12 @@ class EngineClient(Connection):
             self._wait(command)
             return
         self._wait_until_us = None
-        expected = self._say_to_subscriptions(command)
+        expected = self._send_to_subscriptions(command)
         self._lane = None  # see `_subscriptions_closed`
         self._inflight.extend([Mark.READ] * expected)
         self._stall = Stall.DRAIN
 
-    def _say_to_subscriptions(self, command: Command) -> int:
+    def _send_to_subscriptions(self, command: Command) -> int:
         """Send a command on the subscription connection, opening it if needed. Returns the number of
         confirmations to expect."""
         if self.subscriptions is None:
@@ -368,17 +368,17 @@ class EngineClient(Connection):
         """Run a subscribe or unsubscribe command of a transaction. `on_done` receives its confirmations,
         which become part of the reply to EXEC."""
         try:
-            self._confirming = _Confirming(self._say_to_subscriptions(command), [], on_done)
+            self._confirming = _Confirming(self._send_to_subscriptions(command), [], on_done)
         except ReplyError as error:
             on_done(error.resp())
 
     def _on_subscribed(self, data: bytes) -> None:
         """Handle a subscription confirmation, or an error that replaces all expected confirmations."""
         if self._confirming is not None:
-            self._confirming.heard.append(data)
-            if data[:1] == b"-" or len(self._confirming.heard) == self._confirming.expected:
+            self._confirming.confirmations.append(data)
+            if data[:1] == b"-" or len(self._confirming.confirmations) == self._confirming.expected:
                 confirming, self._confirming = self._confirming, None
-                confirming.on_done(b"".join(confirming.heard))
+                confirming.on_done(b"".join(confirming.confirmations))
         elif self._inflight:
             if data[:1] == b"-":
                 self.deliver(data, len(self._inflight))
@@ -387,7 +387,7 @@ class EngineClient(Connection):
                 self.deliver(b"", 1)
 
     @property
-    def _hears_changes(self) -> bool:
+    def _gets_invalidations(self) -> bool:
         """Whether the client receives tracking invalidations on its own connection."""
         return self.protocol == 3 and "client|tracking" in self._remembered and self._relay is None
 
@@ -401,14 +401,14 @@ class EngineClient(Connection):
             return self._relay.listener.id
         return 0 if "client|tracking" in self._remembered else -1
 
-    def hear_invalidation(self, frame: bytes) -> None:
+    def send_invalidation(self, frame: bytes) -> None:
         if self.protocol == 3:
             self.push(frame)
-        elif self.subscriptions is not None and self.subscriptions.hears(CHANNEL):
+        elif self.subscriptions is not None and self.subscriptions.has_channel(CHANNEL):
             self.push(as_message(frame))
 
-    def _as_heard(self, pushed: bytes) -> bytes:
-        return pushed if self._relay is None else self._relay.as_clients_know(pushed)
+    def _translate_push(self, pushed: bytes) -> bytes:
+        return pushed if self._relay is None else self._relay.with_listener_id(pushed)
 
     def _is_redirected(self, command: Command) -> bool:
         """Return whether the relay for CLIENT TRACKING … REDIRECT is open. If not, start opening it; the
@@ -444,12 +444,12 @@ class EngineClient(Connection):
             relay.lane = self._host.open_relay(route, relay, self._close_own_lane)
             relay.lane.submit(ReplyTo(on_number), _CLIENT_ID)
 
-        def say_again(reply: bytes) -> bytes:
+        def dispatch_again(reply: bytes) -> bytes:
             if not reply:
                 self._held = command
             return reply
 
-        self._ask_host(command, open_relay, on_reply=say_again)
+        self._ask_host(command, open_relay, on_reply=dispatch_again)
         return False
 
     def _end_redirection(self) -> None:
@@ -508,30 +508,30 @@ class EngineClient(Connection):
             pushes_to = self if self.protocol == 3 or self._relay is not None else None
             self._own = self._host.open_own_lane(self, route, self._own_lane_lost, pushes_to)
             self._own_route, self._own_since_us = route, self._host.now_us()
-            for told in self._remembered.values():
-                for raw in told:
-                    self._own.submit(ReplyTo(self._on_told), raw)
+            for state_commands in self._remembered.values():
+                for raw in state_commands:
+                    self._own.submit(ReplyTo(self._on_replayed), raw)
         return self._own
 
     def _shared_lane(self, route: Route) -> ClientLane:
         return self._host.shared_lane(route, self.protocol, self.user, self.database)
 
-    def _on_told(self, reply: bytes) -> None:
+    def _on_replayed(self, reply: bytes) -> None:
         """Handle the reply to a replayed state command. After an error such as BUSY, the engine does not
         track reads although the client assumes so; `sweep` then closes the lane."""
-        self._forgotten |= reply[:1] == b"-"
-        if self._hears_broadcasts and not self.closed:
-            self._transport.write(_FORGET_ALL)  # covers what the client cached while there was no lane
+        self._replay_failed |= reply[:1] == b"-"
+        if self._gets_broadcasts and not self.closed:
+            self._transport.write(_INVALIDATE_ALL)  # covers what the client cached while there was no lane
 
     @property
-    def _hears_broadcasts(self) -> bool:
+    def _gets_broadcasts(self) -> bool:
         """Whether the client gets invalidations without having read on this connection (BCAST)."""
-        return self._hears_changes and b"bcast" in self._remembered["client|tracking"][0].lower()
+        return self._gets_invalidations and b"bcast" in self._remembered["client|tracking"][0].lower()
 
     def renew_tracking(self) -> None:
         """Reopen the dedicated lane for a BCAST client, which may only listen for invalidations and never
         send a command."""
-        if self._own is not None or self.closed or not self._hears_broadcasts:
+        if self._own is not None or self.closed or not self._gets_broadcasts:
             return
         with suppress(ReplyError):
             route = self._host.route(None, write=False, readonly=self.readonly)
@@ -541,7 +541,7 @@ class EngineClient(Connection):
         self._host.renew_subscriptions(self)
 
     def _close_own_lane(self) -> None:
-        self._forgotten = False
+        self._replay_failed = False
         if self._own is not None:
             self._watch_lost = self._watching
             self._own.close()
@@ -551,9 +551,9 @@ class EngineClient(Connection):
                 relay.lose()
                 if not self.closed:
                     self.disconnect()
-            if self._hears_changes and not self.closed:
-                self._transport.write(_FORGET_ALL)  # later changes will not be reported
-                if self._hears_broadcasts:
+            if self._gets_invalidations and not self.closed:
+                self._transport.write(_INVALIDATE_ALL)  # later changes will not be reported
+                if self._gets_broadcasts:
                     self._host.renew_subscriptions(self)
 
     def _to_engine(self, command: Command, spec: CommandSpec, *, own: bool) -> bool:
@@ -702,7 +702,7 @@ class EngineClient(Connection):
         if self._host.may_be_busy and len(command.args) <= 2:
             pong = encode_bulk(command.args[1]) if command.args[1:] else b"+PONG\r\n"
             self._ask_host(command, self._host.ping_engine, on_reply=lambda it: it if is_busy(it) else pong)
-        elif self.server_state.logs_all() or (self._hears_changes and self.is_at_primary):
+        elif self.server_state.logs_all() or (self._gets_invalidations and self.is_at_primary):
             self._to_engine(command, spec, own=bool(self._remembered))
         else:
             return False
@@ -724,7 +724,7 @@ class EngineClient(Connection):
         if spec.full_name == "client|tracking" and self._relay is not None and redirect_at(command.args):
             return self._relay.for_engine(command.args), None
         if spec.full_name in ("client|getredir", "client|trackinginfo"):
-            return command.raw, self._as_heard
+            return command.raw, self._translate_push
         if spec.full_name == "script|flush" and (loader := self.server_state.script_loader) is not None:
             return command.raw, partial(_flush_cache, loader.cache, loader.cache.begin_flush())
         if spec.full_name in ABOUT_SCRIPTS:

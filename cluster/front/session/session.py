@@ -56,7 +56,7 @@ from azimuth.cluster.front.session.translation import add_probes, at_this_port
 EXEC_ALONE = "EXEC without MULTI"
 _MULTI = b"*1\r\n$5\r\nMULTI\r\n"
 # Placeholder for a command that the front answers; every user may run it
-_STANDS_IN = b"*1\r\n$4\r\nROLE\r\n"
+_PLACEHOLDER = b"*1\r\n$4\r\nROLE\r\n"
 _EXEC = b"*1\r\n$4\r\nEXEC\r\n"
 _UNWATCH = b"*1\r\n$7\r\nUNWATCH\r\n"
 
@@ -151,17 +151,17 @@ class Session(EngineClient):
             and not self._remembered
             and self.subscriptions is None
             and not (self.database or self.readonly or self._watching or self._silent or self._skips_next)
-            and not self.knows_doubt  # the native path never sends INDOUBT in a plain cluster
+            and not self.accepts_indoubt  # the native path never sends INDOUBT in a plain cluster
             and not (self._backpressured or self._ended or self.closed or self._parser.buffered)
             and self.user != ""
             and not self._failed_change
         )
 
     @property
-    def _may_go(self) -> bool:
+    def _may_close(self) -> bool:
         if self._failed_change:
             return True
-        return super()._may_go and self._transaction is None and not self._watching
+        return super()._may_close and self._transaction is None and not self._watching
 
     def _refuse(self, error: ReplyError, command: Command | None = None) -> None:
         self._wait_until_us = None
@@ -184,7 +184,7 @@ class Session(EngineClient):
             self.server_state.answered.rejected[name] += 1
         self._reply(error.resp())
 
-    def _give_up(self, command: Command) -> None:
+    def _on_wait_timeout(self, command: Command) -> None:
         if self._transaction is not None and command.args[0].lower() == b"exec":
             # Only at EXEC: the commands after an earlier one still belong to the transaction
             self._end_transaction()
@@ -288,7 +288,7 @@ class Session(EngineClient):
             if spec.name in ("auth", "hello") and any(
                 map(self._host.by_token, map(_text, command.args[1:-1]))
             ):
-                raise Err("tokens are not taken inside MULTI")
+                raise Err("tokens are not accepted inside MULTI")
             transaction.changes_state |= spec.full_name in STATE_COMMANDS
             self._queue(command, spec, transaction)
             return
@@ -306,7 +306,7 @@ class Session(EngineClient):
             )
         if self._host.passes_on and (
             disposition is Disposition.PLAIN
-            or (disposition is Disposition.LOCAL and spec.full_name not in command_sets.ON_THE_SPOT)
+            or (disposition is Disposition.LOCAL and spec.full_name not in command_sets.NEVER_FORWARDED)
         ):
             if self._to_engine(command, spec, own=True) and spec.full_name in command_sets.REMEMBERED:
                 self._stall = Stall.DRAIN
@@ -332,7 +332,7 @@ class Session(EngineClient):
                 # The lane's ROLE after CONFIG SET may evict keys, which NOLOOP would not report on the same
                 # lane.
                 own = bool(self._remembered) and spec.name != "config"
-                own = own or spec.full_name in command_sets.ON_ITS_CONNECTION
+                own = own or spec.full_name in command_sets.NEED_OWN_LANE
                 if self._to_engine(command, spec, own=own) and spec.full_name in command_sets.REMEMBERED:
                     self._stall = Stall.DRAIN  # later commands depend on its reply
             case Disposition.BLOCKING:
@@ -400,7 +400,7 @@ class Session(EngineClient):
             self._stop_listening()
         self._reply(self._own_answer(command, spec))
         if spec.full_name in ("client|setinfo", "client|setname") and self.leader is not None:
-            self._tell_leader(command)
+            self._copy_to_leader(command)
         if spec.name == "quit" or self._leaving:
             self._close_when_drained()
 
@@ -423,11 +423,11 @@ class Session(EngineClient):
         if protocol != self.protocol and self._relay is not None and self._own is not None:
             self.protocol = protocol  # keep the lane, or the engine would forget the tracked keys
             self._own.submit_unheard(encode_command([b"HELLO", b"%d" % protocol]))
-            self._say_subscriptions_again()
+            self._resubscribe()
         elif protocol != self.protocol:
             self._close_own_lane()
             self.protocol = protocol
-            self._say_subscriptions_again()
+            self._resubscribe()
 
     def log_in(self, user: str) -> None:
         """Switch the user, for AUTH, HELLO or RESET. Later commands run with that user's permissions."""
@@ -435,7 +435,7 @@ class Session(EngineClient):
             self.user = user
             self.credentials = None
             self._parser.limit(self._limits if user else BEFORE_AUTH)
-            self._say_subscriptions_again()  # the new user may have other channel permissions
+            self._resubscribe()  # the new user may have other channel permissions
             self._close_own_lane()
 
     def reset(self) -> None:
@@ -474,7 +474,7 @@ class Session(EngineClient):
         # will also report.
         check = self.server_state.memory_check() if "denyoom" in spec.flags and not self.buffered else None
         if check or (self._host.may_be_busy and "allow_busy" not in spec.flags):
-            on_reply = partial(transaction.hear, transaction.failed)
+            on_reply = partial(transaction.on_probe_reply, transaction.failed)
             if not self._inflight:
                 transaction.add(command, spec, slot, writes=writes)
                 transaction.failed = True  # until the probe is answered
@@ -488,16 +488,16 @@ class Session(EngineClient):
         is True for the local engine, and False for the leader, which translates the commands itself."""
         commands, rewritten = [], dict[int, Rewrite]()
         # The leader checks ROLE against the user's own rules. A queued UNWATCH is allowed and has no effect.
-        placeholder = _STANDS_IN if here else _UNWATCH
+        placeholder = _PLACEHOLDER if here else _UNWATCH
         for place, (command, spec) in enumerate(transaction.queued):
             raw = command.raw
             rewrite: Rewrite | None = None
             if place in transaction.found:
-                raw, rewrite = placeholder, partial(_instead, transaction.found[place])
+                raw, rewrite = placeholder, partial(_replace_reply, transaction.found[place])
             elif spec.full_name in command_sets.REMEMBERED or self._selects(spec):
                 rewrite = partial(self._remember_in_turn, command, spec)
             elif spec.disposition is Disposition.LOCAL and (
-                here or spec.full_name in command_sets.ON_THE_SPOT
+                here or spec.full_name in command_sets.NEVER_FORWARDED
             ):
                 raw, rewrite = placeholder, partial(self._own_answer, command, spec)
             elif here:
@@ -524,7 +524,7 @@ class Session(EngineClient):
         self._remember(command, spec, reply)
         return reply
 
-    def _asks_first(self, command: Command, transaction: Transaction, *, here: bool) -> bool:
+    def _maybe_run_before_exec(self, command: Command, transaction: Transaction, *, here: bool) -> bool:
         """Start the next queued command that the engine cannot answer alone. Returns True if EXEC has to wait
         for it.
 
@@ -640,7 +640,7 @@ class Session(EngineClient):
         digests = transaction.script_digests
         if here and digests is not None and not self._load_scripts(command, digests):
             return
-        if self._asks_first(command, transaction, here=here):
+        if self._maybe_run_before_exec(command, transaction, here=here):
             return
         if self._watching:
             lane = self._own
@@ -701,7 +701,7 @@ class Session(EngineClient):
         self._refused_watches.clear()
 
 
-def _instead(reply: bytes, stand_in: bytes) -> bytes:
+def _replace_reply(reply: bytes, stand_in: bytes) -> bytes:
     return reply
 
 

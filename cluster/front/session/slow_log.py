@@ -30,7 +30,7 @@ LOGS: Final = frozenset(
     f"{log}|{what}" for log in ("commandlog", "slowlog") for what in ("get", "len", "reset")
 )
 CHECK_CLIENT_NAME: Final = b"azimuth-consistency-check"  # the name of the connection that compares members
-USUAL: Final = b"10"  # the default count of SLOWLOG GET
+DEFAULT_COUNT: Final = b"10"  # the default count of SLOWLOG GET
 NOTED_MAX: Final = 512
 NOTED_BYTES: Final = 64 << 10  # longer commands are not recorded
 ARGS_MAX, ARG_BYTES_MAX = 32, 128  # the engine truncates logged commands to these limits
@@ -41,7 +41,7 @@ def for_engine(args: list[bytes]) -> bytes:
     after the node's own entries are removed."""
     if args[1].lower() == b"len":
         return encode_command([args[0], b"GET", b"-1", *args[2:]])
-    count = strict_integer(args[2] if len(args) > 2 else USUAL)
+    count = strict_integer(args[2] if len(args) > 2 else DEFAULT_COUNT)
     if args[1].lower() == b"reset" or count is None or count < -1:
         return encode_command(args)  # the engine reports invalid arguments
     return encode_command([args[0], b"GET", b"-1", *args[3:]])
@@ -76,9 +76,9 @@ class SlowClients:
         logged_us = int(self._parameters().get("slowlog-log-slower-than", -1))
         return SLOW_US if logged_us < 0 else min(logged_us, SLOW_US)
 
-    def note(self, said: Sequence[tuple[object, bytes]]) -> None:
+    def note(self, sent: Sequence[tuple[object, bytes]]) -> None:
         """Record the clients and commands of a slow batch."""
-        for receiver, raw in said[-NOTED_MAX:]:
+        for receiver, raw in sent[-NOTED_MAX:]:
             client = client_of(receiver)
             if isinstance(client, Connection) and len(raw) <= NOTED_BYTES:
                 self._noted.append(_Noted(raw, client.address.encode(), client.name))
@@ -101,7 +101,7 @@ class SlowClients:
         del entries[int(self._parameters().get(length, len(entries))) :]
         if args[1].lower() == b"len":
             return encode_integer(len(entries))
-        count = int(args[2] if len(args) > 2 else USUAL)
+        count = int(args[2] if len(args) > 2 else DEFAULT_COUNT)
         entries = entries if count == -1 else entries[:count]
         known = self._known() if entries else []
         rows = []
@@ -144,8 +144,8 @@ def _words(raw: bytes) -> list[list[bytes]]:
     return found
 
 
-def _is_same(shown: list[bytes], said: list[list[bytes]]) -> bool:
-    return any(_fits(shown, words) for words in said)
+def _is_same(shown: list[bytes], sent: list[list[bytes]]) -> bool:
+    return any(_fits(shown, words) for words in sent)
 
 
 def _fits(shown: list[bytes], words: list[bytes]) -> bool:

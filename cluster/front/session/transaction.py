@@ -34,7 +34,7 @@ class Transaction:
         self.failed = False  # a command was rejected, so EXEC will abort
         self.is_invalid = False  # one of the rejections was permanent
 
-    def hear(self, failed: bool, reply: bytes) -> bytes:
+    def on_probe_reply(self, failed: bool, reply: bytes) -> bytes:
         """Return the client's reply for a queued command, given the engine's `reply` to a probe.
 
         The result is QUEUED, unless the engine reported BUSY or OOM. In that case the command is rejected and

@@ -1,4 +1,4 @@
-"""The command parser: alone (any way of cutting the bytes gives the same), and against a stock Valkey."""
+"""The command parser: results do not depend on how the bytes are split, and match a stock Valkey."""
 
 import itertools
 import random
@@ -25,12 +25,12 @@ from azimuth.cluster.front.protocol.resp import (
 from tests.front import fuzz
 from tests.support.stock_engine import StockEngine
 
-Outcome = tuple[list[list[bytes]], bytes]  # the commands, and the error that ended it (b"" if none did)
+Outcome = tuple[list[list[bytes]], bytes]  # the commands, and the protocol error (b"" if none)
 SMALL = ParserLimits(args_max=50, bulk_bytes_max=2000, inline_bytes_max=200, query_bytes_max=5000)
 
 
 def parse(chunks: Iterable[bytes], limits: ParserLimits | None = None) -> Outcome:
-    """Feed the chunks, take everything after each."""
+    """Feed the chunks one by one, and return all commands and the protocol error, if any."""
     parser = CommandParser(limits)
     commands: list[list[bytes]] = []
     for chunk in chunks:
@@ -48,7 +48,7 @@ def parse(chunks: Iterable[bytes], limits: ParserLimits | None = None) -> Outcom
 
 
 def parse_and_note_refusals(chunks: Iterable[bytes], limits: ParserLimits) -> list[list[bytes] | str]:
-    """The same; a command that is too large stands there as what is said of it."""
+    """Parse the chunks and return the commands. An oversized command is represented by its error text."""
     parser = CommandParser(limits)
     seen: list[list[bytes] | str] = []
     for chunk in chunks:
@@ -85,7 +85,7 @@ def assert_cutting_does_not_matter(data: bytes, cut: int, limits: ParserLimits |
 
 
 @pytest.mark.parametrize("size", [1, 7, 100, 4096, 10_000])
-def test_a_command_that_is_too_large_is_refused_in_its_turn_and_the_next_is_read(size: int) -> None:
+def test_oversized_command_is_rejected_in_order_and_the_next_is_parsed(size: int) -> None:
     limits = ParserLimits(command_bytes_max=1000)
     at_limit = [b"SET", b"k", b"x" * (1000 - len(encode_command([b"SET", b"k", b"x" * 900])) + 900)]
     assert len(encode_command(at_limit)) == 1000
@@ -106,7 +106,7 @@ def test_a_command_that_is_too_large_is_refused_in_its_turn_and_the_next_is_read
     assert parse_and_note_refusals(chunks, limits) == expected
 
 
-def test_what_is_too_large_must_be_well_formed_all_the_same() -> None:
+def test_oversized_command_must_still_be_well_formed() -> None:
     parser = CommandParser(ParserLimits(command_bytes_max=100))
     parser.feed(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$200\r\n" + bytes(150))
     assert parser.next() is None
@@ -116,7 +116,7 @@ def test_what_is_too_large_must_be_well_formed_all_the_same() -> None:
         parser.next()
 
 
-# -- alone ----------------------------------------------------------------------------------------------
+# -- without an engine --------------------------------------------------------------------------------
 
 args_strategy = st.lists(
     st.one_of(
@@ -130,9 +130,7 @@ args_strategy = st.lists(
 
 @given(st.lists(args_strategy, min_size=1, max_size=8), st.data())
 @settings(deadline=None)
-def test_every_command_comes_back_whole_however_it_is_cut(
-    commands: list[list[bytes]], data: st.DataObject
-) -> None:
+def test_commands_round_trip_however_they_are_split(commands: list[list[bytes]], data: st.DataObject) -> None:
     stream = b"".join(encode_command(args) for args in commands)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=6)))
     chunks = [stream[a:b] for a, b in itertools.pairwise([0, *cuts, len(stream)])]
@@ -198,8 +196,8 @@ def test_almost_resp_never_raises_anything_else_and_cutting_does_not_matter(data
         (b"\0" * 201 + b"\n", "too big inline request"),
         (b"*" + b"1" * 200, "too big mbulk count string"),
         (b"*1\r\n$" + b"1" * 200, "too big bulk count string"),
-        (b"POST / HTTP/1.1\r\n", "this is no HTTP server"),
-        (b"Host: example\r\n", "this is no HTTP server"),
+        (b"POST / HTTP/1.1\r\n", "this is not an HTTP server"),
+        (b"Host: example\r\n", "this is not an HTTP server"),
     ],
 )
 def test_limits_end_the_connection(data: bytes, error: str) -> None:
@@ -208,7 +206,7 @@ def test_limits_end_the_connection(data: bytes, error: str) -> None:
     assert reply.startswith(b"-ERR Protocol error: " + error.encode())
 
 
-def test_the_longest_line_is_still_a_line() -> None:
+def test_line_of_maximum_length_is_accepted() -> None:
     for data in (b"x" * 200 + b"\n", b"x" * 199 + b"\r\n"):
         assert parse(bytewise(data), SMALL)[1] == b""
         assert parse([data], SMALL)[0] == [[data.strip()]]
@@ -227,7 +225,7 @@ def test_an_error_can_not_smuggle_a_line_into_its_reply() -> None:
 
 
 @pytest.mark.parametrize("odd", [b"", b"a\r\nb", b"$1\r\n", b"x" * 5000])
-def test_arguments_by_the_thousand_come_back_whole_however_they_are_cut(odd: bytes) -> None:
+def test_thousands_of_arguments_round_trip_however_they_are_split(odd: bytes) -> None:
     args = [b"DEL", *(b"{tag}%d" % number for number in range(4000))]
     args[2500] = odd
     raw = encode_command(args)
@@ -252,14 +250,14 @@ def test_a_wrong_length_among_thousands_is_noticed() -> None:
         parser.next()
 
 
-def test_claimed_lengths_reserve_no_memory() -> None:
+def test_declared_lengths_allocate_no_memory() -> None:
     parser = CommandParser()
     parser.feed(b"*1048576\r\n$67108864\r\nx")
     assert parser.next() is None
     assert parser.buffered < 100
 
 
-def test_buffered_counts_what_was_fed_and_not_taken() -> None:
+def test_buffered_counts_the_unparsed_bytes() -> None:
     parser = CommandParser()
     one = encode_command([b"GET", b"k"])
     parser.feed(one * 3 + b"PING\r\n*2\r\n")
@@ -273,7 +271,7 @@ def test_buffered_counts_what_was_fed_and_not_taken() -> None:
 
 
 def lines_executed(data: bytes, piece: int) -> int:
-    """How many lines of the parser run while it takes one command out of pieces."""
+    """Count the parser's executed lines while it parses one command in reads of `piece` bytes."""
     count = 0
 
     def trace(frame: FrameType, event: str, argument: Any) -> Any:
@@ -297,8 +295,9 @@ def lines_executed(data: bytes, piece: int) -> int:
     return count
 
 
-def test_the_work_for_a_command_in_pieces_grows_with_its_size_and_not_faster() -> None:
-    """Counts executed lines, not time: four times the command may take four times the work, not sixteen."""
+def test_parsing_a_split_command_takes_linear_time() -> None:
+    """Count executed lines instead of time: a command four times as large may take four times the work, not
+    16."""
 
     def many(count: int) -> bytes:
         return b"*%d\r\n" % count + b"$3\r\nabc\r\n" * count
@@ -405,13 +404,13 @@ LISTED = [
     b'ECHO "\\"\r\n',
 ]
 _PREFIX = b"q"
-# Stock Valkey sees that a line is too long only if its end has not arrived: nothing may follow these.
+# Stock Valkey notices that a line is too long only if its end has not arrived, so nothing may follow these.
 TOO_LONG = [b"A" * 65537, b"*" + b"1" * 65536, b"*1\r\n$" + b"1" * 65536, b"*1\r\n" + b"x" * 65537]
 _END = b"*2\r\n$4\r\nECHO\r\n$7\r\nthe-end\r\n"
 
 
 def expected_reply(outcome: Outcome) -> bytes:
-    """What a Valkey that understood these commands says: each is unknown to it, or an ECHO or PING."""
+    """Return Valkey's replies for these parsed commands, each of which is ECHO, PING or unknown."""
     commands, error = outcome
     replies = []
     for args in commands:
@@ -442,9 +441,9 @@ def assert_same_as_valkey(engine: StockEngine, data: bytes, end: bytes = _END) -
             connection.send(stream)
             connection.end()
         except ConnectionError:
-            pass  # it closed before we had said all
-        said = connection.receive_all()
-    assert expected_reply(parse([stream])) == said, data[:200]
+            pass  # the engine closed the connection before everything was sent
+        received = connection.receive_all()
+    assert expected_reply(parse([stream])) == received, data[:200]
 
 
 @pytest.mark.parametrize("data", LISTED, ids=lambda data: repr(data[:24]))
@@ -460,7 +459,7 @@ def test_lines_that_never_end_are_refused_as_stock_valkey_refuses_them(
 
 
 def test_known_difference_a_byte_ff_stays_in_an_inline_word() -> None:
-    """Valkey 9.1.2 silently loses it, and with it data: not a reading to copy."""
+    """Valkey 9.1.2 silently drops the byte, which loses data, so the parser does not imitate it."""
     assert parse([b"ECHO a\xffb\r\n"]) == ([[b"ECHO", b"a\xffb"]], b"")
 
 
@@ -485,14 +484,14 @@ def test_almost_resp_is_read_as_stock_valkey_reads_it(valkey: StockEngine, data:
     assert_same_as_valkey(valkey, data)
 
 
-def test_broken_streams_are_commands_or_errors_and_nothing_else() -> None:
-    """A piece of what `python -m tests.front.fuzz` does by the million."""
+def test_fuzzed_streams_yield_only_commands_or_errors() -> None:
+    """Run a small sample of `python -m tests.front.fuzz`."""
     rng = random.Random(20_000)
     ended = {fuzz.judge(fuzz.an_input(rng)) for _ in range(20_000)}
     assert ended == {"commands", "nothing whole", "protocol error"}
 
 
-def test_a_wide_command_is_read_in_steps() -> None:
+def test_command_with_many_arguments_is_parsed_in_steps() -> None:
     parser = CommandParser(in_steps=True)
     words = [b"DEL", *(b"%d" % number for number in range(100_000))]
     parser.feed(encode_command(words))
