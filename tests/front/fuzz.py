@@ -1,11 +1,11 @@
-"""Throws broken commands at the RESP parser, by the million.
+"""A fuzzer for the RESP parser.
 
     python -m tests.front.fuzz --inputs 10000000 --seed 1
 
-An input is what one client sends in a few pieces: commands as they should be, the same with bytes changed,
-left out or doubled, lengths that lie, and noise. Whatever comes, the parser gives commands or one of its two
-errors, ends, and keeps no more than its limits allow. Prints how many inputs ended how; exit code 1 at the
-first one that breaks this, with the bytes to repeat it.
+An input is the bytes of one client, split into a few reads: valid commands, commands with changed, missing or
+duplicated bytes, wrong lengths, and noise. For every input the parser must return commands or raise one of
+its two errors, terminate, and buffer no more than its limits allow. Prints a count of each outcome. Exits
+with code 1 at the first input that violates this, and prints its bytes.
 """
 
 import argparse
@@ -27,7 +27,7 @@ LIMITS = ParserLimits(
     args_max=64, bulk_bytes_max=4096, inline_bytes_max=512, query_bytes_max=32 << 10, command_bytes_max=8192
 )
 PIECES_MAX = 6
-KEPT_BYTES_MAX = LIMITS.query_bytes_max + (64 << 10)  # and what may stay in front of the buffer
+KEPT_BYTES_MAX = LIMITS.query_bytes_max + (64 << 10)  # plus slack for the last read
 WORDS = [b"GET", b"set", b"key", b"", b"\r\n", b"$-1", b"x" * 50, b"\x00\xff", b"*3", b"12345678901234567890"]
 LENGTHS = [
     b"-1",
@@ -47,7 +47,7 @@ LENGTHS = [
 
 
 def an_input(rng: random.Random) -> list[bytes]:
-    """The pieces, in the order in which they arrive."""
+    """Return a random input as a list of reads."""
     data = b"".join([_part(rng) for _ in range(rng.randint(1, 4))])
     for _ in range(rng.choice((0, 0, 1, 3))):
         data = _broken(data, rng)
@@ -83,7 +83,8 @@ def _broken(data: bytes, rng: random.Random) -> bytes:
 
 
 def judge(pieces: Sequence[bytes]) -> str:
-    """How it ended. AssertionError if it did not end, or too much was kept; anything else is a crash."""
+    """Parse an input and return its outcome. Raises AssertionError if the parser does not terminate or
+    buffers too much; any other exception is a crash."""
     parser = CommandParser(LIMITS)
     size = sum(map(len, pieces))
     commands = 0
@@ -118,8 +119,10 @@ def main() -> int:
         except Exception as error:
             print(f"input {number} of seed {options.seed}: {type(error).__name__}: {error}\n{pieces!r}")
             return 1
-    told = ", ".join(f"{count:,} {how}" for how, count in sorted(ended.items()))
-    print(f"{options.inputs:,} inputs of seed {options.seed} in {time.perf_counter() - began:.0f} s: {told}")
+    summary = ", ".join(f"{count:,} {how}" for how, count in sorted(ended.items()))
+    print(
+        f"{options.inputs:,} inputs of seed {options.seed} in {time.perf_counter() - began:.0f} s: {summary}"
+    )
     return 0
 
 

@@ -1,4 +1,4 @@
-"""Tests of whole nodes run on the path that commands take by default; `make nightly` runs the other one."""
+"""Runs tests of whole nodes on the default command path. `make nightly` also runs them on the Python path."""
 
 import pytest
 

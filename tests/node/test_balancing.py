@@ -1,4 +1,4 @@
-"""A lost zone gets its share of the primaries back, once, and what was moved on purpose stays."""
+"""A zone that recovers gets its share of primaries back once, and deliberately moved primaries stay."""
 
 from collections.abc import Callable
 
@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.node_world import World
 
-pytestmark = pytest.mark.nightly  # tests/az/test_balance.py has the rule itself
+pytestmark = pytest.mark.nightly  # tests/az/test_balance.py tests the rule itself
 
 SECOND = 1_000_000
 
@@ -29,7 +29,7 @@ def terms(world: World) -> list[int]:
 
 def test_a_zone_that_comes_back_gets_its_primary_back() -> None:
     world = Returning(seed=1, shards=3)
-    world.run_until(is_even(world))  # whichever node was elected first
+    world.run_until(is_even(world))  # regardless of which node was elected first
     lost = [node.id for node in world.topology.nodes_in(world.topology.azs[0])]
     for node in lost:
         world.crash(node)
@@ -38,14 +38,14 @@ def test_a_zone_that_comes_back_gets_its_primary_back() -> None:
     for node in lost:
         world.start(node)
     world.run(SECOND)
-    assert "az-a" not in zones(world), "it may go again at once"
+    assert "az-a" not in zones(world), "the zone may fail again at once"
     world.run_until(is_even(world))
     before = terms(world)
     world.run(5 * SECOND)
-    assert terms(world) == before, "to and fro"
+    assert terms(world) == before, "leadership keeps moving"
 
 
-def test_what_was_moved_on_purpose_stays() -> None:
+def test_deliberately_moved_primary_stays() -> None:
     world = Returning(seed=2, shards=3)
     world.run_until(is_even(world))
     world.run(3 * SECOND)

@@ -17,7 +17,7 @@ class PlainWorld(World):
 
 
 def block(world: World, members: list[Member]) -> list[Client]:
-    """Blocks CLIENTS clients, which leaves room for two more connections on the primary."""
+    """Block CLIENTS clients, which leaves two free connections on the primary."""
     world.converge()
     for member in world.members.values():
         member.node.settings = replace(member.node.settings, sessions_max=CLIENTS + 2)
@@ -29,11 +29,11 @@ def block(world: World, members: list[Member]) -> list[Client]:
 
 
 def slow_down(member: Member, delay_us: int) -> None:
-    """Makes everything that the member's engine does take so long."""
+    """Delay everything that the member's engine does by `delay_us`."""
     member.engine._defer = lambda act: member.host.after(delay_us, act)
 
 
-def test_slow_recall_times_out_neither_the_failover_nor_the_clients() -> None:
+def test_slow_unblocking_times_out_neither_the_failover_nor_the_clients() -> None:
     world = World()
     primary = world.primary()
     clients = block(world, [primary])
@@ -68,7 +68,9 @@ def test_blocked_clients_of_a_plain_cluster_follow_the_leader_at_the_connection_
     assert not any(client.closed for client in clients)
 
 
-def test_clients_of_an_older_follower_are_passed_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_of_an_older_follower_are_forwarded_by_the_former_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("azimuth.cluster.node.clients.forwarding.ACCEPTS_RETURNS", b"")
     world = PlainWorld()
     primary = world.primary()

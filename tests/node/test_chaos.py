@@ -1,10 +1,15 @@
-"""Whole nodes under everything at once, from one seed: crashes of nodes and of engines alone, partitions,
-pauses, lost feeds and lanes, lost messages, planned failovers; then peace, and the books are checked.
+"""Whole nodes under random faults from one seed: node and engine crashes, partitions, pauses, lost feeds and
+lanes, dropped messages, and planned failovers. Then the faults are repaired and the history is checked.
 
-The workload's replies are the witness. What must hold: an acknowledged RPUSH stands where its reply said; an
-acknowledged INCR is counted once and never falls in real time; each read of a register fits one order of its
-writes in real time; a transaction is seen whole; a definite error means never executed; replies come in the
-order of the commands, one each; and after the faults no client is left waiting.
+The checks use the workload's replies:
+
+* An acknowledged RPUSH is at the position that its reply gave.
+* An acknowledged INCR is counted once, and the counter never decreases in real time.
+* The reads and writes of each register are linearizable.
+* A transaction is atomic.
+* A command with a definite error was never executed.
+* Each command gets one reply, in order.
+* After the faults no client is left waiting.
 """
 
 from collections import Counter, deque
@@ -31,7 +36,7 @@ def code(reply: object) -> str:
 
 @dataclass(eq=False, slots=True)
 class Op:
-    """One operation of a client. `answered` stays False if the connection went."""
+    """One client operation. `answered` stays False if the connection was lost."""
 
     kind: str
     key: str
@@ -51,20 +56,20 @@ class Op:
 
     @property
     def maybe(self) -> bool:
-        """It may have happened, or happen yet."""
+        """Whether the outcome is unknown: the operation may have happened, or may still happen."""
         return not self.answered or code(self.reply) == "INDOUBT"
 
 
 @dataclass(eq=False, slots=True)
 class Worker:
-    """A client that sends pipelines to the node it is connected to, and moves on when that is no use."""
+    """A client that sends pipelines to one node, and reconnects to another when that node fails."""
 
     number: int
     chaos: "Chaos"
     client: Client | None = None
     member: Member | None = None
     generation: int = 0
-    expected: deque[Op | None] = field(default_factory=deque)  # None: a reply of no interest
+    expected: deque[Op | None] = field(default_factory=deque)  # None: the reply is ignored
     taken: int = 0
     replica_seen: int = 0
 
@@ -103,7 +108,7 @@ class Worker:
         self.client.send(*args)
 
     def take(self) -> None:
-        """Match what has arrived with what was asked."""
+        """Match the replies that have arrived to the commands that were sent."""
         if self.client is None:
             return
         replies = self.client.replies
@@ -116,7 +121,7 @@ class Worker:
                 self.chaos.judge(self, op)
 
     def work(self) -> None:
-        """One pipeline of one to six commands."""
+        """Send one pipeline of one to six operations."""
         chaos = self.chaos
         rng = chaos.world.rng
         for _ in range(rng.randint(1, 6)):
@@ -156,7 +161,7 @@ class Worker:
         self.send("EXEC", op=op)
 
     def cas(self) -> None:
-        """WATCH; a short-lived key comes and goes beside it, so that there are expiries as well."""
+        """Send a transaction under WATCH. It also watches a short-lived key, so that expiries occur."""
         self.send("WATCH", "gone", "cas")
         self.send("SET", "gone", "v", "PX", self.chaos.world.rng.randint(1, 400))
         op = self.op("cas", "cas")
@@ -169,14 +174,15 @@ class Worker:
         self.send("PING", op.value, op=op)
 
     def replica(self) -> None:
-        """What a node shows to a READONLY client never goes back."""
+        """Read with READONLY. The values that one node returns must never go back in time."""
         self.send("READONLY")
         self.send("GET", "counter", op=self.op("replica", "counter"))
         self.send("READWRITE")
 
 
 class Chaos:
-    # Of the workers in turn. The books are those of the first; others do the same to the same keys elsewhere.
+    # Assigned to the workers in turn. Only the first is checked; the others run the same workload on the same
+    # keys.
     databases = (0,)
 
     def __init__(self, seed: int) -> None:
@@ -200,7 +206,7 @@ class Chaos:
         return op
 
     def judge(self, worker: Worker, op: Op) -> None:
-        """What can be said about one reply as soon as it comes."""
+        """Run the checks that apply to a single reply."""
         reply = op.reply
         failed = isinstance(reply, hiredis.ReplyError)
         assert not failed or code(reply) in (*DEFINITE, "INDOUBT"), f"{op.kind}: {reply}"
@@ -338,10 +344,10 @@ class Chaos:
             worker.work()
         worker.take()
 
-    # -- the books -------------------------------------------------------------------------------------
+    # -- final checks ---------------------------------------------------------------------------------------
 
     def settle(self) -> None:
-        """No client is left waiting, all replicas agree, and the books are right."""
+        """Check that no client is left waiting, all replicas agree, and the history is consistent."""
         world = self.world
 
         def no_client_waits() -> bool:
@@ -413,10 +419,11 @@ class Chaos:
             assert value > highest, f"{value} was given out after {highest}"
 
     def check_register(self, key: str) -> None:
-        """Gibbons and Korach 1997: a zone for each value, from its earliest end to its latest begin."""
+        """Check a register for linearizability (Gibbons and Korach 1997). Each value has a zone from the
+        earliest end to the latest start of its operations."""
         ops = [op for op in self.of("set", "get") if op.key == key]
         writes = {op.value: op for op in ops if op.kind == "set"}
-        zones: dict[str, list[int]] = {"": [0, 0]}  # the empty beginning
+        zones: dict[str, list[int]] = {"": [0, 0]}  # the initial empty value
         for value, write in writes.items():
             if write.acked:
                 zones[value] = [write.ended, write.began]
@@ -456,13 +463,13 @@ def test_nothing_acknowledged_is_lost_and_no_client_waits_for_ever(seed: int) ->
 
 
 @pytest.mark.parametrize("seed", seeds(2, 20))
-def test_neither_does_a_plain_cluster_lose_any(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its clients are at all nodes, which pass on what they say."""
+def test_plain_cluster_loses_nothing_acknowledged(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Clients connect to all nodes, which forward their commands to the leader."""
     monkeypatch.setattr(World, "plain", True)
     test_nothing_acknowledged_is_lost_and_no_client_waits_for_ever(seed)
 
 
 @pytest.mark.parametrize("seed", seeds(2, 20))
-def test_nor_does_any_write_land_in_another_database(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_write_lands_in_another_database(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Chaos, "databases", (3, 0, 3, 5))
-    test_neither_does_a_plain_cluster_lose_any(seed, monkeypatch)
+    test_plain_cluster_loses_nothing_acknowledged(seed, monkeypatch)

@@ -1,4 +1,4 @@
-"""A plain cluster has the databases of a single Redis. Whole nodes on virtual time."""
+"""A plain cluster has several databases, like a standalone Redis. Whole nodes on virtual time."""
 
 import pytest
 
@@ -43,10 +43,8 @@ def test_each_client_has_its_database_at_every_node(
     world.converge()
 
 
-def test_a_client_goes_from_one_database_to_another(
-    world: World, primary: Member, others: list[Member]
-) -> None:
-    """Also in one breath, and on a connection to the engine of its own."""
+def test_client_switches_between_databases(world: World, primary: Member, others: list[Member]) -> None:
+    """This also works in a pipeline, and on a dedicated lane."""
     for member in (primary, others[0]):
         client = world.client(member)
         for lane in ("shared", "own"):
@@ -112,7 +110,7 @@ def test_a_transaction_may_select(world: World, primary: Member, others: list[Me
 def test_clients_stay_in_their_databases_when_the_leader_is_lost(
     world: World, primary: Member, others: list[Member]
 ) -> None:
-    """Also clients that have a connection of their own, and the data of an engine that is filled again."""
+    """This includes clients with a dedicated lane, and the data of an engine that is rebuilt."""
     clients = {database: selected(world, others[0], database) for database in (0, 1, 7)}
     blocked = selected(world, others[1], 7)
     for database, client in clients.items():
@@ -139,7 +137,9 @@ def test_clients_stay_in_their_databases_when_the_leader_is_lost(
     assert blocked.replies[-1] == [b"list", b"seven"]
 
 
-def test_it_is_known_which_node_is_where(world: World, primary: Member, others: list[Member]) -> None:
+def test_client_list_shows_and_filters_by_database(
+    world: World, primary: Member, others: list[Member]
+) -> None:
     one, two = selected(world, primary, 1), selected(world, others[0], 2)
     two.call("GET", "k")
     for client in (one, two):
@@ -164,11 +164,11 @@ def test_a_cluster_has_one_database() -> None:
     assert world.client(world.primary()).call("GET", "k") == b"1"
 
 
-def test_an_engine_that_was_primary_for_a_moment_is_not_fed_on_in_another_database(
+def test_feed_resumes_in_the_right_database_after_a_brief_promotion(
     world: World, primary: Member, others: list[Member]
 ) -> None:
-    """It forgets where the stream stood, and relies on the next primary to say so. But what follows may be of
-    the one before."""
+    """A promoted engine forgets the stream's current database, and relies on the next primary's SELECT. But
+    the next effects may come from the previous primary."""
     client = selected(world, primary, 3)
     client.call("SET", "k", "a")
     world.run(SECOND)
@@ -179,8 +179,9 @@ def test_an_engine_that_was_primary_for_a_moment_is_not_fed_on_in_another_databa
     world.run_until(lambda: any(member.node.raft.is_leader for member in others))
     leader = next(member for member in others if member.node.raft.is_leader)
     world.heal()
-    world.isolate(leader.id)  # before no node has heard of it
-    world.run_until(lambda: raft.is_leader and raft.term > leader.node.raft.term)  # it has the last write
+    world.isolate(leader.id)  # before the other nodes learn of this leader
+    # It has the last write, so it wins
+    world.run_until(lambda: raft.is_leader and raft.term > leader.node.raft.term)
     world.heal()
     world.converge()
     for member in (primary, *others):

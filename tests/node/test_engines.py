@@ -1,4 +1,4 @@
-"""A node and its engine: one that dies, lags, refuses, or is older than its peers'."""
+"""How a node handles an engine that dies, lags, rejects commands, or is older than its peers' engines."""
 
 from collections.abc import Callable, Sequence
 
@@ -32,16 +32,17 @@ def test_asking_for_status_while_the_engine_boots_does_not_keep_it_from_serving(
         ask, replica = member.engine.ask_offset, member.node.replica
 
         def ask_unless_booting(ask: Callable[[], None] = ask, replica: ShardReplica = replica) -> None:
-            if replica.serving is not Serving.BOOTING:  # a real engine has no connection yet, and drops it
+            # A booting engine has no connection, and drops the request
+            if replica.serving is not Serving.BOOTING:
                 ask()
 
-        member.engine.ask_offset = ask_unless_booting  # type: ignore[method-assign]  # the test's own fault
+        member.engine.ask_offset = ask_unless_booting  # type: ignore[method-assign]  # injects the fault
         replica.poll_offset()  # what the Admin service does for every Status
     world.primary(within_us=2_000_000)
     world.converge()
 
 
-def test_losing_a_sessions_own_connection_leaves_what_is_in_flight_elsewhere_alone() -> None:
+def test_losing_a_dedicated_lane_does_not_affect_commands_on_the_shared_lane() -> None:
     world = World(seed=4)
     primary = world.primary()
     client = world.client(primary)
@@ -55,13 +56,13 @@ def test_losing_a_sessions_own_connection_leaves_what_is_in_flight_elsewhere_alo
     assert client.replies[2:] == [b"v", b"after"]
     client.send("MULTI")
     client.send("SET", "k", "mine")
-    client.send("EXEC")  # the WATCH went with its connection
+    client.send("EXEC")  # the WATCH was lost with its connection
     world.run(1_000_000)
     assert client.replies[4:] == [b"OK", b"QUEUED", None]
 
 
-def test_a_role_that_a_busy_engine_refuses_is_asked_again_on_every_lane() -> None:
-    """After SCRIPT KILL the engine answers one more time that it is busy."""
+def test_role_rejected_by_a_busy_engine_is_retried_on_every_lane() -> None:
+    """After SCRIPT KILL the engine replies BUSY one more time."""
     world = World(seed=4)
     primary = world.primary()
     client = world.client(primary)
@@ -71,7 +72,7 @@ def test_a_role_that_a_busy_engine_refuses_is_asked_again_on_every_lane() -> Non
     def busy() -> object:
         raise Refused("BUSY Valkey is busy running a script.")
 
-    engine.role = busy  # type: ignore[method-assign, assignment]  # the test's own fault
+    engine.role = busy  # type: ignore[method-assign, assignment]  # injects the fault
     client.send("WATCH", "k")
     world.run(50_000)
     assert len(client.replies) == 1
@@ -79,7 +80,7 @@ def test_a_role_that_a_busy_engine_refuses_is_asked_again_on_every_lane() -> Non
     world.run_until(lambda: client.replies[1:] == [b"OK"])
 
 
-def test_effects_too_large_for_an_entry_cost_an_engine_and_not_the_shard() -> None:
+def test_oversized_effects_restart_the_engine_and_the_shard_stays_available() -> None:
     world = World(seed=3)
     primary = world.primary()
     client = world.client(primary)
@@ -100,8 +101,9 @@ def test_effects_too_large_for_an_entry_cost_an_engine_and_not_the_shard() -> No
     world.converge()
 
 
-def write_and_crash_before_any_node_hears_of_the_commit(world: World) -> Member:
-    """A write that every log holds, and of which no member that is left knows that it is committed."""
+def write_and_crash_before_commit_is_known(world: World) -> Member:
+    """Crash the primary after a write that is in every log, but that no other member knows to be
+    committed."""
     primary = world.primary()
     client = world.client(primary)
     client.call("SET", "k", "old")
@@ -110,7 +112,7 @@ def write_and_crash_before_any_node_hears_of_the_commit(world: World) -> Member:
     last = primary.node.raft.last_index
     client.send("SET", "k", "new")
     world.run_until(lambda: all(member.node.raft.last_index > last for member in others))
-    world.isolate(primary.id)  # the news of the commit does not get through
+    world.isolate(primary.id)  # the new commit index does not get through
     world.run_until(lambda: all(member.storage.last_index > last for member in others))
     assert all(member.node.raft.commit_index < member.storage.last_index for member in others)
     world.crash(primary.id)
@@ -118,9 +120,9 @@ def write_and_crash_before_any_node_hears_of_the_commit(world: World) -> Member:
     return primary
 
 
-@pytest.mark.parametrize("seed", [0, 2, 3])  # in which the commit is heard of late enough
-def test_a_new_primary_has_applied_what_its_first_commit_brought(seed: int) -> None:
-    """Also when it looks between the commit and its delivery: a tick may come in one turn with the acks."""
+@pytest.mark.parametrize("seed", [0, 2, 3])  # seeds in which the commit index arrives late enough
+def test_new_primary_applies_all_committed_entries_before_serving(seed: int) -> None:
+    """This holds even if a tick runs between the commit and its delivery, in the same turn as the acks."""
     world = World(seed=seed)
     for member in world.members.values():
 
@@ -134,7 +136,7 @@ def test_a_new_primary_has_applied_what_its_first_commit_brought(seed: int) -> N
             node.on_tick()
 
         member.node.on_peer_messages = messages_and_tick  # type: ignore[method-assign]
-    crashed = write_and_crash_before_any_node_hears_of_the_commit(world)
+    crashed = write_and_crash_before_commit_is_known(world)
     assert world.client(world.primary()).call("GET", "k") == b"new"
     world.start(crashed.id)
     world.converge()
@@ -143,7 +145,7 @@ def test_a_new_primary_has_applied_what_its_first_commit_brought(seed: int) -> N
 def test_a_new_primary_whose_engine_applies_nothing_lets_another_lead(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A client's script keeps it busy, for half a minute perhaps."""
+    """A client's script may keep the engine busy for half a minute."""
     world = World()
     primary = world.primary()
     world.converge()
@@ -156,7 +158,7 @@ def test_a_new_primary_whose_engine_applies_nothing_lets_another_lead(
 
 
 def test_a_new_primary_waits_for_an_engine_that_applies_slowly() -> None:
-    """Bytes that were fed and not applied would be gone with REPLICAOF NO ONE."""
+    """REPLICAOF NO ONE would discard bytes that were fed but not yet applied."""
     world = World(seed=2)
     for member in world.members.values():
 
@@ -164,20 +166,21 @@ def test_a_new_primary_waits_for_an_engine_that_applies_slowly() -> None:
             world.at(world.now + 30_000, lambda: feed(data))
 
         member.engine.feed = feed_slowly  # type: ignore[method-assign]
-    crashed = write_and_crash_before_any_node_hears_of_the_commit(world)
+    crashed = write_and_crash_before_commit_is_known(world)
     assert world.client(world.primary()).call("GET", "k") == b"new"
     world.start(crashed.id)
     world.converge()
 
 
 def be_silent_until(world: World, member: Member, ready_us: int) -> None:
-    """As a real engine that loads."""
+    """Delay the engine's offset replies until `ready_us`, like a real engine that is loading."""
     ask = member.engine.ask_offset
     member.engine.ask_offset = lambda: member.host.after(max(0, ready_us - world.now), ask)  # type: ignore[method-assign]
 
 
 def moves_of_leadership(world: World, loading_us: dict[str, int], apart_us: int = 0) -> int:
-    """After a cold start with so much data that engines load for so long, until one of them serves."""
+    """Cold-start the shard with engines that load for `loading_us`, and count leader changes until one
+    serves."""
     client = world.client(world.primary())
     client.call("SET", "k", "v")
     world.converge()
@@ -209,7 +212,7 @@ def test_leaders_whose_engines_all_load_do_not_hand_over_in_circles(seed: int, a
     assert moves_of_leadership(World(seed=seed), loading_us, apart_us) <= 1  # to the first that is ready
 
 
-def test_a_feed_that_breaks_inside_an_entry_goes_on_inside_it() -> None:
+def test_feed_that_breaks_inside_an_entry_resumes_at_the_same_offset() -> None:
     world = World(seed=12)
     primary = world.primary()
     client = world.client(primary)
@@ -233,9 +236,9 @@ def test_a_feed_that_breaks_inside_an_entry_goes_on_inside_it() -> None:
     assert reader.call("LRANGE", "list", 0, -1) == [b"first", b"0", b"1", b"2", b"3", b"4"]
 
 
-def test_an_entry_that_a_newer_leader_has_cut_off_makes_its_engine_dirty() -> None:
-    """Three entries of its own, and the newer leader's log is shorter: nothing is ever committed over the
-    last."""
+def test_entries_truncated_by_a_newer_leader_make_the_engine_dirty() -> None:
+    """The old primary has three uncommitted entries and the new leader's log is shorter, so nothing is ever
+    committed at the last one's index."""
     world = World(seed=3)
     primary = world.primary()
     client = world.client(primary)
@@ -253,8 +256,8 @@ def test_an_entry_that_a_newer_leader_has_cut_off_makes_its_engine_dirty() -> No
     assert world.client(world.primary()).call("GET", "k") == b"old"
 
 
-def test_commits_of_a_newer_leader_do_not_vouch_for_what_an_old_primary_executed() -> None:
-    """A paused primary finds the newer term and its commits in one turn; they reach further than its own
+def test_commits_of_a_newer_leader_do_not_confirm_writes_of_an_old_primary() -> None:
+    """A paused primary receives the newer term and its commits in one turn, and they extend beyond its own
     effects."""
     world = World(seed=3)
     primary = world.primary()
@@ -302,7 +305,8 @@ def test_leadership_lost_while_the_engine_is_being_promoted(seed: int) -> None:
 
 
 def world_with_engines(newer: Callable[[bool], bool]) -> tuple[World, Member]:
-    """`newer(leads)`: is a node's engine of a newer series? And which node will lead first."""
+    """Return a world with mixed engine versions, and its first leader. `newer(leads)` decides whether a node
+    has the newer version."""
     first = World(seed=21).primary().id
     world = World(seed=21)
     for member in world.members.values():
@@ -317,8 +321,8 @@ def world_with_engines(newer: Callable[[bool], bool]) -> tuple[World, Member]:
     return world, world.members[first]
 
 
-def test_an_engine_that_meets_what_a_newer_one_wrote_is_taken_out_of_service() -> None:
-    """In an upgrade: the old one must not guess at commands that it does not know."""
+def test_engine_is_taken_out_of_service_by_effects_of_a_newer_version() -> None:
+    """During an upgrade, an old engine must not try to apply commands that it may not know."""
     world, leader = world_with_engines(newer=lambda leads: leads)
     assert world.primary() is leader
     others = [member for member in world.members.values() if member is not leader]
@@ -329,7 +333,7 @@ def test_an_engine_that_meets_what_a_newer_one_wrote_is_taken_out_of_service() -
     assert world.client(leader).call("SET", "k", "w") == b"OK", "their logs and votes still count"
 
 
-def test_a_newer_engine_goes_on_with_what_an_older_one_wrote() -> None:
+def test_newer_engine_applies_effects_of_an_older_version() -> None:
     world, leader = world_with_engines(newer=lambda leads: not leads)
     world.client(world.primary()).call("SET", "k", "v")
     world.converge()

@@ -1,5 +1,5 @@
-"""Large work costs no election (cluster/node/grace.py). Whole nodes on virtual time, where copying takes
-none: so the tests stop a node where a real one would be busy."""
+"""Large work causes no election (cluster/node/grace.py). Whole nodes on virtual time, where copying takes no
+time, so the tests pause a node where a real one would be busy."""
 
 from collections.abc import Callable
 
@@ -46,14 +46,14 @@ def begin_exec(client: Client) -> None:
 
 
 @pytest.mark.parametrize("begin", [begin_command, begin_exec])
-def test_a_primary_that_is_busy_with_something_large_stays(begin: Callable[[Client], None]) -> None:
+def test_primary_busy_with_a_large_command_stays_leader(begin: Callable[[Client], None]) -> None:
     world, primary, _ = shard()
     begin(world.client(primary))
     assert holds_no_election(world, primary)
 
 
 @pytest.mark.parametrize("leaves", [False, True])
-def test_a_primary_that_is_busy_with_a_crowd_stays(leaves: bool) -> None:
+def test_primary_busy_with_many_clients_stays_leader(leaves: bool) -> None:
     world, primary, _ = shard()
     for client in [world.client(primary) for _ in range(4_000)]:
         if leaves:
@@ -64,7 +64,7 @@ def test_a_primary_that_is_busy_with_a_crowd_stays(leaves: bool) -> None:
     assert holds_no_election(world, primary)
 
 
-def test_a_primary_without_that_excuse_is_replaced() -> None:
+def test_stalled_primary_without_a_grace_period_is_replaced() -> None:
     world, primary, _ = shard()
     world.client(primary).call("SET", "k", PART)
     assert not holds_no_election(world, primary)
@@ -83,7 +83,7 @@ def test_disks_get_more_time_for_a_large_entry() -> None:
     assert world.client(primary).call("SET", "k", LARGE) == b"OK"
 
 
-def test_a_primary_that_is_cut_off_in_a_grace_answers_no_read_and_is_replaced() -> None:
+def test_primary_isolated_during_a_grace_period_loses_its_lease_and_is_replaced() -> None:
     world, primary, _ = shard()
     world.client(primary).call("SET", "k", LARGE)
     world.isolate(primary.id)

@@ -1,8 +1,8 @@
-"""Clients that send nonsense to a whole node: valid and broken commands in any order, cut anywhere.
+"""Clients that send valid and malformed commands to a whole node, in any order and split anywhere.
 
-The reference is a count: the test knows of each piece it sends how many replies it is worth (an empty line
-none, a command one, broken RESP one and the end). What must hold: no exception, for that ends a node; so many
-replies, no more and no fewer; an ECHO answers in its turn; and another client notices nothing.
+The test knows how many replies each piece of input must get: none for an empty line, one for a command, and
+one followed by a close for invalid RESP. It checks that there is no exception, which would crash a node, that
+the number of replies is exact, that each ECHO is answered in order, and that another client is unaffected.
 """
 
 import random
@@ -71,11 +71,11 @@ def pack(*args: bytes) -> bytes:
 
 @dataclass(slots=True)
 class Script:
-    """What one client sends, and what it must hear."""
+    """The input of one client, and the replies that it must receive."""
 
     data: bytes
     replies: int
-    echoes: dict[int, bytes]  # number of the reply: the text
+    echoes: dict[int, bytes]  # the expected text, by reply number
     ends: bool
 
 
@@ -151,7 +151,7 @@ def start(seed: int) -> tuple[World, Member, Client]:
 
 
 @pytest.mark.parametrize("seed", seeds(1, 4))
-def test_every_command_gets_one_reply_in_its_turn(seed: int) -> None:
+def test_every_command_gets_one_reply_in_order(seed: int) -> None:
     world, member, witness = start(seed)
     rng = random.Random(seed)
     for number in range(120):
@@ -189,7 +189,7 @@ def test_absurd_arguments_of_commands_that_the_front_answers(command: bytes) -> 
                 and strict_integer(first) is not None
                 and strict_integer(second) is not None
             ):
-                continue  # it would wait for that many replicas, as long as that, and be right
+                continue  # a valid WAIT would rightly block
             client = world.client(member)
             client.session.receive(
                 pack(command, first) + pack(command, first, second) + pack(b"ECHO", b"end")

@@ -1,4 +1,4 @@
-"""What a leader believes of the other members."""
+"""A leader's view of the other members."""
 
 from dataclasses import replace
 
@@ -8,21 +8,21 @@ from azimuth.cluster.types import Az
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 
 
-def test_a_newcomer_that_it_has_heard_of_is_no_contradiction() -> None:
-    """One that was deposed may hear by gossip what its successor has committed."""
+def test_leader_can_add_a_member_that_it_already_knows_from_gossip() -> None:
+    """A deposed leader may learn by gossip of a membership that its successor has committed."""
     stage = Stage("list", snapshot_bytes=1 << 20, spare_azs=(Az("az-c"),))
     stage.sim._boot()
     stage.acked(stage.rpush())
     node, comes = stage.node(stage.primary()).inner, stage.sim.spares[0].spec
     goes = next(member for member in node.shard.nodes if member.az == comes.az)
-    heard = members_of([*node.shard.nodes, replace(comes, joining=True)])
-    node.hear_members(MembersRecord(SHARD, 99, heard.encode()))
+    gossiped = members_of([*node.shard.nodes, replace(comes, joining=True)])
+    node.hear_members(MembersRecord(SHARD, 99, gossiped.encode()))
     assert comes.id in {member.id for member in node.shard.nodes}
     assert node.change_members([comes], [goes.id])
     assert comes.id in node.raft.membership.learners
 
 
-def test_an_idle_one_can_hand_over_at_any_moment_but_not_to_the_dead() -> None:
+def test_idle_leader_can_always_transfer_leadership_but_not_to_a_dead_member() -> None:
     stage = Stage("list", native=True)
     stage.sim._boot()
     stage.acked(stage.rpush())

@@ -1,4 +1,4 @@
-"""What one client, or many, may ask of a node at once: sizes, turns, sessions, waiting."""
+"""A node's limits on clients: command sizes, work per turn, sessions, and pending replies."""
 
 from dataclasses import replace
 
@@ -11,7 +11,7 @@ from azimuth.cluster.front.session.connection import TURN_WORK
 from tests.support.node_world import World, text, text_code
 
 
-def test_no_more_sessions_than_allowed_and_closed_ones_are_forgotten() -> None:
+def test_closed_sessions_are_forgotten() -> None:
     world = World()
     primary = world.primary()
     client = world.client(primary)
@@ -20,10 +20,10 @@ def test_no_more_sessions_than_allowed_and_closed_ones_are_forgotten() -> None:
     assert not primary.node.clients.sessions
 
 
-def test_a_client_that_takes_no_replies_has_no_more_commands_executed() -> None:
+def test_commands_of_a_client_under_backpressure_are_not_executed() -> None:
     world = World(seed=3)
     client = world.client(world.primary())
-    client.session.set_backpressure(True)  # what the shell says when its write buffer is full
+    client.session.set_backpressure(True)  # the shell calls this when its write buffer is full
     for _ in range(50):
         client.send("INCR", "n")
     world.run(100_000)
@@ -32,7 +32,7 @@ def test_a_client_that_takes_no_replies_has_no_more_commands_executed() -> None:
     world.run_until(lambda: client.replies == list(range(1, 51)))
 
 
-def test_what_is_too_large_is_refused_definitely_and_the_connection_goes_on() -> None:
+def test_oversized_command_gets_a_definite_error_and_the_connection_stays_usable() -> None:
     world = World(seed=3)
     client = world.client(world.primary())
     limit = world.primary().node.settings.command_bytes_max
@@ -51,15 +51,15 @@ def test_what_is_too_large_is_refused_definitely_and_the_connection_goes_on() ->
     client.send("GET", "k")
     world.run_until(lambda: len(client.replies) == 12)
     aborted = "EXECABORT Transaction discarded because of previous errors."
-    said = [str(reply) if isinstance(reply, Exception) else reply for reply in client.replies]
-    assert said == [
+    received = [str(reply) if isinstance(reply, Exception) else reply for reply in client.replies]
+    assert received == [
         *(b"OK", refusal, b"before"),
         *(b"OK", refusal, b"QUEUED", aborted),
         *(b"OK", b"QUEUED", f"ERR transaction exceeds {limit} bytes", b"OK", b"before"),
     ]
 
 
-def test_a_number_of_ten_thousand_digits_is_refused_and_ends_nothing() -> None:
+def test_number_of_ten_thousand_digits_is_rejected_without_a_crash() -> None:
     world = World(seed=1)
     client = world.client(world.primary())
     for command in (["SELECT", "9" * 10_000], ["WAIT", "9" * 10_000, "0"], ["HELLO", "9" * 10_000]):
@@ -69,11 +69,11 @@ def test_a_number_of_ten_thousand_digits_is_refused_and_ends_nothing() -> None:
     assert client.call("PING") == b"PONG"
 
 
-def test_a_client_that_sends_half_a_command_and_no_more_has_to_go() -> None:
+def test_client_that_stalls_in_the_middle_of_a_command_is_disconnected() -> None:
     world = World(seed=3)
     primary = world.primary()
     slow, idle, quiet = (world.client(primary) for _ in range(3))
-    slow.session.receive(b"*2\r\n$4\r\nECHO\r\n$40\r\n")  # and each second a byte: it gets on
+    slow.session.receive(b"*2\r\n$4\r\nECHO\r\n$40\r\n")  # then one byte a second, which counts as progress
     quiet.session.receive(b"*2\r\n$4\r\nECHO\r\n$40\r\nx")
     for _ in range(40):
         world.run(1_000_000)
@@ -81,10 +81,10 @@ def test_a_client_that_sends_half_a_command_and_no_more_has_to_go() -> None:
     slow.session.receive(b"\r\n")
     assert slow.replies == [b"y" * 40] and not slow.closed
     assert quiet.closed
-    assert not idle.closed, "a client that says nothing at all disturbs no other"
+    assert not idle.closed, "an idle client stays connected"
 
 
-def test_no_command_may_take_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_that_sends_one_command_too_slowly_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("azimuth.cluster.front.session.connection.WHOLE_COMMAND_S", 50)
     world = World(seed=3)
     one, other = (world.client(world.primary()) for _ in range(2))
@@ -92,14 +92,16 @@ def test_no_command_may_take_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     for second in range(60):
         world.run(1_000_000)
         one.session.receive(b"y" * (second % 12 == 0))
-        other.session.receive(b"PING\r\nPI")  # never at a command's end either, and always a new one
+        # Also stops in the middle of a command, but of a new one each time
+        other.session.receive(b"PING\r\nPI")
         other.session.receive(b"NG\r\n")
     assert one.closed and not other.closed
 
 
-def test_a_flood_of_one_client_is_taken_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Or the clock and other nodes wait for all of it, and the shard elects another primary."""
-    monkeypatch.setattr(World, "native", False)  # the common path in C has turns of its own
+def test_flood_from_one_client_is_processed_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise timers and peers would wait for the whole flood, and the shard would elect another
+    primary."""
+    monkeypatch.setattr(World, "native", False)  # the native path has its own work budget
     world = World()
     primary = world.primary()
     flood, other = (world.client(primary) for _ in range(2))
@@ -115,9 +117,9 @@ def test_a_flood_of_one_client_is_taken_in_turns(monkeypatch: pytest.MonkeyPatch
     assert flood.replies[2_000:] == [b"PONG", b"OK", b"1"] * 300 and flood.closed
 
 
-def test_a_turn_is_as_long_as_the_work_in_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ten thousand clients at once, or a few wide commands, would keep heartbeats waiting all the same."""
-    monkeypatch.setattr(World, "native", False)  # the common path in C has turns of its own
+def test_work_budget_covers_all_clients_and_the_size_of_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Thousands of clients at once, or a few commands with many arguments, would also delay heartbeats."""
+    monkeypatch.setattr(World, "native", False)  # the native path has its own work budget
     world = World()
     primary = world.primary()
     clients = [world.client(primary) for _ in range(1_000)]
@@ -159,13 +161,13 @@ def test_no_more_commands_are_executed_while_too_many_replies_wait_for_their_com
     client = world.client(primary)
     client.call("SET", "k", "v" * 4_000)
     world.isolate(primary.id)
-    client.send("INCR", "n")  # nothing leaves before it is committed
+    client.send("INCR", "n")  # no reply is released until this is committed
     world.run(5_000)
     for _ in range(20):
         client.send("GET", "k")
         world.run(2_000)
     parked = primary.node.clients.waiting_bytes
-    assert 10_000 < parked < 40_000  # those of a tick come on top
+    assert 10_000 < parked < 40_000  # the limit may be exceeded by one tick's replies
     world.heal()
     world.run_until(lambda: len(client.replies) == 22)
     assert primary.node.replica.gate.parked_bytes == 0

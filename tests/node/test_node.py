@@ -1,4 +1,4 @@
-"""Whole nodes on virtual time: what a client may conclude, whatever happens to its primary."""
+"""The guarantees that clients get when a primary fails. Whole nodes on virtual time."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -54,7 +54,7 @@ def test_without_a_majority_nothing_is_acknowledged_and_nothing_is_shown() -> No
     assert world.client(world.primary()).call("GET", "k") == b"old"
 
 
-def test_a_dirty_primary_is_rebuilt_and_a_clean_one_fed_on() -> None:
+def test_deposed_primary_with_uncommitted_writes_is_rebuilt() -> None:
     world = World(seed=3)
     primary = world.primary()
     client = world.client(primary)
@@ -136,7 +136,7 @@ def test_a_paused_primary_that_wakes_serves_nothing_stale() -> None:
     world.pause(old.id)
     new = world.primary(but=old.id)
     assert world.client(new).call("SET", "k", "new") == b"OK"
-    # The GET waits in the socket buffer of the paused node and is the first thing it sees.
+    # The GET waits in the socket buffer of the paused node, and is its first input after resuming.
     client.send("GET", "k")
     world.resume(old.id)
     world.run_until(lambda: len(client.replies) == 2)
@@ -156,7 +156,7 @@ def test_a_replica_that_restarts_serves_nothing_older_than_before() -> None:
     world.start(replica.id)
     reader = world.client(replica)
     assert reader.call("READONLY") == b"OK"
-    # It has the entry but cannot know whether it was committed; serving an empty engine would be wrong.
+    # The replica has the entry but cannot know whether it was committed. It must not serve an empty engine.
     assert text_code(reader.call("GET", "k")) in ("LOADING", "CLUSTERDOWN")
     world.heal()
     world.converge()
@@ -230,13 +230,13 @@ def test_keys_of_another_shard_are_moved() -> None:
     assert text_code(world.client(first).call("MSET", "foo", 1, "bar", 2)) == "CROSSSLOT"
 
 
-def test_a_new_primary_of_the_first_shard_has_the_others_take_over_its_functions() -> None:
-    """Model engines have none."""
-    told: list[tuple[str, bytes]] = []
+def test_new_primary_of_the_first_shard_copies_its_functions_to_the_other_shards() -> None:
+    """Model engines have no functions, so the test fakes their replies."""
+    restored: list[tuple[str, bytes]] = []
 
     def execute(node: Node, words: Sequence[bytes], on_reply: Callable[[bytes], None]) -> None:
         if words[1] == b"RESTORE":
-            told.append((node.node_id, words[2]))
+            restored.append((node.node_id, words[2]))
         has = b"v1" if node.shard.id == "0001" else b"v0"
         on_reply(b"$2\r\n%s\r\n" % has if words[1] == b"DUMP" else b"+OK\r\n")
 
@@ -248,30 +248,30 @@ def test_a_new_primary_of_the_first_shard_has_the_others_take_over_its_functions
     for member in world.members.values():
         member.node._shard_host.execute = partial(execute, member.node)  # type: ignore[method-assign]
     world.run(10_000_000)
-    assert told == [(world.primary("0002").id, b"v1")]
+    assert restored == [(world.primary("0002").id, b"v1")]
 
 
-def test_a_node_with_older_news_of_members_asks_the_sender(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may know no peer by itself that is still there: seed 61069."""
+def test_node_with_an_older_membership_asks_the_gossip_sender(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node may know no other peer that still exists (seed 61069)."""
     world = World(seed=4)
     world.primary()
-    speaks, hears = NodeId("0001-001"), world.members[NodeId("0001-002")].node
+    sender, receiver = NodeId("0001-001"), world.members[NodeId("0001-002")].node
     answers: list[PeerMessage] = []
     monkeypatch.setattr(
-        world, "deliver", lambda _, to, message: answers.append(message) if to == speaks else None
+        world, "deliver", lambda _, to, message: answers.append(message) if to == sender else None
     )
-    hears.on_peer_messages(speaks, [Gossip((), members=((ShardId("0001"), 9),))])
+    receiver.on_peer_messages(sender, [Gossip((), members=((ShardId("0001"), 9),))])
     assert [type(answer) for answer in answers] == [Gossip]
-    world.members[speaks].node.hear_members(
+    world.members[sender].node.hear_members(
         MembersRecord(ShardId("0001"), 9, members_of(world.topology.nodes).encode())
     )
     monkeypatch.undo()
-    world.members[speaks].node.on_peer_messages(hears.node_id, answers)
-    world.run_until(lambda: hears.roster.versions() == ((ShardId("0001"), 9),), 100_000)
+    world.members[sender].node.on_peer_messages(receiver.node_id, answers)
+    world.run_until(lambda: receiver.roster.versions() == ((ShardId("0001"), 9),), 100_000)
 
 
-def test_a_member_that_begins_anew_without_its_log_still_knows_the_newest_members() -> None:
-    """The snapshot that it is sent may name members that are gone."""
+def test_member_that_recovers_without_its_log_keeps_the_newest_membership() -> None:
+    """The snapshot that the member receives may list members that have been removed."""
     world = World(seed=4)
     world.primary()
     one, two, three = world.topology.nodes
@@ -284,7 +284,7 @@ def test_a_member_that_begins_anew_without_its_log_still_knows_the_newest_member
     assert node.raft.recovery.others() == [two.id, four.id]
 
 
-def test_no_client_is_sent_to_a_member_that_serves_no_clients() -> None:
+def test_no_client_is_redirected_to_a_journal_only_node() -> None:
     world = World(seed=3, shards=2, replicas=0)
     client = world.client(world.primary("0001"))
     second = world.primary("0002")
@@ -379,13 +379,13 @@ def test_expired_keys_go_through_the_log_without_any_client() -> None:
     )
 
 
-def test_the_journal_keeps_its_promise_of_odd_voters() -> None:
+def test_journal_only_node_makes_the_number_of_voters_odd() -> None:
     world = World(replicas=1)
     assert [node.journal_only for node in world.topology.shards[0].nodes] == [False, False, True]
     assert NodeId("0001-003") in world.journal_only
 
 
-def test_what_a_transfer_that_came_to_nothing_held_back_is_proposed_after_it() -> None:
+def test_effects_held_back_by_a_failed_transfer_are_proposed_afterwards() -> None:
     world = World(seed=5)
     primary = world.primary()
     client = world.client(primary)
@@ -430,13 +430,13 @@ def test_reset_and_quit_leave_a_transaction(name: str) -> None:
         assert client.call("GET", "k") is None
 
 
-def test_a_watch_whose_connection_went_fails_its_exec() -> None:
+def test_exec_fails_after_the_watch_connection_was_lost() -> None:
     world = World(seed=4)
     primary = world.primary()
     client = world.client(primary)
     client.call("WATCH", "k")
     client.call("GET", "k")
-    primary.node.clients.lose_lanes()  # as when the engine closes the connection that all share
+    primary.node.clients.lose_lanes()  # as when the engine closes the shared lane
     world.client(primary).call("SET", "k", "other")
     client.call("MULTI")
     client.call("SET", "k", "mine")
@@ -444,8 +444,9 @@ def test_a_watch_whose_connection_went_fails_its_exec() -> None:
     assert client.call("GET", "k") == b"other"
 
 
-def test_a_restarted_replica_serves_nothing_older_than_what_it_had_not_on_its_disk_yet() -> None:
-    """It may show what is committed before its own disk has it; after a power cut it must not go back."""
+def test_restarted_replica_does_not_go_back_behind_unsynced_entries_that_it_served() -> None:
+    """A replica may serve committed entries before its own disk has them, but must not go back after a power
+    cut."""
     world = World(seed=12)
     primary = world.primary()
     client = world.client(primary)
@@ -453,7 +454,7 @@ def test_a_restarted_replica_serves_nothing_older_than_what_it_had_not_on_its_di
     world.converge()
     replica = next(member for _, member in sorted(world.members.items()) if member is not primary)
     world.slow_disks.add(replica.id)
-    for number in range(20):  # too large for one message: it is told of them one after the other
+    for number in range(20):  # too large for one message, so they arrive one after the other
         assert client.call("SET", "k", "x" * (600_000 + number)) == b"OK"
     reader = world.client(replica)
     reader.call("READONLY")
@@ -486,16 +487,16 @@ def test_a_command_for_another_lane_waits_for_the_replies_of_the_first() -> None
     assert client.replies[1:] == [b"v", b"OK", b"v"]
 
 
-def test_a_multi_before_the_engine_has_told_its_commands_does_not_let_its_parts_through() -> None:
-    """Clients send a transaction in one piece. Were MULTI refused, the commands behind it would each be
-    executed by itself, although every reply says that nothing was."""
+def test_transaction_sent_before_the_command_table_is_known_stays_atomic() -> None:
+    """Clients pipeline a transaction. If MULTI were rejected, the following commands would run individually,
+    although the client would conclude that none had run."""
     world = World()
     primary = world.primary()
     client = world.client(primary)
     table, primary.node.clients.table = primary.node.clients.table, None
     for words in (("MULTI",), ("RPUSH", "k", "a"), ("EXEC",), ("MULTI",), ("RPUSH", "k", "b"), ("EXEC",)):
         client.send(*words)
-    world.run_until(lambda: len(client.replies) == 2)  # the wait for a primary is over
+    world.run_until(lambda: len(client.replies) == 2)  # the wait for a primary has timed out
     primary.node.clients.table = table
     world.run_until(lambda: len(client.replies) == 6)
     assert client.replies[0] == client.replies[3] == b"OK"
@@ -505,10 +506,10 @@ def test_a_multi_before_the_engine_has_told_its_commands_does_not_let_its_parts_
     assert client.call("LRANGE", "k", 0, -1) == [b"b"]
 
 
-def test_commands_that_wait_for_a_primary_are_tried_again_only_when_that_may_help(
+def test_commands_waiting_for_a_primary_are_retried_only_when_that_may_help(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A hundred times a second for each of thousands of clients would be all that such a node does."""
+    """Retrying thousands of clients a hundred times a second would saturate the node."""
     tries = 0
     retry = Session.retry
 
@@ -536,7 +537,7 @@ def test_commands_that_wait_for_a_primary_are_tried_again_only_when_that_may_hel
     assert text_code(client.replies[1]) != "CLUSTERDOWN", "served, or sent to the primary"
 
 
-def test_a_planned_failover_takes_blocked_commands_along() -> None:
+def test_planned_failover_redirects_blocked_commands() -> None:
     world = World(seed=5)
     primary = world.primary()
     blocked = world.client(primary)
@@ -555,14 +556,14 @@ def test_a_planned_failover_takes_blocked_commands_along() -> None:
     world.run_until(lambda: there.replies == [[b"queue", b"a"]])
 
 
-def test_a_slot_of_a_shard_that_is_not_known_yet_waits_until_it_is() -> None:
-    """News of slots and of shards come apart. No client's GET may end a node in between."""
+def test_command_for_a_slot_of_an_unknown_shard_waits_until_the_shard_is_known() -> None:
+    """Updates of slots and of shards arrive separately. A GET in between must not crash the node."""
     world = World(shards=2)
     member = world.primary()
     client = world.client(member)
     slot = key_slot(b"k")
-    news = Ownership([Run(slot, slot, Since(1, ShardId("0003")))])
-    member.node.moves.learn_update(news)
+    update = Ownership([Run(slot, slot, Since(1, ShardId("0003")))])
+    member.node.moves.learn_update(update)
     client.send("GET", "k")
     world.run(20_000)
     assert client.replies == []
@@ -574,8 +575,8 @@ def test_a_slot_of_a_shard_that_is_not_known_yet_waits_until_it_is() -> None:
     assert text(client.replies[0]) == f"MOVED {slot} 127.0.0.1:7100"
 
 
-def test_a_member_that_has_left_its_shard_is_told_at_once() -> None:
-    """Soon no node will talk to it any more, so it must not be left to gossip."""
+def test_removed_member_is_notified_at_once() -> None:
+    """Soon no node will send to the removed member, so gossip cannot be relied on."""
     world = World()
     primary = world.primary()
     gone = next(member for member in world.members.values() if member is not primary)

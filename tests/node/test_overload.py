@@ -1,6 +1,5 @@
-"""What a shard does when some of it cannot: engines that are being filled, slow disks, a successor that
-is late. Whole nodes on virtual time. Each of these failed once.
-"""
+"""Regression tests for a shard with impaired members: engines that are loading, slow disks, a late successor.
+Whole nodes on virtual time."""
 
 from collections.abc import Callable, Sequence
 
@@ -19,7 +18,7 @@ SECOND = 1_000_000
 
 
 def led_by(world: World, node: str) -> Member:
-    """Its shard's primary from now on."""
+    """Make `node` the primary of its shard, and return it."""
     primary = world.primary()
     world.converge()
     if primary.id != node:
@@ -31,14 +30,14 @@ def led_by(world: World, node: str) -> Member:
 
 
 def lose_engine(member: Member) -> None:
-    """For long: it has much to load."""
+    """Kill the member's engine and keep it from booting, as if it had much data to load."""
     member.engine.boot = lambda: None  # type: ignore[method-assign]
     member.engine.kill()
     member.node.on_died("by the test")
 
 
 @pytest.mark.parametrize("dead", ["0001-002", "0001-003"])
-def test_the_only_member_that_can_serve_comes_to_lead(dead: str) -> None:
+def test_the_only_member_that_can_serve_becomes_leader(dead: str) -> None:
     world = World(seed=3)
     primary = led_by(world, "0001-001")
     lose_engine(primary)
@@ -46,7 +45,7 @@ def test_the_only_member_that_can_serve_comes_to_lead(dead: str) -> None:
     assert world.primary(within_us=5 * SECOND).id not in ("0001-001", dead)
 
 
-def test_what_the_engine_did_and_the_log_has_not_is_limited() -> None:
+def test_uncommitted_effects_are_bounded() -> None:
     world = World(seed=5)
     primary = world.primary()
     world.converge()
@@ -92,7 +91,7 @@ def test_a_member_that_cannot_write_its_log_lets_another_lead() -> None:
 
 
 def test_a_drain_that_ends_late_leaves_no_client_in_doubt() -> None:
-    """The successor has been told, and is elected after the drain's limit."""
+    """The successor has been asked to take over, but is elected only after the drain's time limit."""
     world = World(seed=9)
     primary = world.primary()
     world.converge()

@@ -1,4 +1,4 @@
-"""A plain cluster: to its clients one Redis, whichever node they ask. Whole nodes on virtual time."""
+"""A plain cluster looks like one standalone Redis on every node. Whole nodes on virtual time."""
 
 import hiredis
 import pytest
@@ -35,7 +35,9 @@ def client(world: PlainWorld, others: list[Member]) -> Client:
     return world.client(others[0])
 
 
-def test_any_keys_go_together_at_every_node(world: PlainWorld, client: Client, primary: Member) -> None:
+def test_keys_of_different_slots_can_be_combined_on_every_node(
+    world: PlainWorld, client: Client, primary: Member
+) -> None:
     direct = world.client(primary)
     for one in (client, direct):
         assert one.call("MSET", "a", 1, "b", 2) == b"OK"
@@ -46,7 +48,7 @@ def test_any_keys_go_together_at_every_node(world: PlainWorld, client: Client, p
         assert one.call("EXEC") == [2, 3]
 
 
-def test_a_client_has_one_number_and_name_at_all_nodes(
+def test_client_has_the_same_id_and_name_on_all_nodes(
     world: PlainWorld, client: Client, primary: Member
 ) -> None:
     client.call("CLIENT", "SETNAME", "worker")
@@ -83,10 +85,10 @@ def test_messages_reach_subscribers_at_every_node(
     assert client.replies[-1] == [b"message", b"ch", b"m"]
 
 
-def test_a_client_that_waits_for_nothing_outlives_the_leader(
+def test_idle_client_stays_connected_when_the_leader_crashes(
     world: PlainWorld, client: Client, primary: Member, others: list[Member]
 ) -> None:
-    """A client that waits is disconnected: programs that know no cluster know no other sign of doubt."""
+    """A waiting client is disconnected: standalone clients understand no other sign of an unknown outcome."""
     subscriber, waiting = world.client(others[1]), world.client(others[1])
     client.call("SET", "k", 1)
     subscriber.call("SUBSCRIBE", "ch")
@@ -103,7 +105,7 @@ def test_a_client_that_waits_for_nothing_outlives_the_leader(
     assert not client.closed and not subscriber.closed
 
 
-def test_reads_are_said_again(world: PlainWorld, client: Client, primary: Member) -> None:
+def test_reads_are_retried_at_the_new_leader(world: PlainWorld, client: Client, primary: Member) -> None:
     client.call("MSET", "a", 1, "b", 2)
     for key in ("a", "b", "a"):
         client.send("GET", key)
@@ -113,7 +115,9 @@ def test_reads_are_said_again(world: PlainWorld, client: Client, primary: Member
     assert client.replies == [b"OK", b"1", b"2", b"1", b"2"]
 
 
-def test_so_is_a_transaction_that_only_reads(world: PlainWorld, client: Client, primary: Member) -> None:
+def test_read_only_transaction_is_retried_at_the_new_leader(
+    world: PlainWorld, client: Client, primary: Member
+) -> None:
     client.call("MSET", "a", 1, "b", 2)
     for words in (("MULTI",), ("GET", "a"), ("GET", "b"), ("EXEC",)):
         client.send(*words)
@@ -123,7 +127,7 @@ def test_so_is_a_transaction_that_only_reads(world: PlainWorld, client: Client, 
     assert client.replies == [b"OK", b"OK", b"QUEUED", b"QUEUED", [b"1", b"2"], b"1"]
 
 
-def test_without_a_leader_a_client_hears_that_it_may_come_again(
+def test_client_gets_loading_while_there_is_no_leader(
     world: PlainWorld, client: Client, primary: Member, others: list[Member]
 ) -> None:
     world.crash(primary.id)
@@ -151,17 +155,17 @@ def test_a_planned_failover_leaves_no_client_in_doubt(
     assert sorted(replies) == list(range(1, 3 * 3 * 70 + 1))
 
 
-def test_only_nodes_can_say_for_which_client_a_connection_is(
+def test_only_nodes_can_introduce_a_forwarded_client(
     world: PlainWorld, client: Client, primary: Member
 ) -> None:
     reply = world.client(primary).call("AZIMUTH.CLIENT", "guess", 7, "1.2.3.4:5", "", "", "")
     assert str(reply).startswith("ERR unknown command")
 
 
-def test_clients_are_listed_and_ended_from_every_node(
+def test_clients_can_be_listed_and_killed_from_every_node(
     world: PlainWorld, client: Client, primary: Member, others: list[Member]
 ) -> None:
-    """Also those that have said nothing yet, and those whose own node is a third one."""
+    """This includes clients that have not been forwarded yet, and clients of a third node."""
     silent, elsewhere = world.client(others[0], "test:2"), world.client(others[1], "test:3")
     direct = world.client(primary, "test:4")
     for name, one in {"here": client, "silent": silent, "elsewhere": elsewhere}.items():
@@ -191,12 +195,12 @@ def test_a_transaction_may_subscribe_at_every_node(world: PlainWorld, client: Cl
     assert client.replies[-2:] == [1, [b"message", b"b", b"m"]]
 
 
-def test_libraries_hear_that_it_is_no_cluster(client: Client) -> None:
+def test_cluster_commands_report_that_cluster_mode_is_disabled(client: Client) -> None:
     for words in (("CLUSTER", "NODES"), ("CLUSTER", "SLOTS"), ("ASKING",)):
         assert str(client.call(*words)) == "ERR This instance has cluster support disabled"
 
 
-def test_a_client_that_knows_the_error_for_doubt_hears_it_and_stays(
+def test_client_with_indoubt_capability_gets_the_error_and_stays_connected(
     world: PlainWorld, client: Client, primary: Member
 ) -> None:
     assert client.call("CLIENT", "CAPA", "indoubt") == b"OK"
@@ -209,9 +213,7 @@ def test_a_client_that_knows_the_error_for_doubt_hears_it_and_stays(
     assert client.call("GET", "k") in (b"1", b"2")
 
 
-def test_a_transaction_hears_at_exec_that_a_script_keeps_the_leader_busy(
-    client: Client, primary: Member
-) -> None:
+def test_exec_aborts_if_a_script_keeps_the_leader_busy(client: Client, primary: Member) -> None:
     client.call("MULTI")
     assert client.call("INCR", "a") == b"QUEUED"
     primary.engine.busy_reply = b"-BUSY a script runs\r\n"

@@ -1,7 +1,5 @@
-"""What sessions may ask beside their data, at bad moments. Whole nodes on virtual time, model engines.
-
-Each of these failed once. The file is long because the cases are many; each stands alone.
-"""
+"""Regression tests for connection state and non-data commands during failures. Whole nodes on virtual time,
+with model engines."""
 
 import hashlib
 
@@ -45,8 +43,8 @@ def client(world: World, primary: Member) -> Client:
     return world.client(primary)
 
 
-def heard(world: World, client: Client, *commands: Words, within_us: int = SECOND) -> list[object]:
-    """What it hears after these, sent one after the other."""
+def exchange(world: World, client: Client, *commands: Words, within_us: int = SECOND) -> list[object]:
+    """Send the commands, run for `within_us`, and return the new replies."""
     had = len(client.replies)
     for words in commands:
         client.send(*words)
@@ -57,7 +55,7 @@ def heard(world: World, client: Client, *commands: Words, within_us: int = SECON
 def test_tracking_that_a_busy_engine_has_refused_is_switched_on_again(
     world: World, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No client hears of that refusal: the connection is a new one, in place of one that was lost."""
+    """The client does not see the rejection, because it happens on a lane that replaces a lost one."""
     answers: list[Reply] = [OK, Refused("BUSY Valkey is busy running a script."), OK]
     others = connection_commands.HANDLERS[b"client"]
 
@@ -65,15 +63,15 @@ def test_tracking_that_a_busy_engine_has_refused_is_switched_on_again(
         return answers.pop(0) if argv[1].lower() == b"tracking" else others(engine, lane, argv)
 
     monkeypatch.setitem(connection_commands.HANDLERS, b"client", answer)
-    heard(world, client, ("HELLO", 3), ("CLIENT", "TRACKING", "ON"), ("SET", "k", 1))
+    exchange(world, client, ("HELLO", 3), ("CLIENT", "TRACKING", "ON"), ("SET", "k", 1))
     client.session._own_lane_lost()
-    assert heard(world, client, ("GET", "k"))[0] == b"1"
+    assert exchange(world, client, ("GET", "k"))[0] == b"1"
     world.run(2 * SECOND)
-    assert b"1" in heard(world, client, ("GET", "k"))
+    assert b"1" in exchange(world, client, ("GET", "k"))
     assert answers == []
 
 
-def test_a_pipeline_of_messages_at_a_replica_ends_no_node(world: World, replica: Member) -> None:
+def test_pipeline_of_publishes_on_a_replica_does_not_crash_the_node(world: World, replica: Member) -> None:
     publisher = world.client(replica)
     publisher.session.receive(pack(("PUBLISH", "ch", "m")) * 500)
     world.run(SECOND)
@@ -81,25 +79,23 @@ def test_a_pipeline_of_messages_at_a_replica_ends_no_node(world: World, replica:
 
 
 def test_functions_may_be_changed_through_any_node(world: World, primary: Member, replica: Member) -> None:
-    """A client that has not yet heard of a failover sends them to what was the primary."""
+    """A client that has not noticed a failover sends the command to the former primary."""
     command = "FUNCTION", "LOAD", "#!lua name=a"
-    at_primary, at_replica = (heard(world, world.client(member), command) for member in (primary, replica))
+    at_primary, at_replica = (exchange(world, world.client(member), command) for member in (primary, replica))
     assert (
         str(at_replica) == str(at_primary) and len(at_replica) == 1
-    )  # the model engine has no functions, and says so
+    )  # the model engine has no functions, and returns an error
 
 
-def test_a_client_that_is_expelled_hears_nothing_of_what_was_in_flight_afterwards(
-    world: World, primary: Member, client: Client
-) -> None:
-    """Its connection may live on for a while, until it has taken what was written."""
+def test_killed_client_gets_no_late_replies(world: World, primary: Member, client: Client) -> None:
+    """The connection may stay open until the client has read the remaining output."""
     client.send("SET", "a", 1)
     world.client(primary).send("CLIENT", "KILL", "ID", client.session.id)
     world.run(SECOND)
     assert [str(reply).split()[0] for reply in client.replies] == ["INDOUBT"]
 
 
-def test_clients_are_listed_and_ended_by_what_they_are(world: World, primary: Member, client: Client) -> None:
+def test_client_list_and_kill_apply_filters(world: World, primary: Member, client: Client) -> None:
     for name, library in (("worker", "jedis"), ("watcher", "redis-py")):
         other = world.client(primary)
         other.call("CLIENT", "SETNAME", name)
@@ -136,29 +132,27 @@ def test_a_replica_answers_transactions_that_only_read(
     assert client.call("SET", "a", 1) == b"OK"
     world.converge()
     reader = world.client(replica)
-    assert heard(world, reader, ("MULTI",), ("PING",), ("EXEC",))[-1] == [b"PONG"]
-    assert "MOVED" in str(heard(world, reader, ("MULTI",), ("GET", "a"), ("EXEC",))[1])
+    assert exchange(world, reader, ("MULTI",), ("PING",), ("EXEC",))[-1] == [b"PONG"]
+    assert "MOVED" in str(exchange(world, reader, ("MULTI",), ("GET", "a"), ("EXEC",))[1])
     reader.call("READONLY")
-    assert heard(world, reader, ("MULTI",), ("GET", "a"), ("EXEC",))[-1] == [b"1"]
-    assert heard(world, reader, ("WATCH", "a"), ("MULTI",), ("GET", "a"), ("EXEC",))[-1] == [b"1"]
-    assert "MOVED" in str(heard(world, reader, ("MULTI",), ("SET", "a", 2), ("EXEC",))[1])
+    assert exchange(world, reader, ("MULTI",), ("GET", "a"), ("EXEC",))[-1] == [b"1"]
+    assert exchange(world, reader, ("WATCH", "a"), ("MULTI",), ("GET", "a"), ("EXEC",))[-1] == [b"1"]
+    assert "MOVED" in str(exchange(world, reader, ("MULTI",), ("SET", "a", 2), ("EXEC",))[1])
 
 
 def test_a_transaction_of_too_many_commands_is_refused_whole(
     world: World, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Hundreds of thousands of small ones keep a node busy for longer than an election."""
+    """Hundreds of thousands of small commands keep a node busy for longer than an election timeout."""
     monkeypatch.setattr("azimuth.cluster.front.session.transaction.TRANSACTION_COMMANDS_MAX", 3)
     increment = ("INCR", "n")
-    assert heard(world, client, ("MULTI",), *[increment] * 3, ("EXEC",))[-1] == [1, 2, 3]
-    *_, refusal, ended = heard(world, client, ("MULTI",), *[increment] * 4, ("EXEC",))
+    assert exchange(world, client, ("MULTI",), *[increment] * 3, ("EXEC",))[-1] == [1, 2, 3]
+    *_, refusal, ended = exchange(world, client, ("MULTI",), *[increment] * 4, ("EXEC",))
     assert "transaction exceeds 3 commands" in str(refusal) and "EXECABORT" in str(ended)
     assert client.call("GET", "n") == b"3"
 
 
-def test_a_client_that_has_closed_its_side_takes_no_jobs(
-    world: World, primary: Member, client: Client
-) -> None:
+def test_half_closed_client_does_not_pop_elements(world: World, primary: Member, client: Client) -> None:
     client.session.receive(pack(("SET", "a", 1), ("BLPOP", "q", 0)))
     assert client.session.end_of_input(), "the reply to SET may still be wanted"
     world.run(5 * SECOND)
@@ -169,10 +163,10 @@ def test_a_client_that_has_closed_its_side_takes_no_jobs(
     assert other.call("LRANGE", "q", 0, -1) == [b"job"]
 
 
-def test_a_client_that_speaks_to_a_node_that_is_about_to_end_gets_its_reply_and_the_end(
+def test_stopping_node_closes_a_connection_together_with_its_next_reply(
     world: World, primary: Member, replica: Member
 ) -> None:
-    """Both at once, so that nothing more is said to a node that will not answer."""
+    """That way the client sends nothing more to a node that will not answer."""
     writes, reads, queues = (world.client(replica) for _ in range(3))
     assert reads.call("READONLY") == b"OK"
     assert queues.call("MULTI") == b"OK"
@@ -184,12 +178,12 @@ def test_a_client_that_speaks_to_a_node_that_is_about_to_end_gets_its_reply_and_
     late = world.client(replica)
     assert late.call("PING") == b"PONG" and late.closed
     queues.call("GET", "a")
-    assert not queues.closed, "it is in the middle of something"
+    assert not queues.closed, "it is inside a transaction"
     replica.node.clients.disconnect_all()
     assert queues.closed
 
 
-def test_a_blocked_client_takes_no_job_while_its_connection_closes(
+def test_blocked_client_pops_nothing_while_its_connection_closes(
     world: World, primary: Member, client: Client
 ) -> None:
     client.send("BLPOP", "q", 0)
@@ -200,14 +194,16 @@ def test_a_blocked_client_takes_no_job_while_its_connection_closes(
     assert other.call("LRANGE", "q", 0, -1) == [b"job"]
 
 
-def test_a_client_that_leaves_during_a_pause_is_gone(world: World, primary: Member, client: Client) -> None:
+def test_client_that_closes_during_a_pause_is_disconnected(
+    world: World, primary: Member, client: Client
+) -> None:
     assert client.call("CLIENT", "PAUSE", 3_600_000) == b"OK"
     waiting = world.client(primary)
     waiting.send("GET", "a")
     assert not waiting.session.end_of_input()
 
 
-def test_a_longer_pause_is_one_for_clients_that_wait_already(
+def test_extended_pause_applies_to_clients_that_already_wait(
     world: World, primary: Member, client: Client
 ) -> None:
     other = world.client(primary)
@@ -233,19 +229,19 @@ def test_a_longer_pause_is_one_for_clients_that_wait_already(
 def test_one_reply_is_skipped_and_no_other(
     world: World, client: Client, commands: list[Words], replies: list[object]
 ) -> None:
-    assert heard(world, client, *commands) == replies
+    assert exchange(world, client, *commands) == replies
 
 
-def test_a_skipped_command_that_a_failover_takes_along_is_still_the_only_one(
+def test_reply_skip_covers_only_one_command_across_a_failover(
     world: World, primary: Member, client: Client
 ) -> None:
-    assert heard(world, client, ("CLIENT", "REPLY", "SKIP"), ("BLPOP", "q", 0)) == []
+    assert exchange(world, client, ("CLIENT", "REPLY", "SKIP"), ("BLPOP", "q", 0)) == []
     primary.node.transfer(None)
     world.run(3 * SECOND)
-    assert heard(world, client, ("ECHO", "x")) == [b"x"]
+    assert exchange(world, client, ("ECHO", "x")) == [b"x"]
 
 
-def test_what_stands_before_a_command_that_blocks_is_answered_first(
+def test_commands_before_a_blocking_command_are_answered_first(
     world: World, primary: Member, client: Client
 ) -> None:
     client.session.receive(pack(("WATCH", "a"), ("BLPOP", "q", 0)))
@@ -256,17 +252,17 @@ def test_what_stands_before_a_command_that_blocks_is_answered_first(
     assert str(client.replies[1]).startswith("MOVED ")
 
 
-def test_inside_a_transaction_a_client_is_known_by_the_id_that_we_gave_it(
+def test_client_unblock_in_a_transaction_uses_the_nodes_client_ids(
     world: World, primary: Member, client: Client
 ) -> None:
-    """The engine would take our number for one of its own."""
+    """The engine would mistake the node's client ID for one of its own."""
     client.send("BLPOP", "q", 0)
     world.run(SECOND)
     other = world.client(primary)
-    assert heard(world, other, ("MULTI",), ("CLIENT", "UNBLOCK", 999), ("EXEC",))[-1] == [0]
+    assert exchange(world, other, ("MULTI",), ("CLIENT", "UNBLOCK", 999), ("EXEC",))[-1] == [0]
     assert client.replies == []
     unblock = "CLIENT", "UNBLOCK", client.session.id
-    assert heard(world, other, ("MULTI",), unblock, ("EXEC",))[-1] == [1]
+    assert exchange(world, other, ("MULTI",), unblock, ("EXEC",))[-1] == [1]
     assert client.replies == [None]
 
 
@@ -282,10 +278,10 @@ def test_a_client_that_had_no_subscription_left_may_subscribe_to_another_engine(
     assert listener.call("SUBSCRIBE", "ch") == [b"subscribe", b"ch", 1]
 
 
-def test_when_names_begin_to_matter_every_client_has_to_say_theirs(
+def test_configuring_the_first_user_disconnects_existing_clients(
     world: World, primary: Member, client: Client
 ) -> None:
-    """Their connections to the engine have the rights of before."""
+    """Their engine connections still have the previous permissions."""
     assert client.call("SET", "a", 1) == b"OK"
     primary.node.propose_access(Access(1, {"default": User("default", "~* &* +@all")}))
     world.run_until(lambda: primary.node.users.access.version == 1)
@@ -293,7 +289,7 @@ def test_when_names_begin_to_matter_every_client_has_to_say_theirs(
     assert client.closed
 
 
-def test_a_client_that_does_not_take_its_last_replies_is_cut_off(world: World, client: Client) -> None:
+def test_closing_client_that_does_not_read_its_last_replies_is_aborted(world: World, client: Client) -> None:
     aborted = []
     client.abort = lambda: aborted.append(True)  # type: ignore[method-assign]
     client.session.disconnect()
@@ -302,21 +298,21 @@ def test_a_client_that_does_not_take_its_last_replies_is_cut_off(world: World, c
 
 
 def slow_engine(world: World, member: Member) -> None:
-    """What it says takes a while, so that something can happen meanwhile."""
+    """Delay the engine's replies, so that other events can happen meanwhile."""
     member.engine._defer = lambda act: member.node.host.after(300, act)  # type: ignore[attr-defined]
 
 
-def test_redirected_invalidations_end_with_the_engine_that_knew_what_was_read(
+def test_client_with_redirected_tracking_is_disconnected_at_a_failover(
     world: World, primary: Member, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client would read on and trust in being told."""
-    said: list[bytes] = []
+    """Otherwise the client would keep reading and rely on invalidations that never come."""
+    seen: list[bytes] = []
     others = connection_commands.HANDLERS[b"client"]
 
     def listen(engine: ModelEngine, lane: ModelLane, argv: list[bytes]) -> Reply:
         if argv[1].lower() != b"tracking":
             return others(engine, lane, argv)
-        said.append(argv[-1])
+        seen.append(argv[-1])
         return OK
 
     monkeypatch.setitem(connection_commands.HANDLERS, b"client", listen)
@@ -325,7 +321,7 @@ def test_redirected_invalidations_end_with_the_engine_that_knew_what_was_read(
     number = listener.session.id
     assert "does not exist" in str(client.call("CLIENT", "TRACKING", "ON", "REDIRECT", 99))
     assert client.call("CLIENT", "TRACKING", "ON", "redirect", number) == b"OK"
-    assert len(said) == 1
+    assert len(seen) == 1
     client.call("MULTI")
     refused = client.call("CLIENT", "TRACKING", "ON", "REDIRECT", number)
     assert str(refused) == "ERR REDIRECT is not supported inside a transaction"
@@ -335,7 +331,7 @@ def test_redirected_invalidations_end_with_the_engine_that_knew_what_was_read(
     assert not listener.closed
 
 
-def test_a_shared_lane_on_which_the_engine_speaks_unasked_is_given_up(
+def test_shared_lane_is_closed_after_an_unexpected_push(
     world: World, primary: Member, client: Client
 ) -> None:
     client.call("HELLO", 3)
@@ -344,13 +340,13 @@ def test_a_shared_lane_on_which_the_engine_speaks_unasked_is_given_up(
         if lane.resp3:
             lane.say(b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n")
     world.run(SECOND)
-    assert heard(world, client, ("GET", "a"), ("ECHO", "x")) == [b"1", b"x"]
+    assert exchange(world, client, ("GET", "a"), ("ECHO", "x")) == [b"1", b"x"]
 
 
-def test_an_engine_that_boots_is_told_its_users_on_one_connection(
+def test_booting_engine_receives_its_users_on_one_connection(
     world: World, primary: Member, replica: Member
 ) -> None:
-    """A tick may come between its socket and the word that it has booted."""
+    """A tick may run after the engine's socket is ready but before the node learns that it has booted."""
     primary.node.propose_access(Access(1, {"default": User("default", "~* &* +@all")}))
     world.run(SECOND)
     slow_engine(world, replica)
@@ -362,7 +358,7 @@ def test_an_engine_that_boots_is_told_its_users_on_one_connection(
     assert replica.node.users.engine is not None and replica.node.users.engine.version == 1
 
 
-def test_a_subscription_that_is_lost_is_one_error(world: World, primary: Member, client: Client) -> None:
+def test_lost_subscribe_command_gets_one_error(world: World, primary: Member, client: Client) -> None:
     client.call("HELLO", 3)
     slow_engine(world, primary)
     client.send("SUBSCRIBE", "a", "b", "c")
@@ -376,7 +372,7 @@ def test_a_subscription_that_is_lost_is_one_error(world: World, primary: Member,
     assert client.replies[-1] == b"mine"
 
 
-def test_a_client_that_logs_in_as_another_hears_what_the_other_may_hear(
+def test_subscriptions_are_renewed_as_the_new_user_after_a_login(
     world: World, primary: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     names: dict[ModelLane, bytes] = {}
@@ -404,7 +400,7 @@ def test_a_client_that_logs_in_as_another_hears_what_the_other_may_hear(
     assert [channel.lower() for _, channel in subscribed] == [b"one", b"one", b"two"]
 
 
-def test_a_planned_failover_waits_for_a_transaction_on_its_way(
+def test_planned_failover_waits_for_a_transaction_in_flight(
     world: World, primary: Member, client: Client
 ) -> None:
     for words in (("WATCH", "k"), ("MULTI",), ("SET", "k", 1)):
@@ -417,7 +413,7 @@ def test_a_planned_failover_waits_for_a_transaction_on_its_way(
     assert client.replies[-1] == [b"OK"]
 
 
-def test_nothing_comes_after_reset(world: World, client: Client) -> None:
+def test_no_message_is_delivered_after_reset(world: World, client: Client) -> None:
     client.call("SUBSCRIBE", "a")
     subscriptions = client.session.subscriptions
     assert subscriptions is not None
@@ -429,7 +425,7 @@ def test_nothing_comes_after_reset(world: World, client: Client) -> None:
     assert client.replies[-2:] == [b"RESET", None]
 
 
-def test_a_question_to_an_engine_that_is_ended_is_answered(replica: Member) -> None:
+def test_pending_request_gets_tryagain_when_the_engine_is_stopped(replica: Member) -> None:
     users = replica.node.users.engine
     assert users is not None
     answers: list[bytes] = []
@@ -438,17 +434,19 @@ def test_a_question_to_an_engine_that_is_ended_is_answered(replica: Member) -> N
     assert answers[0].startswith(b"-TRYAGAIN")
 
 
-def test_wait_waits_for_as_many_as_it_names(world: World, primary: Member, client: Client) -> None:
-    """A majority has what was acknowledged; the third member may take longer."""
+def test_wait_blocks_until_enough_replicas_have_the_write(
+    world: World, primary: Member, client: Client
+) -> None:
+    """An acknowledged write is on a majority; the third member may take longer."""
     late = next(member for _, member in sorted(world.members.items()) if member is not primary)
-    assert heard(world, client, ("SET", "k", "v"), ("WAIT", 2, 0)) == [b"OK", 2]
+    assert exchange(world, client, ("SET", "k", "v"), ("WAIT", 2, 0)) == [b"OK", 2]
     world.crash(late.id)
-    assert heard(world, client, ("SET", "k", "w"), ("WAIT", 1, 0)) == [b"OK", 1]
+    assert exchange(world, client, ("SET", "k", "w"), ("WAIT", 1, 0)) == [b"OK", 1]
     assert client.call("WAITAOF", 1, 1, 0) == [1, 1], "it is on disk wherever it is"
     client.replies.pop()
     client.send("WAIT", 2, 300)
     world.run(200_000)
-    client.send("PING")  # its turn comes after
+    client.send("PING")  # answered after WAIT
     assert client.replies[4:] == []
     world.run(200_000)
     assert client.replies[4:] == [1, b"PONG"]
@@ -460,7 +458,9 @@ def test_wait_waits_for_as_many_as_it_names(world: World, primary: Member, clien
     assert client.replies[6:] == [2]
 
 
-def test_wait_says_what_is_wrong(world: World, primary: Member, replica: Member, client: Client) -> None:
+def test_wait_reports_invalid_arguments(
+    world: World, primary: Member, replica: Member, client: Client
+) -> None:
     for words, text in (
         (("WAIT", "x", 0), "value is not an integer"),
         (("WAIT", 1, "x"), "timeout is not an integer"),
@@ -468,29 +468,27 @@ def test_wait_says_what_is_wrong(world: World, primary: Member, replica: Member,
         (("WAITAOF", 2, 0, 0), "between 0 and 1"),
         (("WAITAOF", 0, -1, 0), "must be positive"),
     ):
-        (reply,) = heard(world, client, words)
+        (reply,) = exchange(world, client, words)
         assert text in str(reply)
-    (reply,) = heard(world, world.client(replica), ("WAIT", 1, 0))
+    (reply,) = exchange(world, world.client(replica), ("WAIT", 1, 0))
     assert "replica instances" in str(reply)
 
 
-def test_info_tells_the_shards_replicas(world: World, primary: Member, replica: Member) -> None:
+def test_info_lists_the_shards_replicas(world: World, primary: Member, replica: Member) -> None:
     world.run(SECOND)
-    told = primary.node.clients.replication()
-    assert [(each.port, each.state) for each in told.replicas] == [
+    reported = primary.node.clients.replication()
+    assert [(each.port, each.state) for each in reported.replicas] == [
         (node.port, "online") for node in primary.node.shard.nodes if node.id != primary.id
     ]
-    assert {each.offset for each in told.replicas} == {primary.node.replica.commit_offset}
+    assert {each.offset for each in reported.replicas} == {primary.node.replica.commit_offset}
     assert replica.node.clients.replication().primary == (primary.node.spec.host, primary.node.spec.port)
 
 
-def test_where_others_can_reach_it_no_client_comes_in_without_being_a_user(
-    world: World, primary: Member
-) -> None:
-    """A node that listens beyond this machine. Until an operator makes a user it serves no client."""
+def test_node_on_a_public_address_requires_a_login(world: World, primary: Member) -> None:
+    """A node that is reachable from other machines serves no client until an operator creates a user."""
     node = primary.node
     node.users._needs_users = True
-    refused = heard(world, world.client(primary), ("SET", "k", "v"), ("GET", "k"), ("PING",))
+    refused = exchange(world, world.client(primary), ("SET", "k", "v"), ("GET", "k"), ("PING",))
     assert [str(reply).split()[0] for reply in refused] == ["NOAUTH"] * 3
     assert not node.users.log_in("default", b"")
     password = hashlib.sha256(b"secret").hexdigest()
@@ -500,31 +498,31 @@ def test_where_others_can_reach_it_no_client_comes_in_without_being_a_user(
     assert not node.users.log_in("default", b"")
 
 
-def test_clients_are_not_sent_to_replicas_that_are_silent_or_being_filled(
+def test_cluster_slots_omits_unreachable_or_loading_replicas(
     world: World, primary: Member, replica: Member
 ) -> None:
     client = world.client(primary)
 
-    def told() -> list[int]:
+    def reported() -> list[int]:
         [[_, _, *nodes]] = client.call("CLUSTER", "SLOTS")  # type: ignore[misc]
         return sorted(port for _, port, *_ in nodes)
 
     ports = sorted(node.port for node in world.topology.nodes)
     port = world.topology.node(replica.id).port
     world.run(SECOND)
-    assert told() == ports
+    assert reported() == ports
     world.crash(replica.id)
     world.run(7 * SECOND)
-    assert told() == [other for other in ports if other != port]
+    assert reported() == [other for other in ports if other != port]
     assert f":{port}@" in str(client.call("CLUSTER", "NODES")) and "slave,fail" in str(
         client.call("CLUSTER", "NODES")
     )
     world.start(replica.id)
     world.run(3 * SECOND)
-    assert told() == ports
+    assert reported() == ports
 
 
-def test_a_transaction_takes_what_the_front_answers_itself(world: World, client: Client) -> None:
+def test_transaction_may_contain_commands_that_the_front_answers(world: World, client: Client) -> None:
     commands: tuple[Words, ...] = (
         ("SET", "k", "v"),
         ("CLIENT", "SETNAME", "n"),
@@ -533,13 +531,13 @@ def test_a_transaction_takes_what_the_front_answers_itself(world: World, client:
         ("WAIT", 0, 0),
         ("GET", "k"),
     )
-    *before, done = heard(world, client, ("MULTI",), *commands, ("EXEC",), within_us=3 * SECOND)
+    *before, done = exchange(world, client, ("MULTI",), *commands, ("EXEC",), within_us=3 * SECOND)
     assert before == [b"OK"] + [b"QUEUED"] * len(commands)
     assert isinstance(done, list)
     assert done[:3] == [b"OK", b"OK", b"n"] and "out of range" in str(done[3])
     assert done[4] in (1, 2) and done[5] == b"v"
     assert (
-        heard(world, client, ("MULTI",), ("CLIENT", "REPLY", "OFF"), ("EXEC",))[-1]
+        exchange(world, client, ("MULTI",), ("CLIENT", "REPLY", "OFF"), ("EXEC",))[-1]
         .args[0]
         .startswith(  # type: ignore[attr-defined]
             "EXECABORT"
@@ -547,49 +545,49 @@ def test_a_transaction_takes_what_the_front_answers_itself(world: World, client:
     )
 
 
-def test_what_the_engine_remembers_for_a_connection_is_said_again_on_the_next(
+def test_tracking_state_is_replayed_on_a_new_lane(
     world: World, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    said: list[tuple[int, str]] = []
+    seen: list[tuple[int, str]] = []
     others = connection_commands.HANDLERS[b"client"]
 
     def listen(engine: ModelEngine, lane: ModelLane, argv: list[bytes]) -> Reply:
         if argv[1].lower() not in (b"tracking", b"caching"):
             return others(engine, lane, argv)
-        said.append((lane.client_id, b" ".join(argv[1:]).decode()))
+        seen.append((lane.client_id, b" ".join(argv[1:]).decode()))
         return OK
 
     monkeypatch.setitem(connection_commands.HANDLERS, b"client", listen)
     prefixes = [f"TRACKING ON BCAST PREFIX {prefix}" for prefix in "ab"]
-    heard(world, client, ("HELLO", 3), *(("CLIENT", *each.split()) for each in prefixes), ("GET", "k"))
+    exchange(world, client, ("HELLO", 3), *(("CLIENT", *each.split()) for each in prefixes), ("GET", "k"))
     client.session._own_lane_lost()
-    heard(world, client, ("GET", "k"))
-    first, second = sorted({lane for lane, _ in said})
-    assert said == [(lane, each) for lane in (first, second) for each in prefixes]
-    heard(world, client, ("CLIENT", "TRACKING", "OFF"), ("GET", "k"))
+    exchange(world, client, ("GET", "k"))
+    first, second = sorted({lane for lane, _ in seen})
+    assert seen == [(lane, each) for lane in (first, second) for each in prefixes]
+    exchange(world, client, ("CLIENT", "TRACKING", "OFF"), ("GET", "k"))
     client.session._own_lane_lost()
-    heard(world, client, ("GET", "k"))
-    assert len(said) == 5
+    exchange(world, client, ("GET", "k"))
+    assert len(seen) == 5
 
 
-def test_pauses_add_up_to_the_longer_one_and_all_means_all(
+def test_overlapping_pauses_use_the_longer_time_and_the_stricter_mode(
     world: World, primary: Member, client: Client
 ) -> None:
     other = world.client(primary)
     pauses = ("CLIENT", "PAUSE", 3000), ("CLIENT", "PAUSE", 10, "WRITE")
-    assert heard(world, client, ("MULTI",), *pauses, ("EXEC",))[-1] == [b"OK"] * 2
-    assert heard(world, client, pauses[1], within_us=SECOND // 2) == []
-    assert heard(world, other, ("PING",)) == []
+    assert exchange(world, client, ("MULTI",), *pauses, ("EXEC",))[-1] == [b"OK"] * 2
+    assert exchange(world, client, pauses[1], within_us=SECOND // 2) == []
+    assert exchange(world, other, ("PING",)) == []
     world.run(3 * SECOND)
     assert other.replies == [b"PONG"]
     client.call("CLIENT", "PAUSE", 5000, "WRITE")
     no_writes = "#!lua flags=no-writes\nreturn 1"
-    assert heard(world, other, ("GET", "k"), ("EVAL", no_writes, 0))[0] is None and len(other.replies) == 3
-    assert heard(world, other, ("SET", "k", "v")) == []
-    assert heard(world, client, ("CLIENT", "UNPAUSE")) == [b"OK"] and other.replies[-1] == b"OK"
+    assert exchange(world, other, ("GET", "k"), ("EVAL", no_writes, 0))[0] is None and len(other.replies) == 3
+    assert exchange(world, other, ("SET", "k", "v")) == []
+    assert exchange(world, client, ("CLIENT", "UNPAUSE")) == [b"OK"] and other.replies[-1] == b"OK"
 
 
-def test_filters_of_client_list_are_valkeys(world: World, primary: Member, client: Client) -> None:
+def test_client_list_filters_match_valkey(world: World, primary: Member, client: Client) -> None:
     other = world.client(primary)
     other.call("CLIENT", "SETNAME", "other")
     world.run(5 * SECOND)
@@ -614,7 +612,7 @@ def test_filters_of_client_list_are_valkeys(world: World, primary: Member, clien
     assert "Unknown flags" in str(listed("FLAGS", "Q")) and listed("NAME") == "ERR syntax error"
 
 
-def test_a_login_by_token_ends_after_twelve_hours_and_is_none_of_a_transactions() -> None:
+def test_token_login_expires_and_is_rejected_inside_a_transaction() -> None:
     world = World()
     node = world.primary().node
     node.clients.may = lambda user, spec: True  # this engine has no ACL
@@ -633,7 +631,7 @@ def test_a_login_by_token_ends_after_twelve_hours_and_is_none_of_a_transactions(
     world.run_until(lambda: client.closed)
 
 
-def test_idle_clients_are_disconnected_but_not_clients_that_listen(
+def test_idle_timeout_spares_subscribed_and_blocked_clients(
     world: World, client: Client, primary: Member
 ) -> None:
     listener, blocked, busy = (world.client(primary) for _ in range(3))
@@ -647,7 +645,7 @@ def test_idle_clients_are_disconnected_but_not_clients_that_listen(
     assert [one.closed for one in (client, listener, blocked, busy)] == [True, False, False, False]
 
 
-def test_parameters_that_a_client_sets_are_every_nodes(world: World, primary: Member, client: Client) -> None:
+def test_config_set_applies_to_all_nodes(world: World, primary: Member, client: Client) -> None:
     written = {"timeout": "0", "maxmemory": "0", "hash-max-listpack-entries": "512"}
     for member in world.members.values():
         member.node.clients.take_parameters(written)
@@ -656,19 +654,19 @@ def test_parameters_that_a_client_sets_are_every_nodes(world: World, primary: Me
         == b"OK"
     )
     assert client.call("CONFIG", "GET", "maxmemory") == [b"maxmemory", b"100mb"]
-    said = {"timeout": "300", "maxmemory": "100mb", "hash-max-listpack-entries": "3"}
+    seen = {"timeout": "300", "maxmemory": "100mb", "hash-max-listpack-entries": "3"}
     world.run(SECOND)
-    assert [dict(member.node.clients.parameters.values) for member in world.members.values()] == [said] * 3
+    assert [dict(member.node.clients.parameters.values) for member in world.members.values()] == [seen] * 3
 
     other = world.members[max(world.members)].node.clients
     for member in world.members.values():
-        member.node.clients.take_parameters({**written, "maxmemory": "7"})  # the description has changed
+        member.node.clients.take_parameters({**written, "maxmemory": "7"})  # cluster.toml has changed
     world.run(SECOND)
-    assert other.parameters.values == {**said, "maxmemory": "7"}, "what it says anew counts, and only that"
+    assert other.parameters.values == {**seen, "maxmemory": "7"}, "only the changed value applies"
 
 
 @pytest.mark.parametrize(
-    ("words", "says"),
+    ("words", "expected"),
     [
         (["appendonly", "yes", "save", ""], "OK"),
         (["appendonly", "no"], "argument 'appendonly'"),
@@ -679,20 +677,20 @@ def test_parameters_that_a_client_sets_are_every_nodes(world: World, primary: Me
         (["maxmemory", "1", "dir", "/"], "can't set immutable config"),
     ],
 )
-def test_what_cannot_be_set_is_refused_with_all_that_comes_with_it(
-    primary: Member, client: Client, words: list[str], says: str
+def test_config_set_is_rejected_as_a_whole_if_one_parameter_is_invalid(
+    primary: Member, client: Client, words: list[str], expected: str
 ) -> None:
     primary.node.clients.take_parameters({"timeout": "0", "maxmemory": "0"})
     engine = primary.engine
     engine.parameters.update({b"dir": b"/data", b"timeout": b"0"})
-    assert says in str(client.call("CONFIG", "SET", *words))
+    assert expected in str(client.call("CONFIG", "SET", *words))
     assert b"maxmemory" not in engine.parameters
-    assert client.call("CONFIG", "GET", "dir", "timeout") == [b"timeout", b"0"], (
-        "the rest is no client's business"
-    )
+    assert client.call("CONFIG", "GET", "dir", "timeout") == [b"timeout", b"0"], "other settings are hidden"
 
 
-def test_a_transaction_fails_if_a_script_ran_while_it_was_gathered(primary: Member, client: Client) -> None:
+def test_transaction_fails_if_a_script_ran_while_commands_were_queued(
+    primary: Member, client: Client
+) -> None:
     client.call("MULTI")
     assert client.call("SET", "a", 1) == b"QUEUED"
     primary.engine.busy_reply = b"-BUSY a script runs\r\n"
@@ -704,39 +702,33 @@ def test_a_transaction_fails_if_a_script_ran_while_it_was_gathered(primary: Memb
     assert client.call("GET", "a") is None
 
 
-def test_exec_says_that_a_script_runs_also_if_a_command_was_refused_before(
-    primary: Member, client: Client
-) -> None:
+def test_exec_reports_busy_even_if_a_command_was_rejected_before(primary: Member, client: Client) -> None:
     client.call("MULTI")
     primary.engine.busy_reply = b"-BUSY a script runs\r\n"
     client.call("SET", "a", 2)
     assert str(client.call("EXEC")) == "EXECABORT Transaction discarded because of: BUSY a script runs"
     primary.engine.busy_reply = b""
-    assert client.call("SET", "a", 1) == b"OK", "it is over"
+    assert client.call("SET", "a", 1) == b"OK", "the transaction has ended"
 
 
-def test_a_ping_tells_whether_commands_are_executed(primary: Member, client: Client) -> None:
+def test_ping_returns_busy_while_a_script_runs(primary: Member, client: Client) -> None:
     primary.engine.busy_reply = b"-BUSY a script runs\r\n"
     assert text_code(client.call("PING")) == "BUSY"
     primary.engine.busy_reply = b""
     assert client.call("PING", "x") == b"x"
 
 
-def test_a_client_that_monitors_hears_of_a_transaction_when_it_is_executed(
-    world: World, primary: Member
-) -> None:
+def test_monitor_shows_a_transaction_when_it_is_executed(world: World, primary: Member) -> None:
     client, listener = world.client(primary), world.client(primary)
     listener.call("MONITOR")
     for words in (("MULTI",), ("SET", "a", 1), ("DISCARD",), ("MULTI",), ("SET", "b", 1), ("EXEC",)):
         client.call(*words)
-    said = [str(line).split("] ")[1] for line in listener.replies[1:]]
-    assert said == ['"MULTI"\'', '"DISCARD"\'', '"MULTI"\'', '"SET" "b" "1"\'', '"EXEC"\'']
+    seen = [str(line).split("] ")[1] for line in listener.replies[1:]]
+    assert seen == ['"MULTI"\'', '"DISCARD"\'', '"MULTI"\'', '"SET" "b" "1"\'', '"EXEC"\'']
     assert listener.call("RESET") == b"RESET"
 
 
-def test_subscriptions_outlive_another_version_of_the_protocol(
-    world: World, primary: Member, client: Client
-) -> None:
+def test_subscriptions_survive_a_protocol_switch(world: World, primary: Member, client: Client) -> None:
     client.call("HELLO", 3)
     client.call("SUBSCRIBE", "ch")
     client.call("HELLO", 2)
@@ -746,13 +738,13 @@ def test_subscriptions_outlive_another_version_of_the_protocol(
     assert client.raw.endswith(b"*3\r\n$7\r\nmessage\r\n$2\r\nch\r\n$1\r\nm\r\n")
 
 
-def test_what_no_transaction_may_have_is_refused_in_valkeys_words(client: Client) -> None:
+def test_command_not_allowed_in_a_transaction_gets_valkeys_error(client: Client) -> None:
     client.call("MULTI")
     assert str(client.call("SAVE")) == "ERR Command 'save' not allowed inside a transaction"
     assert str(client.call("EXEC")).startswith("EXECABORT ")
 
 
-def test_a_client_says_what_it_understands(client: Client) -> None:
+def test_client_capa_is_shown_in_client_list(client: Client) -> None:
     assert client.call("CLIENT", "CAPA", "redirect", "more") == b"OK"
     assert b" capa=r " in bytes(client.call("CLIENT", "LIST", "CAPA", "r"))  # type: ignore[call-overload]
     assert client.call("CLIENT", "LIST", "NOT-CAPA", "r") == b""
@@ -782,7 +774,7 @@ def test_a_client_that_is_held_back_by_a_pause_counts_as_blocked(
     assert held.replies == [b"OK"] and held.session.flags == "N"
 
 
-def test_statistics_begin_anew_when_a_client_says_so(primary: Member, client: Client) -> None:
+def test_resetting_statistics_clears_the_counters(primary: Member, client: Client) -> None:
     client.call("SET", "k", 1)
     clients = primary.node.clients
     assert clients.facts()["total_commands_processed"] != 0

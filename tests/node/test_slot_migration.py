@@ -1,4 +1,4 @@
-"""Whole nodes on virtual time while slots move: what clients, scripts, users and operators do meanwhile."""
+"""Clients, scripts, user changes and failovers during slot migration. Whole nodes on virtual time."""
 
 from collections.abc import Callable, Iterator, Sequence
 
@@ -40,7 +40,7 @@ def key_of(world: World, shard: ShardId, beginning: str = "k") -> str:
 
 
 def move(world: World, key: str, source: ShardId, target: ShardId) -> None:
-    """The key's slot, and wait for the end."""
+    """Migrate the key's slot from `source` to `target`, and wait until that has succeeded."""
     moves = world.primary(source).node.moves
     world.run_until(lambda: not moves.busy, 20 * SECOND)
     moves.start({key_slot(key.encode())}, target)
@@ -53,20 +53,20 @@ def is_in_doubt(reply: object) -> bool:
 
 
 @pytest.fixture
-def writes_unnamed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The model engine learns STRAY, which writes a key that it does not name. front/commands/key_guard.py
-    misses it, as in the cases of docs/limits.md."""
+def undeclared_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Teach the model engine STRAY, a script that writes an undeclared key. front/commands/key_guard.py is
+    disabled, to simulate the cases of docs/limits.md that it misses."""
 
-    def twin(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> object:
+    def stray_script(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> object:
         call([b"SET", args[0], b"by script"])
         return call([b"INCR", keys[0]])
 
-    monkeypatch.setitem(SCRIPTS, STRAY, twin)
+    monkeypatch.setitem(SCRIPTS, STRAY, stray_script)
     monkeypatch.setattr("azimuth.cluster.front.commands.scripts.guarded", lambda text, *_, **__: text)
 
 
 def test_a_key_that_was_deleted_does_not_come_back_with_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A script keeps the engine busy when what is left of the move is to be deleted."""
+    """A script keeps the engine busy just when the source tries to delete the migrated keys."""
     world = with_shards()
     first, second = world.primary("0001"), world.primary("0002")
     key = key_of(world, FIRST)
@@ -92,8 +92,8 @@ def test_a_key_that_was_deleted_does_not_come_back_with_its_slot(monkeypatch: py
 
 
 @pytest.mark.parametrize("after_us", [9_000, 45_000])
-def test_a_move_ends_though_users_begin_to_matter(after_us: int) -> None:
-    """Clients' connections to the engine are closed then, and the node's own must not be."""
+def test_migration_completes_when_the_first_user_is_configured(after_us: int) -> None:
+    """That closes the clients' engine connections, but must not close the node's own."""
     world = with_shards()
     first, second = world.primary("0001").node, world.primary("0002").node
     key = key_of(world, FIRST)
@@ -108,8 +108,10 @@ def test_a_move_ends_though_users_begin_to_matter(after_us: int) -> None:
     world.run_until(lambda: not first.moves.busy and not second.moves.busy, 30 * SECOND)
 
 
-def test_a_planned_failover_while_what_is_left_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """That takes as long as there are keys, here 3 s."""
+def test_planned_failover_does_not_wait_for_the_deletion_of_migrated_keys(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The deletion takes time in proportion to the number of keys, here 3 s."""
     monkeypatch.setattr("azimuth.cluster.shard.migration.manager.SCAN_KEYS", 1)
     world = with_shards()
     first = world.primary("0001")
@@ -127,9 +129,9 @@ def test_a_planned_failover_while_what_is_left_is_deleted(monkeypatch: pytest.Mo
     assert not first.node.raft.is_leader
 
 
-@pytest.mark.parametrize("moment", [Phase.COPY, Phase.END, Phase.OVER])
-def test_a_script_writes_what_it_does_not_name_around_a_move(writes_unnamed: None, moment: Phase) -> None:
-    """Either it counts, or the client that ran the script hears that it may not."""
+@pytest.mark.parametrize("phase", [Phase.COPY, Phase.END, Phase.OVER])
+def test_script_writes_an_undeclared_key_during_its_migration(undeclared_write: None, phase: Phase) -> None:
+    """Either the write survives, or the client that ran the script gets INDOUBT."""
     world = with_shards()
     first, second = world.primary("0001"), world.primary("0002")
     moving, named = key_of(world, FIRST), key_of(world, FIRST, "n")
@@ -137,11 +139,11 @@ def test_a_script_writes_what_it_does_not_name_around_a_move(writes_unnamed: Non
     assert client.call("SET", moving, "before") == b"OK"
     moves = first.node.moves
     moves.start({key_slot(moving.encode())}, SECOND_SHARD)
-    if moment is Phase.OVER:
+    if phase is Phase.OVER:
         world.run_until(lambda: not moves.busy, 20 * SECOND)
     else:
-        world.run_until(lambda: moves.export is not None and moves.export.phase is moment)
-    if moment is Phase.COPY:  # and it has been read
+        world.run_until(lambda: moves.export is not None and moves.export.phase is phase)
+    if phase is Phase.COPY:  # wait until the key has been copied
         world.run_until(lambda: second.node.moves.incoming.executing > 0)
     reply = client.call("EVAL", STRAY, 1, named, moving)
     world.run(3 * SECOND)
@@ -149,8 +151,8 @@ def test_a_script_writes_what_it_does_not_name_around_a_move(writes_unnamed: Non
     assert is_in_doubt(reply) or world.client(owner).call("GET", moving) == b"by script"
 
 
-def test_a_script_writes_what_is_on_its_way_to_its_shard(writes_unnamed: None) -> None:
-    """What has come must not be taken for its doing, and deleted."""
+def test_script_writes_a_key_that_is_being_migrated_to_its_shard(undeclared_write: None) -> None:
+    """The imported key must not be mistaken for the script's stray write and deleted."""
     world = with_shards()
     first, second = world.primary("0001"), world.primary("0002")
     moving, named = key_of(world, FIRST), key_of(world, SECOND_SHARD, "n")
@@ -171,17 +173,17 @@ def test_a_script_writes_what_is_on_its_way_to_its_shard(writes_unnamed: None) -
     assert value == b"by script" or (value == b"v" and is_in_doubt(reply))
 
 
-def test_another_connection_cuts_off_the_effects_of_a_script(
-    writes_unnamed: None, monkeypatch: pytest.MonkeyPatch
+def test_stray_write_is_detected_when_another_lane_reports_the_boundary_after_the_script(
+    undeclared_write: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An engine reads 16 kB of a connection, then others have their turn: so the ROLE behind a script can be
-    answered long after the script, and one of another connection between them."""
+    """An engine reads 16 kB from one connection and then serves others. So the ROLE after a script can be
+    answered much later, and another connection's ROLE in between."""
     world = with_shards()
     first = world.primary("0001")
     foreign, named, other = key_of(world, SECOND_SHARD), key_of(world, FIRST, "n"), key_of(world, FIRST, "o")
-    scripted, plain = world.client(first), world.client(first)
-    plain.call("HELLO", 3)  # on a connection to the engine of its own
-    assert plain.call("SET", other, 1) == scripted.call("SET", named, 1) == b"OK"
+    scripted, bystander = world.client(first), world.client(first)
+    bystander.call("HELLO", 3)  # RESP3 uses a separate lane
+    assert bystander.call("SET", other, 1) == scripted.call("SET", named, 1) == b"OK"
     world.run(SECOND)
     role = b"*1\r\n$4\r\nROLE\r\n"
     write = ModelLane.write
@@ -196,15 +198,15 @@ def test_another_connection_cuts_off_the_effects_of_a_script(
     monkeypatch.setattr(ModelLane, "write", in_pieces)
     scripted.send("EVAL", STRAY, 1, named, foreign)
     world.run(1)
-    plain.send("SET", other, 2)
+    bystander.send("SET", other, 2)
     world.run(SECOND)
     assert is_in_doubt(scripted.replies[-1])
     left = first.engine.keys()
     assert foreign.encode() not in left
 
 
-def test_the_first_shard_does_not_take_what_others_have_given_away() -> None:
-    """0003 gives a slot to 0002 and is removed, while 0001 hears of nothing but the removal."""
+def test_first_shard_does_not_claim_slots_that_a_removed_shard_has_migrated() -> None:
+    """0003 migrates a slot to 0002 and is removed, while 0001 learns only of the removal."""
     world = with_shards(3)
     first, second, third = (world.primary(shard.id) for shard in world.topology.shards)
     key = key_of(world, THIRD)
@@ -230,10 +232,10 @@ def test_the_first_shard_does_not_take_what_others_have_given_away() -> None:
     assert world.client(second).call("GET", key) == b"old"
 
 
-# -- a stream's reader that waits for what is new ----------------------------------------------------------
+# -- a stream reader that blocks for new entries -------------------------------------------------------
 
 READS_NEW = b"\0xread"
-XREAD = [  # as Valkey's COMMAND has it, shortened
+XREAD = [  # shortened from Valkey's reply to COMMAND
     b"xread", -4, [b"readonly", b"blocking", b"movablekeys"], 0, 0, 0, [], [],
     [[b"flags", [b"RO", b"access"],
       b"begin_search", [b"type", b"keyword", b"spec", [b"keyword", b"STREAMS", b"startfrom", 1]],
@@ -243,7 +245,7 @@ XREAD = [  # as Valkey's COMMAND has it, shortened
 
 @pytest.fixture
 def xread(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """The model engine learns XREAD BLOCK 0 STREAMS key $."""
+    """Teach the model engine XREAD BLOCK 0 STREAMS key $."""
 
     def handler(engine: ModelEngine, lane: ModelLane, argv: list[bytes]) -> None:
         engine.block(lane, [READS_NEW, argv[4], engine.call([b"XLEN", argv[4]])], 0)  # type: ignore[list-item]
@@ -268,8 +270,8 @@ def xread(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     COMMAND_TABLE.remove(XREAD)
 
 
-def test_a_reader_of_what_is_new_does_not_miss_it_silently(xread: None) -> None:
-    """A move that comes to nothing takes its command back: sent anew, `$` would be later than it was."""
+def test_xread_with_dollar_does_not_silently_miss_entries(xread: None) -> None:
+    """A migration that later fails unblocks the command. If the node resent it, `$` would be a later ID."""
     world = with_shards()
     first = world.primary("0001")
     stream = key_of(world, FIRST)

@@ -17,7 +17,7 @@ class PlainWorld(World):
 
 
 def started(kind: type[World] = World, access: str = "") -> tuple[World, Member, Member]:
-    """Returns a world, its primary and a follower. With `access`, the default user has these rules."""
+    """Return a world, its primary and a follower. With `access`, the default user has these rules."""
     world = kind()
     primary = world.primary()
     world.converge()
@@ -33,7 +33,7 @@ def send(client: Client, *lines: str) -> None:
 
 
 def replies(client: Client, count: int) -> list[object]:
-    """Waits for so many replies, and returns them with each error as its code."""
+    """Wait for `count` replies, and return them with each error replaced by its code."""
     client.world.run_until(lambda: len(client.replies) >= count)
     return [text_code(reply) or reply for reply in client.replies]
 
@@ -44,7 +44,7 @@ def pipeline(client: Client, *lines: str) -> list[object]:
 
 
 def unavailable_for_first_reply(client: Client, member: Member, *lines: str) -> list[object]:
-    """Sends a pipeline while the member's engine does not know the users, until the first reply arrives."""
+    """Send a pipeline while the member's engine does not know the users, until the first reply arrives."""
     users = member.node.users
     tell, users.tell_engine = users.tell_engine, lambda: None
     users.forget_engine()

@@ -1,4 +1,4 @@
-"""An idle shard wakes its nodes as seldom as its heartbeats allow, and notices everything as before."""
+"""An idle shard ticks only as often as its heartbeats require, and still detects failures as quickly."""
 
 from collections import Counter
 
@@ -22,7 +22,7 @@ def counting(world: World) -> Counter[str]:
     return ticks
 
 
-def test_an_idle_node_ticks_once_a_heartbeat_and_a_busy_one_as_usual() -> None:
+def test_idle_node_ticks_once_per_heartbeat_and_a_busy_node_at_the_full_rate() -> None:
     world = World(seed=5)
     client = world.client(world.primary())
     assert client.call("SET", "k", "v") == b"OK"
@@ -37,7 +37,7 @@ def test_an_idle_node_ticks_once_a_heartbeat_and_a_busy_one_as_usual() -> None:
     assert ticks[world.primary().id] > 60
 
 
-def test_a_node_that_was_stopped_while_it_rested_does_not_blame_the_leader() -> None:
+def test_follower_paused_while_quiescent_does_not_depose_the_leader() -> None:
     world = World(seed=6)
     primary = world.primary()
     world.run(1_000_000)
@@ -51,7 +51,7 @@ def test_a_node_that_was_stopped_while_it_rested_does_not_blame_the_leader() -> 
     assert (primary.node.raft.is_leader, primary.node.raft.term) == (True, term)
 
 
-def test_a_dead_leader_is_missed_as_soon_as_by_nodes_that_never_rest() -> None:
+def test_quiescence_does_not_delay_detection_of_a_dead_leader() -> None:
     world = World(seed=7)
     primary = world.primary()
     world.run(1_000_000)

@@ -1,4 +1,4 @@
-"""CLUSTER's replies: formats as Valkey 9.1's, read by redis-py's parsers, and what they say in trouble."""
+"""CLUSTER replies: their formats match Valkey 9.1, redis-py can parse them, and they report failures."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -131,7 +131,7 @@ def test_info_as_redis_py_reads_it(shard_map: ShardMap, protocol: int) -> None:
     assert (info["cluster_current_epoch"], info["cluster_my_epoch"]) == ("5", "3")
 
 
-# -- the small ones -------------------------------------------------------------------------------------
+# -- other subcommands --------------------------------------------------------------------------------
 
 
 def test_ids_and_key_slots(shard_map: ShardMap) -> None:
@@ -152,7 +152,7 @@ def test_replicas(shard_map: ShardMap, name: bytes) -> None:
         ask(shard_map, name, b"abc")
 
 
-def test_help_and_the_unknown(shard_map: ShardMap) -> None:
+def test_help_and_unknown_subcommand(shard_map: ShardMap) -> None:
     lines = ask(shard_map, b"HELP")
     assert b"SLOTS" in lines
     assert lines[-2:] == [b"HELP", b"    Print this help."]
@@ -160,7 +160,7 @@ def test_help_and_the_unknown(shard_map: ShardMap) -> None:
         ask(shard_map, b"MEET")
 
 
-# -- in trouble -----------------------------------------------------------------------------------------
+# -- failures and unusual topologies ------------------------------------------------------------------
 
 
 def test_a_lost_leader_stays_the_primary_but_the_state_is_fail(shard_map: ShardMap) -> None:
@@ -193,7 +193,7 @@ def test_a_shard_that_never_had_a_leader_has_no_slots_and_no_primary(topology: T
     assert parse_cluster_info(ask(shard_map, b"INFO"))["cluster_state"] == "fail"
 
 
-def test_a_member_with_an_engine_stands_for_a_leader_that_has_none() -> None:
+def test_member_with_an_engine_is_reported_as_primary_while_a_journal_only_node_leads() -> None:
     shard_map = ShardMap(make(shards=1, replicas=1))
     shard_map.learn(FIRST, Term(1), NodeId("0001-003"))
     stands_in = {(0, 16383): {"primary": ("127.0.0.1", 7001), "replicas": [("127.0.0.1", 7002)]}}
@@ -228,12 +228,12 @@ def test_several_ranges_and_single_slots() -> None:
     assert ask(shard_map, b"SHARDS")[0][1] == [0, 5, 6, 6, 7, 16383]
 
 
-# -- beside Valkey in cluster mode ----------------------------------------------------------------------
+# -- compared with Valkey in cluster mode -------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
 def clustered() -> Iterator[Connection]:
-    """A real one-node cluster that owns every slot."""
+    """Yield a connection to a real one-node Valkey cluster that owns every slot."""
     bus = str(free_port())
     options = [
         "--availability-zone",
@@ -253,7 +253,7 @@ def clustered() -> Iterator[Connection]:
 
 
 def shape(reply: object) -> object:
-    """Types and names without values."""
+    """Reduce a reply to its types and field names, without values."""
     match reply:
         case list():
             return [shape(item) for item in reply]

@@ -1,4 +1,4 @@
-"""What a client hears of the engine's INFO."""
+"""Rewriting of the engine's INFO reply for clients."""
 
 import pytest
 
@@ -23,7 +23,7 @@ def bulk(body: bytes, kind: bytes = b"$") -> bytes:
 
 
 @pytest.mark.parametrize(("kind", "head"), [(b"$", b""), (b"=", b"txt:")])
-def test_a_node_says_that_it_is_a_cluster(kind: bytes, head: bytes) -> None:
+def test_info_reports_cluster_mode(kind: bytes, head: bytes) -> None:
     rewritten = as_node(bulk(head + ENGINE, kind))
     assert rewritten == bulk(head + NODE, kind)
     assert reply_end(rewritten, 0) == len(rewritten)
@@ -33,11 +33,11 @@ def test_a_node_says_that_it_is_a_cluster(kind: bytes, head: bytes) -> None:
     "reply",
     [b"-ERR no\r\n", bulk(b""), b"$-1\r\n", bulk(b"db0:server_mode:standalone\r\ncluster_enabledx:0\r\n")],
 )
-def test_everything_else_passes_as_it_is(reply: bytes) -> None:
+def test_other_replies_are_unchanged(reply: bytes) -> None:
     assert as_node(reply) == reply
 
 
-def test_the_shards_replicas_and_primary_take_the_place_of_the_node_itself() -> None:
+def test_replication_section_lists_the_shards_replicas_and_primary() -> None:
     head, tail = b"# Replication\r\nrole:master\r\n", b"master_failover_state:no-failover\r\n"
     node = b"connected_slaves:1\r\nslave0:ip=x,port=0,state=online,offset=9,lag=1,type=replica\r\n"
     two = Replication((ReplicaInfo("a", 1, "online", 9), ReplicaInfo("b", 2, "send_bulk", 0)))
@@ -52,7 +52,7 @@ def test_the_shards_replicas_and_primary_take_the_place_of_the_node_itself() -> 
     assert b"master_link_status:down" in as_node(bulk(engine))
 
 
-def test_errors_of_the_node_count_with_the_engines() -> None:
+def test_node_error_counts_are_added_to_the_engines() -> None:
     engine = (
         b"total_error_replies:5\r\n\r\n# Errorstats\r\nerrorstat_ERR:count=4\r\nerrorstat_OOM:count=1\r\n"
     )
@@ -62,13 +62,13 @@ def test_errors_of_the_node_count_with_the_engines() -> None:
     )
 
 
-def test_only_what_clients_say_is_counted() -> None:
+def test_commandstats_omit_the_nodes_own_commands() -> None:
     kept = b"cmdstat_get:calls=3\r\ncmdstat_xgroup|create:calls=1\r\nlatency_percentiles_usec_get:p50=5\r\n"
     own = b"cmdstat_role:calls=45\r\ncmdstat_config|set:calls=2\r\nlatency_percentiles_usec_role:p50=7\r\n"
     assert as_node(bulk(b"# Commandstats\r\n" + own + kept)) == bulk(b"# Commandstats\r\n" + kept)
 
 
-def test_fields_about_clients_are_the_nodes() -> None:
+def test_port_zone_and_listener_come_from_the_node() -> None:
     engine = b"tcp_port:0\r\navailability_zone:\r\nlistener1:name=unix,bind=/x/engine.sock\r\nhz:10\r\n"
     facts = {"tcp_port": 7001, "availability_zone": "az-a", "listener0": "name=tcp,bind=h,port=7001"}
     assert info.as_node(bulk(engine), Replication(), facts, {}, info.Answered()) == bulk(
@@ -77,13 +77,13 @@ def test_fields_about_clients_are_the_nodes() -> None:
 
 
 @pytest.mark.parametrize(("head", "count"), [("*", 2), ("%", 1)])
-def test_histograms_leave_out_what_only_the_node_says(head: str, count: int) -> None:
+def test_histograms_omit_the_nodes_own_commands(head: str, count: int) -> None:
     histogram = "*2\r\n$5\r\ncalls\r\n:1\r\n"
     reply = f"{head}{2 * count}\r\n$4\r\nrole\r\n{histogram}$3\r\nset\r\n{histogram}"
     assert of_clients(reply.encode()) == f"{head}{count}\r\n$3\r\nset\r\n{histogram}".encode()
     assert of_clients(b"-ERR x\r\n") == b"-ERR x\r\n"
 
 
-def test_processor_time_is_that_of_node_and_engine_together() -> None:
-    told = info.with_facts({"used_cpu_sys": info.Plus(1.5)}, bulk(b"used_cpu_sys:0.250000\r\n"))
-    assert told == bulk(b"used_cpu_sys:1.750000\r\n")
+def test_cpu_time_is_the_sum_of_node_and_engine() -> None:
+    info_reply = info.with_facts({"used_cpu_sys": info.Plus(1.5)}, bulk(b"used_cpu_sys:0.250000\r\n"))
+    assert info_reply == bulk(b"used_cpu_sys:1.750000\r\n")

@@ -1,4 +1,4 @@
-"""Scripts that use keys which they have not declared, beside a stock Valkey with half of the slots."""
+"""Scripts that use undeclared keys, compared with a stock Valkey cluster node that owns half of the slots."""
 
 import hashlib
 import random
@@ -68,7 +68,7 @@ def ours() -> Iterator[Server]:
 
 @pytest.fixture(scope="module")
 def stock() -> Iterator[Server]:
-    """Its cluster has another node, which owns the other half."""
+    """Yield a stock cluster node that owns the first half of the slots. A second node owns the rest."""
     base = free_base_port(2, 2, DEFAULT_AZS)
     with ExitStack() as stack:
         servers = []
@@ -144,11 +144,11 @@ def test_slots_are_computed_as_valkey_does(ours: Server, stock: Server) -> None:
 
 
 @pytest.mark.parametrize("words", ["'mget', KEYS[1], 'a'", "'rename', KEYS[1], 'a'", "'zdiff', 2, 'b', 'a'"])
-def test_every_key_of_a_command_counts(ours: Server, words: str) -> None:
+def test_every_key_of_a_command_is_checked(ours: Server, words: str) -> None:
     assert ours("EVAL", f"return redis.call({words})", "1", OURS).startswith(NON_LOCAL)
 
 
-def test_what_has_only_declared_keys_is_not_edited(ours: Server) -> None:
+def test_script_that_uses_only_declared_keys_is_not_edited(ours: Server) -> None:
     body = b"""local rcall = redis.call
     for i = 1, #KEYS do rcall('SET', KEYS[i], ARGV[1]) end redis.call('time') redis.call('publish', 'c', 'm')
     redis.call('lmove', KEYS[1], KEYS[2], 'left', 'left') return redis.pcall("del", KEYS[1], KEYS[2])"""
@@ -158,7 +158,7 @@ def test_what_has_only_declared_keys_is_not_edited(ours: Server) -> None:
     assert guarded(library % body, ours.table, library=True) == library % body
 
 
-def test_a_user_needs_no_further_right_and_gains_none(ours: Server, stock: Server) -> None:
+def test_guard_neither_needs_nor_grants_extra_permissions(ours: Server, stock: Server) -> None:
     for server in (ours, stock):
         server("FLUSHALL")
         server("ACL", "SETUSER", "app", "on", "nopass", "~?", "+get", "+@scripting")
@@ -170,7 +170,7 @@ def test_a_user_needs_no_further_right_and_gains_none(ours: Server, stock: Serve
     assert b"info\r\n" not in ours("ACL", "LOG").replace(b"client-info", b"")
 
 
-def test_a_script_follows_the_number_of_shards(ours: Server) -> None:
+def test_guard_follows_changes_in_the_number_of_shards(ours: Server) -> None:
     server, digest = Server(ours.engine, None), hashlib.sha1(GET.encode()).hexdigest()
     assert server("EVAL", GET, "0", THEIRS) == server("EVALSHA", digest, "0", THEIRS) == b"$-1\r\n"
     server.slots = "0-8191"
@@ -190,16 +190,14 @@ def test_eval_evicts_no_loaded_script(ours: Server, monkeypatch: pytest.MonkeyPa
     assert server("EVALSHA", digest, "0", THEIRS).startswith(NON_LOCAL)
 
 
-def test_on_another_server_a_library_has_all_keys() -> None:
+def test_library_on_a_standalone_server_may_access_all_keys() -> None:
     with stock_engine(valkey_binary()) as engine:
         server = Server(engine, "0-8191")
         server.load(GET, flags="")
         assert server("FCALL", "f", "1", OURS, THEIRS) == b"$-1\r\n"
 
 
-def test_a_script_that_was_forgotten_does_not_run_unguarded(
-    ours: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_evicted_script_does_not_run_unguarded(ours: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("azimuth.cluster.front.commands.scripts.KNOWN_MAX", 1)
     server = Server(ours.engine, None)
     digest = server("SCRIPT", "LOAD", GET).split()[1].decode()
@@ -211,7 +209,7 @@ def test_a_script_that_was_forgotten_does_not_run_unguarded(
 
 @pytest.fixture(scope="module", params=["valkey", "redis"])
 def pair(request: pytest.FixtureRequest) -> Iterator[list[Server]]:
-    """The engines of two nodes of a shard."""
+    """Yield the engines of two nodes of one shard."""
     binary, options = redis_binary(), []
     if request.param == "valkey":
         binary, options = valkey_binary(), [f"--{lua.PLACE_SETTING}", lua.place_text({"slots": "0-8191"})]
@@ -234,7 +232,7 @@ return count"""
 
 
 @pytest.mark.parametrize("user", [b"default", b"app"])
-def test_a_function_without_keys_finds_ours_and_is_refused_theirs(pair: list[Server], user: bytes) -> None:
+def test_function_without_keys_may_access_only_local_keys(pair: list[Server], user: bytes) -> None:
     server = pair[0]
     server.slots = "0-8191"
     server("FLUSHALL")

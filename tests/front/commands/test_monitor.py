@@ -1,4 +1,4 @@
-"""MONITOR's lines."""
+"""The format of MONITOR's output."""
 
 from azimuth.cluster.front.commands.monitor import quoted
 

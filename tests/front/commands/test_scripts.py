@@ -1,4 +1,4 @@
-"""What scripts read in INFO, on a stock engine."""
+"""The INFO fields that edited scripts see, tested on a stock engine."""
 
 import hashlib
 from collections.abc import Callable, Iterator
@@ -46,16 +46,20 @@ def call() -> Iterator[Call]:
         "(function() end)() return redis.call([[info]])",
     ],
 )
-def test_a_script_reads_the_nodes_place_and_keeps_its_digest(call: Call, script: str) -> None:
+def test_script_reads_the_nodes_info_fields_and_keeps_its_digest(call: Call, script: str) -> None:
     digest = hashlib.sha1(script.encode()).hexdigest()
-    for told in (call("EVAL", script, "0"), call("EVALSHA_RO", digest.upper(), "0")):
-        assert b"\ncluster_enabled:1\r\n" in told and b"\ntcp_port:7001\r\n" in told and b"\nhz:10\r" in told
+    for info_reply in (call("EVAL", script, "0"), call("EVALSHA_RO", digest.upper(), "0")):
+        assert (
+            b"\ncluster_enabled:1\r\n" in info_reply
+            and b"\ntcp_port:7001\r\n" in info_reply
+            and b"\nhz:10\r" in info_reply
+        )
     assert call("SCRIPT", "LOAD", script) == encode_bulk(digest.encode())
     assert call("SCRIPT", "EXISTS", "0" * 40, digest) == b"*2\r\n:0\r\n:1\r\n"
     assert call("SCRIPT", "SHOW", digest) == encode_bulk(script.encode())
 
 
-def test_other_replies_and_errors_are_the_engines(call: Call) -> None:
+def test_other_replies_and_error_lines_are_unchanged(call: Call) -> None:
     text = "\ncluster_enabled:0"
     echoes = "redis.call('info') return redis.call('echo', ARGV[1])"
     assert call("EVAL", echoes, "0", text) == encode_bulk(text.encode())

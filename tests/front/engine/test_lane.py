@@ -1,6 +1,5 @@
-"""A lane gives every reply to its client, in order, and a batch to the gate with the offset that
-covers it.
-"""
+"""A lane delivers every reply to its client in order, and passes each batch to the gate with the offset that
+covers it."""
 
 from collections.abc import Callable
 from typing import Any
@@ -67,7 +66,7 @@ class Receiver:
 def make(
     gate: FakeGate | None, soon: list[Callable[[], None]] | None = None, **options: Any
 ) -> tuple[ClientLane, FakeEngine, list[Offset]]:
-    """`soon`: gets what is to be called when the loop has gone round."""
+    """Create a lane with a fake engine. `soon` collects the callbacks for the next event loop iteration."""
     engine = FakeEngine()
     boundaries: list[Offset] = []
     soon = [] if soon is None else soon
@@ -128,7 +127,7 @@ def test_a_lone_read_of_a_clean_key_does_not_wait_with_its_batch() -> None:
 
 @pytest.mark.parametrize("apart", [True, False])
 def test_the_effects_of_scripts_have_boundaries(apart: bool) -> None:
-    """On either side of each, or of all in a batch; and what one is refused for is said in its turn."""
+    """Boundaries surround each script, or all scripts of a batch. A script's rejection keeps its position."""
     gate = FakeGate()
     lane, engine, _ = make(gate)
     one, two = Receiver(), Receiver()
@@ -153,13 +152,13 @@ def test_the_effects_of_scripts_have_boundaries(apart: bool) -> None:
     assert (one.data, two.data) == (b"+A\r\n-NO\r\n*0\r\n", b"+B\r\n")
 
 
-def test_a_batch_that_came_before_its_effects_waits_a_turn_for_them() -> None:
+def test_batch_answered_before_its_effects_arrive_waits_one_turn() -> None:
     gate = FakeGate()
     gate.clean, gate.tapped = {b"clean"}, Offset(99)
     lane, _, _ = make(gate)
     one = Receiver()
     lane.submit(LoneRead(one, b"clean"), b"A")
-    lane.submit(one, b"B")  # came later, and went with it
+    lane.submit(one, b"B")  # submitted later, in the same batch
     lane.flush()
     lane.on_data(b":1\r\n:2\r\n" + ROLE_100)
     assert one.data == b"" and lane.busy
@@ -174,7 +173,7 @@ def test_a_batch_that_came_before_its_effects_waits_a_turn_for_them() -> None:
 
 
 def test_a_large_batch_has_a_boundary_in_its_middle() -> None:
-    """An entry of the log ends only at a boundary; what is too large for one can't be replicated at all."""
+    """A log entry can end only at a boundary, and effects too large for one entry cannot be replicated."""
     gate = FakeGate()
     lane, engine, boundaries = make(gate)
     one = Receiver()
@@ -197,8 +196,8 @@ def test_a_large_batch_has_a_boundary_in_its_middle() -> None:
     assert engine.sent.endswith(b"next" + role)
 
 
-def test_a_long_batch_has_boundaries_on_its_way() -> None:
-    """Or the engine would send all of it before the node notices that the client takes nothing."""
+def test_batch_of_many_commands_has_intermediate_boundaries() -> None:
+    """Otherwise the engine would send all replies before the node notices that the client is not reading."""
     lane, engine, _ = make(FakeGate())
     for _ in range(200):
         lane.submit(Receiver(), b"+")
@@ -213,7 +212,7 @@ EXECABORT = b"-EXECABORT Transaction discarded because of: BUSY Valkey is busy r
 
 
 def test_refusals_of_a_busy_engine_do_not_wait_for_an_offset() -> None:
-    """It refuses ROLE as well, for as long as the script runs."""
+    """The engine also rejects ROLE for as long as the script runs."""
     gate = FakeGate()
     lane, _, _ = make(gate)
     one, two = Receiver(), Receiver()
@@ -234,7 +233,7 @@ def test_refusals_of_a_busy_engine_do_not_wait_for_an_offset() -> None:
     assert (two.data, two.count) == (EXECABORT, 1)
 
 
-def test_what_a_busy_engine_says_of_itself_does_not_wait_either() -> None:
+def test_reply_without_data_from_a_busy_engine_does_not_wait_for_an_offset() -> None:
     gate = FakeGate()
     lane, _, _ = make(gate)
     client = Receiver()
@@ -245,7 +244,7 @@ def test_what_a_busy_engine_says_of_itself_does_not_wait_either() -> None:
     assert client.data == b"*-1\r\n"
 
 
-def test_what_gathers_behind_an_endless_script_is_refused_like_other_commands() -> None:
+def test_commands_queued_behind_an_endless_script_get_busy() -> None:
     gate = FakeGate()
     lane, engine, _ = make(gate)
     caller, one, two, three = Receiver(), Receiver(), Receiver(), Receiver()
@@ -253,7 +252,7 @@ def test_what_gathers_behind_an_endless_script_is_refused_like_other_commands() 
     lane.flush()
     lane.on_data(b"+OK\r\n" + ROLE_100)  # waits for its commit
     lane.submit(caller, b"SCRIPT")
-    lane.submit(LoneRead(two, b"key"), b"B")  # sent with it
+    lane.submit(LoneRead(two, b"key"), b"B")  # sent in the same batch
     lane.flush()
     sent = engine.sent
     lane.submit(one, b"C")
@@ -276,11 +275,11 @@ def test_what_gathers_behind_an_endless_script_is_refused_like_other_commands() 
     assert (caller.data, two.data, one.data) == (b":1\r\n", b":2\r\n" + BUSY, b"+OK\r\n" + BUSY + b":3\r\n")
 
 
-def test_nothing_is_refused_to_a_lane_that_waits_for_nothing() -> None:
+def test_idle_lane_rejects_no_queued_commands() -> None:
     lane, engine, _ = make(FakeGate())
     one = Receiver()
     lane.submit(one, b"A")
-    lane.refuse_gathered(BUSY)  # it would be sent at once, and the engine may have an end of its script
+    lane.refuse_gathered(BUSY)  # the command is about to be sent, and the script may have ended
     lane.flush()
     assert engine.sent.startswith(b"A") and one.data == b""
 
@@ -289,7 +288,7 @@ def test_nothing_is_refused_to_a_lane_that_waits_for_nothing() -> None:
     "reply",
     [b"+OK\r\n", b"-BUSYKEY Target key name already exists.\r\n", b"-BUSY as k is 1\r\n", b"$%d\r\n%s\r\n"],
 )
-def test_what_may_show_a_write_waits_for_an_offset_and_so_does_what_follows(reply: bytes) -> None:
+def test_reply_that_may_show_a_write_waits_for_an_offset_with_all_later_replies(reply: bytes) -> None:
     gate = FakeGate()
     lane, _, _ = make(gate)
     one = Receiver()
@@ -308,7 +307,7 @@ def test_what_may_show_a_write_waits_for_an_offset_and_so_does_what_follows(repl
     assert (one.data, one.count) == (reply + BUSY, 2)
 
 
-def test_a_closed_lane_delivers_nothing_that_was_parked() -> None:
+def test_closed_lane_does_not_deliver_replies_waiting_in_the_gate() -> None:
     gate = FakeGate()
     lane, engine, _ = make(gate)
     one = Receiver()
@@ -320,7 +319,7 @@ def test_a_closed_lane_delivers_nothing_that_was_parked() -> None:
     assert one.count == 0 and engine.closed
 
 
-def test_the_fronts_own_replies_keep_their_turn() -> None:
+def test_local_replies_keep_their_order() -> None:
     lane, _, _ = make(None)
     one = Receiver()
     lane.submit(one, b"A")
@@ -361,7 +360,7 @@ def test_only_the_last_reply_of_a_block_is_delivered() -> None:
     owners=st.lists(st.integers(0, 2), min_size=12, max_size=12),
     cuts=st.lists(st.integers(1, 6000), max_size=20),
 )
-def test_replies_reach_their_owners_however_they_are_cut(
+def test_replies_reach_their_receivers_however_reads_are_split(
     replies: list[bytes], owners: list[int], cuts: list[int]
 ) -> None:
     gate = FakeGate()
@@ -383,7 +382,7 @@ def test_replies_reach_their_owners_however_they_are_cut(
 
 
 @pytest.mark.parametrize("piece", [1000, 70_000, 200_000])
-def test_a_huge_reply_is_read_in_turns_and_what_follows_too(piece: int) -> None:
+def test_huge_reply_and_later_replies_are_read_in_steps(piece: int) -> None:
     soon: list[Callable[[], None]] = []
     lane, _, _ = make(None, soon)
     one, two = Receiver(), Receiver()
@@ -394,9 +393,9 @@ def test_a_huge_reply_is_read_in_turns_and_what_follows_too(piece: int) -> None:
     stream = huge + b"+OK\r\n"
     for position in range(0, len(stream), piece):
         lane.on_data(stream[position : position + piece])
-    rounds = _go_round(soon)
+    rounds = _run_loop(soon)
     assert one.data == huge and two.data == b"+OK\r\n"
-    if piece > STEP_BYTES:  # smaller ones come in turns by themselves
+    if piece > STEP_BYTES:  # smaller pieces are read at once
         assert rounds >= len(huge) // STEP_BYTES // (TURN_WORK // STEP_WORK)
     lane.submit(two, b"C")
     lane.flush()
@@ -404,7 +403,7 @@ def test_a_huge_reply_is_read_in_turns_and_what_follows_too(piece: int) -> None:
     assert two.data == b"+OK\r\n:1\r\n"
 
 
-def test_a_huge_reply_is_announced_before_it_is_whole() -> None:
+def test_huge_reply_is_announced_before_it_is_complete() -> None:
     soon: list[Callable[[], None]] = []
     lane, _, _ = make(None, soon)
     sizes: list[int] = []
@@ -414,12 +413,12 @@ def test_a_huge_reply_is_announced_before_it_is_whole() -> None:
     lane.on_data(b"$4000000\r\n" + bytes(3_900_000))
     assert max(sizes) > 3_800_000
     sizes.clear()
-    _go_round(soon)
+    _run_loop(soon)
     assert max(sizes) > 3_800_000
 
 
-def _go_round(soon: list[Callable[[], None]]) -> int:
-    """Until nothing is left to do; how often that was."""
+def _run_loop(soon: list[Callable[[], None]]) -> int:
+    """Run event loop iterations until no callback is left, and return their number."""
     rounds = 0
     while soon:
         callbacks, soon[:] = soon[:], []
@@ -430,7 +429,7 @@ def _go_round(soon: list[Callable[[], None]]) -> int:
 
 
 def test_an_invalidation_does_not_wait_for_a_command_that_blocks() -> None:
-    """It came when nothing was under way, and the command before its offset was asked for."""
+    """The invalidation arrives on an idle lane, and the command is submitted before ROLE has been sent."""
     gate, engine, client = FakeGate(), FakeEngine(), Receiver()
     client.only_blocks = True  # type: ignore[attr-defined]
     lane = PushingLane(
@@ -452,7 +451,7 @@ def test_an_invalidation_does_not_wait_for_a_command_that_blocks() -> None:
     assert client.data == invalidation
 
 
-def test_a_transaction_that_the_engine_refused_says_why() -> None:
+def test_transaction_rejected_by_the_engine_reports_the_reason() -> None:
     lane, _, _ = make(None)
     client, queued = Receiver(), Queued()
     refusal = b"-NOPERM User app has no permissions to run the 'set' command\r\n"
@@ -465,7 +464,7 @@ def test_a_transaction_that_the_engine_refused_says_why() -> None:
     assert client.count == 1
 
 
-def test_a_busy_engine_does_not_wait_with_what_it_says_to_a_transaction() -> None:
+def test_busy_error_for_a_transaction_does_not_wait_for_an_offset() -> None:
     gate = FakeGate()
     lane, _, _ = make(gate)
     client, queued = Receiver(), Queued()
@@ -477,15 +476,15 @@ def test_a_busy_engine_does_not_wait_with_what_it_says_to_a_transaction() -> Non
     assert client.data == b"-EXECABORT Transaction discarded because of: " + BUSY[1:]
 
 
-def test_nothing_is_sent_before_the_engine_stands_in_the_right_database() -> None:
-    """A script may keep it busy just then, and it refuses SELECT: what follows would land in database 0."""
+def test_nothing_is_sent_until_select_succeeds() -> None:
+    """An engine that is busy with a script rejects SELECT, and later commands would run in database 0."""
     gate, owing, soon = FakeGate(), list[ClientLane](), list[Callable[[], None]]()
     lane, engine, _ = make(gate, soon, database=3, user="alice", on_role_refused=owing.append)
     select, auth = b"*2\r\n$6\r\nSELECT\r\n$1\r\n3\r\n", b"*3\r\n$4\r\nAUTH\r\n$5\r\nalice\r\n$0\r\n\r\n"
     busy = b"-BUSY Valkey is busy running a script.\r\n"
     client, refused = Receiver(), Receiver()
     lane.submit(refused, b"A")
-    _go_round(soon)
+    _run_loop(soon)
     assert engine.sent == select
     lane.on_data(busy)
     lane.refuse_gathered(busy)
@@ -494,15 +493,15 @@ def test_nothing_is_sent_before_the_engine_stands_in_the_right_database() -> Non
     assert refused.data == busy
     assert owing == [lane] and not lane.asking
     lane.submit(client, b"B")
-    _go_round(soon)
+    _run_loop(soon)
     assert engine.sent == 2 * select
     lane.on_data(busy)
     owing.pop().ask_role()
-    _go_round(soon)
+    _run_loop(soon)
     lane.on_data(b"+OK\r\n")
     assert engine.sent == 3 * select + auth, "a user need not have the right to SELECT"
     lane.on_data(b"+OK\r\n")
-    _go_round(soon)
+    _run_loop(soon)
     assert engine.sent == 3 * select + auth + b"B*1\r\n$4\r\nROLE\r\n"
     lane.on_data(b"+PONG\r\n" + ROLE_100)
     gate.parked[0][1]()

@@ -1,4 +1,5 @@
-"""The command table: keys as the engine's COMMAND GETKEYS finds them, errors in its words, the allow-list."""
+"""The command table: keys match COMMAND GETKEYS, errors match the engine's, and the allow-list is
+complete."""
 
 import random
 import re
@@ -74,7 +75,7 @@ def listed(text: str) -> list[list[bytes]]:
 
 
 def engine_keys(engine_reply: object) -> list[bytes] | None:
-    """What COMMAND GETKEYS says: the keys, [] for none, None if it can't tell from these arguments."""
+    """Interpret a reply to COMMAND GETKEYS: the keys, [] if there are none, or None for invalid arguments."""
     if isinstance(engine_reply, hiredis.ReplyError):
         return [] if "no key arguments" in str(engine_reply) else None
     assert isinstance(engine_reply, list)
@@ -82,7 +83,7 @@ def engine_keys(engine_reply: object) -> list[bytes] | None:
 
 
 def assert_same_keys(engine: StockEngine, engine_table: CommandTable, cases: list[list[bytes]]) -> int:
-    """Returns for how many the engine named keys."""
+    """Assert that the table and the engine find the same keys. Returns the number of cases that have keys."""
     named = 0
     with engine.connect() as connection:
         for args in cases:
@@ -99,7 +100,8 @@ def test_keys_are_those_that_valkey_finds(valkey: StockEngine, table: CommandTab
 
 
 def test_keys_are_those_that_redis_7_finds(redis7: StockEngine) -> None:
-    # Of two STOREs Redis 7 counts both. The command itself only writes to the last, as we and Valkey say.
+    # With two STOREs, Redis 7 reports both keys. The command writes only the last, as Valkey and the table
+    # report.
     cases = [args for args in listed(COMMANDS_WITH_KEYS) if not {b"STORE", b"STOREDIST"} <= set(args)]
     assert assert_same_keys(redis7, read_table(redis7), cases) >= len(cases) - 3
 
@@ -128,7 +130,7 @@ def test_random_arguments_have_the_keys_that_valkey_finds(valkey: StockEngine, t
     assert assert_same_keys(valkey, table, cases) > 500
 
 
-def test_an_odd_number_of_keys_names_none_and_the_engine_refuses_it(
+def test_invalid_key_count_yields_no_keys_and_the_engine_rejects_it(
     valkey: StockEngine, table: CommandTable
 ) -> None:
     with valkey.connect() as connection:
@@ -224,7 +226,7 @@ def test_what_memorydb_refuses_and_what_would_break_the_engine_is_refused(
 
 @pytest.mark.parametrize("loses", [b"redis.set_repl(redis.REPL_NONE) ", b"redis.call('FlushAll') "])
 def test_a_script_that_could_lose_writes_is_refused(table: CommandTable, loses: bytes) -> None:
-    """Its own, or those of keys that are on their way to its shard."""
+    """The script could lose its own writes, or keys that are being migrated to its shard."""
     script = b"return redis.call('set', KEYS[1], ARGV[1])"
     for before in ([b"EVAL"], [b"script", b"LOAD"], [b"FUNCTION", b"LOAD", b"REPLACE"]):
         after = [b"1", b"k", b"data that says flushall"] if before == [b"EVAL"] else []
@@ -280,7 +282,7 @@ def test_every_command_that_may_block_has_a_lane_of_its_own(table: CommandTable)
             assert spec.is_blocking or (spec.variant is not None and spec.variant.is_blocking), spec.name
 
 
-def test_nothing_with_the_admin_flag_passes_but_reading_and_logs(table: CommandTable) -> None:
+def test_only_harmless_admin_commands_are_allowed(table: CommandTable) -> None:
     passing = {spec.full_name for spec in table.all_specs() if "admin" in spec.flags and is_served(spec)}
     harmless = (
         r"acl\|(dryrun|getuser|list|log|users)|client\|(kill|list|no-evict|pause|unblock|unpause)"
@@ -294,7 +296,7 @@ def is_served(spec: CommandSpec) -> bool:
     return spec.disposition is not Disposition.REFUSED
 
 
-def test_each_command_is_classified_once_and_every_one_of_valkey_9_is(table: CommandTable) -> None:
+def test_every_valkey_9_command_is_classified_exactly_once(table: CommandTable) -> None:
     groups = [
         command_table.LOCAL,
         command_table.TRANSACTION,
@@ -365,7 +367,7 @@ def test_names(table: CommandTable) -> None:
     assert not table.lookup(words("eval s 0")).is_keyless
 
 
-def test_odd_spellings_do_not_fill_the_memory(table: CommandTable) -> None:
+def test_cache_of_name_spellings_is_bounded(table: CommandTable) -> None:
     rng = random.Random(1)
     for _ in range(20_000):
         name = "".join(rng.choice((letter, letter.upper())) for letter in "zremrangebyscore").encode()
@@ -385,7 +387,7 @@ def test_odd_spellings_do_not_fill_the_memory(table: CommandTable) -> None:
         [[b"get", b"x", [], 1, 1, 1, [], [], [], []]],
     ],
 )
-def test_a_reply_of_another_shape_is_one_clear_engine_error(reply: object) -> None:
+def test_malformed_command_reply_raises_a_one_line_engine_error(reply: object) -> None:
     with pytest.raises(EngineError, match="COMMAND") as error:
         CommandTable.from_engine(reply)
     assert "\n" not in str(error.value)
@@ -398,7 +400,7 @@ def test_a_resp3_reply_gives_the_same_table(valkey: StockEngine, table: CommandT
     assert resp3.specs == table.specs
 
 
-def test_the_document_says_what_the_table_says(valkey: StockEngine) -> None:
+def test_command_documentation_matches_the_table(valkey: StockEngine) -> None:
     assert command_docs.DOCUMENT.read_text(encoding="utf-8") == command_docs.made_from(valkey), (
         "run `python -m tests.front.command_docs --write`"
     )
@@ -451,14 +453,12 @@ def test_sort_refuses_patterns_that_may_name_keys_of_other_slots(
         (b"return redis.call('get', 'select')", False),
     ],
 )
-def test_a_script_is_judged_by_what_it_calls_not_by_words_in_it(
-    script: bytes, refused: bool, table: CommandTable
-) -> None:
+def test_script_check_ignores_comments_and_strings(script: bytes, refused: bool, table: CommandTable) -> None:
     spec = table.lookup([b"EVAL", script, b"0"])
     assert (spec.disposition is Disposition.REFUSED) == refused
 
 
-def test_in_a_plain_cluster_any_keys_go_together(valkey: StockEngine) -> None:
+def test_plain_cluster_allows_keys_of_different_slots(valkey: StockEngine) -> None:
     with valkey.connect() as connection:
         plain = CommandTable.from_engine(connection.call(b"COMMAND"), together=True)
     for text in ("MSET a 1 b 2", "SORT a BY w_* GET o_*", "EVAL x 2 a b"):

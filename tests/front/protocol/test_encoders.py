@@ -1,4 +1,4 @@
-"""What we encode is what hiredis reads, in both protocols."""
+"""hiredis can parse the output of the RESP encoders, in RESP2 and RESP3."""
 
 import hiredis
 import pytest

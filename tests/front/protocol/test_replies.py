@@ -1,4 +1,4 @@
-"""Replies of engines are cut where they end."""
+"""Engine replies are split at their boundaries."""
 
 import itertools
 
@@ -53,7 +53,7 @@ replies = st.recursive(
 
 @given(st.lists(replies, min_size=1, max_size=5), st.data())
 @settings(deadline=None)
-def test_replies_are_cut_where_they_end(expected: list[bytes], data: st.DataObject) -> None:
+def test_replies_are_split_at_their_boundaries(expected: list[bytes], data: st.DataObject) -> None:
     stream = b"".join(expected)
     position, found = 0, []
     while position < len(stream):
@@ -98,7 +98,7 @@ def test_a_splitter_fed_bytewise_gives_the_same() -> None:
         b"*1\r\nx",
     ],
 )
-def test_what_is_no_reply_is_a_value_error(data: bytes) -> None:
+def test_invalid_reply_raises_value_error(data: bytes) -> None:
     with pytest.raises(ValueError, match="RESP reply"):
         reply_end(data, 0)
     with pytest.raises(ValueError, match="RESP reply"):

@@ -12,7 +12,7 @@ from azimuth.cluster.front.session.effect_limits import CLAIM_BYTES, limit_effec
 
 
 @pytest.fixture(autouse=True)
-def room_for_ten_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+def limit_to_ten_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(effect_limits, "EFFECT_BYTES_MAX", 10 * (CLAIM_BYTES + 20))
 
 

@@ -1,4 +1,4 @@
-"""Whose slow commands the engine tells of."""
+"""Attribution of the engine's slow log entries to clients."""
 
 import hiredis
 
@@ -6,7 +6,7 @@ from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk, encod
 from azimuth.cluster.front.session.slow_log import SlowClients, _fits, _words, for_engine
 
 
-def test_commands_are_known_again_although_the_engine_shortens_them() -> None:
+def test_commands_match_although_the_engine_truncates_them() -> None:
     long, many = b"x" * 200, [b"%d" % number for number in range(40)]
     assert _fits([b"SET", b"k", long[:128] + b"... (72 more bytes)"], [b"SET", b"k", long])
     assert _fits([*many[:31], b"... (9 more arguments)"], many)
@@ -14,20 +14,22 @@ def test_commands_are_known_again_although_the_engine_shortens_them() -> None:
     assert not _fits([b"GET"], [b"GET", b"k"])
 
 
-def test_a_transaction_has_several() -> None:
+def test_transaction_is_split_into_its_commands() -> None:
     raw = hiredis.pack_command(("GET", "a")) + hiredis.pack_command(("GET", "b"))
     assert _words(raw) == [[b"GET", b"a"], [b"GET", b"b"]]
 
 
-def test_what_the_node_says_itself_is_no_entry() -> None:
-    said = (
+def test_the_nodes_own_commands_are_filtered_out() -> None:
+    commands = (
         ["GET", "a"],
         ["ROLE"],
         ["CONFIG", "SET", "maxmemory", "1"],
         ["CLIENT", "ID"],
         ["ACL", "SETUSER", "x"],
     )
-    entries = [[number, 0, 9, list(map(str.encode, words)), b"", b""] for number, words in enumerate(said)]
+    entries = [
+        [number, 0, 9, list(map(str.encode, words)), b"", b""] for number, words in enumerate(commands)
+    ]
     reply = encode_array([_encode(entry) for entry in entries])
 
     def answer(*words: bytes) -> object:
@@ -41,7 +43,7 @@ def test_what_the_node_says_itself_is_no_entry() -> None:
     assert answer(b"COMMANDLOG", b"LEN", b"slow") == 2
 
 
-def test_the_engine_is_asked_for_all_entries_and_judges_mistakes() -> None:
+def test_engine_is_asked_for_all_entries_and_reports_invalid_counts() -> None:
     assert for_engine([b"SLOWLOG", b"GET", b"3"]) == hiredis.pack_command(("SLOWLOG", "GET", "-1"))
     assert for_engine([b"COMMANDLOG", b"LEN", b"slow"]) == hiredis.pack_command(
         ("COMMANDLOG", "GET", "-1", "slow")
