@@ -197,7 +197,7 @@ class AsyncNode:
         deadline = time.monotonic() + BOOT_TIMEOUT_S
         while process.returncode is None:
             with suppress(EngineError):
-                view = await self.link.look(POLL_TIMEOUT_S)
+                view = await self.link.poll(POLL_TIMEOUT_S)
                 self.version, self.engine_pid, self.trouble, self.deaths = view.version, view.pid, "", 0
                 self.log.info("engine_booted", version=view.version, pid=view.pid)
                 return
@@ -210,12 +210,12 @@ class AsyncNode:
 
     # -- watching ------------------------------------------------------------------------------------------
 
-    async def look(self) -> View | None:
+    async def poll(self) -> View | None:
         """Poll the engine's state. Returns None if the engine is not running or does not answer."""
         if not self.engine_pid:
             return None
         try:
-            view = await self.link.look(POLL_TIMEOUT_S)
+            view = await self.link.poll(POLL_TIMEOUT_S)
         except EngineError:
             return None
         return view
@@ -223,7 +223,7 @@ class AsyncNode:
     async def _watch(self) -> None:
         while True:
             await asyncio.sleep(WATCH_S)
-            view = await self.look()
+            view = await self.poll()
             serving = serving_of(view)
             if serving != self._serving:
                 self.log.info(
@@ -262,7 +262,7 @@ class AsyncNode:
         no node can."""
         if to == self.spec.id:
             return await self._lead()
-        view = await self.look()
+        view = await self.poll()
         if view is None or not view.is_primary:
             raise ValueError(f"{self.spec.id} is not the primary of its shard")
         others = [node.id for node in self.shard.nodes if node.id != self.spec.id]
@@ -336,7 +336,7 @@ class AsyncAdmin(_Base):  # type: ignore[misc]  # its base is Any, see above
             engine_deaths=node.deaths,
             uptime_ms=(now_us() - node.started_us) // 1000,
         )
-        view = await node.look()
+        view = await node.poll()
         reply.serving = serving_of(view)
         if view is None:
             if node.engine_pid:

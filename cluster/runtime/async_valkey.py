@@ -95,7 +95,7 @@ def load_links(path: Path, topology: Topology, me: NodeId) -> dict[NodeId, Addre
     except KeyError as error:
         raise ConfigError(f"{path}: nodes.{error.args[0]}: no such node") from None
     except (ValueError, TypeError, AttributeError) as error:
-        raise ConfigError(f"{path}: not a description of links: {error}") from None
+        raise ConfigError(f"{path}: not a valid links file: {error}") from None
     return addresses
 
 
@@ -250,7 +250,7 @@ class EngineLink:
         self._lock = asyncio.Lock()
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
-    async def look(self, timeout_s: float) -> View:
+    async def poll(self, timeout_s: float) -> View:
         """Poll the engine's state. Raises EngineError if the engine is loading or does not answer in time."""
         commands = [
             ("INFO", "server", "persistence", "replication"),

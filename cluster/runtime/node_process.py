@@ -453,7 +453,7 @@ class NodeProcess:
             self._next_sync_marker_us = now + SYNC_MARKER_INTERVAL_US
             self._commands_before, self._commands = self._commands, self.node.clients.commands_seen()
             self.wal.seal()
-            self._parameters.look()
+            self._parameters.poll()
             if self._crash_loop is not None:
                 self._crash_loop.update(self.node.replica.serving, now)
             if not self.history.is_synced:
@@ -522,7 +522,7 @@ class NodeProcess:
             leave(
                 self.node,
                 self._listener,
-                is_asked=self.node.clients.commands_seen() != self._commands_before,
+                has_active_clients=self.node.clients.commands_seen() != self._commands_before,
             )
         )
         self._leaving.add_done_callback(lambda _: self.stop())

@@ -29,22 +29,22 @@ GOODBYE_S: Final = 1.0  # time limit for closing the last connections
 POLL_S: Final = 0.01
 
 
-async def leave(node: Node, listener: Listener | None, *, is_asked: bool) -> None:
-    """Transfer leadership and close all client connections gracefully. `is_asked` means that clients have
-    sent commands recently."""
+async def leave(node: Node, listener: Listener | None, *, has_active_clients: bool) -> None:
+    """Transfer leadership and close all client connections gracefully. `has_active_clients` means that
+    clients have sent commands recently."""
     clients = node.clients
     if node.is_primary:
-        is_asked = True
+        has_active_clients = True
         if not await _hand_over(node):
             return
         await _until_blocked_clients_moved(clients)
     clients.dismiss_all()
-    if is_asked:
+    if has_active_clients:
         await _until_quiet(clients)
     opened = clients.totals.sessions_opened
     if listener is not None:
         await listener.close_gently()
-    if is_asked or clients.totals.sessions_opened != opened:
+    if has_active_clients or clients.totals.sessions_opened != opened:
         await _until_quiet(clients)
     for _ in range(round(GOODBYE_S / POLL_S)):
         for session in list(clients.sessions.values()):

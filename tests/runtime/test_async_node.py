@@ -183,9 +183,9 @@ def test_proxy_addresses_from_the_links_file_appear_in_nodes_conf(tmp_path: Path
     [
         ('{"nodes": {"0001-001": {"host": "x"}}}', r"nodes.0001-001.host: unknown key"),
         ('{"nodes": {"0009-001": {}}}', "nodes.0009-001: no such node"),
-        ('{"nodes": {"0001-001": {"announce_port": "x"}}}', "not a description of links"),
-        ("[]", "not a description of links|unknown key"),
-        ("{", "not a description of links"),
+        ('{"nodes": {"0001-001": {"announce_port": "x"}}}', "not a valid links file"),
+        ("[]", "not a valid links file|unknown key"),
+        ("{", "not a valid links file"),
     ],
 )
 def test_invalid_links_file_gives_a_one_line_error(tmp_path: Path, text: str, error: str) -> None:

@@ -44,25 +44,25 @@ class FakeNode:
     async def close_gently(self) -> None:
         self.did.append("shut")
 
-    def leave(self, *, is_asked: bool) -> "FakeNode":
+    def leave(self, *, has_active_clients: bool) -> "FakeNode":
         node: Any = self
-        asyncio.run(leave(node, node, is_asked=is_asked))
+        asyncio.run(leave(node, node, has_active_clients=has_active_clients))
         return self
 
 
 def test_primary_transfers_leadership_and_then_closes_its_clients() -> None:
-    node = FakeNode(leads=True, successors=2, commands=3).leave(is_asked=False)
+    node = FakeNode(leads=True, successors=2, commands=3).leave(has_active_clients=False)
     assert not node.is_primary and node.commands_left == 0
     assert node.did == ["dismiss", "shut", "silent ones", "disconnect"]
 
 
 def test_replica_waits_only_for_active_clients() -> None:
-    assert FakeNode(leads=False, successors=0, commands=3).leave(is_asked=True).commands_left == 0
-    assert FakeNode(leads=False, successors=0, commands=3).leave(is_asked=False).commands_left == 3
+    assert FakeNode(leads=False, successors=0, commands=3).leave(has_active_clients=True).commands_left == 0
+    assert FakeNode(leads=False, successors=0, commands=3).leave(has_active_clients=False).commands_left == 3
 
 
 def test_primary_without_a_successor_exits_at_once() -> None:
-    assert FakeNode(leads=True, successors=0, commands=3).leave(is_asked=True).commands_left == 3
+    assert FakeNode(leads=True, successors=0, commands=3).leave(has_active_clients=True).commands_left == 3
 
 
 def test_a_primary_stays_until_its_blocked_clients_have_moved() -> None:
@@ -75,7 +75,7 @@ def test_a_primary_stays_until_its_blocked_clients_have_moved() -> None:
 
     async def run() -> None:
         asyncio.get_running_loop().call_later(0.1, finish)
-        await leave(node, node, is_asked=False)
+        await leave(node, node, has_active_clients=False)
 
     asyncio.run(run())
     assert node.did[:2] == ["moved", "dismiss"]

@@ -92,10 +92,10 @@ class AdminPort:
         return self._callers.get(context.peer().rpartition("/")[2], (frozenset(), ""))
 
     async def pass_on(
-        self, outside: asyncio.Transport, heard: Callable[[], bytes], names: frozenset[str]
+        self, outside: asyncio.Transport, received: Callable[[], bytes], names: frozenset[str]
     ) -> None:
         """Proxy the connection `outside` to grpcio's server until either side closes. Reading from `outside`
-        must be paused, and `heard` returns the bytes received from it so far."""
+        must be paused, and `received` returns the bytes received from it so far."""
         loop = asyncio.get_running_loop()
         name = str(next(self._numbers))
         own, ended = self._sockets / name, asyncio.Event()
@@ -110,7 +110,7 @@ class AdminPort:
             if not outside.is_closing():
                 towards_server = _Pipe(inside, ended, _WithoutAcknowledgement())
                 outside.set_protocol(towards_server)
-                towards_server.data_received(heard())
+                towards_server.data_received(received())
                 outside.resume_reading()
                 await ended.wait()
         except OSError:  # the server is closing

@@ -255,7 +255,7 @@ def _message(message: pb.Message) -> PeerMessage:
             leads_to = _index(answer.last_index) if answer.leads else None
             return RecoveryResponse(
                 _term(answer.term),
-                _number(answer.incarnation, "life"),
+                _number(answer.incarnation, "incarnation"),
                 leads_to,
                 answer.recovering,
                 frozenset(NodeId(_name(node, "node")) for node in answer.voters),

@@ -74,12 +74,12 @@ class Wire(asyncio.Protocol):
 
     async def called(self) -> bool:
         """Wait for the request and return whether it is for this stream. If not, reading is paused and
-        `heard` returns all bytes received. Raises CallEnded."""
+        `received` returns all bytes received. Raises CallEnded."""
         while not self._stream.is_open and not self._stream.is_foreign:
             await self._wait_for_input()
         return self._stream.is_open
 
-    def heard(self) -> bytes:
+    def received(self) -> bytes:
         return b"".join(self._received or ())
 
     async def first_message(self) -> bytes:
@@ -186,15 +186,15 @@ class Wire(asyncio.Protocol):
         elif was_blocked and self.has_room:
             self._on_room()
 
-    def _is_wanted(self, data: bytes, heard: list[bytes]) -> bool:
+    def _is_wanted(self, data: bytes, received: list[bytes]) -> bool:
         """Buffer `data`, and return whether the request has arrived and is for this stream."""
-        heard.append(data)
+        received.append(data)
         if self._stream.is_foreign:  # the admin port takes over the connection
             self.transport.pause_reading()
             self._changed.set()
             return False
         if self._stream.ended is None and not self._stream.is_open:
-            if sum(map(len, heard)) > REQUEST_BYTES_MAX:
+            if sum(map(len, received)) > REQUEST_BYTES_MAX:
                 self.abort()
             return False
         self._received = None

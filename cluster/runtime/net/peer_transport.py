@@ -446,7 +446,7 @@ class PeerTransport:
             if is_for_us:
                 await self._exchange(wire)
             elif self._administration is not None:
-                await self._administration.pass_on(wire.transport, wire.heard, names_of(wire.transport))
+                await self._administration.pass_on(wire.transport, wire.received, names_of(wire.transport))
             else:
                 wire.abort()
         except (TimeoutError, CallEnded) as error:

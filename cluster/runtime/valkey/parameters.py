@@ -123,7 +123,7 @@ class ParameterFile:
             return 0, 0
         return found.st_mtime_ns, found.st_ino
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Call `on_change` if the file has changed since the last check. Call this periodically."""
         state = self._state()
         if state != self._seen and state != (0, 0):

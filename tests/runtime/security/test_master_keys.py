@@ -55,8 +55,8 @@ def filled(data: Path, provider: str = "") -> None:
     """Create a data directory with a vote and one log entry that contains MARK."""
     found = opened(data, provider)
     entry = Entry(Index(1), Term(3), EntryKind.EFFECTS, MARK)
-    found.wal._journal.write([(HardState(Term(3), NodeId("0001-002")), [entry])])
-    found.wal._journal.seal()
+    found.wal._writer.write([(HardState(Term(3), NodeId("0001-002")), [entry])])
+    found.wal._writer.seal()
     closed(found)
     unmark(data, RECOVERING_NAME)
 

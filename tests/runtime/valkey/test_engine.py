@@ -198,7 +198,7 @@ def test_an_engine_dies_with_its_killed_node(short_path: Path, guard: str) -> No
 
 
 def test_the_guard_does_not_start_a_program_for_a_dead_parent(tmp_path: Path) -> None:
-    guard = Path(find_engine.__code__.co_filename).with_name("guard.py")
+    guard = Path(find_engine.__code__.co_filename).parents[1] / "guard.py"
     mark = tmp_path / "started"
     argv = [sys.executable, "-I", "-S", str(guard), "signal", "1", "/usr/bin/touch", str(mark)]
     if sys.platform != "linux":

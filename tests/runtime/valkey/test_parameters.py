@@ -39,11 +39,11 @@ def test_changed_configuration_file_is_noticed_once(tmp_path: Path) -> None:
     path.write_text("a")
     changes: list[int] = []
     file = ParameterFile(path, lambda: changes.append(1))
-    file.look()
+    file.poll()
     path.with_suffix(".new").write_text("b")
     os.replace(path.with_suffix(".new"), path)
-    file.look()
-    file.look()
+    file.poll()
+    file.poll()
     path.unlink()
-    file.look()
+    file.poll()
     assert changes == [1]
