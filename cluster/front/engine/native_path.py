@@ -188,9 +188,8 @@ class NativePath:
         self._held = False
         self._slow_us = -1
         self._next_try_us = 0
-        self._round: tuple[int, int] | None = (
-            None  # a pending ReadIndex round, and the reply count that it covers
-        )
+        # A pending ReadIndex round, and the reply count that it covers.
+        self._round: tuple[int, int] | None = None
         self._proven = 0
         self._last_update = (0, 0, 0)  # last passed to the core: committed, end of the lease, proven
         self._settling: list[tuple[int, Receiver]] = []

@@ -104,9 +104,8 @@ class Connection(Client):
         self.since_us = host.now_us()
         self.seconds_idle = 0
         self.bytes_in = self.bytes_out = 0
-        self.farewell = (
-            b""  # sent to a forwarding node so that it disconnects the client (front/engine/forwarding.py)
-        )
+        # Sent to a forwarding node so that it disconnects the client (front/engine/forwarding.py).
+        self.farewell = b""
         self._host = host
         self._transport = transport
         self._command_bytes_max = command_bytes_max
