@@ -55,7 +55,7 @@ class Command(NamedTuple):
 
 
 # One log entry must reach the other zones without delaying heartbeats for an election timeout, even on a busy
-# machine. The measurements are in docs/performance.md, "Large values".
+# machine. The measurements are in docs/reference/performance.md, "Large values".
 COMMAND_BYTES_MAX: Final = 8 << 20
 
 
