@@ -1,9 +1,9 @@
-"""Does a client cost a shard its primary? Large commands and replies on real nodes, with default timeouts.
+"""Measures whether large commands and replies cause failovers, on real nodes with default timeouts.
 
     python benchmarks/large_values.py [ROUNDS [PART_OF_A_NAME ...]]
 
-AZIMUTH_NATIVE=0 measures plain Python. An idle cluster runs beside the one that works: its elections are
-those that the machine causes.
+AZIMUTH_NATIVE=0 measures pure Python. An idle cluster runs as a control: its elections are those that the
+machine causes.
 """
 
 import socket
@@ -17,7 +17,7 @@ import hiredis
 from azimuth.cluster.live.bench.azimuth import OurCluster, our_cluster
 
 MB = 1 << 20
-AFTER_S = 0.4  # replicas apply later, and an election that is due takes a timeout to begin
+AFTER_S = 0.4  # replicas apply later, and an election begins only after a timeout
 
 
 def command(*words: bytes | str | int) -> bytes:
@@ -29,7 +29,7 @@ def script(times: int, call: str) -> bytes:
 
 
 def cases() -> Iterator[tuple[str, list[bytes], list[bytes]]]:
-    """Name, the commands that prepare it, and its own."""
+    """Yield (name, setup commands, measured commands) for each test case."""
     megabyte = f"'APPEND', '{{k}}', string.rep(string.rep('x', 1024), {MB // 1024})"
     pairs = [word for number in range(300_000) for word in (f"{{k}}{number}", 1)]
     members = [command("SADD", "{k}", *range(at, at + 1000)) for at in range(0, 500_000, 1000)]
@@ -52,7 +52,7 @@ def cases() -> Iterator[tuple[str, list[bytes], list[bytes]]]:
 
 
 def execute(cluster: OurCluster, commands: list[bytes]) -> str:
-    """The first error, or nothing."""
+    """Send `commands` to the primary as one pipeline. Return the first error, or "" if all succeed."""
     primary, reader = cluster.primary(), hiredis.Reader()
     try:
         with socket.create_connection((primary.host, primary.port), timeout=60) as connection:

@@ -1,14 +1,14 @@
-"""What an operator's commands cost, on real nodes. It needs a quiet machine.
+"""Measures the cost of operator commands on real nodes. It needs an otherwise idle machine.
 
     python benchmarks/operations.py gaps [ROUNDS [SHARDS]]           write gaps of planned steps
-    python benchmarks/operations.py restore [KEYS [KIND [ROUNDS]]]   restores beside pipelined writes of their
-                                                                     keys: strings, expiring or hashes
+    python benchmarks/operations.py restore [KEYS [KIND [ROUNDS]]]   restore time against pipelined writes of
+                                                                     the keys: strings, expiring or hashes
 
-The gap of a step is the longest time between two acknowledgements, from the command's start to its end, for a
-client that writes one key without a pause. All nodes share one disk here, so a stall of that disk is a gap as
-well. To tell the two apart, a thread syncs a file of its own meanwhile. No step is left out for that.
+The gap of a step is the longest time between two acknowledgements during the command, for a client that
+writes one key continuously. All nodes share one disk here, so a disk stall also causes a gap. To tell the two
+apart, a thread syncs a separate file meanwhile. Steps with a disk stall still count.
 
-A cluster that runs has a client that reads while it is restored.
+During a restore into a running cluster, a client keeps reading from it.
 """
 
 import json
@@ -42,10 +42,10 @@ from azimuth.cluster.live.harness.result import percentile
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slots import key_slot
 
-CONNECTIONS, PIPELINE, VALUE_BYTES = 17, 16, 100  # to each of three shards: the load of P4
+CONNECTIONS, PIPELINE, VALUE_BYTES = 17, 16, 100  # per shard, for three shards: the load of P4
 SYNC_EVERY_S, READ_EVERY_S, LONG_MS = 0.01, 0.01, 50
 WRITES = "pipelined writes"
-KINDS = {  # a write's words before and behind its key, and its reply; b"" is a value
+KINDS = {  # command, arguments after the key (b"" stands for a value), and expected reply
     "strings": (b"SET", [b""], b"+OK\r\n"),
     "expiring": (b"SET", [b"", b"EX", b"86400"], b"+OK\r\n"),
     "hashes": (b"HSET", [b"a", b"", b"b", b""], b":2\r\n"),
@@ -58,7 +58,8 @@ def azimuth(directory: Path, *words: str) -> Any:
 
 
 def longest_sync_ms(ended: threading.Event) -> float:
-    """With what its pause took too long: a virtual machine may stand still as a whole."""
+    """Sync a temporary file repeatedly until `ended` is set, and return the longest sync in ms. Oversleeping
+    between syncs counts too, because a whole virtual machine may stall."""
     longest_s, begin = 0.0, time.monotonic()
     with TemporaryFile() as file:
         while not ended.wait(SYNC_EVERY_S):
@@ -110,7 +111,8 @@ def gaps(rounds: int = 8, shards: int = 1) -> None:
 
 
 def fill_s(ours: OurCluster, keys: int, kind: str) -> float:
-    """How long it takes to write so many. The commands are made beforehand."""
+    """Write `keys` keys of `kind` in pipelines, and return the seconds taken. Building the commands is not
+    timed."""
     name, words, reply = KINDS[kind]
     owners, left = ShardMap(ours.launcher.topology), defaultdict[str, list[bytes]](list)
     for key in map(key_name, range(keys)):
@@ -131,10 +133,10 @@ def fill_s(ours: OurCluster, keys: int, kind: str) -> float:
     while any(awaited.values()):
         for ready, _ in waiting.select():
             link = ready.fileobj
-            heard = link.recv(4096)
-            if not heard or not awaited[link].startswith(heard):
-                sys.exit(f"a write failed, try again on a quieter machine: {heard[:100]!r}")
-            awaited[link] = awaited[link][len(heard) :]
+            received = link.recv(4096)
+            if not received or not awaited[link].startswith(received):
+                sys.exit(f"a write failed, try again on a quieter machine: {received[:100]!r}")
+            awaited[link] = awaited[link][len(received) :]
             if not awaited[link]:
                 send(link, ready.data)
     return time.monotonic() - begin
@@ -142,7 +144,8 @@ def fill_s(ours: OurCluster, keys: int, kind: str) -> float:
 
 @contextmanager
 def read_from(ours: OurCluster) -> Iterator[None]:
-    """By a stock client that never tries again: an error ends the benchmark."""
+    """Read from the cluster during the `with` block, and print the longest wait. The client never retries, so
+    an error ends the benchmark."""
     node, ended = ours.launcher.topology.nodes[0], threading.Event()
 
     def longest_wait_s() -> float:
@@ -165,7 +168,8 @@ def read_from(ours: OurCluster) -> Iterator[None]:
 
 
 def restore_round(keys: int, kind: str) -> dict[str, float]:
-    """Seconds, by what was done."""
+    """Write `keys` keys, snapshot them and restore them in four ways. Return the seconds taken, by step
+    name."""
     with TemporaryDirectory() as store:
         words, new = ("snapshot", "restore", "all", "--store", store), Path(store) / "new"
         with our_cluster(3) as ours:

@@ -1,6 +1,4 @@
-"""`python benchmarks/run.py …` is `azimuth bench …`: the code ships with the package, in
-cluster/live/bench/.
-"""
+"""Runs `azimuth bench` as `python benchmarks/run.py …`. The code is in cluster/live/bench/."""
 
 import sys
 

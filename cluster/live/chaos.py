@@ -1,13 +1,13 @@
 """Generates a random scenario of a given length from a seed.
 
-Every few seconds something breaks, most of the time one thing, now and then two or three that overlap; each
-mends itself before long, so that a run keeps making progress and keeps being hurt. What is drawn is an
-ordinary `Scenario`: it runs, and is judged, like a file.
+A fault is injected every few seconds, usually alone and sometimes overlapping with one or two others. Each
+fault heals soon, so the cluster keeps making progress between faults. The result is an ordinary `Scenario`,
+which is run and checked like a scenario file.
 
-The seed also decides whether the cluster has users and TLS, and whether it is a plain one (`SETUPS`). Its
-limit for commands is always small, and pipelines exceed it now and then.
+The seed also decides whether the cluster has users and TLS, and whether it is a plain cluster (`SETUPS`). The
+limit on command size is always small, and pipelines sometimes exceed it.
 
-Nothing here may lose an acknowledged write. Disks are therefore lost in one zone only.
+No generated scenario may lose an acknowledged write, so disks are lost in one zone only.
 """
 
 import random
@@ -31,12 +31,12 @@ from azimuth.cluster.sim.scenario.schema import (
 from azimuth.cluster.sim.workloads.base import Setup
 
 FIRST_MS: Final = 2_000
-LAST_MS: Final = 6_000  # before the end nothing begins any more
+LAST_MS: Final = 6_000  # no fault starts within this time before the end
 PAUSE_MS: Final = (800, 5_000)  # from one fault to the next
 OVERLAP_PERCENT: Final = 30
-ACKED_A_SECOND: Final = 3  # so little is asked for: shards are away half of the time
+ACKED_A_SECOND: Final = 3  # low, because shards are unavailable half of the time
 _SMALL_LIMIT: Final = Setup(command_bytes_max=COMMAND_BYTES_LEAST, oversized_share=0.02)
-SETUPS: Final = (  # by the seed modulo 4
+SETUPS: Final = (  # indexed by the seed modulo 4
     _SMALL_LIMIT,
     replace(_SMALL_LIMIT, users=True, tls=True),
     replace(_SMALL_LIMIT, users=True, tls=True, plain=True),
@@ -47,9 +47,8 @@ Drawn = tuple[Action, Target, Options, int | None]
 
 
 def draw_chaos(seed: int, duration_ms: int, *, netns: bool = False) -> Scenario:
-    """Draws `duration_ms` of faults for 3 AZs and 3 shards, or one shard if the cluster is plain.
-
-    The same arguments give the same scenario."""
+    """Generate a scenario with `duration_ms` of random faults for 3 AZs and 3 shards (one shard if the
+    cluster is plain). The same arguments give the same scenario."""
     chance = random.Random(f"chaos {seed}")
     setup = SETUPS[seed % len(SETUPS)]
     cluster = ClusterPart(shards=1 if setup.plain else len(SHARDS))
@@ -101,7 +100,7 @@ WORKLOADS: Final = (
 
 
 def _target(chance: random.Random) -> Target:
-    """A zone, a node, or a primary, which hurts most."""
+    """Pick a random fault target: a zone, a node, a shard's primary or that primary's zone."""
     return chance.choice(
         (
             Target("random_az"),
@@ -154,7 +153,7 @@ def _disk_stall(c: random.Random) -> Drawn:
 
 
 def _lose_disk(c: random.Random) -> Drawn:
-    return "lose_disk", Target("az"), Options(), c.randint(300, 3_000)  # `draw_chaos` names the zone
+    return "lose_disk", Target("az"), Options(), c.randint(300, 3_000)  # `draw_chaos` fills in the zone
 
 
 def _clock_jump(c: random.Random) -> Drawn:

@@ -1,21 +1,20 @@
-"""The durability demo: write through a stock client, kill availability zones, and look for what was lost.
+"""The durability demo: write through a stock client, kill availability zones, and check for lost writes.
 
-The story, told by `Demo.run`:
+`Demo.run` does the following:
 
- 1. a cluster of 3 shards × 3 AZs, in a temporary directory on free ports unless one is given;
- 2. three writing processes (cluster/live/clients/demo_worker.py), nine clients, every kind of data;
- 3. SIGKILL every process of one AZ while they write, go on writing, start it again, wait until it has caught
-   up;
- 4. the same with another AZ; both times the AZ with the most primaries among those not yet killed;
- 5. stop writing, read everything back through the client, judge it (cluster/live/clients/demo_check.py), and
-   compare
-    the digests of all replicas of each shard at equal offset.
+1. Start a cluster of 3 shards × 3 AZs, in a temporary directory on free ports unless a directory is given.
+2. Start three writer processes (cluster/live/clients/demo_worker.py) with nine clients and every data type.
+3. SIGKILL every process of one AZ while the clients keep writing, restart the AZ, and wait until it has
+   caught up.
+4. Repeat with another AZ. Both times, pick the AZ with the most primaries among those not yet killed.
+5. Stop writing, read everything back through the client, check it (cluster/live/clients/demo_check.py), and
+   compare the digests of each shard's replicas at the same offset.
 
-The demo fails if anything acknowledged is not there, anything was applied twice, anything refused is there, a
-replica differs, or a zone does not catch up in time. Whatever happens, also Ctrl-C, its processes and files
-go.
+The demo fails if an acknowledged write is missing, a write was applied twice, a refused write is present, a
+replica differs, or a zone does not catch up in time. Its processes and files are always removed, also after
+Ctrl-C.
 
-Left out: it judges no order between clients and injects nothing but SIGKILL; the simulator does.
+Left out: ordering between clients, and faults other than SIGKILL. The simulator covers both.
 """
 
 import secrets
@@ -53,8 +52,8 @@ from azimuth.cluster.types import Az, NodeId, ShardId
 WORKERS = 3
 KILLS = 2
 WARM_UP_S = 2.0
-DOWN_S = 4.0  # an AZ stays dead
-AFTER_S = 1.0  # after catching up
+DOWN_S = 4.0  # how long an AZ stays down
+AFTER_S = 1.0  # how long writing continues after an AZ has caught up
 PAUSE_MS = 4  # between the operations of one client
 ARGV = (sys.executable, "-P", "-m", "azimuth.cluster.live.clients.demo_worker")
 CATCH_UP_TIMEOUT_S = 40.0
@@ -65,12 +64,13 @@ POLL_S = 0.05
 
 
 class DemoFailed(AzimuthError):
-    """The demo could not be carried out (which is not the same as having found a loss)."""
+    """The demo could not run to completion. This does not mean that a write was lost."""
 
 
 @dataclass(slots=True)
 class DemoView:
-    """What a live view shows; replaced values only, read by another thread at any moment."""
+    """The state shown by the live display. Another thread may read it at any time, so values are replaced and
+    never mutated."""
 
     phase: str = "starting the cluster"
     azs: dict[str, str] = field(default_factory=dict)  # az → up, killed, catching up
@@ -79,7 +79,7 @@ class DemoView:
     in_doubt: int = 0
     refused: int = 0
     per_second: float = 0.0
-    events: list[tuple[float, str]] = field(default_factory=list)  # (seconds since the start, what)
+    events: list[tuple[float, str]] = field(default_factory=list)  # (seconds since the start, message)
 
 
 @dataclass(slots=True)
@@ -123,14 +123,15 @@ class DemoResult:
 
 
 class Demo:
-    """One run. `view` changes while `run` goes on; everything is cleaned up when `run` returns or raises."""
+    """One run of the demo. `view` is updated during `run`, which cleans up before it returns or raises."""
 
     def __init__(
         self,
         directory: Path | None = None,
         on_event: Callable[[float, str], None] | None = None,
     ) -> None:
-        """`on_event` hears each event of the view as it comes, with the seconds since the start."""
+        """Prepare a run. `on_event` is called with the seconds since the start and the text of each new
+        event."""
         self.view = DemoView()
         self._begin = time.monotonic()
         self._given_directory = directory
@@ -139,12 +140,12 @@ class Demo:
         self._launcher = Launcher(Path())
         self._admin: AdminClient | None = None
         self._workers = ClientProcesses()
-        self._ran_before = False  # the given cluster ran already, and shall go on
+        self._ran_before = False  # the given cluster was already running and must be left running
         self._written_from_us = 0
         self._rate_from = (0.0, 0)
 
     def run(self) -> DemoResult:
-        """The whole story. Raises AzimuthError if it cannot be told to its end."""
+        """Run all steps of the demo and return the result. Raises AzimuthError if the demo cannot finish."""
         self._begin = time.monotonic()
         with TemporaryClusters() as temporary:
             self._work = temporary.directory
@@ -172,10 +173,10 @@ class Demo:
         for _ in range(KILLS):
             az = self._next_az(killed)
             killed.append(az)
-            catch_up_ms.append(self._lose_and_regain(az))
+            catch_up_ms.append(self._kill_and_restart(az))
         stop_us = now_us()
         self._workers.stop()
-        self._say("writing stopped")
+        self._add_event("writing stopped")
         verdict, gaps_ms = self._judge(self._workers.logs, stop_us)
         digests, equal = self._compare_digests()
         return DemoResult(
@@ -208,7 +209,7 @@ class Demo:
         self._admin = AdminClient(topology.nodes)
         self.view.azs = dict.fromkeys(topology.azs, "up")
         counts = f"{len(topology.nodes)} nodes in {len(topology.azs)} AZs"
-        self._say(f"{counts} serve after {result.seconds:.1f} s")
+        self._add_event(f"{counts} serve after {result.seconds:.1f} s")
 
     def _statuses(self) -> dict[NodeId, admin_pb2.StatusReply]:
         assert self._admin is not None
@@ -219,36 +220,38 @@ class Demo:
                 primaries[answer.shard] = f"{node} ({answer.az})"
         for shard, primary in sorted(primaries.items()):
             if self.view.primaries.get(shard) not in (None, primary):
-                self._say(f"shard {shard}: {primary} is primary now")
+                self._add_event(f"shard {shard}: {primary} is primary now")
         self.view.primaries = primaries
         return answers
 
     def _next_az(self, killed: Sequence[str]) -> Az:
-        """Of the AZs not yet killed the one with the most primaries; the first of equals."""
+        """Return the AZ with the most primaries among those not yet killed. Ties go to the first by name."""
         counts = Counter(answer.az for answer in self._statuses().values() if answer.serving == "primary")
         candidates = [az for az in sorted(self._launcher.topology.azs) if az not in killed]
         return max(candidates, key=lambda az: counts[az])
 
-    def _lose_and_regain(self, az: Az) -> int:
-        """Kill an AZ, write on, start it, wait until it holds everything. Returns the catch-up time, ms."""
+    def _kill_and_restart(self, az: Az) -> int:
+        """Kill an AZ while clients keep writing, restart it, and return the time it took to catch up, in
+        ms."""
         nodes = self._launcher.nodes_of_az(az)
         self._launcher.kill(nodes)
         self._set_az(az, "killed")
-        self._say(f"{az}: SIGKILL to all its processes")
+        self._add_event(f"{az}: SIGKILL to all its processes")
         self._write_for(DOWN_S, f"{az} is dead, writing on")
         begin = time.monotonic()
         self._launcher.start(nodes)
         self._set_az(az, "catching up")
-        self._say(f"{az}: started again")
+        self._add_event(f"{az}: started again")
         self._wait_caught_up(nodes)
         took_ms = round((time.monotonic() - begin) * 1000)
         self._set_az(az, "up")
-        self._say(f"{az}: caught up after {took_ms / 1000:.1f} s")
+        self._add_event(f"{az}: caught up after {took_ms / 1000:.1f} s")
         self._write_for(AFTER_S, "writing")
         return took_ms
 
     def _wait_caught_up(self, nodes: Sequence[NodeId]) -> None:
-        """Until each node's engine has applied what its shard had committed when we first looked."""
+        """Wait until each of `nodes` has applied everything that its shard had committed at the first
+        poll."""
         deadline = time.monotonic() + CATCH_UP_TIMEOUT_S * slowness()
         goals: dict[str, int] = {}
         self._set_phase("waiting until the zone has caught up")
@@ -262,7 +265,7 @@ class Demo:
                 return
             if time.monotonic() > deadline:
                 raise DemoFailed(f"{', '.join(behind)} did not catch up in time")
-            self._look_at_workers()
+            self._update_totals()
             time.sleep(POLL_S)
 
     # -- writing -------------------------------------------------------------------------------------------
@@ -275,7 +278,7 @@ class Demo:
             {
                 "run": run,
                 "worker": worker,
-                # Each begins with another node, so that no one of them must be alive.
+                # Each worker starts with a different node, so no single node has to be alive.
                 "addresses": addresses[worker:] + addresses[:worker],
                 "shards": {shard.id: [[r.first, r.last] for r in shard.slots] for shard in topology.shards},
                 "log": str(self._work / f"history-{worker}"),
@@ -287,17 +290,17 @@ class Demo:
             self._workers.begin(ARGV, job)
         self._workers.wait_first_acks(30 * slowness())
         self._written_from_us = now_us()
-        self._say(f"{WORKERS} processes with {WORKERS * len(topology.shards)} clients write")
+        self._add_event(f"{WORKERS} processes with {WORKERS * len(topology.shards)} clients write")
 
     def _write_for(self, seconds: float, phase: str) -> None:
         self._set_phase(phase)
         end = time.monotonic() + seconds
         while time.monotonic() < end:
             self._statuses()
-            self._look_at_workers()
+            self._update_totals()
             time.sleep(POLL_S)
 
-    def _look_at_workers(self) -> None:
+    def _update_totals(self) -> None:
         totals = self._workers.totals()
         now, (then, acked_then) = time.monotonic(), self._rate_from
         if now - then > 1:
@@ -307,7 +310,7 @@ class Demo:
             totals["acked"], totals["in_doubt"], totals["refused"],
         )  # fmt: skip
 
-    # -- judging -------------------------------------------------------------------------------------------
+    # -- checking the result -------------------------------------------------------------------------------
 
     def _judge(self, histories: Sequence[Path], stop_us: int) -> tuple[Verdict, dict[str, int]]:
         self._set_phase("reading everything back")
@@ -323,7 +326,7 @@ class Demo:
         final = read_back(addresses, {(op.kind, op.key) for op in ops})
         verdict = check(ops, final)
         self.view.acked, self.view.in_doubt = verdict.acked, verdict.in_doubt
-        self._say(f"read back {len(final)} keys: {'all there' if verdict.ok else 'NOT as promised'}")
+        self._add_event(f"read back {len(final)} keys: {'all there' if verdict.ok else 'NOT as promised'}")
         return verdict, longest_gaps_ms(acks, self._written_from_us, stop_us)
 
     def _compare_digests(self) -> tuple[dict[str, dict[str, str]], bool]:
@@ -336,12 +339,12 @@ class Demo:
             found = wait_equal_offsets(self._admin, shard.id, nodes)
             digests[shard.id] = {node: reply.digest for node, reply in sorted(found.items())}
             equal = equal and len({reply.digest for reply in found.values()}) == 1
-        self._say(f"digests of all replicas {'agree' if equal else 'DIFFER'}")
+        self._add_event(f"digests of all replicas {'agree' if equal else 'DIFFER'}")
         return digests, equal
 
-    # -- words and cleaning --------------------------------------------------------------------------------
+    # -- progress and cleanup ------------------------------------------------------------------------------
 
-    def _say(self, text: str) -> None:
+    def _add_event(self, text: str) -> None:
         at_s = time.monotonic() - self._begin
         self.view.events = [*self.view.events, (at_s, text)]
         if self._on_event is not None:
@@ -360,7 +363,7 @@ class Demo:
         if self._given_directory is None or not self._launcher.exists():
             return
         if self._ran_before:
-            self._launcher.start(self._launcher.node_ids())  # what an interrupted demo has killed
+            self._launcher.start(self._launcher.node_ids())  # restart nodes that an interrupted demo killed
         else:
             down(self._launcher)
 
@@ -375,7 +378,8 @@ def has_caught_up(answer: "admin_pb2.StatusReply | None", goals: dict[str, int])
 def wait_equal_offsets(
     admin: AdminClient, shard: ShardId, nodes: Sequence[NodeId]
 ) -> "dict[NodeId, admin_pb2.DigestReply]":
-    """Digests of all nodes at one and the same offset. DemoFailed if they do not meet in time."""
+    """Poll `nodes` until all report a digest at the same offset, and return those digests. Raises DemoFailed
+    on timeout."""
     deadline = time.monotonic() + DIGEST_TIMEOUT_S * slowness()
     while True:
         found = admin.digests(nodes)
@@ -399,7 +403,8 @@ READERS: dict[Kind, Callable[[Any, str], Any]] = {
 
 
 def read_back(addresses: Sequence[tuple[str, int]], places: Iterable[tuple[Kind, str]]) -> Final:
-    """Read every key through the cluster client. Reads may be repeated: they change nothing."""
+    """Read the final value of every key through the cluster client, retrying after errors. Raises DemoFailed
+    on timeout."""
     todo = sorted(places)
     final: dict[tuple[Kind, str], Any] = {}
     deadline = time.monotonic() + READ_TIMEOUT_S * slowness()
@@ -419,7 +424,7 @@ def read_back(addresses: Sequence[tuple[str, int]], places: Iterable[tuple[Kind,
 
 
 def read_batch(client: Any, batch: Sequence[tuple[Kind, str]]) -> dict[tuple[Kind, str], Any]:
-    """Raises what the client raises."""
+    """Read a batch of keys in one pipeline and return their values. Client errors propagate."""
     with client.pipeline() as pipe:
         for kind, key in batch:
             READERS[kind](pipe, key)
@@ -428,7 +433,7 @@ def read_batch(client: Any, batch: Sequence[tuple[Kind, str]]) -> dict[tuple[Kin
 
 
 def as_found(kind: Kind, answer: Any) -> Any:
-    """A client's answer in the form that `demo_check.Final` wants."""
+    """Convert a client's reply to the representation that `demo_check.Final` uses for this kind of key."""
     match kind:
         case "zset" | "geo":
             return {member: str(int(score)) for member, score in answer}

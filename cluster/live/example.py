@@ -1,21 +1,21 @@
-"""Runs an example while a zone is lost, and says what its users saw.
+"""Runs an example application while a zone fails, and reports what its users experienced.
 
 An example is a folder in `examples/` with the application (`app.*`), its simulated users (`users.py`) and a
 README. `users.py` defines
 
-    PROMISE = "..."      # what must hold at the end
-    KEY = "..."          # optional: one that matters most. The zone that serves it is lost
+    PROMISE = "..."      # the guarantee that must hold at the end
+    KEY = "..."          # optional: the most important key; the zone that serves it is killed
     PLAIN = True         # if the program needs a single Redis instead of a cluster
-    PAUSE_S = 0.5        # optional: of a user, between two requests
-    PROGRAMS = "node"    # optional: what must be on the PATH
+    PAUSE_S = 0.5        # optional: a user's pause between two requests
+    PROGRAMS = "node"    # optional: programs that must be on the PATH
 
     class Users:
         def visit(self, user: int, turn: int) -> None: ...    # one request; raises if it was not served
-        def broken(self, done) -> list[str]: ...              # what does not hold, after these (user, turn)
+        def broken(self, done) -> list[str]: ...              # violations, given the served (user, turn)
         def close(self) -> None: ...                          # optional
 
-Each user is a thread. A request that fails is sent again with the same name until it is served, as people and
-programs do. So at the end everything that was asked for must be there, once.
+Each user is a thread. A failed request is retried with the same (user, turn) until it is served, as real
+users and programs do. At the end, every request must therefore have taken effect exactly once.
 """
 
 import ast
@@ -37,10 +37,10 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 
 USERS: Final = 8
-PAUSE_S: Final = 0.02  # of a user, between two requests
-CALM_S: Final = 2.0  # before the zone is lost, and after it is back
+PAUSE_S: Final = 0.02  # a user's pause between two requests
+HEALTHY_S: Final = 2.0  # time without faults before the zone is killed and after it is back
 LOST_S: Final = 4.0
-PATIENCE_S: Final = 60.0  # of a user, with one request
+REQUEST_TIMEOUT_S: Final = 60.0  # how long a user retries one request
 ADDRESS: Final = "REDIS_URL"
 
 
@@ -50,11 +50,11 @@ class Users(Protocol):
 
 
 @dataclass(slots=True)
-class Seen:
-    """By all users."""
+class UserStats:
+    """The requests, errors and longest wait of all simulated users."""
 
     done: list[tuple[int, int]] = field(default_factory=list)
-    in_vain: list[tuple[int, int]] = field(default_factory=list)
+    unserved: list[tuple[int, int]] = field(default_factory=list)
     longest_ms: int = 0
     errors: Counter[str] = field(default_factory=Counter)
     lock: threading.Lock = field(default_factory=threading.Lock)
@@ -64,10 +64,10 @@ class Seen:
 class ExampleResult:
     example: str
     promise: str
-    killed: str | None  # a zone
-    requests: int  # that were served
-    errors: dict[str, int]  # answers that were none, by kind
-    longest_wait_ms: int  # of a request, with all its repetitions
+    killed: str | None  # the zone that was killed
+    requests: int  # number of requests served
+    errors: dict[str, int]  # number of failed attempts, by exception type
+    longest_wait_ms: int  # longest request, including its retries
     broken: list[str]
 
     def as_json(self) -> dict[str, Any]:
@@ -75,7 +75,7 @@ class ExampleResult:
 
 
 def names() -> dict[str, str]:
-    """Every example and its title."""
+    """Return the title of every example, keyed by its name."""
     root = resources.files("azimuth.examples")
     pages = {each.name: each / "README.md" for each in root.iterdir() if (each / "users.py").is_file()}
     return {
@@ -85,7 +85,8 @@ def names() -> dict[str, str]:
 
 
 def constants(name: str) -> dict[str, Any]:
-    """Those of an example's `users`, without importing it: that would connect."""
+    """Return the constants in an example's `users.py`. The file is parsed, because importing it would
+    connect."""
     text = (resources.files("azimuth.examples") / name / "users.py").read_text(encoding="utf-8")
     found: dict[str, Any] = {}
     for each in ast.parse(text).body:
@@ -95,7 +96,7 @@ def constants(name: str) -> dict[str, Any]:
 
 
 def check_packages(name: str) -> None:
-    """ConfigError if a package or a program is missing that the example needs."""
+    """Raise ConfigError if a package or program that the example needs is missing."""
     for program in constants(name).get("PROGRAMS", "").split():
         if shutil.which(program) is None:
             raise ConfigError(f"{name} needs the program {program}: install it, or add it to the PATH")
@@ -110,7 +111,8 @@ def check_packages(name: str) -> None:
 
 @contextmanager
 def opened(name: str) -> Iterator[Users]:
-    """The program and its users. It connects to the address in the environment."""
+    """Import an example and yield its `Users`, which connects to the address in REDIS_URL. Close it on
+    exit."""
     users: Users = importlib.import_module(f"azimuth.examples.{name}.users").Users()
     try:
         yield users
@@ -118,8 +120,12 @@ def opened(name: str) -> Iterator[Users]:
         getattr(users, "close", lambda: None)()
 
 
-def run_example(name: str, kill: str | None, say: Callable[[str], None]) -> ExampleResult:
-    """`kill`: a zone, "" for the one that hurts most, None for none. Raises AzimuthError if it cannot run."""
+def run_example(name: str, kill: str | None, on_progress: Callable[[str], None]) -> ExampleResult:
+    """Run an example on a temporary cluster, kill a zone meanwhile, and check the example's guarantee.
+
+    `kill` is a zone name, "" for the zone that serves the example's KEY, or None to kill nothing. Raises
+    AzimuthError if the example cannot run.
+    """
     if name not in names():
         raise ConfigError(f"no example {name!r}; there are {', '.join(names())}")
     if kill and kill not in DEFAULT_AZS:
@@ -127,43 +133,44 @@ def run_example(name: str, kill: str | None, say: Callable[[str], None]) -> Exam
     check_packages(name)
     known = constants(name)
     plain = bool(known.get("PLAIN"))
-    say("starting a cluster")
+    on_progress("starting a cluster")
     cluster = AzimuthCluster.start(shards=1 if plain else 3, plain=plain)
     try:
         zone = None if kill is None else kill or cluster.az_of(known.get("KEY", ""))
-        stays = next(az for az in cluster.azs if az != zone)  # of its nodes a program may know one alone
+        stays = next(az for az in cluster.azs if az != zone)  # the program may know only one node
         host, port = cluster.addresses_in(stays)[0]
         os.environ[ADDRESS] = f"redis://{host}:{port}" + ("/1" if plain else "")
         with opened(name) as users:
-            seen = use(users, lambda: break_zone(cluster, zone, say), known.get("PAUSE_S", PAUSE_S))
-            say("checking the promise")
-            broken = users.broken(seen.done)
-        broken += [f"request {turn} of user {user} was never served" for user, turn in seen.in_vain]
-        promise, errors = known["PROMISE"], dict(seen.errors)
-        return ExampleResult(name, promise, zone, len(seen.done), errors, seen.longest_ms, broken)
+            stats = use(users, lambda: break_zone(cluster, zone, on_progress), known.get("PAUSE_S", PAUSE_S))
+            on_progress("checking the promise")
+            broken = users.broken(stats.done)
+        broken += [f"request {turn} of user {user} was never served" for user, turn in stats.unserved]
+        promise, errors = known["PROMISE"], dict(stats.errors)
+        return ExampleResult(name, promise, zone, len(stats.done), errors, stats.longest_ms, broken)
     finally:
         cluster.close()
 
 
-def break_zone(cluster: AzimuthCluster, zone: str | None, say: Callable[[str], None]) -> None:
-    say(f"{USERS} users are at work")
-    time.sleep(CALM_S)
+def break_zone(cluster: AzimuthCluster, zone: str | None, on_progress: Callable[[str], None]) -> None:
+    on_progress(f"{USERS} users are at work")
+    time.sleep(HEALTHY_S)
     if zone is not None:
-        say(f"{zone} is killed")
+        on_progress(f"{zone} is killed")
         cluster.kill_az(zone)
         time.sleep(LOST_S)
-        say(f"{zone} starts again")
+        on_progress(f"{zone} starts again")
         cluster.start_az(zone)
         cluster.wait_healthy()
-        say(f"{zone} has caught up")
-    time.sleep(CALM_S)
+        on_progress(f"{zone} has caught up")
+    time.sleep(HEALTHY_S)
 
 
-def use(users: Users, meanwhile: Callable[[], None], pause_s: float = PAUSE_S) -> Seen:
-    """What so many users saw while that happened."""
-    seen, over = Seen(), threading.Event()
+def use(users: Users, meanwhile: Callable[[], None], pause_s: float = PAUSE_S) -> UserStats:
+    """Run the simulated users while `meanwhile` executes, and return their requests, errors and longest
+    wait."""
+    stats, over = UserStats(), threading.Event()
     threads = [
-        threading.Thread(target=_simulate_user, args=(user, users, pause_s, seen, over), daemon=True)
+        threading.Thread(target=_simulate_user, args=(user, users, pause_s, stats, over), daemon=True)
         for user in range(USERS)
     ]
     for thread in threads:
@@ -174,29 +181,29 @@ def use(users: Users, meanwhile: Callable[[], None], pause_s: float = PAUSE_S) -
         over.set()
     for thread in threads:  # do not wait for them after Ctrl-C
         thread.join()
-    return seen
+    return stats
 
 
-def _simulate_user(user: int, users: Users, pause_s: float, seen: Seen, over: threading.Event) -> None:
-    """One user, until it is over and the last request is served."""
+def _simulate_user(user: int, users: Users, pause_s: float, stats: UserStats, over: threading.Event) -> None:
+    """Send one user's requests, retrying each until it is served or times out. Stop when `over` is set."""
     turn = 0
     while not over.wait(pause_s):
         turn += 1
         began = time.monotonic()
-        while not _served(users, user, turn, seen):
-            if time.monotonic() - began > PATIENCE_S * slowness():
-                seen.in_vain.append((user, turn))
+        while not _served(users, user, turn, stats):
+            if time.monotonic() - began > REQUEST_TIMEOUT_S * slowness():
+                stats.unserved.append((user, turn))
                 return
-            time.sleep(PAUSE_S)  # before it tries again
-        seen.done.append((user, turn))
-        seen.longest_ms = max(seen.longest_ms, int((time.monotonic() - began) * 1000))
+            time.sleep(PAUSE_S)  # before the retry
+        stats.done.append((user, turn))
+        stats.longest_ms = max(stats.longest_ms, int((time.monotonic() - began) * 1000))
 
 
-def _served(users: Users, user: int, turn: int, seen: Seen) -> bool:
+def _served(users: Users, user: int, turn: int, stats: UserStats) -> bool:
     try:
         users.visit(user, turn)
         return True
-    except Exception as error:  # whatever a program's users get to see
-        with seen.lock:
-            seen.errors[type(error).__name__] += 1
+    except Exception as error:  # any error that a real user would see
+        with stats.lock:
+            stats.errors[type(error).__name__] += 1
         return False

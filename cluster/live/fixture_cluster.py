@@ -1,10 +1,10 @@
 """The cluster that the pytest plugin provides. Its real nodes belong to one process and end with it.
 
-Its directory is a temporary one, its ports are free ones, and all is gone after `close`
-(live/harness/temporary.py). Methods that change the cluster are for one thread; `az_of`, `primary` and
-`client` may be called from any.
+It uses a temporary directory and free ports, and `close` removes everything (live/harness/temporary.py).
+Methods that change the cluster must be called from one thread; `az_of`, `primary` and `client` may be called
+from any thread.
 
-Left out: links. `azimuth az isolate --dir` works on `directory`.
+Left out: network faults. Use `azimuth az isolate --dir` on `directory` for those.
 """
 
 import threading
@@ -42,7 +42,8 @@ _make_node: Any = redis.cluster.ClusterNode  # redis-py is only half annotated
 
 
 class AzimuthCluster:
-    """Shards over three AZs, two replicas each. `start` makes one; `close` is due, whatever happens."""
+    """A temporary cluster whose shards span three AZs with two replicas each. Create it with `start`, and
+    always call `close`."""
 
     def __init__(self) -> None:
         self._temporary = TemporaryClusters()
@@ -60,10 +61,11 @@ class AzimuthCluster:
         *,
         plain: bool = False,
     ) -> "AzimuthCluster":
-        """Returns when every shard serves. Raises AzimuthError; then nothing remains.
+        """Start a cluster and return it once every shard serves. Raises AzimuthError, after cleaning up, on
+        failure.
 
-        `hosts` are addresses of this machine for AZs that shall have one of their own. `plain`: it looks like
-        one Redis, and has one shard.
+        `hosts` maps AZs to the local addresses that they should listen on. With `plain`, the cluster has one
+        shard and looks like a single Redis server.
         """
         cluster = cls()
         try:
@@ -75,7 +77,7 @@ class AzimuthCluster:
 
     def _up(self, options: UpOptions, hosts: Mapping[str, str]) -> None:
         def adjust(config: ClusterConfig) -> ClusterConfig:
-            if given() is None:  # else it is in the plan
+            if given() is None:  # otherwise the plan already has scaled timeouts
                 config = patient(config, measured())
             return replace(config, topology=placed(config.topology, hosts))
 
@@ -86,34 +88,35 @@ class AzimuthCluster:
             wait_until(partial(knows_all_slots, host, port), f"{host}:{port} knows all primaries")
 
     def close(self) -> None:
-        """End every process and delete the directory. Idempotent. An interrupt waits until it is done."""
-        with uninterrupted(), ExitStack() as undo:  # last one first, each whatever becomes of the others
+        """Stop every process and delete the directory. Idempotent. Ctrl-C is deferred until cleanup is
+        done."""
+        with uninterrupted(), ExitStack() as undo:  # runs in reverse order, even if a step fails
             undo.callback(self._temporary.close)
             undo.callback(self._admin.close)
             for client in self._clients:
                 undo.callback(client.close)
             self._clients = []
 
-    # -- where it is ---------------------------------------------------------------------------------------
+    # -- addresses and topology ----------------------------------------------------------------------------
 
     @property
     def directory(self) -> Path:
-        """For `azimuth ... --dir`, and `nodes/*/node.log`."""
+        """The cluster's directory, for `azimuth ... --dir` and for reading `nodes/*/node.log`."""
         return self._launcher.directory
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
-        """Host and port of every node that serves clients."""
+        """The host and port of every node that serves clients."""
         return [(n.host, n.port) for n in self._launcher.topology.nodes if not n.journal_only]
 
     @property
     def startup_nodes(self) -> list[Any]:
-        """The same as redis-py's ClusterNodes."""
+        """The nodes that serve clients, as redis-py ClusterNode objects."""
         return [_make_node(host, port) for host, port in self.addresses]
 
     @property
     def url(self) -> str:
-        """Of one node, for clients that find the others by themselves."""
+        """The redis:// URL of one node, for clients that discover the other nodes themselves."""
         host, port = self.addresses[0]
         return f"redis://{host}:{port}"
 
@@ -126,21 +129,24 @@ class AzimuthCluster:
         return sorted(shard.id for shard in self._launcher.topology.shards)
 
     def addresses_in(self, az: str) -> list[tuple[str, int]]:
-        """Those of one AZ. ConfigError if there is no such AZ."""
+        """Return the host and port of the nodes in `az` that serve clients. Raises ConfigError for an unknown
+        AZ."""
         nodes = [self._launcher.node(node) for node in self._launcher.nodes_of_az(az)]
         return [(node.host, node.port) for node in nodes if not node.journal_only]
 
     def client(self, **options: Any) -> Any:
-        """A redis-py RedisCluster that never sends a command twice by itself; closed with the cluster.
+        """Return a redis-py RedisCluster that never resends a command by itself. It is closed with the
+        cluster.
 
-        `options` are redis-py's.
+        `options` are passed to redis-py.
         """
         client = wait_for_client(self.addresses, **options)
         self._clients.append(client)
         return client
 
     def primary(self, shard: str = "0001") -> str:
-        """The node that serves the shard now; waits until one does. ConfigError if there is no such shard."""
+        """Return the id of the shard's primary, waiting until it has one. Raises ConfigError for an unknown
+        shard."""
         if shard not in self.shards:
             raise ConfigError(f"no shard {shard!r}; this cluster has {', '.join(self.shards)}")
         found: list[str] = []
@@ -153,12 +159,12 @@ class AzimuthCluster:
         return found[0]
 
     def shard_of(self, key: str | bytes) -> str:
-        """The shard that owns the key's slot."""
+        """Return the id of the shard that owns the key's slot."""
         slot = key_slot(key if isinstance(key, bytes) else key.encode())
         return self._launcher.topology.shard_of_slot(slot).id
 
     def az_of(self, key: str | bytes) -> str:
-        """The AZ of the primary that serves the key now; waits until there is one."""
+        """Return the AZ of the primary that serves the key, waiting until there is a primary."""
         return self._launcher.node(self.primary(self.shard_of(key))).az
 
     def _overview(self) -> list[dict[str, Any]]:
@@ -169,18 +175,18 @@ class AzimuthCluster:
     # -- failure and repair --------------------------------------------------------------------------------
 
     def kill_az(self, az: str) -> None:
-        """SIGKILL every process of the AZ. The caller must start it again. ConfigError if there is no such
-        AZ.
-        """
+        """Send SIGKILL to every process of the AZ. The caller must restart it. Raises ConfigError for an
+        unknown AZ."""
         self._launcher.kill(self._launcher.nodes_of_az(az))
 
     def start_az(self, az: str) -> None:
-        """Start what of the AZ does not run; `wait_healthy` waits until it has caught up."""
+        """Start the AZ's stopped nodes. Call `wait_healthy` to wait until they have caught up."""
         self._launcher.start(self._launcher.nodes_of_az(az))
 
     @contextmanager
     def az_down(self, az: str) -> Iterator[str]:
-        """The AZ is killed inside, and has come back and caught up afterwards."""
+        """Kill the AZ for the duration of the `with` block, then restart it and wait until it has caught
+        up."""
         self.kill_az(az)
         try:
             yield az
@@ -189,8 +195,7 @@ class AzimuthCluster:
             self.wait_healthy()
 
     def replace_node(self, node: str) -> str:
-        """A new node, at an address of its own, takes the place of this one, which may be dead. Returns its
-        id."""
+        """Replace `node`, which may be dead, with a new node at a new address. Return the new node's id."""
         try:
             return replace_node(self._launcher, node, lambda text: None).node.id
         finally:
@@ -199,21 +204,21 @@ class AzimuthCluster:
                 self._admin = self._launcher.admin()
 
     def repair(self) -> None:
-        """Start every node that does not run, and wait until all have caught up."""
+        """Start every stopped node, and wait until all nodes have caught up."""
         self._launcher.start(self._launcher.node_ids())
         self.wait_healthy()
 
     def wait_healthy(self, timeout_s: float = HEAL_TIMEOUT_S) -> None:
-        """Every shard has a primary, every node runs, every replica has all that was committed
-        when this began.
+        """Wait until every shard has a primary, every node runs, and every replica has applied all writes
+        that were committed before this call.
 
-        Clients may go on writing. Raises LaunchError at the timeout.
+        Clients may keep writing meanwhile. Raises LaunchError on timeout.
         """
-        targets: dict[str, int] = {}  # by shard: what its replicas must have
+        targets: dict[str, int] = {}  # by shard: the offset that its replicas must reach
         wait_until(lambda: has_caught_up(self._overview(), targets), "all nodes have caught up", timeout_s)
 
     def flush(self) -> None:
-        """Delete every key; returns when each shard has acknowledged it."""
+        """Delete every key, and wait until each shard has acknowledged the flush."""
         for shard in self.shards:
             wait_until(partial(self._flush_shard, shard), f"shard {shard} is empty")
 
@@ -223,7 +228,7 @@ class AzimuthCluster:
             try:
                 return bool(node.flushall())
             except REDIS_ERRORS:
-                return False  # it has just lost its role, perhaps: flushing twice does no harm
+                return False  # the node may no longer be primary; a second flush is harmless
 
 
 def wait_for_client(addresses: list[tuple[str, int]], **options: Any) -> Any:
@@ -233,7 +238,7 @@ def wait_for_client(addresses: list[tuple[str, int]], **options: Any) -> Any:
         try:
             made.append(connect(addresses, **options))
         except REDIS_ERRORS:
-            return False  # it asks some node for the slots, and that one may just have died
+            return False  # the node that the client asked for the slot map may have just died
         return True
 
     wait_until(connected, "a client connects")
@@ -241,7 +246,7 @@ def wait_for_client(addresses: list[tuple[str, int]], **options: Any) -> Any:
 
 
 def placed(topology: Topology, hosts: Mapping[str, str]) -> Topology:
-    """The same topology with the nodes of some AZs at hosts of their own."""
+    """Return a copy of `topology` in which the nodes of each AZ in `hosts` use that AZ's host."""
     shards = tuple(
         replace(shard, nodes=tuple(replace(node, host=hosts.get(node.az, node.host)) for node in shard.nodes))
         for shard in topology.shards
@@ -250,7 +255,10 @@ def placed(topology: Topology, hosts: Mapping[str, str]) -> Topology:
 
 
 def knows_all_slots(host: str, port: int) -> bool:
-    """A node learns the other shards' leaders shortly after its start; a client that asks earlier fails."""
+    """Return whether the node's CLUSTER SLOTS reply covers every slot.
+
+    A node learns the other shards' leaders shortly after it starts, and a client that connects earlier fails.
+    """
     try:
         with redis.Redis(host=host, port=port, socket_timeout=5) as client:
             rows: Any = client.execute_command("CLUSTER", "SLOTS")
@@ -260,7 +268,7 @@ def knows_all_slots(host: str, port: int) -> bool:
 
 
 def wait_until(true: Callable[[], bool], what: str, timeout_s: float = HEAL_TIMEOUT_S) -> None:
-    """Poll a condition. Raises LaunchError at the timeout."""
+    """Poll a condition until it is true. Raises LaunchError on timeout."""
     timeout_s *= slowness()
     deadline = time.monotonic() + timeout_s
     while not true():

@@ -2,8 +2,8 @@
 
     pytest --azimuth
 
-`azimuth_cluster` is a cluster of real nodes for the whole session, `az_failure` takes one of its AZs away for
-a while. docs/testing-your-app.md shows both.
+`azimuth_cluster` is a cluster of real nodes for the whole session, `az_failure` kills one of its AZs
+temporarily. docs/testing-your-app.md shows both.
 
 The plugin is loaded into every pytest run wherever azimuth is installed. So it imports nothing but pytest
 until a test asks for a cluster, and without `--azimuth` the fixtures skip.
@@ -58,7 +58,8 @@ def pytest_report_header(config: pytest.Config) -> str | None:
 
 @pytest.fixture(scope="session")
 def azimuth_cluster(request: pytest.FixtureRequest) -> "Iterator[AzimuthCluster]":
-    """A real cluster over three AZs on free ports, in a temporary directory; ended with the session."""
+    """A real cluster over three AZs, on free ports in a temporary directory. It lasts for the test
+    session."""
     if not request.config.getoption("azimuth"):
         pytest.skip(SKIPPED)
     from azimuth.cluster.errors import AzimuthError
@@ -76,10 +77,11 @@ def azimuth_cluster(request: pytest.FixtureRequest) -> "Iterator[AzimuthCluster]
 
 @pytest.fixture
 def az_failure(azimuth_cluster: "AzimuthCluster") -> Iterator[AzFailure]:
-    """`with az_failure("az-a"):` or `with az_failure(of="some:key"):`, the AZ that serves that key.
+    """A context manager that kills an AZ: `with az_failure("az-a"):`, or `with az_failure(of="some:key"):`
+    for the AZ that serves a key.
 
-    Every process of the AZ gets SIGKILL on entering. On leaving it is started again and has caught up. The
-    value of the `with` is the AZ's name. Whatever the test did, all AZs are back at its end.
+    On entry, every process of the AZ gets SIGKILL. On exit, the AZ is restarted and has caught up. The `with`
+    statement yields the AZ's name. All AZs are running again after the test, whatever the test did.
     """
 
     def failure(az: str | None = None, *, of: str | bytes | None = None) -> AbstractContextManager[str]:

@@ -1,20 +1,19 @@
-"""Runs a scenario file on real processes: real nodes, real Valkey, real clients, and the checkers of the
-simulator on what the clients saw.
+"""Runs a scenario file with real nodes, real Valkey and real clients, and applies the simulator's checkers to
+the clients' history.
 
-The rules of a file are those of `cluster/sim/scenario/steps.py`; this module provides its `Scene` in real
-time. One thread does everything that is done to the cluster, in the order in which it falls due: a heap of
-times, like the simulator's, but with waiting. A fault that takes its time (a kill waits until the processes
-are gone) delays what comes after it; the record holds when each really began. A second thread asks all nodes
-for their state, since a paused node blocks the caller.
+`cluster/sim/scenario/steps.py` defines what a file means; this module implements its `Scene` in real time.
+One thread performs all actions on the cluster in the order in which they are due, from a heap of timers. A
+slow action (a kill waits until the processes are gone) delays later ones, so the record stores when each
+really began. A second thread polls the status of all nodes, because a paused node blocks the caller.
 
-Where a step waits for a condition and the machine is slow, the run goes on longer than the file says, within
-bounds: a step that never began would have tested nothing.
+If a step waits for a condition and the machine is slow, the run is extended beyond the file's duration, up to
+a limit: a step that never began would have tested nothing.
 
-A run goes: start the cluster, start the clients, wait until each of them got something done, let steps
-happen for `duration_ms`, let the clients end, heal everything, wait until every shard serves and all nodes
-have caught up, read every key back, compare the replicas' digests, judge.
+The phases of a run: start the cluster, start the clients, wait for a first acknowledgement in each client
+process, run the steps for `duration_ms`, stop the clients, heal everything, wait until every shard serves and
+all nodes have caught up, read every key back, check the history, and compare the replicas' digests.
 
-Whatever ends a run, also Ctrl-C or SIGKILL, its processes, namespaces, mounts and files go with it.
+However a run ends, even by Ctrl-C or SIGKILL, its processes, namespaces, mounts and files are removed.
 """
 
 import heapq
@@ -50,15 +49,15 @@ from azimuth.cluster.sim.scenario.steps import DISTURBING, StepRunner
 from azimuth.cluster.sim.workloads.history import DIVERGED, Violation
 from azimuth.cluster.types import NodeId, ShardId
 
-LOOK_S = 0.1  # how often conditions and nodes are looked at
+POLL_S = 0.1  # interval for polling conditions and nodes
 SUPERVISE_S = 0.3
 ENGINE_AWAKE_US = 30_000  # between two stalls of a slow engine
 FIRST_ACK_TIMEOUT_S = 60.0
 SERVE_TIMEOUT_S = 60.0
 DIGEST_TIMEOUT_S = 60.0
-RESTART_PAUSE_S = 1.0  # a supervisor does not start what ends at once again and again
-GOALS_US_MAX = 2_000_000  # an older look at what was committed counts no more
-LATE_US_MAX = 60_000_000  # how long a step is waited for: a busy machine takes its time
+RESTART_PAUSE_S = 1.0  # minimum time between two restarts of a node that keeps exiting
+GOALS_US_MAX = 2_000_000  # commit offsets from a poll older than this are ignored
+LATE_US_MAX = 60_000_000  # how long the run waits for late steps on a busy machine
 
 
 @dataclass(slots=True)
@@ -70,11 +69,11 @@ class View:
     acked: int = 0
     failed: int = 0
     in_doubt: int = 0
-    says: list[tuple[float, str]] = field(default_factory=list)  # (seconds since the start, what)
+    says: list[tuple[float, str]] = field(default_factory=list)  # (seconds since the start, message)
 
 
 class StatusWatch(threading.Thread):
-    """Asks every node again and again, and keeps the newest answers."""
+    """A thread that polls the status of every node and keeps the latest replies."""
 
     def __init__(self, cluster: LiveCluster) -> None:
         super().__init__(name="status", daemon=True)
@@ -86,7 +85,7 @@ class StatusWatch(threading.Thread):
         with self._cluster.launcher.admin() as admin:
             while not self._over.is_set():
                 self.answers = self._cluster.statuses(admin)
-                self._over.wait(LOOK_S)
+                self._over.wait(POLL_S)
 
     def end(self) -> None:
         self._over.set()
@@ -94,8 +93,8 @@ class StatusWatch(threading.Thread):
 
 
 class LiveScene:
-    """Real time and real processes as a place where steps happen
-    (`azimuth.cluster.sim.scenario.steps.Scene`)."""
+    """The `Scene` (cluster/sim/scenario/steps.py) that runs a scenario's steps on real processes in real
+    time."""
 
     def __init__(
         self, cluster: LiveCluster, watch: StatusWatch, chance: random.Random, record: Record
@@ -113,7 +112,7 @@ class LiveScene:
 
     @property
     def topology(self) -> Topology:
-        """Replicas come and go."""
+        """The cluster's current topology, which changes when replicas are added or removed."""
         return self._cluster.topology
 
     def now_us(self) -> int:
@@ -122,11 +121,11 @@ class LiveScene:
     def after(self, delay_us: int, callback: Callable[[], None]) -> None:
         heapq.heappush(self._due, (now_us() + delay_us, next(self._order), callback))
 
-    def watch(self, look: Callable[[], None]) -> None:
-        self.after(int(LOOK_S * 1e6), look)
+    def watch(self, check: Callable[[], None]) -> None:
+        self.after(int(POLL_S * 1e6), check)
 
     def run_until(self, end_us: int) -> None:
-        """Do what falls due until then."""
+        """Run scheduled callbacks as they become due, until the time `end_us`."""
         while (now := now_us()) < end_us:
             if self._due and self._due[0][0] <= now:
                 heapq.heappop(self._due)[2]()
@@ -134,15 +133,17 @@ class LiveScene:
             next_us = self._due[0][0] if self._due else end_us
             time.sleep(max(0.0, min(next_us, end_us) - now) / 1e6)
 
-    # -- what can be seen ------------------------------------------------------------------------------
+    # -- cluster state -------------------------------------------------------------------------------------
 
     def serving(self) -> bool:
         return all(self.primaries_of(shard.id) for shard in self.topology.shards)
 
     def caught_up(self) -> bool:
-        """Whether all live nodes have applied what was committed when we looked before: while clients write,
-        no replica has ever applied everything."""
-        answers = self._cluster.statuses()  # of now: an older one may be of before the fault
+        """Return whether all running nodes have applied what was committed at the previous call.
+
+        The earlier commit offsets are the target because replicas always lag while clients write.
+        """
+        answers = self._cluster.statuses()  # poll now: cached replies may predate the fault
         goals = self._goals if now_us() - self._goals_us <= GOALS_US_MAX else {}
         self._goals_us = now_us()
         self._goals = {
@@ -167,14 +168,14 @@ class LiveScene:
         leads = (a for a in answers.values() if a.shard == shard and a.raft_role == "leader")
         return next((NodeId(a.node) for a in leads), None)
 
-    # -- what is done ----------------------------------------------------------------------------------
+    # -- actions -------------------------------------------------------------------------------------------
 
     def note(self, step: Step, nodes: Sequence[NodeId]) -> None:
         hit: list[ShardId] = []
         if step.action in DISTURBING or step.action == "transfer":
             primaries = {shard.id: self.primary_of(shard.id) for shard in self.topology.shards}
             hit = [shard for shard, primary in primaries.items() if primary in nodes]
-        # Of `heal`: all links.
+        # A `heal` without a target applies to all links, so it lists no nodes.
         named = tuple(nodes) if step.target is not None or step.action == "cut" else ()
         self._record.steps.append(StepDone(now_us(), None, step, named, tuple(hit)))
         self.on_step(step, named)
@@ -202,7 +203,8 @@ class LiveScene:
         return start
 
     def _slow_engines(self, nodes: Sequence[NodeId], stall_us_max: int) -> Undo:
-        """Stops and resumes the engines of these nodes in turn, until it is undone or the run ends."""
+        """Stop and resume the engines of `nodes` repeatedly, until the returned function is called or the run
+        ends."""
         chance = random.Random(self.chance.random())  # the number of stalls must not change other draws
         is_slow = True
 
@@ -226,7 +228,7 @@ class LiveScene:
         return self._cluster.transfer(primary)
 
     def _ending(self, undo: Undo) -> Undo:
-        """The same, and the record says when the fault was over."""
+        """Wrap `undo` so that calling it also records the end time of the most recent step."""
         done = self._record.steps[-1]
 
         def end() -> None:
@@ -236,7 +238,8 @@ class LiveScene:
         return end
 
     def _end_others(self, actions: Sequence[str], nodes: Sequence[NodeId] | None) -> None:
-        """A step that ends what others have begun, for the record."""
+        """Record that the open steps with one of `actions` have ended now: those on `nodes`, or all if it is
+        None."""
         for done in self._record.steps:
             named = nodes is None or set(done.nodes) <= set(nodes)
             if done.step.action in actions and done.until_us is None and named:
@@ -252,14 +255,14 @@ ENDS: dict[str, tuple[str, ...]] = {
 
 
 class LiveRun:
-    """One run of one scenario. `view` changes while `run` goes on."""
+    """One run of one scenario on real processes. `view` is updated during `run`."""
 
     def __init__(
         self, scenario: Scenario, *, seed: int, durability: Durability = "journal", netns: bool = False,
         keep: Path | None = None, ports: Sequence[int] = BASE_PORTS,
     ) -> None:  # fmt: skip
-        """`keep`: a directory in which the logs of nodes and operations outlive the run. `ports`: where its
-        nodes listen for clients."""
+        """Prepare a run. If `keep` is given, node logs and operation logs are copied to that directory at the
+        end. `ports` are the candidates for the first client port."""
         self.scenario = scenario
         self.seed = seed
         self.durability = durability
@@ -272,7 +275,7 @@ class LiveRun:
         self._restarted: dict[NodeId, float] = {}
 
     def run(self) -> Record:
-        """Raises AzimuthError if it cannot be carried out to its end."""
+        """Run the scenario, clean up, and return the record. Raises AzimuthError if the run cannot finish."""
         temporary = TemporaryClusters()
         work = temporary.directory
         cluster = LiveCluster(
@@ -283,9 +286,9 @@ class LiveRun:
         watch: StatusWatch | None = None
         try:
             for words in self.tools.words():
-                self._say(words)
+                self._add_event(words)
             cluster.up(self._set_phase)
-            self._say(f"{len(cluster.topology.nodes)} nodes serve")
+            self._add_event(f"{len(cluster.topology.nodes)} nodes serve")
             record = Record(
                 self.scenario, self.seed, self.durability, self.tools.words(), cluster.topology,
                 datetime.now(UTC).isoformat(timespec="seconds"), known=cluster.known,
@@ -295,7 +298,7 @@ class LiveRun:
             self._run_phases(cluster, workers, watch, record)
             return record
         finally:
-            with uninterrupted(), ExitStack() as undo:  # each is done, whatever becomes of the others
+            with uninterrupted(), ExitStack() as undo:  # every cleanup step runs, even if another fails
                 undo.callback(temporary.close)
                 undo.callback(self._keep_logs, cluster, workers)
                 undo.callback(cluster.close)
@@ -306,7 +309,7 @@ class LiveRun:
     def _keep_logs(self, cluster: LiveCluster, workers: Workers) -> None:
         if self._keep is None:
             return
-        shutil.rmtree(self._keep, ignore_errors=True)  # of an earlier run
+        shutil.rmtree(self._keep, ignore_errors=True)  # left by an earlier run
         self._keep.mkdir(parents=True)
         for path in workers.logs:
             if path.exists():
@@ -322,21 +325,21 @@ class LiveRun:
         self._set_phase("waiting for the clients")
         workers.wait_first_acks(FIRST_ACK_TIMEOUT_S * slowness())
         scene = LiveScene(cluster, watch, random.Random(f"live {scenario.name} {self.seed}"), record)
-        scene.on_step = self._say_step
+        scene.on_step = self._add_step_event
         steps = StepRunner(scene, scenario.steps, scenario.cluster)
         record.offset_us = int(time.time() * 1e6) - now_us()
         record.began_us = now_us()
         end_us = record.began_us + scenario.duration_ms * 1000
         scene.is_open = True
-        self._look(scene, cluster, workers, end_us)
-        self._look_for_recovery(scene, steps, record)
+        self._tick(scene, cluster, workers, end_us)
+        self._poll_recovery(scene, steps, record)
         steps.start()
         self._set_phase("running")
         scene.run_until(end_us)
         late_us = int(LATE_US_MAX * slowness())
         while (steps.missing() or cluster.works) and now_us() < end_us + late_us:
             self._set_phase("waiting for the last steps")
-            scene.run_until(now_us() + int(LOOK_S * 1e6))
+            scene.run_until(now_us() + int(POLL_S * 1e6))
         scene.is_open = False
         record.ended_us = now_us()
         record.missing = steps.missing()
@@ -356,36 +359,38 @@ class LiveRun:
         record.read_node_logs({node: cluster.launcher.log_path(node) for node in cluster.known})
         record.versions = versions(watch.answers)
 
-    def _look(self, scene: LiveScene, cluster: LiveCluster, workers: Workers, end_us: int) -> None:
-        """Again and again: start what ended by itself, count, show."""
+    def _tick(self, scene: LiveScene, cluster: LiveCluster, workers: Workers, end_us: int) -> None:
+        """Update the live display and restart nodes that have exited, then reschedule this call while the
+        steps run."""
         self._count(workers)
         self.view.fraction = min(1.0, 1 - (end_us - now_us()) / 1e3 / self.scenario.duration_ms)
         self.on_change(self.view)
         self._supervise(cluster)
         if scene.is_open:
-            scene.after(int(SUPERVISE_S * 1e6), lambda: self._look(scene, cluster, workers, end_us))
+            scene.after(int(SUPERVISE_S * 1e6), lambda: self._tick(scene, cluster, workers, end_us))
 
-    def _look_for_recovery(self, scene: LiveScene, steps: StepRunner, record: Record) -> None:
-        """Clients may go on for long after the last fault."""
+    def _poll_recovery(self, scene: LiveScene, steps: StepRunner, record: Record) -> None:
+        """Poll until the cluster has recovered from the last fault, and record the recovery time. This runs
+        beside the clients, which may continue long after that fault."""
         over = record.last_fault_us()
         healed = over is not None and not steps.missing() and not record.fault_lasts()
         if over is not None and healed and scene.serving() and scene.caught_up():
             record.recovery_ms = (now_us() - over) // 1000
             return
-        scene.watch(lambda: self._look_for_recovery(scene, steps, record))
+        scene.watch(lambda: self._poll_recovery(scene, steps, record))
 
     def _supervise(self, cluster: LiveCluster) -> None:
-        """As a supervisor would: a process that ended by itself is started again."""
+        """Restart nodes that exited without being killed by a step, as a process supervisor would."""
         for node in cluster.ended():
             last = self._restarted.get(node, 0.0)
             if time.monotonic() - last >= RESTART_PAUSE_S:
                 self._restarted[node] = time.monotonic()
                 try:
                     if cluster.restart(node):
-                        self._say(f"{node} ended by itself and is started again")
-                except LaunchError as error:  # its disk is full: again, later
+                        self._add_event(f"{node} exited and was restarted")
+                except LaunchError as error:  # for example a full disk; retry later
                     if not cluster.works:
-                        self._say(f"{node}: {error}")
+                        self._add_event(f"{node}: {error}")
 
     def _heal(self, cluster: LiveCluster, scene: LiveScene, record: Record) -> None:
         self._set_phase("healing everything")
@@ -409,7 +414,7 @@ class LiveRun:
                 text = f"{what} {SERVE_TIMEOUT_S * slowness():.0f} s after everything was healed"
                 record.violations.append(Violation(LIVENESS, "", text))
                 return
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
     def _compare_digests(self, cluster: LiveCluster, record: Record) -> None:
         for shard in cluster.topology.shards:
@@ -423,24 +428,24 @@ class LiveRun:
                     text = f"{len(found)} of {len(nodes)} replicas answered, at no common offset"
                     record.violations.append(Violation(DIVERGED, shard.id, text))
                     break
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
             digests = {str(node): (reply.offset, reply.digest) for node, reply in found.items()}
             record.digests[shard.id] = {node: digest for node, (_, digest) in sorted(digests.items())}
             record.violations += check_digests(shard.id, digests)
 
-    # -- words -----------------------------------------------------------------------------------------
+    # -- progress ------------------------------------------------------------------------------------------
 
     def _count(self, workers: Workers) -> None:
         totals = workers.totals()
         self.view.acked, self.view.failed = totals["acked"], totals["failed"]
         self.view.in_doubt = totals["in_doubt"]
 
-    def _say(self, text: str) -> None:
+    def _add_event(self, text: str) -> None:
         self.view.says = [*self.view.says, (time.monotonic() - self._began, text)]
         self.on_change(self.view)
 
-    def _say_step(self, step: Step, nodes: Sequence[NodeId]) -> None:
-        self._say(f"{step.action} {' '.join(nodes)}".rstrip())
+    def _add_step_event(self, step: Step, nodes: Sequence[NodeId]) -> None:
+        self._add_event(f"{step.action} {' '.join(nodes)}".rstrip())
 
     def _set_phase(self, text: str) -> None:
         self.view.phase = text

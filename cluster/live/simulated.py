@@ -1,9 +1,9 @@
 """Converts a simulated run to the result format of a live run, so that the same report can show it.
 
-The simulator tells its events one by one (`Sink`); a `Listener` keeps what a report shows. Times are virtual
-microseconds. A fault's end is known where the file or the plan says how long it lasts; otherwise the report
-looks for the step that ends it (`live/report/node_states.py`). There is no recovery time: a run ends with
-drills of its own.
+The simulator sends its events one by one to a `Sink`; a `Listener` records them for the report. Times are
+virtual microseconds. A fault's end is known if the scenario file or the fault plan gives its duration;
+otherwise the report searches for the step that ends it (`live/report/node_states.py`). There is no recovery
+time, because a simulated run ends with its own drills.
 """
 
 from dataclasses import dataclass, field
@@ -22,13 +22,13 @@ from azimuth.cluster.types import NodeId
 
 @dataclass(slots=True)
 class Listener:
-    """A `Sink` that passes on what it hears."""
+    """A `Sink` that records the simulator's events and forwards them to `then`."""
 
     then: Sink | None = None
-    heard: list[tuple[int, str, str]] = field(default_factory=list)
+    events: list[tuple[int, str, str]] = field(default_factory=list)
 
     def __call__(self, when: int, actor: str, what: str) -> None:
-        self.heard.append((when, actor, what))
+        self.events.append((when, actor, what))
         if self.then is not None:
             self.then(when, actor, what)
 
@@ -36,7 +36,7 @@ class Listener:
 def result_of(
     outcome: Outcome, listener: Listener, config: SimConfig, scenario: Scenario | None, command: str
 ) -> dict[str, Any]:
-    """What `report.write_report` takes."""
+    """Convert a simulated run's outcome to the JSON result that `write_report` takes."""
     assert outcome.topology is not None
     topology = outcome.topology
     named = scenario or Scenario(
@@ -48,7 +48,7 @@ def result_of(
         began_us=outcome.work_began_us, ended_us=max(finished, default=outcome.work_began_us),
     )  # fmt: skip
     nodes = {node.id for node in topology.nodes}
-    for when, actor, what in listener.heard:
+    for when, actor, what in listener.events:
         if actor in nodes:
             name, *words = what.split()
             record.note(when, NodeId(actor), name, dict(word.partition("=")[::2] for word in words))
@@ -57,19 +57,21 @@ def result_of(
     record.shard_of = {
         op.number: topology.shard_of_slot(key_slot(op.key.encode())).id for op in outcome.history
     }
-    record.violations = [each for each in outcome.violations if each.kind != EXPECTATION]  # it has its own
-    told = record.as_json()
-    return told | {
+    # Record checks these itself
+    record.violations = [each for each in outcome.violations if each.kind != EXPECTATION]
+    result = record.as_json()
+    return result | {
         "scenario": scenario.name if scenario else "",
         "on": "sim",
         "subject": outcome.subject,
         "command": command,
-        "ok": outcome.ok if outcome.subject == "azimuth" else told["ok"],
+        "ok": outcome.ok if outcome.subject == "azimuth" else result["ok"],
     }
 
 
 def _step(record: Record, config: SimConfig, after_us: int, text: str) -> StepDone:
-    """Of a fault as the trace names it: `isolate 0001-001`, `kill 0001-001 0002-003 (line 61)`."""
+    """Parse a fault from the trace, such as `isolate 0001-001` or `kill 0001-001 0002-003 (line 61)`, into a
+    StepDone."""
     words, _, line = text.partition(" (line ")
     known = {node.id for node in record.topology.nodes}
     nodes = tuple(NodeId(word) for word in words.split() if word in known)

@@ -1,4 +1,4 @@
-"""A throw-away cluster of ours to measure: on free ports, in a temporary directory, gone afterwards."""
+"""A temporary Azimuth cluster for benchmarks, on free ports in a temporary directory."""
 
 import time
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ from azimuth.cluster.live.demo import has_caught_up
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 
 NAME = "Azimuth"
-PYTHON = "Azimuth, plain Python"  # where the path in C was not built, or is switched off
+PYTHON = "Azimuth, plain Python"  # the native path is not built, or is disabled
 ROUND_TRIES = 5
 WAKE_S = 0.5  # more than an election timeout
 
@@ -35,7 +35,7 @@ class OurCluster:
         return f"{name}, with TLS" if self.launcher.config.tls else name
 
     def primary(self, shard: str = "0001") -> NodeSpec:
-        """The node that serves a shard's writes now. BenchError if there is none."""
+        """Return the shard's current primary. Raises BenchError if it has none."""
         answers = self.admin.statuses(self.launcher.node_ids())
         serving = [(a.term, n) for n, a in answers.items() if a.shard == shard and a.serving == "primary"]
         if not serving:
@@ -43,7 +43,7 @@ class OurCluster:
         return self.launcher.node(max(serving)[1])
 
     def wait_caught_up(self) -> None:
-        """Until each shard has a primary and all others have what it has."""
+        """Wait until each shard has a primary and all other nodes have reached its commit offset."""
         nodes = self.launcher.node_ids()
 
         def caught_up() -> bool:
@@ -54,7 +54,8 @@ class OurCluster:
         wait_until(caught_up, "a node did not catch up")
 
     def side(self) -> Side:
-        """As it runs now. An engine that makes a snapshot is left out: it may end at any moment."""
+        """Return the cluster's port and current processes as a `Side`. Snapshot engines are left out, because
+        they may exit at any time."""
         nodes = [ref.pid for ref in self.launcher.running().values()]
         answers = self.admin.statuses(self.launcher.node_ids())
         engines = [answer.engine_pid for answer in answers.values() if answer.engine_pid]
@@ -63,22 +64,26 @@ class OurCluster:
         return Side(self.name, port, {"nodes": nodes, "engines": engines}, tls=tls)
 
     def run(self, load: Load) -> Figures:
-        """A round in which the primary changes is no figure and is run again, which the figures tell."""
+        """Run one round of `load` and return its figures.
+
+        A failed round, typically after a change of primary, is retried and counted in `failed_before`. Raises
+        BenchError after ROUND_TRIES failures.
+        """
         for failed in range(ROUND_TRIES):
             self.wait_caught_up()
             try:
                 return replace(self.side().run(load), failed_before=failed)
             except BenchError as error:
-                trouble = error
-        raise trouble
+                last_error = error
+        raise last_error
 
     def fill(self, load: Load) -> None:
         self.side().fill(load)
 
 
-class Resting:
-    """A cluster that stands still (SIGSTOP) while it is not measured: idle nodes cost processor time, which
-    a peer would lack."""
+class PausedCluster:
+    """A cluster that is paused (SIGSTOP) while it is not measured, so that its idle nodes take no CPU time
+    from a peer."""
 
     def __init__(self, ours: OurCluster) -> None:
         self.name = ours.name
@@ -97,14 +102,15 @@ class Resting:
         self._ours.fill(load)
 
     def _wake(self) -> None:
-        """Each node takes the others for dead at first; whatever comes of that shall be over."""
+        """Resume the paused nodes, and wait for the elections that they start after missing each other's
+        heartbeats."""
         if self._ours.launcher.resume(self._ours.launcher.node_ids()):
             time.sleep(WAKE_S)
 
 
 @contextmanager
 def our_cluster(shards: int, *, encrypted: bool = False, tls: bool = False) -> Iterator[OurCluster]:
-    """A running cluster of `shards` shards over three AZs with two replicas each."""
+    """Start and yield a temporary cluster of `shards` shards over three AZs, with two replicas each."""
     with TemporaryClusters() as temporary:
         launcher = temporary.launcher()
         key = f"file:{temporary.directory / 'master.keys'}" if encrypted else None

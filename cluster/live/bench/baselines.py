@@ -1,14 +1,14 @@
-"""What people would take instead, run by itself on loopback, in a throw-away directory.
+"""The alternatives that Azimuth is compared with, run on loopback in a temporary directory.
 
-* `plain_valkey`: one server, nothing durable, nothing replicated (P3's peer).
-* `durable_valkey`: a primary and two replicas, each `appendonly yes`, `appendfsync always`; with `WAITAOF 1 1
-  0` after a write that is the promise closest to ours: on disk at the primary and at one replica of two (P1's
-  peer).
-* `redis_cluster`: three nodes as they come, one shard; with `WAIT 1 0` after a write it is in the memory of
-  two nodes and on no disk.
+* `plain_valkey`: one server without durability or replication (P3's peer).
+* `durable_valkey`: a primary and two replicas, each with `appendonly yes` and `appendfsync always`. With
+  `WAITAOF 1 1 0` after a write, its guarantee is the closest to Azimuth's: the write is on disk at the
+  primary and at one of the two replicas (P1's peer).
+* `redis_cluster`: one shard of three nodes with default settings. With `WAIT 1 0` after a write, the write is
+  in the memory of two nodes and on no disk.
 
-Data lie in the same file system as ours would by default, so both sides fsync to the same disk. Each server
-is the leader of a session of its own, as ours are: Linux shares processors out among sessions.
+Their data is on the same file system as Azimuth's, so both sides fsync to the same disk. Like Azimuth's
+nodes, each server leads its own session, because Linux divides CPU time among sessions.
 """
 
 import shutil
@@ -34,7 +34,7 @@ CLUSTER = "Redis Cluster, 3 nodes, WAIT 1, on no disk"
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports on loopback that were free a moment ago, all different."""
+    """Return `count` distinct loopback ports that were free a moment ago."""
     sockets = [socket.socket() for _ in range(count)]
     try:
         for one in sockets:
@@ -47,7 +47,7 @@ def free_ports(count: int) -> list[int]:
 
 @contextmanager
 def running(commands: Sequence[Sequence[str]]) -> Iterator[list[int]]:
-    """These servers, each in a directory of its own; yields their pids. They end with the block."""
+    """Start each command in its own temporary directory, and yield the pids. Stop the processes on exit."""
     root = Path(tempfile.mkdtemp(prefix="azimuth-bench-"))
     processes: list[subprocess.Popen[bytes]] = []
     try:
@@ -73,20 +73,20 @@ def running(commands: Sequence[Sequence[str]]) -> Iterator[list[int]]:
 
 class Server(NamedTuple):
     port: int
-    bus: int  # the port on which nodes of a Redis Cluster talk
+    bus: int  # the cluster bus port
     pid: int
 
 
 @contextmanager
 def plain_valkey(binary: Path) -> Iterator[Side]:
-    """One Valkey that keeps everything in memory."""
+    """Start and yield a single Valkey server without persistence."""
     with _valkeys(binary, 1, "--save", "", "--appendonly", "no") as servers:
         yield _side(PLAIN, servers)
 
 
 @contextmanager
 def durable_valkey(binary: Path) -> Iterator[Side]:
-    """A primary with two replicas, all fsyncing every write."""
+    """Start and yield a Valkey primary with two replicas, all of which fsync every write."""
     options = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
     with _valkeys(binary, 3, *options, "--repl-diskless-sync-delay", "0") as servers:
         for server in servers[1:]:
@@ -98,7 +98,7 @@ def durable_valkey(binary: Path) -> Iterator[Side]:
 
 @contextmanager
 def redis_cluster(binary: Path) -> Iterator[Side]:
-    """One shard of three nodes with the defaults of Redis Cluster."""
+    """Start and yield a Redis Cluster of one shard and three nodes, with default settings."""
     with _valkeys(binary, 3, "--cluster-enabled", "yes") as servers:
         first = servers[0]
         with client(first.port) as primary:
@@ -122,7 +122,7 @@ def client(port: int) -> redis.Redis:
 
 @contextmanager
 def _valkeys(binary: Path, count: int, *options: str) -> Iterator[list[Server]]:
-    """So many servers that answer."""
+    """Start `count` Valkey servers with `options`, and yield them once they answer PING."""
     ports = free_ports(2 * count)
     pairs = list(zip(ports[::2], ports[1::2], strict=True))
     commands = [
@@ -142,14 +142,15 @@ def _answers(port: int) -> bool:
 
 
 def _follows(port: int, primary_id: str) -> bool:
-    """Whether it has become a replica; it must have heard of its primary first."""
+    """Try to make the server at `port` a replica of `primary_id`, and return whether that worked. It fails
+    until gossip has announced the primary."""
     with suppress(redis.ResponseError), client(port) as one:
         return bool(one.execute_command("CLUSTER", "REPLICATE", primary_id))
     return False
 
 
 def _is_confirmed(port: int, confirm: str) -> bool:
-    """Whether a write is where `confirm` wants it, at both replicas."""
+    """Write a key, and return whether the command `confirm` (WAIT or WAITAOF) reports it on both replicas."""
     with suppress(redis.ResponseError), client(port) as primary:
         primary.set("warm", "up")
         answer = primary.execute_command(*confirm.split())

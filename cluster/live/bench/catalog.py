@@ -1,7 +1,7 @@
-"""The measurements by their numbers in docs/performance.md.
+"""The table of measurements, keyed by their numbers in docs/performance.md.
 
-To add one, write a function that takes a `Run` and returns its lines of the table, and enter it in MEASURES
-with about how long it takes.
+To add one, write a function that takes a `Run` and returns its result rows, and enter it in MEASURES with an
+estimate of its duration.
 """
 
 import json
@@ -33,7 +33,7 @@ SIMULATED = ("--scenario", "everything_at_once", "--seeds", "0..6")
 
 
 def p7_simulator(run: Run) -> list[Result]:
-    """Virtual seconds for each second of processor time, faults on."""
+    """Measure the simulator's speed with faults enabled, in virtual seconds per second of CPU time."""
     run.say("P7: simulating")
     sweep = ("sim", "sweep", *SIMULATED, "--jobs", "1", "--keep-going", "--json")
     done = subprocess.run([sys.executable, "-P", "-m", "azimuth", *sweep], capture_output=True, text=True)
@@ -45,7 +45,7 @@ def p7_simulator(run: Run) -> list[Result]:
 
 
 def p9_up(run: Run) -> list[Result]:
-    """Time of `up` for 3 shards × 3 AZs until every shard serves."""
+    """Measure how long `azimuth up` takes for 3 shards × 3 AZs, until every shard serves."""
     seconds = []
     for number in range(run.settings.rounds):
         run.say(f"P9: round {number + 1} of {run.settings.rounds}")
@@ -57,11 +57,12 @@ def p9_up(run: Run) -> list[Result]:
 @dataclass(frozen=True, slots=True)
 class Measure:
     function: Callable[[Run], list[Result]]
-    seconds: Callable[[BenchSettings], float]  # about how long it takes
+    seconds: Callable[[BenchSettings], float]  # estimates the duration
 
 
 def _rounds(sides: int, *, curve: bool = False) -> Callable[[BenchSettings], float]:
-    """Start, rounds and end of a comparison; what is not load is about 2 s a round for each side."""
+    """Return a function that estimates the duration of a comparison of `sides` systems. Each side has about 2
+    s of overhead per round."""
 
     def seconds(settings: BenchSettings) -> float:
         steps = len(CURVE_CONNECTIONS) * sides * 3 if curve and settings.curves else 0
@@ -90,8 +91,9 @@ DEFAULT_MEASURES = ("P1", "P3", "P6", "P9")
 def run_bench(
     settings: BenchSettings, only: Sequence[str] | None, say: Say
 ) -> tuple[list[Result], list[Comparison]]:
-    """Run the measurements, the default ones or those named. Raises ConfigError for an unknown name,
-    BenchError without a figure.
+    """Run the measurements named in `only`, or the default ones, and return their results and comparisons.
+
+    Raises ConfigError for an unknown name, and BenchError if a measurement fails.
     """
     names = list(DEFAULT_MEASURES) if only is None else list(only)
     unknown = [name for name in names if name not in MEASURES]

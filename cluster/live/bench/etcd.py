@@ -1,8 +1,8 @@
-"""etcd beside ours: three members of Debian's `etcd-server`, written to by etcd's own client.
+"""etcd as a peer: three members of Debian's `etcd-server`, written to by etcd's own client.
 
-`etcdctl` of `etcd-client` puts one key and ends, which would measure how long a program takes to start. But
-its `make-mirror` copies keys with one client and one connection, each put when the last is acknowledged: that
-is the work to time, from the first copied key to the last, as two `etcdctl watch` see them.
+`etcdctl put` writes one key and exits, so timing it would measure process startup. `etcdctl make-mirror`,
+however, copies keys over one connection and sends each put when the previous one is acknowledged. This module
+times that copy from the first key to the last, as observed by two `etcdctl watch` processes.
 """
 
 import os
@@ -18,7 +18,7 @@ from azimuth.cluster.live.bench.baselines import free_ports, running
 from azimuth.cluster.live.bench.generator import BenchError
 from azimuth.cluster.live.bench.targets import wait_until
 
-MISSING = "etcd is not beside it: etcd and etcdctl are not installed (Debian: etcd-server, etcd-client)"
+MISSING = "etcd was not measured: etcd and etcdctl are not installed (Debian: etcd-server, etcd-client)"
 NAME = "etcd, 3 members, through etcdctl"
 KEYS_MAX = 10_000
 VALUE = b"x" * 100
@@ -33,7 +33,7 @@ def is_installed() -> bool:
 
 @contextmanager
 def etcd_cluster() -> Iterator[str]:
-    """A running cluster; yields the address of one member."""
+    """Start a three-member etcd cluster, and yield the client address of one member."""
     ports = free_ports(6)
     clients, peers = ([f"http://127.0.0.1:{port}" for port in half] for half in (ports[:3], ports[3:]))
     members = ",".join(f"m{number}={url}" for number, url in enumerate(peers))
@@ -60,7 +60,7 @@ def ctl(address: str, *arguments: str, given: str = "") -> "subprocess.Completed
 
 
 def write_source(address: str, count: int) -> None:
-    """The keys that `put_ms` copies, in one transaction."""
+    """Write the `count` keys that `put_ms` copies, in one transaction."""
     puts = "".join(f"put from/{number:06d} {VALUE.decode()}\n" for number in range(count))
     done = ctl(address, "txn", given=f"\n{puts}\n\n")
     if done.returncode:
@@ -68,7 +68,8 @@ def write_source(address: str, count: int) -> None:
 
 
 def put_ms(address: str, count: int, to: str) -> float:
-    """Mean time of a put, over `count` keys, one after the other, to names that begin with `to`."""
+    """Return the mean latency in ms of `count` sequential puts, which copy the source keys to the prefix
+    `to`."""
     command = ["etcdctl", "--endpoints", address]
     copy = [*command, "make-mirror", "--prefix", "from/", "--dest-prefix", f"{to}/", address]
     processes: list[subprocess.Popen[bytes]] = []
@@ -85,7 +86,7 @@ def put_ms(address: str, count: int, to: str) -> float:
         ends = [f"{to}/{number:06d}" for number in (0, count - 1)]
         first, last = (start([*command, "watch", key]) for key in ends)
         for watch, key in zip((first, last), ends, strict=True):
-            while not _says_something(watch):  # a watch sees nothing that was written before it stood
+            while not _has_output(watch):  # a watch misses writes made before it is established
                 ctl(address, "put", key, "ready")
         start(copy)
         begin = _copied_at(first)
@@ -95,19 +96,20 @@ def put_ms(address: str, count: int, to: str) -> float:
             end_children(processes)
 
 
-def _says_something(watch: "subprocess.Popen[bytes]", timeout_s: float = 0.5) -> bool:
+def _has_output(watch: "subprocess.Popen[bytes]", timeout_s: float = 0.5) -> bool:
     assert watch.stdout is not None
     return bool(select.select([watch.stdout], [], [], timeout_s)[0])
 
 
 def _copied_at(watch: "subprocess.Popen[bytes]") -> float:
-    """When a value of `write_source` has come. BenchError if none does."""
-    said = b""
-    while VALUE not in said:
-        if not _says_something(watch, PUT_TIMEOUT_S):
-            raise BenchError("etcd: its client does not copy")
+    """Wait until `watch` prints a copied value, and return the monotonic time. Raises BenchError on
+    timeout."""
+    output = b""
+    while VALUE not in output:
+        if not _has_output(watch, PUT_TIMEOUT_S):
+            raise BenchError("etcd: etcdctl make-mirror made no progress")
         assert watch.stdout is not None
-        said += watch.stdout.read(1 << 16) or _ended()
+        output += watch.stdout.read(1 << 16) or _ended()
     return time.monotonic()
 
 

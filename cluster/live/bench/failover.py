@@ -1,9 +1,8 @@
-"""P6, the write gap that a client sees: how long no write is acknowledged when the primary goes.
+"""P6, the write gap that a client sees: how long no write is acknowledged when the primary fails or changes.
 
-One client writes all the time, one SET after the other, on plain sockets: it follows MOVED, asks the next
-node after any other error or a lost connection, and pauses 2 ms between tries so that it does not steal the
-CPU of the election. The gap runs from the last acknowledgement before the longest silence to the first after
-it.
+One client sends sequential SETs on a raw socket. It follows MOVED, tries the next node after any other error
+or a lost connection, and pauses 2 ms between attempts to leave CPU time for the election. The gap is the
+longest time between two consecutive acknowledgements.
 """
 
 import re
@@ -28,7 +27,8 @@ _MOVED = re.compile(rb"-MOVED \d+ ([^:\s]*):(\d+)")
 
 
 class GapProbe:
-    """Writes in a thread of its own between `start` and `stop`."""
+    """A client that writes continuously in its own thread, between `start` and `stop`, and records the time
+    of each acknowledgement."""
 
     def __init__(self, nodes: Sequence[NodeSpec], first: NodeSpec) -> None:
         self._addresses = [(node.host, node.port) for node in nodes]
@@ -47,7 +47,7 @@ class GapProbe:
         self._thread.join()
 
     def wait_acked_after(self, moment_ns: int, timeout_s: float = 30.0) -> None:
-        """Until a write has been acknowledged after this moment. BenchError at the timeout."""
+        """Wait until a write is acknowledged after the given monotonic time. Raises BenchError on timeout."""
         deadline = time.monotonic() + timeout_s
         while not self.acked_ns or self.acked_ns[-1] <= moment_ns:
             if time.monotonic() > deadline:
@@ -55,7 +55,8 @@ class GapProbe:
             time.sleep(0.005)
 
     def longest_gap_ms(self, since_ns: int) -> float:
-        """Longest silence that ended after `since_ns`."""
+        """Return the longest time between two acknowledgements, in ms, among the gaps that ended after
+        `since_ns`."""
         times = self.acked_ns
         later = [i for i in range(1, len(times)) if times[i] > since_ns]
         if not later:
@@ -113,7 +114,8 @@ class GapProbe:
 
 
 def p6_failover(run: Run) -> list[Result]:
-    """The write gap of a client: kills of the primary's AZ, then as many planned failovers."""
+    """Measure a client's write gap when the primary's AZ is killed, and then during as many planned
+    failovers."""
     killed, planned = [], []
     kills = run.settings.kills
     with our_cluster(shards=1) as ours:
@@ -156,9 +158,10 @@ def p6_failover(run: Run) -> list[Result]:
 
 
 def gap_of(ours: OurCluster, fault: Callable[[NodeId], Callable[[], None]]) -> float:
-    """Longest write gap around a fault to the primary, ms.
+    """Apply `fault` to the primary and return the longest write gap around it, in ms.
 
-    What `fault` returns is called when the gap is over."""
+    `fault` returns an undo function, which is called after the measurement.
+    """
     ours.wait_caught_up()
     primary = ours.primary()
     probe = GapProbe([node for node in ours.launcher.topology.nodes if not node.journal_only], primary)

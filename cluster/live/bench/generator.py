@@ -1,17 +1,17 @@
-"""A closed-loop load generator: N connections, each sends a batch and waits for all its replies, again and
-again.
+"""A closed-loop load generator: each of N connections repeatedly sends a batch and waits for all its replies.
 
     python -m azimuth.cluster.live.bench.generator --port 7001 --work set --connections 50 --seconds 3
 
 prints one JSON object. The same program drives both sides of a comparison. It speaks the Redis protocol over
-plain sockets, in one loop with two system calls an operation. That costs about as much as redis-benchmark. It
-says how much of a core it took: near 1 it was the load generator that was measured. A latency runs from
-handing a batch to the socket until its last reply is parsed, so nothing hides between the two.
+raw sockets, in one loop with two system calls per operation, which costs about as much as redis-benchmark. It
+reports its own CPU use: near one core, the generator was the bottleneck. A latency runs from handing a batch
+to the socket until its last reply is parsed.
 
-Works: `set`, `get`, and `mixed` (80 % GET, 20 % SET). `--confirm "WAITAOF 1 1 0"` follows each SET and is
-awaited, too: Valkey's way to ask for the same promise that ours gives by itself.
+The workloads are `set`, `get`, and `mixed` (80 % GET, 20 % SET). With `--confirm "WAITAOF 1 1 0"`, that
+command follows each SET and is awaited too. This is how Valkey gives the guarantee that Azimuth gives by
+default.
 
-Like any cluster client it asks first which node has which slots, and shares its connections out among the
+Like any cluster client, the generator first fetches the slot map. It divides its connections among the
 shards.
 """
 
@@ -41,24 +41,24 @@ from azimuth.cluster.shard.routing.slots import key_slot
 
 WORKS = ("set", "get", "mixed")
 READS_OF_MIXED = 0.8
-BATCHES = 4096  # made beforehand, for all connections together
-GENERATOR = "generator"  # among what takes processor time
+BATCHES = 4096  # number of pre-built batches, shared by all connections
+GENERATOR = "generator"  # the generator's own key in `Figures.cpu_us`
 FILL_PIPELINE = 100
 RECEIVE_BYTES = 1 << 16
 POLL_S = 0.1
 CONNECT_TIMEOUT_S = 10.0
 PROCESSES_MAX = 4
-PATIENCE_S = 10
-FORGIVING_S = 30.0  # how much longer than asked a run may take before it is called hung
+FIRST_REPLY_TIMEOUT_S = 10
+HANG_MARGIN_S = 30.0  # a run counts as hung if it overruns by this much
 
 
 class BenchError(Exception):
-    """A measurement that is no figure. The text is one clear line."""
+    """A measurement failed and has no valid result. The message is a single line for the user."""
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What to do. `key_count` keys, named like redis-benchmark's, values of `value_bytes`."""
+    """The parameters of one load generator run. Its `key_count` keys are named like redis-benchmark's."""
 
     port: int
     work: str = "set"
@@ -71,13 +71,14 @@ class Load:
     key_count: int = 10_000
     pipeline: int = 1
     seed: int = 1
-    watch: str = ""  # whose processor time counts: "nodes:12,13 engines:14"
-    tls: str = ""  # the file of an authority: connections are encrypted
+    watch: str = ""  # pids whose CPU time is measured, by role: "nodes:12,13 engines:14"
+    tls: str = ""  # path of a CA certificate; if set, connections use TLS
 
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """One run: operations (not replies) a second, and latencies of a batch in µs."""
+    """The measurements of one run: throughput in operations (not replies), batch latencies in µs, and CPU
+    use."""
 
     ops: int
     seconds: float
@@ -86,9 +87,9 @@ class Figures:
     p99_us: int
     max_us: int
     histogram: Histogram
-    generator_cores: float  # processor time a second of the busiest generator process
-    cpu_us: Mapping[str, float]  # processor time an operation, by what took it: "generator", those watched
-    failed_before: int = 0  # runs that were no figure, directly before this one
+    generator_cores: float  # CPU seconds per second of the busiest generator process
+    cpu_us: Mapping[str, float]  # CPU time per operation, for "generator" and each watched role
+    failed_before: int = 0  # number of failed runs directly before this one
 
 
 def encode(*arguments: bytes) -> bytes:
@@ -106,8 +107,8 @@ def random_value(load: Load, rng: random.Random) -> bytes:
 def make_batches(
     load: Load, rng: random.Random, count: int, keys: Sequence[bytes] | None = None
 ) -> list[tuple[bytes, int]]:
-    """Ready-made requests of `load.pipeline` operations each, over random keys. With each the number of
-    its replies."""
+    """Build `count` batches of `load.pipeline` operations on random keys. Return each as (request bytes,
+    number of replies)."""
     keys = keys or [key_name(number) for number in range(load.key_count)]
     confirm = encode(*load.confirm.encode().split()) if load.confirm else b""
 
@@ -125,8 +126,8 @@ def make_batches(
 
 
 def is_good(reply: object) -> bool:
-    """SET answers OK, GET a value or nil, WAITAOF at least [1, 1], WAIT at least 1; anything else makes the
-    run no figure."""
+    """Return whether `reply` indicates success: it is not an error, WAITAOF returned at least [1, 1], and
+    WAIT at least 1."""
     if isinstance(reply, list):
         return len(reply) == 2 and reply[0] >= 1 and reply[1] >= 1
     if isinstance(reply, int):
@@ -135,7 +136,7 @@ def is_good(reply: object) -> bool:
 
 
 class Connection:
-    """One connection of the load."""
+    """One connection of the load generator, which cycles through pre-built batches."""
 
     __slots__ = ("_at", "_batches", "_missing", "_reader", "_sent_ns", "_socket")
 
@@ -159,7 +160,8 @@ class Connection:
         self._socket.sendall(batch)
 
     def receive(self) -> int:
-        """The latency in ns when the whole batch is answered, else 0. BenchError if a reply is bad."""
+        """Read available replies, and return the batch's latency in ns if it is complete, otherwise 0. Raises
+        BenchError on a bad reply."""
         reader = self._reader
         reader.feed(self._socket.recv(RECEIVE_BYTES) or _closed())
         while (reply := reader.gets()) is not False:
@@ -194,14 +196,15 @@ def _closed() -> bytes:
 
 
 def shards_of(load: Load) -> list[tuple[tuple[str, int], Callable[[bytes], bool]]]:
-    """Address of each shard's primary, and which keys are there."""
+    """Return, for each shard, its primary's address and a function that tests whether a key belongs to the
+    shard."""
     with connect((load.host, load.port), load.tls) as one:
         reader = hiredis.Reader()
         one.settimeout(CONNECT_TIMEOUT_S)
         one.sendall(encode(b"CLUSTER", b"SLOTS"))
         while (answer := reader.gets()) is False:
             reader.feed(one.recv(RECEIVE_BYTES) or _closed())
-    if isinstance(answer, hiredis.ReplyError):  # no cluster: all keys are here
+    if isinstance(answer, hiredis.ReplyError):  # not a cluster: this server has all keys
         return [((load.host, load.port), lambda key: True)]
     ranges: dict[tuple[str, int], list[range]] = {}
     for first, last, primary, *_ in answer:
@@ -228,7 +231,8 @@ def open_connections(load: Load) -> list[Connection]:
 
 
 def drive(load: Load) -> Figures:
-    """Run the load. Raises BenchError if a reply is an error or a connection breaks."""
+    """Run `load` in this process and return its figures. Raises BenchError on an error reply or a closed
+    connection."""
     connections = open_connections(load)
     try:
         poll = polled(connections)
@@ -244,7 +248,7 @@ def drive(load: Load) -> Figures:
         for connection in connections:
             connection.close()
     if not latencies:
-        raise BenchError("not one operation ended in the measured time")
+        raise BenchError("no operation completed in the measured time")
     ops = len(latencies) * load.pipeline
     counted = histogram(latency // 1000 for latency in latencies)
     return Figures(
@@ -261,7 +265,7 @@ def drive(load: Load) -> Figures:
 
 
 def fill(load: Load) -> None:
-    """SET every key once, as fast as it goes."""
+    """Write every key of `load` once, using pipelines."""
     rng = random.Random(load.seed)
     for address, has in shards_of(load):
         requests = [
@@ -279,7 +283,7 @@ def fill(load: Load) -> None:
 
 
 def polled(connections: Sequence[Connection]) -> Callable[[], list[tuple[int, int]]]:
-    """What says which of them can be read, by its number among the open files."""
+    """Return a function that polls `connections` and returns (descriptor, events) for the readable ones."""
     if sys.platform == "linux":
         waiting, timeout = select.epoll(), POLL_S
     else:
@@ -292,11 +296,15 @@ def polled(connections: Sequence[Connection]) -> Callable[[], list[tuple[int, in
 def answer_until(
     end_ns: int, poll: Callable[[], list[tuple[int, int]]], connections: Sequence[Connection]
 ) -> "array[int]":
-    """Send the next batch on each connection whose last one is answered. Returns the latencies in ns: one at
-    least, if it comes within PATIENCE_S."""
+    """Keep one batch in flight on each connection until `end_ns`, and return the latencies in ns.
+
+    If no batch has completed by then, wait up to FIRST_REPLY_TIMEOUT_S longer for the first.
+    """
     by_number = {connection.fileno(): connection for connection in connections}
     latencies = array("q")
-    while (now := time.monotonic_ns()) < end_ns or (not latencies and now < end_ns + PATIENCE_S * 1e9):
+    while (now := time.monotonic_ns()) < end_ns or (
+        not latencies and now < end_ns + FIRST_REPLY_TIMEOUT_S * 1e9
+    ):
         for number, _ in poll():
             connection = by_number[number]
             if latency := connection.receive():
@@ -313,7 +321,8 @@ def processes_of(watch: str) -> dict[str, list[psutil.Process]]:
 
 
 def processor_times(watched: Mapping[str, Sequence[psutil.Process]]) -> dict[str, float]:
-    """Seconds so far, with those of children that have ended: they make snapshots."""
+    """Return the CPU seconds used so far by each role's processes, including exited children, which write
+    snapshots."""
     try:
         return {role: sum(sum(each.cpu_times()[:4]) for each in group) for role, group in watched.items()}
     except psutil.NoSuchProcess:
@@ -321,7 +330,8 @@ def processor_times(watched: Mapping[str, Sequence[psutil.Process]]) -> dict[str
 
 
 def run_generator(load: Load) -> Figures:
-    """Drive the load from processes of their own: one is enough for two cores. Raises BenchError."""
+    """Run `load` in child processes, one for every two cores, and return the merged figures. Raises
+    BenchError on failure."""
     count = min(max((os.cpu_count() or 1) // 2, 1), PROCESSES_MAX, load.connections)
     shares = [len(range(number, load.connections, count)) for number in range(count)]
     running: list[subprocess.Popen[str]] = []
@@ -334,7 +344,8 @@ def run_generator(load: Load) -> Figures:
 
 
 def start_process(load: Load) -> "subprocess.Popen[str]":
-    """In a session of its own, as every server: Linux shares processors out among sessions."""
+    """Start a generator process for `load`. Like every server, it gets its own session, because Linux divides
+    CPU time among sessions."""
     argv = [sys.executable, "-P", "-m", "azimuth.cluster.live.bench.generator"]
     for name, value in asdict(load).items():
         argv += [f"--{name.replace('_', '-')}", str(value)]
@@ -345,16 +356,18 @@ def start_process(load: Load) -> "subprocess.Popen[str]":
 
 def answer_of(process: "subprocess.Popen[str]", load: Load) -> Figures:
     try:
-        out, trouble = process.communicate(timeout=load.warmup_s + load.seconds + FORGIVING_S)
+        out, stderr_text = process.communicate(timeout=load.warmup_s + load.seconds + HANG_MARGIN_S)
     except subprocess.TimeoutExpired:
         raise BenchError("the load generator hung") from None
     if process.returncode != 0:
-        raise BenchError((trouble.strip().splitlines() or ["the load generator said nothing"])[-1])
+        raise BenchError(
+            (stderr_text.strip().splitlines() or ["the load generator failed without an error message"])[-1]
+        )
     return figures_of(json.loads(out))
 
 
 def merged(parts: Sequence[Figures]) -> Figures:
-    """Of processes that drove the same servers at the same time."""
+    """Merge the figures of generator processes that drove the same servers at the same time."""
     ops = sum(part.ops for part in parts)
     counted = added(part.histogram for part in parts)
     spent_us = {role: sum(part.cpu_us[role] * part.ops for part in parts) for role in parts[0].cpu_us}
@@ -367,7 +380,7 @@ def merged(parts: Sequence[Figures]) -> Figures:
         max_us=max(part.max_us for part in parts),
         histogram=counted,
         generator_cores=max(part.generator_cores for part in parts),
-        # Each process saw all that the servers took, but only what itself did.
+        # Each process measured the servers' total CPU time, but only its own share of the generator's.
         cpu_us={
             role: spent / ops / (1 if role == GENERATOR else len(parts)) for role, spent in spent_us.items()
         },
@@ -375,7 +388,7 @@ def merged(parts: Sequence[Figures]) -> Figures:
 
 
 def figures_of(raw: dict[str, Any]) -> Figures:
-    """From JSON, where every key is a string."""
+    """Build Figures from a generator's JSON output, converting the histogram's keys back to integers."""
     return Figures(**{**raw, "histogram": {int(us): count for us, count in raw["histogram"].items()}})
 
 

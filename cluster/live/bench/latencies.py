@@ -1,18 +1,19 @@
-"""Latencies as a histogram: every single one is counted, in steps of less than 2 %.
+"""Latency histograms that count every operation, with an error of less than 2 %.
 
-A histogram is `{µs: how many}`. Those of several rounds are added; a mean of percentiles would say nothing.
+A histogram is `{µs: count}`. The histograms of several rounds are added, because a mean of percentiles is
+meaningless.
 """
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-PRECISION_BITS = 6  # a value keeps its 6 highest bits: what is dropped is less than 1/32 of it
+PRECISION_BITS = 6  # a value keeps its 6 highest bits, so a bucket is at most 1/32 of it wide
 
 Histogram = Mapping[int, int]
 
 
 def step(latency_us: int) -> int:
-    """The middle of the step in which a latency falls."""
+    """Return the midpoint of the histogram bucket that contains `latency_us`."""
     dropped = latency_us.bit_length() - PRECISION_BITS
     return latency_us if dropped <= 0 else (latency_us >> dropped << dropped) + (1 << dropped >> 1)
 
@@ -29,8 +30,9 @@ def added(histograms: Iterable[Histogram]) -> Histogram:
 
 
 def percentile(counted: Histogram, percent: float) -> int:
-    """Nearest rank: the smallest step that at least `percent` % of all are not above. ValueError if empty."""
-    missing = round(sum(counted.values()) * percent / 100, 6)  # 99.9 % of 1,000 is a little more in floats
+    """Return the nearest-rank percentile of a histogram, in µs. Raises ValueError if the histogram is
+    empty."""
+    missing = round(sum(counted.values()) * percent / 100, 6)  # in floats, 99.9 % of 1,000 is above 999
     for value in sorted(counted):
         missing -= counted[value]
         if missing <= 0:

@@ -1,4 +1,4 @@
-"""What was measured on: a figure without its machine says nothing."""
+"""Describes the machine that a benchmark runs on, and measures the CPU time of processes."""
 
 import ctypes
 import os
@@ -19,7 +19,7 @@ CPU_INFO = Path("/proc/cpuinfo")
 
 
 def describe() -> dict[str, str]:
-    """By what it is called in the report."""
+    """Return the machine's hardware, load and software versions, keyed by their labels in the report."""
     load = ", ".join(f"{each:.1f}" for each in os.getloadavg())
     return {
         "Processor": f"{processor()}, {psutil.cpu_count()} cores",
@@ -42,7 +42,8 @@ def processor() -> str:
 
 
 def sync_ms() -> float:
-    """The median of a few, where the servers' files will be."""
+    """Return the median time in ms of a 4 KiB fsync in the temporary directory, where the servers keep their
+    files."""
     times = []
     with tempfile.TemporaryFile(prefix="azimuth-bench-") as file:
         for _ in range(SYNCS):
@@ -55,8 +56,11 @@ def sync_ms() -> float:
 
 
 def processor_s(pid: int) -> float:
-    """Of all threads of a process, so far. What psutil tells comes in steps of 10 ms, and an idle node takes
-    less than one of them in a second."""
+    """Return the CPU seconds used so far by all threads of a process.
+
+    On Linux this reads the process's CPU clock, because psutil's resolution is 10 ms and an idle node uses
+    less than that per second.
+    """
     clock = ctypes.c_int()
     if sys.platform == "linux" and ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)) == 0:
         return time.clock_gettime(clock.value)

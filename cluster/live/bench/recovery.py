@@ -1,4 +1,5 @@
-"""P10: data in, a node away and back, an engine that loads the same file by itself.
+"""P10: how fast a node with data restarts and catches up, compared with an engine that loads the same RDB
+file.
 
 Values are random, so that an RDB is as large as its data and no engine saves time by compressing them.
 """
@@ -32,29 +33,31 @@ from azimuth.cluster.types import NodeId, Offset
 VALUE_BYTES = 1000
 BATCH_KEYS = 256
 IN_FLIGHT_KEYS = 1024
-WRITE_TIMEOUT_S = 30.0  # without any progress
+WRITE_TIMEOUT_S = 30.0  # limit on the time without progress
 RECEIVE_BYTES = 1 << 16
 POLL_S = 0.01
 BACK_TIMEOUT_S = 600.0
-LOG_PART = 0.4  # of the data: a node makes a snapshot when the log behind its last is half as long as that
+LOG_PART = 0.4  # share of the data that is rewritten; at 0.5 the node would take a new snapshot
 PEER_LOAD = "the engine loads that RDB by itself"
 
 
 def key_count(megabytes: int) -> int:
-    """How many keys make so much data."""
+    """Return the number of keys whose values add up to `megabytes`."""
     return max(1, megabytes * 1_000_000 // VALUE_BYTES)
 
 
 def write(ours: OurCluster, count: int, seed: int) -> None:
-    """SET the first `count` keys, named as the load generator names them. Nothing here is measured, so a
-    failover costs only time: the same writes are sent again. BenchError if there is no primary for long."""
+    """Write the load generator's first `count` keys, resending after a failover. This is not timed.
+
+    Raises BenchError if there is no primary for WRITE_TIMEOUT_S.
+    """
     written, begin = 0, time.monotonic()
     while written < count:
         try:
             done = _write_from(ours.primary(), written, count, seed)
             begin = time.monotonic() if done > written else begin
             written = done
-        except BenchError:  # no primary just now
+        except BenchError:  # no primary at the moment
             if time.monotonic() > begin + WRITE_TIMEOUT_S:
                 raise
         if written < count:
@@ -62,7 +65,8 @@ def write(ours: OurCluster, count: int, seed: int) -> None:
 
 
 def _write_from(node: NodeSpec, first: int, count: int, seed: int) -> int:
-    """Returns how many have been acknowledged, from the first key on."""
+    """Write the keys `first` to `count - 1` to `node`, stopping at the first error. Return the number of the
+    first unacknowledged key."""
     reader, sent, acked = hiredis.Reader(), first, first
     try:
         with socket.create_connection((node.host, node.port), timeout=BACK_TIMEOUT_S) as connection:
@@ -91,11 +95,12 @@ def _lost() -> bytes:
 
 
 class _Made(Exception):
-    """The manifest is there; the data need not come."""
+    """Raised to stop the snapshot stream once the manifest has arrived, because the data is not needed."""
 
 
 def take_snapshot(admin: AdminClient, node: NodeId) -> Snapshot:
-    """Let a node make one of everything committed now, as `azimuth snapshot create` does."""
+    """Make `node` take a snapshot of everything committed, as `azimuth snapshot create` does, and return its
+    manifest."""
     made: list[Snapshot] = []
 
     def on_reply(reply: admin_pb2.SnapshotReply) -> None:
@@ -113,46 +118,49 @@ def take_snapshot(admin: AdminClient, node: NodeId) -> Snapshot:
 
 
 def keep_file(ours: OurCluster, node: NodeId, snapshot: Snapshot) -> Path:
-    """Another name for a node's snapshot file, which the node does not remove."""
+    """Create a hard link to a node's snapshot file, so that the file outlives the node's cleanup. Return its
+    path."""
     path = ours.launcher.directory / "p10.rdb"
     os.link(ours.launcher.node_directory(node) / "snapshots" / (snapshot.name + DATA_SUFFIX), path)
     return path
 
 
 def engine_load_s(rdb: Path) -> float:
-    """Seconds from the start of an engine until it has loaded the file and answers."""
+    """Start an engine on `rdb`, and return the seconds until it has loaded the file and answers."""
     begin = time.monotonic()
     with loaded(find_engine(None), DataFile(rdb), "P10"):
         return time.monotonic() - begin
 
 
 def restart_s(ours: OurCluster, node: NodeId) -> float:
-    """Seconds from the start of a killed node until it serves, as `azimuth status` shows them."""
+    """Kill and restart `node`, and return the seconds from its start until it serves, as `azimuth status`
+    reports them."""
     ours.launcher.kill([node])
     ours.launcher.start([node])
     return wait_counter(ours, node, "serving_after_ms") / 1000
 
 
 def wait_counter(ours: OurCluster, node: NodeId, name: str) -> int:
-    """A counter of a node, once it is not 0."""
+    """Wait until the node's counter `name` is nonzero, and return its value. Raises BenchError on timeout."""
     deadline = time.monotonic() + BACK_TIMEOUT_S
     while time.monotonic() < deadline:
         answer = ours.admin.statuses([node]).get(node)
         if answer is not None and answer.counters[name]:
             return int(answer.counters[name])
         time.sleep(POLL_S)
-    raise BenchError(f"node {node} does not come back")
+    raise BenchError(f"node {node} did not start serving in time")
 
 
 def caught_up_s(ours: OurCluster, node: NodeId, offset: Offset) -> float:
-    """Seconds from now until a node's engine has applied everything up to `offset`."""
+    """Wait until the node's engine has applied everything up to `offset`, and return the seconds that this
+    took."""
     begin = time.monotonic()
     while time.monotonic() < begin + BACK_TIMEOUT_S:
         answer = ours.admin.statuses([node]).get(node)
         if answer is not None and answer.serving == "replica" and answer.applied_offset >= offset:
             return time.monotonic() - begin
         time.sleep(POLL_S)
-    raise BenchError(f"node {node} does not catch up")
+    raise BenchError(f"node {node} did not catch up in time")
 
 
 def committed(ours: OurCluster) -> Offset:
@@ -161,7 +169,8 @@ def committed(ours: OurCluster) -> Offset:
 
 
 def catch_up_mb_s(ours: OurCluster, node: NodeId, count: int, seed: int) -> float:
-    """A node is held while `count` keys are written. How fast it then gets and applies what it missed."""
+    """Pause `node` while `count` keys are written, and return the rate in MB/s at which it then catches
+    up."""
     before = committed(ours)
     ours.launcher.pause([node])
     try:
@@ -173,7 +182,8 @@ def catch_up_mb_s(ours: OurCluster, node: NodeId, count: int, seed: int) -> floa
 
 
 def install_mb_s(ours: OurCluster, node: NodeId, snapshot: Snapshot) -> float:
-    """A node comes back without its disk. How fast it gets and loads the shard's snapshot."""
+    """Restart `node` with an empty disk, and return the rate in MB/s at which it fetches and loads the
+    snapshot."""
     ours.launcher.kill([node])
     shutil.rmtree(ours.launcher.node_directory(node))
     target = committed(ours)
@@ -183,17 +193,18 @@ def install_mb_s(ours: OurCluster, node: NodeId, snapshot: Snapshot) -> float:
 
 @contextmanager
 def snapshots_all_the_time(ours: OurCluster, node: NodeSpec) -> Iterator[None]:
-    """While the block runs, this node makes one snapshot after the other. BenchError if one failed."""
-    stopped, trouble = threading.Event(), []
+    """Make `node` take snapshots continuously during the `with` block. Raises BenchError if a snapshot
+    fails."""
+    stopped, errors = threading.Event(), []
 
     def make() -> None:
         try:
             with AdminClient([node]) as admin:
                 while not stopped.is_set():
-                    write(ours, 1, 0)  # or there would be nothing new to cover
+                    write(ours, 1, 0)  # so that the next snapshot has something new
                     take_snapshot(admin, node.id)
         except (BenchError, OSError) as error:
-            trouble.append(str(error))
+            errors.append(str(error))
 
     thread = threading.Thread(target=make, daemon=True)
     thread.start()
@@ -202,12 +213,13 @@ def snapshots_all_the_time(ours: OurCluster, node: NodeSpec) -> Iterator[None]:
     finally:
         stopped.set()
         thread.join()
-    if trouble:
-        raise BenchError(trouble[0])
+    if errors:
+        raise BenchError(errors[0])
 
 
 def p10_recovery(run: Run) -> list[Result]:
-    """A node with data: back after a kill, after a pause, without its disk; and what a snapshot costs."""
+    """Measure how fast a node recovers from a kill, a pause and a lost disk, and how a snapshot affects GET
+    latency."""
     settings = run.settings
     size = f"{settings.data_mb:,} MB"
     keys = key_count(settings.data_mb)

@@ -1,8 +1,6 @@
-"""The page of `azimuth bench --report`: the table, latency over throughput, processor time, the machine.
+"""The HTML page of `azimuth bench --report`: results, latency over throughput, CPU time and the machine.
 
-One file that needs no network; `live/report` puts it together.
-
-Each side has a colour and a mark of its own, and its name stands at its curve.
+The page is one self-contained file, assembled with `live/report`. Each side has its own colour and marker.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,13 +22,14 @@ HEIGHT_PX = 420
 PERCENTILES = ("50", "90", "99", "99.9")
 
 
-def write_page(told: Row, path: Path) -> None:
-    """`told` is what `azimuth bench --json` prints. OSError if the file cannot be written."""
-    path.write_text(page(told), encoding="utf-8")
+def write_page(result: Row, path: Path) -> None:
+    """Write the benchmark report for `result`, the output of `azimuth bench --json`. Raises OSError if
+    writing fails."""
+    path.write_text(page(result), encoding="utf-8")
 
 
-def page(told: Row) -> str:
-    comparisons = told["comparisons"]
+def page(result: Row) -> str:
+    comparisons = result["comparisons"]
     drawn = {
         f"curve-{each['id']}": curves(each).to_plotly_json()
         for each in comparisons
@@ -38,12 +37,12 @@ def page(told: Row) -> str:
     }
     heights = dict.fromkeys(drawn, HEIGHT_PX)
     body = join(
-        header(told),
+        header(result),
         tag(
             "main",
-            section("Ours beside its peers", results_table(told["results"])),
+            section("Ours beside its peers", results_table(result["results"])),
             *(comparison_section(each, heights) for each in comparisons),
-            section("The machine", facts(told["machine"])),
+            section("The machine", facts(result["machine"])),
             id="main",
             tabindex="-1",
         ),
@@ -51,16 +50,16 @@ def page(told: Row) -> str:
             "footer", tag("p", "Drawn by Azimuth from the JSON in this file. It loads nothing from anywhere.")
         ),
     )
-    return document("Azimuth beside its peers", body, told, drawn)
+    return document("Azimuth beside its peers", body, result, drawn)
 
 
-def header(told: Row) -> Html:
-    reached = [row["reached"] for row in told["results"]]
+def header(result: Row) -> Html:
+    reached = [row["reached"] for row in result["results"]]
     return tag(
         "header",
-        brand(told["command"]),
+        brand(result["command"]),
         tag("h1", f"{sum(reached)} of {len(reached)} goals reached"),
-        tag("p", "All sides ran on one machine, in turns. Only ratios say something.", class_="story"),
+        tag("p", "All sides ran on one machine, in turns. Only the ratios are meaningful.", class_="story"),
     )
 
 
@@ -69,7 +68,7 @@ def section(title: str, *children: Child) -> Html:
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[Child]], words: int) -> Html:
-    """The first `words` columns are text, the others numbers."""
+    """Return an HTML table whose first `words` columns are text and whose other columns are numbers."""
 
     def cells(name: str, row: Sequence[Child]) -> list[Html]:
         return [tag(name, cell, class_=None if at < words else "number") for at, cell in enumerate(row)]
@@ -100,7 +99,7 @@ def results_table(results: Sequence[Row]) -> Html:
 
 
 def wrapping(text: str) -> Child:
-    """A unit of many words must not take the room of the columns with text."""
+    """Allow a long cell of a number column to wrap, so that it does not squeeze the text columns."""
     return text if len(text) <= NUMBER_CHARS_MAX else tag("span", text, class_="long")
 
 
@@ -137,7 +136,7 @@ def costs(spent: Mapping[str, float]) -> str:
 
 
 def curves(comparison: Row) -> go.Figure:
-    """p99 over throughput, one line a side, a mark for each number of connections."""
+    """Plot p99 latency over throughput, with one line per side and one marker per connection count."""
     drawn = go.Figure(layout=base_layout(HEIGHT_PX))
     for (name, side), (color, symbol) in zip(comparison["sides"].items(), MARKS, strict=False):
         curve = side["curve"]

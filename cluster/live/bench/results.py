@@ -1,4 +1,4 @@
-"""What a run of the bench has found: medians, their ratio, and whether it is what is to be reached."""
+"""Benchmark results: medians, their ratio, and whether each reaches its goal."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -14,8 +14,10 @@ BUSY_CORES = 0.95
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One line of the table. `at_least`: whether the ratio (or, without a peer, our figure) is to be that or
-    more.
+    """One row of the results table.
+
+    `reach` is the goal for the ratio to the peer or, without a peer, for `ours`. It is a minimum if
+    `at_least` is true, and otherwise a maximum.
     """
 
     id: str
@@ -59,7 +61,7 @@ def compared(
     id: str, work: str, unit: str, reach: float, at_least: bool, peer_name: str,
     pairs: Sequence[tuple[float, ...]], note: str = "",
 ) -> Result:  # fmt: skip
-    """Medians of both sides over all rounds, each of them (ours, peer)."""
+    """Build a Result from the medians of both sides. `pairs` holds (ours, peer) for each round."""
     rounds = tuple((round(ours, 3), round(peer, 3)) for ours, peer in pairs)
     ours, peer = (median(side) for side in zip(*rounds, strict=True))
     return Result(id, work, ours, unit, reach, at_least, peer, peer_name, note, rounds)
@@ -67,12 +69,13 @@ def compared(
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The rounds of one load on several sides, ours first."""
+    """The rounds of one load on several sides, with Azimuth first."""
 
     id: str
     work: str
     rounds: Mapping[str, Sequence[Figures]]  # by the side's name
-    curves: dict[str, list[tuple[int, Figures]]] = field(default_factory=dict)  # with how many connections
+    # By side: (connections, figures)
+    curves: dict[str, list[tuple[int, Figures]]] = field(default_factory=dict)
 
     def result(
         self,
@@ -84,7 +87,8 @@ class Comparison:
         id: str = "",
         of: str = "",
     ) -> Result:
-        """Ours and the first peer for the table; the other peers in the note."""
+        """Build the table row that compares Azimuth with the first peer by `figure`. Other peers go into the
+        note."""
         found = {name: [figure(each) for each in rounds] for name, rounds in self.rounds.items()}
         (_, ours), (peer_name, peer), *others = found.items()
         notes = [f"{median(ours) / median(each):.2f} × {name}" for name, each in others]
@@ -101,7 +105,8 @@ class Comparison:
         )
 
     def _processor_text(self) -> str:
-        """It hardly depends on what else the machine does, and leaves the generator out."""
+        """Describe each side's CPU time per operation, without the generator's. It depends little on other
+        load."""
         spent = {name: self._processor_us(name) for name in self.rounds}
         each = ", ".join(f"{sum(us.values()) - us[GENERATOR]:.0f} {name}" for name, us in spent.items())
         return f"µs of processor time an operation, without the load generator's: {each}"

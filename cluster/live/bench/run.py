@@ -1,4 +1,4 @@
-"""One run of the bench: what was asked for, how far it is, and the loop that alternates the sides."""
+"""One benchmark run: its settings, its progress estimate, and the loop that alternates the sides."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -22,7 +22,7 @@ class BenchSettings:
     seconds: float = 3.0
     kills: int = 10
     data_mb: int = 1000
-    curves: bool = False  # also latency over throughput, for a report
+    curves: bool = False  # also measure latency over throughput, for the report
 
 
 @dataclass(slots=True)
@@ -34,7 +34,8 @@ class Run:
     def compare(
         self, id: str, work: str, load: Load, sides: Sequence[Contender], *, curve: bool = False
     ) -> Comparison:
-        """The same load on all sides, ours first, in rounds."""
+        """Run the same load on all `sides` in alternating rounds, and record and return the comparison.
+        Azimuth must be the first side."""
         load = replace(load, seconds=self.settings.seconds)
         if load.work != "set":
             for side in sides:
@@ -60,7 +61,8 @@ class Run:
                 comparison.curves.setdefault(side.name, []).append((connections, side.run(step)))
 
     def alternate(self, name: str, sides: Sequence[Callable[[], Figure]]) -> list[tuple[Figure, ...]]:
-        """Rounds of all sides. Each time another one begins."""
+        """Call every side once per round, rotating which goes first. Return each round's results in the order
+        of `sides`."""
         rounds = []
         for number in range(self.settings.rounds):
             self.say(f"{name}: round {number + 1} of {self.settings.rounds}")
@@ -71,14 +73,15 @@ class Run:
 
 
 class Estimate:
-    """How long the rest will take, in the words of `say`. It learns how fast this machine is."""
+    """An estimate of the remaining benchmark time, appended to progress messages. It adapts to the machine's
+    speed."""
 
     def __init__(self, seconds: Sequence[float], say: Say, now: Callable[[], float] = time.monotonic) -> None:
-        self._left = list(seconds)  # what each measurement should take, the running one first
+        self._left = list(seconds)  # expected duration of each remaining measurement, the current one first
         self._say = say
         self._now = now
         self._began = self._running_since = now()
-        self._done_s = 0.0  # what those that are over should have taken
+        self._done_s = 0.0  # expected duration of the finished measurements
         self._pace = 1.0
 
     def measurement_done(self) -> None:
@@ -87,7 +90,8 @@ class Estimate:
         self._pace = (self._running_since - self._began) / self._done_s
 
     def left_s(self) -> float:
-        """What runs may take longer than it should; then a tenth of it is thought to be left."""
+        """Return the estimated seconds left. At least a tenth of the current measurement is assumed to
+        remain, even if it overruns."""
         if not self._left:
             return 0.0
         running = self._left[0] * self._pace

@@ -1,4 +1,4 @@
-"""P8: what a node costs that does nothing, and what happens as shards go from 1 to 3 to 9."""
+"""P8: the CPU and memory use of an idle node, and how they scale from 1 to 3 to 9 shards."""
 
 import time
 from collections.abc import Sequence
@@ -14,18 +14,18 @@ from azimuth.cluster.live.bench.results import Result, compared
 from azimuth.cluster.live.bench.run import Run
 
 SHARDS = (1, 3, 9)
-SETTLE_S = 3.0  # elections, first snapshots
+SETTLE_S = 3.0  # time for elections and first snapshots
 
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """Figures of a cluster with so many shards. Those of a node leave its engine out."""
+    """The measurements of a cluster with `shards` shards. Per-node values exclude the engine."""
 
     shards: int
-    idle_percent: float  # of a core, a node
-    memory_mb: float  # a node
+    idle_percent: float  # percent of a core, per node
+    memory_mb: float  # per node
     ops_per_s: float
-    cpu_us: float  # an operation: all nodes and engines
+    cpu_us: float  # per operation, for all nodes and engines together
 
     def __str__(self) -> str:
         one = "shard" if self.shards == 1 else "shards"
@@ -72,7 +72,7 @@ def measure(run: Run, shards: int) -> Size:
 
 
 def idle_percent(nodes: Sequence[int], seconds: float) -> float:
-    """Of a core, the mean of these processes."""
+    """Return the mean CPU use of the processes `nodes` over the next `seconds`, in percent of a core."""
     before, begin = sum(map(processor_s, nodes)), time.monotonic()
     time.sleep(seconds)
     return (sum(map(processor_s, nodes)) - before) / (time.monotonic() - begin) * 100 / len(nodes)

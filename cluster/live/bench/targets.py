@@ -1,4 +1,4 @@
-"""What is measured: ours or a peer, as the load generator needs to know it, and as the tables call it."""
+"""The systems under test, Azimuth or a peer, as the load generator and the result tables see them."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -11,7 +11,7 @@ WAIT_TIMEOUT_S = 60.0
 
 
 class Contender(Protocol):
-    """Whatever can be put under load."""
+    """A system that the load generator can fill with keys and put under load."""
 
     @property
     def name(self) -> str: ...
@@ -24,22 +24,22 @@ class Contender(Protocol):
 @dataclass(frozen=True, slots=True)
 class Side:
     name: str
-    port: int  # of any of its nodes
-    processes: Mapping[str, Sequence[int]]  # pids by what they do: "nodes", "engines", "servers"
-    confirm: str = ""  # what must follow a SET to make it as safe as the comparison wants
-    tls: str = ""  # as in Load
+    port: int  # the client port of any of its nodes
+    processes: Mapping[str, Sequence[int]]  # pids by role: "nodes", "engines", "servers"
+    confirm: str = ""  # a command that follows each SET to give the durability that the comparison needs
+    tls: str = ""  # path of a CA certificate, as in Load
 
     def run(self, load: Load) -> Figures:
         watch = " ".join(f"{role}:{','.join(map(str, pids))}" for role, pids in self.processes.items())
         return run_generator(replace(load, port=self.port, confirm=self.confirm, watch=watch, tls=self.tls))
 
     def fill(self, load: Load) -> None:
-        """All keys of the load are there afterwards."""
+        """Write every key of `load` to this system."""
         fill(replace(load, port=self.port, tls=self.tls))
 
 
 def wait_until(true: Callable[[], bool], failure: str) -> None:
-    """BenchError if it does not become true in a minute."""
+    """Poll a condition until it is true. Raises BenchError with the message `failure` after a minute."""
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     while not true():
         if time.monotonic() > deadline:

@@ -1,10 +1,10 @@
-"""P1 to P5: the same load on ours and on what people would take instead. P11, P12: what encryption costs."""
+"""P1 to P5: the same load on Azimuth and on its alternatives. P11 and P12: the cost of encryption and TLS."""
 
 from dataclasses import replace
 from statistics import median
 
 from azimuth.cluster.live.bench import etcd
-from azimuth.cluster.live.bench.azimuth import Resting, our_cluster
+from azimuth.cluster.live.bench.azimuth import PausedCluster, our_cluster
 from azimuth.cluster.live.bench.baselines import durable_valkey, plain_valkey, redis_cluster
 from azimuth.cluster.live.bench.generator import Figures, Load
 from azimuth.cluster.live.bench.results import Result, compared
@@ -13,7 +13,7 @@ from azimuth.cluster.live.bench.targets import Contender
 from azimuth.cluster.runtime.valkey.binary import find_engine
 
 NOT_AWAITED = "Valkey, 3 nodes, appendfsync always, replicas not awaited"
-ETCD_PUTS_PER_S = 300  # about, to choose how many make a round
+ETCD_PUTS_PER_S = 300  # a rough rate, used to size a round
 
 
 def ops_per_s(figures: Figures) -> float:
@@ -29,11 +29,12 @@ def p99_ms(figures: Figures) -> float:
 
 
 def p1_durable_set(run: Run) -> list[Result]:
-    """SET, 50 connections, every write on disk in a majority of AZs before its answer."""
+    """Measure SET on 50 connections, with every write on disk in a majority of AZs before it is
+    acknowledged."""
     work = "SET 100 B, 50 connections, fsynced on a majority"
     engine = find_engine(None)
     with our_cluster(1) as ours, durable_valkey(engine) as valkey, redis_cluster(engine) as cluster:
-        found = run.compare("P1", work, Load(port=0), [Resting(ours), valkey, cluster], curve=True)
+        found = run.compare("P1", work, Load(port=0), [PausedCluster(ours), valkey, cluster], curve=True)
     return [
         found.result(ops_per_s, "ops/s", 2.0, at_least=True),
         found.result(p99_ms, "ms", 0.7, at_least=False, id="P1.p99", of=": p99"),
@@ -41,30 +42,33 @@ def p1_durable_set(run: Run) -> list[Result]:
 
 
 def p11_encrypted_set(run: Run) -> list[Result]:
-    """As P1, with encryption at rest and without."""
+    """Measure durable SET on 50 connections with and without encryption at rest."""
     work = "SET 100 B, 50 connections, encrypted on all disks"
-    with our_cluster(1, encrypted=True) as sealed, our_cluster(1) as plain:
-        found = run.compare("P11", work, Load(port=0), [Resting(sealed), Resting(plain)])
+    with our_cluster(1, encrypted=True) as with_encryption, our_cluster(1) as unencrypted:
+        found = run.compare(
+            "P11", work, Load(port=0), [PausedCluster(with_encryption), PausedCluster(unencrypted)]
+        )
     return [found.result(ops_per_s, "ops/s", 0.95, at_least=True)]
 
 
 def p12_set_with_tls(run: Run) -> list[Result]:
-    """As P1, with TLS for clients and between nodes, and without."""
+    """Measure durable SET on 50 connections with and without TLS for clients and between nodes."""
     work = "SET 100 B, 50 connections, TLS everywhere"
-    with our_cluster(1, tls=True) as secure, our_cluster(1) as plain:
-        found = run.compare("P12", work, Load(port=0), [Resting(secure), Resting(plain)])
+    with our_cluster(1, tls=True) as secure, our_cluster(1) as unencrypted:
+        found = run.compare("P12", work, Load(port=0), [PausedCluster(secure), PausedCluster(unencrypted)])
     return [found.result(ops_per_s, "ops/s", 0.5, at_least=True)]
 
 
 def p2_one_connection(run: Run) -> list[Result]:
-    """The same with one connection: how long a write takes. The goal is absolute, the peers only noted."""
+    """Measure the latency of a durable SET on one connection. The goal is absolute; the peers appear in the
+    note."""
     work = "SET 100 B, 1 connection, fsynced on a majority"
     load = Load(port=0, connections=1)
     engine = find_engine(None)
     with our_cluster(1) as ours, durable_valkey(engine) as valkey, redis_cluster(engine) as cluster:
-        resting = Resting(ours)
-        found = run.compare("P2", work, load, [resting, valkey, cluster])
-        beside_etcd = against_etcd(run, replace(load, seconds=run.settings.seconds), resting)
+        paused = PausedCluster(ours)
+        found = run.compare("P2", work, load, [paused, valkey, cluster])
+        beside_etcd = against_etcd(run, replace(load, seconds=run.settings.seconds), paused)
     latencies = {name: median(map(p50_ms, rounds)) for name, rounds in found.rounds.items()}
     mine, *others = latencies.values()
     notes = [f"{name}: {each:.2f} ms" for name, each in zip(list(latencies)[1:], others, strict=True)]
@@ -73,8 +77,8 @@ def p2_one_connection(run: Run) -> list[Result]:
     return [Result("P2", f"{work}: p50", mine, "ms", 1.0, False, note="; ".join(notes)), *beside_etcd]
 
 
-def against_etcd(run: Run, load: Load, ours: Resting) -> list[Result]:
-    """One write after the other, ours and etcd's. Nothing if etcd is not installed."""
+def against_etcd(run: Run, load: Load, ours: PausedCluster) -> list[Result]:
+    """Compare sequential writes on Azimuth and on etcd. Return no rows if etcd is not installed."""
     if not etcd.is_installed():
         return []
     count = min(etcd.KEYS_MAX, max(10, int(load.seconds * ETCD_PUTS_PER_S)))
@@ -90,27 +94,27 @@ def against_etcd(run: Run, load: Load, ours: Resting) -> list[Result]:
 
 
 def p3_get(run: Run) -> list[Result]:
-    """GET, 50 connections, linearizable; against the same engine alone."""
+    """Compare linearizable GET on 50 connections with a standalone Valkey server."""
     work = "GET 100 B, 50 connections, linearizable"
     with our_cluster(1) as ours, plain_valkey(find_engine(None)) as valkey:
-        found = run.compare("P3", work, Load(port=0, work="get"), [Resting(ours), valkey], curve=True)
+        found = run.compare("P3", work, Load(port=0, work="get"), [PausedCluster(ours), valkey], curve=True)
     return [found.result(ops_per_s, "ops/s", 0.9, at_least=True)]
 
 
 def p4_pipelined_set(run: Run) -> list[Result]:
-    """SET in pipelines of 16; the peer fsyncs, but answers without waiting for its replicas."""
+    """Measure SET in pipelines of 16. The peer fsyncs, but replies without waiting for its replicas."""
     work = "SET 100 B, 50 connections, pipeline 16"
     with our_cluster(1) as ours, durable_valkey(find_engine(None)) as valkey:
         peer = replace(valkey, name=NOT_AWAITED, confirm="")
-        found = run.compare("P4", work, Load(port=0, pipeline=16), [Resting(ours), peer])
+        found = run.compare("P4", work, Load(port=0, pipeline=16), [PausedCluster(ours), peer])
     return [found.result(ops_per_s, "ops/s", 1.0, at_least=True)]
 
 
 def p5_mixed(run: Run) -> list[Result]:
-    """Four reads for each write, 50 connections; the peer's writes are awaited as in P1."""
+    """Measure 80 % GET and 20 % SET on 50 connections. The peers' writes wait for a replica, as in P1."""
     work = "80 % GET, 20 % SET, 50 connections, fsynced on a majority"
     engine = find_engine(None)
     with our_cluster(1) as ours, durable_valkey(engine) as valkey, redis_cluster(engine) as cluster:
-        sides: list[Contender] = [Resting(ours), valkey, cluster]
+        sides: list[Contender] = [PausedCluster(ours), valkey, cluster]
         found = run.compare("P5", work, Load(port=0, work="mixed"), sides, curve=True)
     return [found.result(ops_per_s, "ops/s", 1.5, at_least=True)]

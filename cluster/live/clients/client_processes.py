@@ -1,6 +1,6 @@
 """Starts and stops the client processes of the demo and of live runs.
 
-They end when their standard input closes, so they cannot outlive us.
+A client process exits when its standard input closes, so it cannot outlive its parent.
 """
 
 import json
@@ -20,13 +20,14 @@ POLL_S = 0.05
 
 
 class WorkerFailed(AzimuthError):
-    """A client process ended, or would not."""
+    """A client process exited with an error, made no progress, or did not stop."""
 
 
 class ClientProcesses:
-    """Each reads its job from standard input, writes operations to its log, and prints totals as JSON."""
+    """A group of client processes. Each reads its job from standard input, writes its operations to a log,
+    and prints totals as JSON."""
 
-    good_ends: tuple[int, ...] = (0,)  # exit codes
+    ok_exit_codes: tuple[int, ...] = (0,)  # exit codes that are not errors
 
     def __init__(self) -> None:
         self._processes: list[subprocess.Popen[str]] = []
@@ -37,7 +38,7 @@ class ClientProcesses:
     def begin(self, argv: Sequence[str], job: Mapping[str, Any]) -> None:
         output_path = Path(f"{job['log']}.progress")
         with open(output_path, "w", encoding="utf-8") as output:
-            # A separate session: only this process gets Ctrl-C, and then closes their input.
+            # In a separate session, so that only the parent gets Ctrl-C. It then closes the child's input.
             process = subprocess.Popen(
                 argv, stdin=subprocess.PIPE, stdout=output, stderr=subprocess.STDOUT, text=True,
                 start_new_session=True,
@@ -60,9 +61,10 @@ class ClientProcesses:
                     continue
 
     def totals(self) -> Counter[str]:
-        """The sums of what they printed last. WorkerFailed if one has ended in error."""
+        """Return the sum of the latest totals of all processes. Raises WorkerFailed if a process exited with
+        an error."""
         for index, process in enumerate(self._processes):
-            if process.poll() not in (None, *self.good_ends):
+            if process.poll() not in (None, *self.ok_exit_codes):
                 lines = tail(self._outputs[index], 1)
                 raise WorkerFailed(f"a client process ended: {lines[-1] if lines else 'it printed nothing'}")
         self._read_reports()
@@ -75,11 +77,12 @@ class ClientProcesses:
             if all(report.get("acked", 0) > 0 for report in self._reports):
                 return
             if time.monotonic() > deadline:
-                raise WorkerFailed(f"the clients got nothing acknowledged in {timeout_s:.0f} s")
+                raise WorkerFailed(f"a client process had no operation acknowledged within {timeout_s:.0f} s")
             time.sleep(POLL_S)
 
     def stop(self) -> None:
-        """Let every operation under way end and be recorded."""
+        """Ask the processes to exit, and wait until they have finished and logged their operations in
+        flight."""
         for process in self._processes:
             assert process.stdin is not None
             process.stdin.close()

@@ -1,13 +1,13 @@
 """Checks the demo's result: a pure function of the clients' operations and the data read at the end.
 
-Rules. Every operation is classed by its client, and each class is a promise:
+The client classifies every operation, and each class has a guarantee:
 
 * `OK`: acknowledged. Its effect must be there at the end, exactly once.
-* `REFUSED`: a definite error (CLUSTERDOWN, MOVED without end, connection refused …). Its effect must never be
-  seen.
+* `REFUSED`: a definite error (CLUSTERDOWN, too many redirects, connection refused …). Its effect must never
+  be seen.
 * `IN_DOUBT`: INDOUBT, a lost connection, a timeout. It may be there, at most once.
 
-Values and members are unique, so the data set at the end is its own witness and the check is linear:
+Values and members are unique, so the final data shows which writes took effect, and the check is linear:
 
 | kind     | operation             | what must hold at the end                                              |
 |----------|-----------------------|------------------------------------------------------------------------|
@@ -20,8 +20,8 @@ Values and members are unique, so the data set at the end is its own witness and
 | counter  | INCR key → n          | acked ≤ final ≤ acked + in doubt; acked replies distinct and ≤ final   |
 
 Assumptions: a register is written and read by one client that waits for each answer, and all final reads
-follow the end of all writes. An in-doubt write may take effect late, so it stays allowed for good.
-Left out: order between clients (the simulator's checkers judge that).
+follow the end of all writes. An in-doubt write may take effect late, so it stays allowed until the end.
+Left out: order between clients (the simulator's checkers cover that).
 """
 
 from collections import Counter
@@ -33,9 +33,9 @@ from typing import Literal
 
 Kind = Literal["string", "register", "list", "hash", "zset", "geo", "counter"]
 
-GEO_STEPS = 26  # bits of each coordinate
-GEO_LATITUDE_MAX = 85.05112878  # of Web Mercator
-EXAMPLES_MAX = 20  # findings kept word for word; the counts are always complete
+GEO_STEPS = 26  # bits per coordinate
+GEO_LATITUDE_MAX = 85.05112878  # the limit of the Web Mercator projection
+EXAMPLES_MAX = 20  # number of findings kept as text; the counts are always complete
 
 
 class Outcome(IntEnum):
@@ -51,28 +51,29 @@ class Op:
     kind: Kind
     key: str
     member: str  # the unique value (string, register, list), field or member; "" for a counter
-    value: str  # a hash field's value, a member's score (of a place see geo_score); else ""
+    value: str  # a hash field's value or a member's score (see geo_score); otherwise ""
     outcome: Outcome
-    reply: int = 0  # RPUSH, INCR: the number answered; else 0
-    read: bool = False  # a GET of a register that answered `member` ("" for nil)
+    reply: int = 0  # the integer reply of RPUSH or INCR; otherwise 0
+    read: bool = False  # a GET of a register, which returned `member` ("" for nil)
 
 
-# What was read at the end, by (kind, key): a str for string and register (None if absent), the int of a
-# counter (0 if absent), the elements of a list, {field: value} of a hash, {member: score} of zset and geo.
+# The final values by (kind, key): a str for a string or register (None if absent), an int for a counter (0 if
+# absent), the elements of a list, {field: value} for a hash, and {member: score} for zset and geo.
 Final = Mapping[tuple[Kind, str], "str | int | list[str] | dict[str, str] | None"]
 
 
 @dataclass(slots=True)
 class Verdict:
-    """Counts and up to EXAMPLES_MAX findings in words. `ok` is the whole question."""
+    """The result of the demo's check: counts, and up to EXAMPLES_MAX findings as text. `ok` is true if it
+    passed."""
 
-    acked: int = 0  # writes acknowledged
-    in_doubt: int = 0  # writes of unknown fate
+    acked: int = 0  # acknowledged writes
+    in_doubt: int = 0  # writes with an unknown outcome
     refused: int = 0  # writes that certainly did not happen
-    lost: int = 0  # acked effects that are not there
+    lost: int = 0  # acknowledged writes whose effect is missing
     duplicated: int = 0  # effects applied more than once
-    ghosts: int = 0  # effects of refused writes, or of none
-    reads_checked: int = 0  # final reads (one a key, string or collection) and reads in between
+    ghosts: int = 0  # values from a refused write, or from no write at all
+    reads_checked: int = 0  # one final read per key, plus the register reads during the run
     findings: list[str] = field(default_factory=list)
 
     @property
@@ -97,9 +98,10 @@ class Verdict:
 
 
 def check(ops: Iterable[Op], final: Final) -> Verdict:
-    """Judge a whole run. `ops` of one client and key must be in the order they were done.
+    """Check a run's operations against the final data. Each client's `ops` on a key must be in execution
+    order.
 
-    Raises KeyError if a written key was not read at the end: a check that did not look proves nothing.
+    Raises KeyError if a written key is missing from `final`, because the check would be incomplete.
     """
     verdict = Verdict()
     by_key: dict[tuple[Kind, str], list[Op]] = {}
@@ -141,14 +143,15 @@ def check_key(
 
 
 def check_register(verdict: Verdict, key: str, ops: list[Op], found: str | None) -> None:
-    """One client's SETs and GETs in order, then the final GET as one more read."""
+    """Check that every GET of a register, and its final value `found`, is the last acknowledged SET or a SET
+    in doubt. Add violations to `verdict`."""
     doubtful: set[str] = set()
     current = ""  # the last acked value; "" = none yet
     for op in [*ops, Op("register", key, found or "", "", Outcome.OK, read=True)]:
         if op.read:
             if op.outcome is Outcome.OK and op.member != current and op.member not in doubtful:
                 judge_wrong_value(verdict, key, ops, current, op.member)
-                # One loss is one finding: go on from what is there.
+                # Continue from the value that was read, so that each loss is reported once.
                 current = op.member
         elif op.outcome is Outcome.OK:
             current = op.member
@@ -209,15 +212,16 @@ def check_counter(verdict: Verdict, key: str, ops: list[Op], found: int) -> None
 
 
 def geo_score(longitude: float, latitude: float) -> int:
-    """The score under which the engine keeps a place: each coordinate as a fraction of its range, in bits,
-    and the bits interleaved."""
+    """Return the sorted-set score that the engine stores for a position: both coordinates scaled to 26 bits
+    and interleaved."""
     x = int((longitude + 180.0) / 360.0 * (1 << GEO_STEPS))
     y = int((latitude + GEO_LATITUDE_MAX) / (2 * GEO_LATITUDE_MAX) * (1 << GEO_STEPS))
     return sum((y >> bit & 1) << 2 * bit | (x >> bit & 1) << (2 * bit + 1) for bit in range(GEO_STEPS))
 
 
 def longest_gaps_ms(ack_times_us: Mapping[str, Iterable[int]], start_us: int, end_us: int) -> dict[str, int]:
-    """Longest time without an acked write per shard, ms, between the start and the end of the writing."""
+    """Return each shard's longest time without an acknowledged write between `start_us` and `end_us`, in
+    ms."""
     gaps: dict[str, int] = {}
     for shard in sorted(ack_times_us):
         times = [start_us, *sorted(t for t in ack_times_us[shard] if start_us <= t <= end_us), end_us]

@@ -1,17 +1,15 @@
-"""One writing process of the durability demo: `python -m azimuth.cluster.live.clients.demo_worker`, its job
-as JSON on stdin.
+"""A writer process of the durability demo: `python -m azimuth.cluster.live.clients.demo_worker`.
 
-The job is one line: `{"run": "5d41", "worker": 0, "addresses": [[host, port], …], "shards": {"0001": [[0,
-5460]], …}, "log": FILE, "pause_ms": 4}`. It works until stdin closes, so it ends with its parent. Once a
-second or so it prints a line `{"acked": n, "in_doubt": n, "refused": n}`.
+The job is one line of JSON on stdin: `{"run": "5d41", "worker": 0, "addresses": [[host, port], …], "shards":
+{"0001": [[0, 5460]], …}, "log": FILE, "pause_ms": 4}`. The process works until stdin closes, so it ends with
+its parent. Four times a second it prints a line `{"acked": n, "in_doubt": n, "refused": n}`.
 
 Each shard has its own thread and client, so a shard without a primary blocks no other shard and the write gap
-of each shard can be measured. Every thread cycles through the kinds of data; every value is unique in the
-whole run. Lists and counters are shared between the workers, registers are a thread's own.
+of each shard can be measured. Every thread cycles through the data types, and every value is unique in the
+whole run. Lists and counters are shared between the workers; each register belongs to one thread.
 
-The history is a file of msgpack arrays, one an operation, written when the answer is known:
-`[shard, kind, key, member, value, outcome, reply, read, start_us, end_us]`, times on the machine's monotonic
-clock.
+The history is a file with one msgpack array per operation, written when its outcome is known: `[shard, kind,
+key, member, value, outcome, reply, read, start_us, end_us]`. Times are from the machine's monotonic clock.
 """
 
 import binascii
@@ -33,17 +31,17 @@ from azimuth.cluster.live.clients.redis_py import classify, connect
 from azimuth.cluster.types import SLOT_COUNT
 
 REPORT_INTERVAL_S = 0.25
-SHARED_KEYS = 2  # lists and counters a shard, each written by all workers
+SHARED_KEYS = 2  # number of lists and of counters per shard, each written by all workers
 FAILED_PAUSE_S = 0.01  # after an error, so that a dead shard is not hammered
 
 
 def slot_of(key: str) -> int:
-    """The slot of a key without a hash tag."""
+    """Return the slot of a key that has no hash tag."""
     return binascii.crc_hqx(key.encode(), 0) % SLOT_COUNT
 
 
 def keys_of_shard(stem: str, ranges: Sequence[Sequence[int]]) -> Iterator[str]:
-    """Endless keys `stem:0`, `stem:1`, … that belong to the shard with these slots."""
+    """Yield, without end, those of the keys `stem:0`, `stem:1`, … whose slot is in `ranges`."""
     number = 0
     while True:
         key = f"{stem}:{number}"
@@ -58,7 +56,7 @@ class Records(Protocol):
 
 
 class Recorder:
-    """The history file and the running totals. For several threads."""
+    """A thread-safe writer of the history file that also keeps running totals."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
@@ -67,22 +65,22 @@ class Recorder:
         self.totals = {Outcome.OK: 0, Outcome.REFUSED: 0, Outcome.IN_DOUBT: 0}
 
     def record(self, shard: str, op: Op, start_us: int, end_us: int) -> None:
-        said = (op.kind, op.key, op.member, op.value, int(op.outcome), op.reply, op.read)
+        fields = (op.kind, op.key, op.member, op.value, int(op.outcome), op.reply, op.read)
         with self._lock:
-            self._file.write(self._pack.pack((shard, *said, start_us, end_us)))
+            self._file.write(self._pack.pack((shard, *fields, start_us, end_us)))
             if not op.read:
                 self.totals[op.outcome] += 1
 
 
 def read_history(path: Path) -> Iterator[tuple[str, Op, int, int]]:
-    """(shard, operation, start_us, end_us) in the order they were recorded."""
+    """Yield (shard, operation, start_us, end_us) for each record of a history file, in file order."""
     with open(path, "rb") as file:
         for shard, kind, key, member, value, outcome, reply, read, start_us, end_us in msgpack.Unpacker(file):
             yield shard, Op(kind, key, member, value, Outcome(outcome), reply, read), start_us, end_us
 
 
 class ShardWriter(threading.Thread):
-    """All kinds of writes to one shard, one after the other, until `stop`."""
+    """A thread that sends every kind of write to one shard, one at a time, until `stop` is set."""
 
     def __init__(self, job: dict[str, Any], shard: str, recorder: Records, stop: threading.Event) -> None:
         super().__init__(name=f"shard {shard}", daemon=True)
@@ -94,7 +92,7 @@ class ShardWriter(threading.Thread):
         self._unique = 0
         ranges = job["shards"][shard]
         me = f"{job['worker']}"
-        # Keys of this run alone, also in a cluster that has seen others.
+        # Keys are unique to this run, because the cluster may hold data from earlier runs.
         stem = f"{job.get('stem', 'demo')}-{job['run']}"
         self._strings = keys_of_shard(f"{stem}:string:{me}", ranges)
         self._register = next(keys_of_shard(f"{stem}:register:{me}", ranges))
@@ -115,13 +113,13 @@ class ShardWriter(threading.Thread):
             client.close()
 
     def step(self, client: Any, turn: int) -> bool:
-        """One operation, of another kind each turn. Returns whether it was acknowledged."""
+        """Perform one operation, whose kind depends on `turn`. Return whether it was acknowledged."""
         steps = (self._string, self._set_register, self._push, self._hset, self._zadd, self._geoadd,
                  self._incr, self._get_register)  # fmt: skip
         return steps[turn % len(steps)](client, turn // len(steps))
 
     def _connect(self) -> Any:
-        """Connecting is not an operation: tried until it works, or the work is over."""
+        """Connect to the cluster, retrying until it succeeds. Return None if the writer is stopped first."""
         while not self._stop_event.is_set():
             try:
                 return connect(self._addresses)
@@ -136,14 +134,14 @@ class ShardWriter(threading.Thread):
     def _do(
         self, kind: Kind, key: str, member: str, value: str, call: Callable[[], object], read: bool = False
     ) -> bool:
-        """One operation and its record. Returns whether it was acknowledged."""
+        """Perform the operation `call` and record its outcome. Return whether it was acknowledged."""
         start = time.monotonic_ns() // 1000
         reply = 0
         answer: object = None
         try:
             answer = call()
             outcome = Outcome.OK
-        except Exception as error:  # of any kind: what is not understood is in doubt, and the work goes on
+        except Exception as error:  # unknown errors count as in doubt, and the writer continues
             outcome = classify(error)
         end = time.monotonic_ns() // 1000
         if outcome is Outcome.OK and read:

@@ -1,26 +1,26 @@
 """The operation log: a client process writes each operation to disk before it sends it.
 
-A file holds msgpack arrays, one after the other:
+A file is a sequence of msgpack arrays:
 
 | record | fields |
 |---|---|
 | begin: before sending | `[0, id, client, workload, command, key, argument, began_us, shard, final]` |
-| end: all is understood | `[1, id, result, reply, ended_us, by]`; result: "ok", "fail" or "doubt" |
+| end: after the reply | `[1, id, result, reply, ended_us, by]`; result: "ok", "fail" or "doubt" |
 
 Rules:
-1. A record is one `write` to the kernel, so it outlives its process. It isn't synced: the machine on which
-   the clients run is not one of those that fail.
-2. Ids count from 0 in each file. An operation without an end is in doubt, however its process ended.
-3. Times are microseconds of CLOCK_MONOTONIC, which all processes of a machine share. The begin is taken
-   before the record is written, the end after the reply was parsed: what is recorded is never shorter than
-   what was.
-4. A write that fails once is final (`LogFailed`): half a record may stand there, so nothing may follow it.
-   Nothing may be sent either, for what isn't recorded cannot be judged.
-5. A file is new. A client process that is started again has another one.
+1. A record is one `write` system call, so it survives a crash of its process. It is not synced, because
+   faults are never injected into the clients' machine.
+2. Ids count from 0 in each file. An operation without an end record is in doubt, however its process ended.
+3. Times are microseconds of CLOCK_MONOTONIC, which all processes of a machine share. The begin time is taken
+   before the record is written and the end time after the reply is parsed, so the recorded interval contains
+   the real one.
+4. A failed write is final (`LogFailed`): the file may end in a partial record, so nothing may follow it. No
+   operation may be sent either, because an unrecorded operation cannot be checked.
+5. A log file is never reopened. A restarted client process gets a new file.
 
-`by` is "host:port" of the node that answered, or empty where the client does not know.
+`by` is the "host:port" of the node that answered, or empty if the client does not know it.
 
-Tuples come back as tuples, lists as lists, bytes as bytes: a checker gets what the workload understood.
+Tuples, lists and bytes keep their types, so a checker gets exactly the values that the workload parsed.
 """
 
 import os
@@ -44,11 +44,11 @@ TUPLE = 1  # msgpack extension: a tuple, packed as a list
 
 
 class LogFailed(AzimuthError):
-    """A record could not be written. Nothing more may be sent, nothing more may be written."""
+    """A record could not be written to the operation log. No further operation may be sent or logged."""
 
 
 class LogDamaged(AzimuthError):
-    """What stands in a log is no record. A last record that was cut off is none of that."""
+    """An operation log contains an invalid record. A truncated last record does not count as damage."""
 
 
 def now_us() -> int:
@@ -73,10 +73,10 @@ def _unpack_tuple(code: int, data: bytes) -> object:
 
 
 class OpLog:
-    """The log of one process. Its threads may all write."""
+    """The thread-safe writer of one process's operation log."""
 
     def __init__(self, path: Path) -> None:
-        """FileExistsError if there is a file already."""
+        """Create the log file. Raises FileExistsError if `path` already exists."""
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self._lock = threading.Lock()
         self._begun = 0
@@ -84,7 +84,8 @@ class OpLog:
         self._failed = False
 
     def begin(self, client: int, workload: str, request: Request, *, final: bool) -> int:
-        """Record that an operation begins now. Returns its id. LogFailed: it must not be sent."""
+        """Log the start of an operation and return its id. Raises LogFailed, and the operation must then not
+        be sent."""
         began_us = now_us()
         with self._lock:
             number = self._begun
@@ -94,14 +95,14 @@ class OpLog:
         return number
 
     def end(self, number: int, result: Result, reply: object, by: str = "") -> None:
-        """Record how it ended, now. It counts in `totals` once the record is written."""
+        """Log the result of operation `number` with the current time, then count it in `totals`."""
         record = _pack([END, number, result.value, reply, now_us(), by])
         with self._lock:
             self._write(record)
             self._totals[result] += 1
 
     def totals(self) -> Mapping[Result, int]:
-        """How many operations ended how, so far."""
+        """Return the number of finished operations for each result."""
         with self._lock:
             return dict(self._totals)
 
@@ -124,10 +125,11 @@ class OpLog:
 
 
 def read_log(paths: Sequence[Path]) -> tuple[list[Op], dict[int, ShardId]]:
-    """The operations of all logs, by the time they began, numbered from 0; and the shard of each number.
+    """Merge operation logs into one history, sorted by start time and numbered from 0. Return the history and
+    the shard of each operation number.
 
-    Logs may still be written: what isn't there yet is read next time. LogDamaged if one holds nonsense,
-    FileNotFoundError if one is missing. Clients of different logs are told apart only by their numbers.
+    The logs may still be growing. Clients of different logs are distinguished only by their numbers. Raises
+    LogDamaged if a log is invalid, and FileNotFoundError if a log is missing.
     """
     found: list[tuple[int, int, int, Op, ShardId]] = []
     for place, path in enumerate(paths):
@@ -144,7 +146,7 @@ def read_log(paths: Sequence[Path]) -> tuple[list[Op], dict[int, ShardId]]:
 
 
 def answered_by(paths: Sequence[Path]) -> dict[int, str]:
-    """The "host:port" that answered each operation, where known, by its number in `read_log`."""
+    """Return the "host:port" that answered each operation, where known, keyed by its number in `read_log`."""
     found: list[tuple[int, int, int, str]] = []
     for place, path in enumerate(paths):
         answers = {record[1]: record[5] for record in _records(path) if record[0] == END and record[5]}
@@ -155,7 +157,7 @@ def answered_by(paths: Sequence[Path]) -> dict[int, str]:
 
 
 def _read_file(path: Path) -> list[tuple[Op, ShardId]]:
-    """In the order of their ids."""
+    """Return the operations of one log file with their shards, ordered by id."""
     ops: list[tuple[Op, ShardId]] = []
     ended: set[int] = set()
     for record in _records(path):
@@ -171,7 +173,7 @@ def _read_file(path: Path) -> list[tuple[Op, ShardId]]:
                 ended.add(number)
                 _finish(ops[number][0], _result(path, result), reply, ended_us)
             case _:
-                raise LogDamaged(f"{path}: no record: {str(record)[:100]}")
+                raise LogDamaged(f"{path}: invalid record: {str(record)[:100]}")
     return ops
 
 
@@ -179,11 +181,12 @@ def _result(path: Path, word: str) -> Result:
     try:
         return Result(word)
     except ValueError:
-        raise LogDamaged(f"{path}: no result: {word[:100]}") from None
+        raise LogDamaged(f"{path}: invalid result: {word[:100]}") from None
 
 
 def _finish(op: Op, result: Result, reply: object, ended_us: int) -> None:
-    """As in the simulator, an operation in doubt has no end time, and a pipeline keeps its replies."""
+    """Store a result in `op`. As in the simulator, an operation in doubt gets no end time, and a pipeline
+    keeps its replies whatever its result."""
     op.result = result
     if result is not Result.DOUBT:
         op.ended_us = ended_us
@@ -195,6 +198,6 @@ def _records(path: Path) -> Iterator[Any]:
     with open(path, "rb") as file:
         unpacker = msgpack.Unpacker(file, ext_hook=_unpack_tuple, max_buffer_size=1 << 30)
         try:
-            yield from unpacker  # it stops at a record that was cut off
+            yield from unpacker  # stops at a truncated record
         except (ValueError, msgpack.exceptions.UnpackException, LogDamaged) as error:
             raise LogDamaged(f"{path}: {str(error) or type(error).__name__}") from None

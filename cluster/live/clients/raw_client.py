@@ -1,26 +1,26 @@
-"""A client on plain sockets. It parses RESP with hiredis and follows redirects. It retries an operation only
-if a node said that it was not executed.
+"""A client on raw sockets. It parses RESP with hiredis and follows redirects. It retries an operation only if
+a node replied that it was not executed.
 
-It says of each operation what the simulator's clients say (`cluster/sim/client.py`), by the same code words:
+It classifies each operation as the simulator's clients do (`cluster/sim/client.py`), by the same error codes:
 
-| what happens | answer |
+| what happens | result |
 |---|---|
 | a reply | OK |
-| an error of `DEFINITE_LIVE`, redirects without end, no node takes the connection | FAIL |
-| INDOUBT; the connection ends or the time is over after the first byte was sent | DOUBT |
-| any other error | DOUBT, and `trouble` says which: nothing in the workloads may cause one |
+| an error in `DEFINITE_LIVE`, too many redirects, or no node accepts the connection | FAIL |
+| INDOUBT, or a lost connection or timeout after the first byte was sent | DOUBT |
+| any other error | DOUBT, with the text in `unexpected_error`; no workload should cause such an error |
 
-Commands that belong together (`MULTI` … `EXEC`) go out in one piece on one connection. Their answer is that
-of `EXEC`. If it is an error, the first refusal before it says why; but nothing is refused for certain unless
-each command before `EXEC` was queued or refused.
+The commands of a transaction (`MULTI` … `EXEC`) are sent in one write on one connection, and the reply to
+`EXEC` decides the result. If that is an error, the first refusal before it gives the reason. The transaction
+has definitely failed only if each command before `EXEC` was queued or refused.
 
-Also for a stock Valkey Cluster. There the words mean the same: `processCommand` answers each of them before
-the command is executed, and inside `MULTI` it marks the transaction as one that `EXEC` will refuse.
+The client also works with a stock Valkey Cluster, where the error codes mean the same: `processCommand`
+returns each of them before the command is executed, and inside `MULTI` it makes `EXEC` fail.
 
 A pipeline (`cluster/sim/workloads/pipelines.py`) is sent once, often in several pieces, and its answer holds
-every reply that came.
+every reply that arrived.
 
-Left out: reads from replicas, and a map of the slots (a client learns from `MOVED` where each shard is).
+Left out: reads from replicas, and a slot map (the client learns each shard's primary from `MOVED`).
 """
 
 import random
@@ -44,11 +44,11 @@ from azimuth.cluster.sim.workloads.pipelines import PIPELINE, needs_reconnect, r
 from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.types import ShardId
 
-# Words of an engine on its own: too few replicas, a disk that it cannot write, its memory full, a script.
+# Definite errors from the engine itself: too few replicas, an unwritable disk, no memory, a busy script.
 DEFINITE_LIVE = (*DEFINITE, "NOREPLICAS", "MISCONF", "OOM", "BUSY")
 RECEIVE_BYTES = 1 << 16
-CONNECT_SHARE = 3  # waiting for one connection takes at most this part of an operation's time
-SPLIT_PERCENT = 50  # of the pipelines
+CONNECT_SHARE = 3  # one connection attempt may take at most 1/3 of an operation's timeout
+SPLIT_PERCENT = 50  # share of pipelines that are sent in several pieces
 PIECE_PAUSE_S = 0.002  # so that the node reads each piece separately
 
 Address = tuple[str, int]
@@ -56,10 +56,10 @@ Address = tuple[str, int]
 
 @dataclass(frozen=True)
 class Security:
-    """How a client connects."""
+    """A client's login and TLS settings."""
 
-    logs_in: bool = False  # as WRITER
-    authority: str | None = None  # the file of the certificate authority; None: no TLS
+    logs_in: bool = False  # authenticate as the user WRITER
+    authority: str | None = None  # path of the CA certificate; None disables TLS
 
     @cached_property
     def context(self) -> ssl.SSLContext | None:
@@ -70,32 +70,33 @@ OPEN = Security()
 
 
 class Answer(NamedTuple):
-    """What a client may conclude about one operation."""
+    """The result of one operation, as far as the client can know it."""
 
     result: Result
-    reply: object = None  # as hiredis makes it of RESP2: bytes, int, list, None
-    trouble: str = ""  # an error that no workload should cause
+    reply: object = None  # a RESP2 reply as hiredis parses it: bytes, int, list or None
+    unexpected_error: str = ""  # an error that no workload should cause
     by: str = ""  # "host:port" of the node that answered, if the client knows it
 
 
 class Caller(Protocol):
-    """Does one operation after the other."""
+    """A client that performs one operation at a time."""
 
     def call(self, request: Request) -> Answer: ...
     def close(self) -> None: ...
 
 
 class Lost(AzimuthError):
-    """The connection is gone, or too slow, after something was sent on it."""
+    """The connection broke or timed out after a request was sent on it."""
 
-    replies: Sequence[object] = ()  # that had come before
+    replies: Sequence[object] = ()  # the replies received before that
 
 
 class Connection:
-    """One socket to one node, with nothing under way between two calls of `exchange`."""
+    """A blocking connection to one node. No request is in flight between two calls of `exchange`."""
 
     def __init__(self, address: Address, timeout_s: float, security: Security = OPEN) -> None:
-        """Raises OSError if the node cannot be reached in that time, or refuses the login."""
+        """Connect to `address` and log in if required. Raises OSError if connecting fails or the login is
+        refused."""
         self._socket = socket.create_connection(address, timeout_s)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._reader = hiredis.Reader()
@@ -114,10 +115,10 @@ class Connection:
             raise ConnectionError(f"the login failed: {reply}")
 
     def usable(self) -> bool:
-        """False if the connection is known to be closed, or has unexpected data."""
+        """Return False if the connection is known to be closed or has unexpected data to read."""
         if self._reader.has_data():
             return False
-        self._socket.setblocking(False)  # with a timeout, Python waits before it asks the kernel
+        self._socket.setblocking(False)  # with a timeout set, recv would wait
         try:
             self._socket.recv(1)
         except (BlockingIOError, ssl.SSLWantReadError):
@@ -127,11 +128,16 @@ class Connection:
         return False
 
     def exchange(self, data: bytes, replies: int, deadline: float) -> list[object]:
-        """Send, and wait for so many replies. Lost: it may have been executed; the connection is useless."""
+        """Send `data` and return the next `replies` replies.
+
+        Raises Lost on a timeout or a broken connection. The request may then have been executed, and the
+        connection must be closed.
+        """
         return self.exchange_in_pieces([data], replies, deadline)
 
     def exchange_in_pieces(self, pieces: Sequence[bytes], replies: int, deadline: float) -> list[object]:
-        """Does what `exchange` does, with a short pause between the pieces of the data."""
+        """Send `pieces` with a short pause between them and return the next `replies` replies. Raises Lost on
+        a timeout or a broken connection."""
         found: list[object] = []
         try:
             self._socket.settimeout(max(deadline - time.monotonic(), 0.001))
@@ -151,17 +157,17 @@ class Connection:
             raise lost from None
 
     def gather(self, seconds: float) -> list[bytes]:
-        """The messages that come in that time, or until the connection ends."""
-        heard: list[bytes] = []
+        """Return the pub/sub messages that arrive within `seconds`, or before the connection closes."""
+        messages: list[bytes] = []
         deadline = time.monotonic() + seconds
         try:
             while True:
                 while (reply := self._reader.gets()) is not False:
                     if isinstance(reply, list) and reply[0] in MESSAGES:
-                        heard.append(reply[2])
+                        messages.append(reply[2])
                 self._receive(deadline)
         except (OSError, hiredis.HiredisError, Lost):
-            return heard
+            return messages
 
     def _receive(self, deadline: float) -> None:
         left = deadline - time.monotonic()
@@ -179,20 +185,21 @@ class Connection:
 
 @dataclass(frozen=True, slots=True)
 class Redirect:
-    """A reply that the node did not execute the operation, and which node might."""
+    """A MOVED or ASK reply: the node did not execute the operation, and names the node to try next."""
 
     word: str  # MOVED or ASK
-    host: str  # "" = the host that said so
+    host: str  # "" means the host that sent the redirect
     port: int
 
 
 def understand(replies: Sequence[object]) -> Answer | Redirect:
-    """What the replies to the commands of one operation say about it. `replies` has one for each command."""
+    """Classify the replies of one operation as an Answer or a Redirect. `replies` has one entry per
+    command."""
     *before, last = replies
     refusals = [reply for reply in before if isinstance(reply, hiredis.ReplyError)]
     granted = [reply for reply in before if not isinstance(reply, hiredis.ReplyError)]
     if any(reply not in (b"OK", b"QUEUED") for reply in granted):
-        return Answer(Result.DOUBT, trouble=f"executed outside of its transaction: {before!r:.200}")
+        return Answer(Result.DOUBT, unexpected_error=f"executed outside of its transaction: {before!r:.200}")
     if not isinstance(last, hiredis.ReplyError):
         return _understand_reply(last, transaction=bool(before), refusals=refusals)
     text = str(last)
@@ -205,16 +212,16 @@ def understand(replies: Sequence[object]) -> Answer | Redirect:
         return Answer(Result.DOUBT)
     if word in DEFINITE_LIVE:
         return Answer(Result.FAIL)
-    return Answer(Result.DOUBT, trouble=text)
+    return Answer(Result.DOUBT, unexpected_error=text)
 
 
 def _understand_reply(reply: object, *, transaction: bool, refusals: Sequence[object]) -> Answer:
     if refusals:
-        return Answer(Result.DOUBT, trouble=f"executed in spite of {refusals[0]}")
+        return Answer(Result.DOUBT, unexpected_error=f"executed in spite of {refusals[0]}")
     if transaction and not isinstance(reply, list):
-        return Answer(Result.DOUBT, trouble=f"EXEC answered {reply!r:.200}")
+        return Answer(Result.DOUBT, unexpected_error=f"EXEC answered {reply!r:.200}")
     if isinstance(reply, list) and any(isinstance(part, hiredis.ReplyError) for part in reply):
-        return Answer(Result.DOUBT, trouble=f"an error among the replies: {reply!r:.200}")
+        return Answer(Result.DOUBT, unexpected_error=f"an error among the replies: {reply!r:.200}")
     return Answer(Result.OK, reply)
 
 
@@ -226,7 +233,8 @@ def _redirect(word: str, text: str) -> Answer | Redirect:
 
 
 class RawClient:
-    """What it believes of the cluster, and one connection to each node that it needed."""
+    """A cluster client on raw sockets that remembers each shard's presumed primary and keeps one connection
+    per node."""
 
     def __init__(
         self, addresses: Sequence[Address], timeout_s: float, rng: random.Random, security: Security = OPEN
@@ -236,24 +244,24 @@ class RawClient:
         self._addresses = list(addresses)
         self._timeout_s = timeout_s
         self._rng = rng
-        self._believes: dict[ShardId, Address] = {}
+        self._primaries: dict[ShardId, Address] = {}
         self._connections: dict[Address, Connection] = {}
 
     def call(self, request: Request) -> Answer:
-        """One operation, from the first attempt to the answer."""
+        """Perform one operation, following redirects, and return its result."""
         if request.command == LISTEN:
             return self._listen(request)
         if request.command == PIPELINE:
             return self._pipeline(request)
         deadline = time.monotonic() + self._timeout_s
-        asked: Address | None = None  # by ASK: for this once
-        for proxy in range(REDIRECTS_MAX + 1):
-            if proxy > 2:
+        asked: Address | None = None  # the target of an ASK redirect, valid for one attempt
+        for attempt in range(REDIRECTS_MAX + 1):
+            if attempt > 2:
                 time.sleep(RETRY_US / 1_000_000)
             left = deadline - time.monotonic()
             if left <= 0:
                 break
-            address = asked or self._believed(request.shard)
+            address = asked or self._presumed_primary(request.shard)
             connection = self._connect(address, min(left, self._timeout_s / CONNECT_SHARE))
             if connection is None:
                 self._avoid(request.shard, address)
@@ -265,20 +273,21 @@ class RawClient:
                 self._connections.pop(address).close()
                 self._avoid(request.shard, address)
                 return Answer(Result.DOUBT)
-            said = understand(replies)
-            if isinstance(said, Answer):
-                if said.result is Result.FAIL:
+            outcome = understand(replies)
+            if isinstance(outcome, Answer):
+                if outcome.result is Result.FAIL:
                     self._avoid(request.shard, address)
-                return said._replace(by=f"{address[0]}:{address[1]}")
-            target = (said.host or address[0], said.port)
-            asked = target if said.word == "ASK" else None
-            if said.word == "MOVED":
-                self._believes[request.shard] = target
-        return Answer(Result.FAIL)  # each node so far has refused it, or was not reached
+                return outcome._replace(by=f"{address[0]}:{address[1]}")
+            target = (outcome.host or address[0], outcome.port)
+            asked = target if outcome.word == "ASK" else None
+            if outcome.word == "MOVED":
+                self._primaries[request.shard] = target
+        return Answer(Result.FAIL)  # every node tried has redirected the operation or was unreachable
 
     def _pipeline(self, request: Request) -> Answer:
-        """Sends a pipeline once. The answer holds all replies that came, whatever its result."""
-        address = self._believed(request.shard)
+        """Send a pipeline once, without retries. The answer holds all replies that arrived, whatever its
+        result."""
+        address = self._presumed_primary(request.shard)
         connection = self._connect(address, self._timeout_s / CONNECT_SHARE)
         if connection is None:
             self._avoid(request.shard, address)
@@ -298,14 +307,15 @@ class RawClient:
         if result is not Result.OK:
             self._avoid(request.shard, address)
         for reply in replies:
-            if isinstance(reply, hiredis.ReplyError) and isinstance(said := understand([reply]), Redirect):
-                self._believes[request.shard] = said.host or address[0], said.port
+            if isinstance(reply, hiredis.ReplyError) and isinstance(outcome := understand([reply]), Redirect):
+                self._primaries[request.shard] = outcome.host or address[0], outcome.port
         return Answer(result, list(replies), by=f"{address[0]}:{address[1]}")
 
     def _listen(self, request: Request) -> Answer:
-        """As subscriber of any node of the shard, on a connection of its own."""
+        """Subscribe on a new connection to any node of the shard, and return the messages received within
+        LISTEN_S."""
         for _ in range(REDIRECTS_MAX):
-            address = self._believed(request.shard)
+            address = self._presumed_primary(request.shard)
             try:
                 connection = Connection(address, self._timeout_s / CONNECT_SHARE, self._security)
             except OSError:
@@ -313,13 +323,13 @@ class RawClient:
                 continue
             try:
                 deadline = time.monotonic() + self._timeout_s
-                said = understand(connection.exchange(request.data, 1, deadline))
-                if isinstance(said, Redirect):
-                    self._believes[request.shard] = said.host or address[0], said.port
+                outcome = understand(connection.exchange(request.data, 1, deadline))
+                if isinstance(outcome, Redirect):
+                    self._primaries[request.shard] = outcome.host or address[0], outcome.port
                     continue
-                if said.result is Result.OK:
-                    said = Answer(Result.OK, connection.gather(LISTEN_S), by=f"{address[0]}:{address[1]}")
-                return said
+                if outcome.result is Result.OK:
+                    outcome = Answer(Result.OK, connection.gather(LISTEN_S), by=f"{address[0]}:{address[1]}")
+                return outcome
             except Lost:
                 self._avoid(request.shard, address)
             finally:
@@ -334,18 +344,18 @@ class RawClient:
         data = pack([b"ASKING"]) + request.data
         return connection.exchange(data, request.replies + 1, deadline)[1:]
 
-    def _believed(self, shard: ShardId) -> Address:
-        if shard not in self._believes:
-            self._believes[shard] = self._rng.choice(self._addresses)
-        return self._believes[shard]
+    def _presumed_primary(self, shard: ShardId) -> Address:
+        if shard not in self._primaries:
+            self._primaries[shard] = self._rng.choice(self._addresses)
+        return self._primaries[shard]
 
     def _avoid(self, shard: ShardId, address: Address) -> None:
-        """Try another node next time."""
+        """Choose a node other than `address` for the shard's next attempt."""
         others = [other for other in self._addresses if other != address]
-        self._believes[shard] = self._rng.choice(others or self._addresses)
+        self._primaries[shard] = self._rng.choice(others or self._addresses)
 
     def _connect(self, address: Address, timeout_s: float) -> Connection | None:
-        """A connection on which nothing is under way; None if the node doesn't take one."""
+        """Return an idle connection to `address`, opening one if needed. Return None if connecting fails."""
         connection = self._connections.get(address)
         if connection is not None and not connection.usable():
             self._connections.pop(address).close()

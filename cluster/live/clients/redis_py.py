@@ -1,20 +1,20 @@
 """Configures redis-py's cluster client so that it never retries a command, and classifies its errors.
 
 A client that retries silently hides double application: an INCR whose answer was lost is sent again and both
-count. Read in redis-py 8.1 (and unchanged in this since 6): three places can resend, and all are closed here.
+count. redis-py 6 to 8.1 can resend in three places, and this module disables all of them.
 
 * `RedisCluster.retry`: how often `_internal_execute_command` runs again after ConnectionError, TimeoutError,
   ClusterDownError or SlotNotCoveredError. Its default is 3; here a `Retry` with 0 retries.
 * the pools' own `Retry`: set by `RedisCluster` itself to 0 retries, for connecting too.
 * a health check before a command could reconnect: off unless `health_check_interval` is given.
 
-What stays is following MOVED and ASK and waiting on TRYAGAIN (up to 16 times, `RedisClusterRequestTTL`). Each
-of those is a node's word that it did *not* execute the command, so no command takes effect twice.
+The client still follows MOVED and ASK and waits on TRYAGAIN (up to 16 times, `RedisClusterRequestTTL`). Each
+of those means that the node did *not* execute the command, so no command takes effect twice.
 tests/live/clients/test_redis_py.py counts what arrives at a server that drops every connection.
 
 After a lost connection the client has to ask for the current primaries. Since 8.2 it does so once a second at
-most, which makes a failover of a quarter of a second look four times as long; here it may ask as soon as it
-likes.
+most, which makes a failover of a quarter of a second look four times as long; this module lowers that
+interval to 20 ms.
 """
 
 import inspect
@@ -32,12 +32,12 @@ from azimuth.cluster.live.clients.demo_check import Outcome
 SOCKET_TIMEOUT_S = 3.0
 REFRESH_OPTION, REFRESH_INTERVAL_S = "topology_refresh_min_interval", 0.02
 
-# No node told the slot table. Since 8.2 there is a kind of its own for that.
+# Raised when no node returned the slot map. redis-py 8.2 added a separate class for this.
 UNREACHABLE = {
     redis.exceptions.RedisClusterException,
     getattr(redis.exceptions, "RedisClusterUnreachableError", redis.exceptions.RedisClusterException),
 }
-# Errors by which a node says that it did not execute the command: -CLUSTERDOWN, -TRYAGAIN, -LOADING …
+# Errors that mean the node did not execute the command: -CLUSTERDOWN, -TRYAGAIN, -LOADING …
 DEFINITE_ERRORS = (
     redis.exceptions.AskError,  # and MovedError, which inherits from it
     redis.exceptions.ClusterDownError,
@@ -49,7 +49,7 @@ DEFINITE_ERRORS = (
 )
 
 
-# redis-py is only half annotated; what it returns is Any to us.
+# redis-py is only partly annotated, so treat its constructors as Any.
 _make_node: Any = ClusterNode
 _make_cluster: Any = RedisCluster
 
@@ -61,9 +61,9 @@ def connect(
     make: Any = _make_cluster,
     **options: Any,
 ) -> Any:
-    """A RedisCluster without silent retries. Raises redis's RedisClusterException if no address answers.
+    """Return a RedisCluster that never retries silently. Raises RedisClusterException if no address answers.
 
-    `options` are redis-py's, such as `protocol`; `make` may be a subclass.
+    `options`, such as `protocol`, are passed to redis-py. `make` may be a subclass of RedisCluster.
     """
     if timeout_s is None:
         timeout_s = SOCKET_TIMEOUT_S * slowness()
@@ -81,10 +81,10 @@ def connect(
 
 
 def classify(error: Exception) -> Outcome:
-    """What the client may conclude from an error of one command. When in doubt: in doubt."""
+    """Return REFUSED if `error` proves that the command was not executed, and IN_DOUBT otherwise."""
     if type(error) in UNREACHABLE and isinstance(error.__context__, Exception):
-        # The slot table could not be renewed while the command's own error was being handled: that one
-        # counts.
+        # Refreshing the slot map failed while the command's own error was being handled. Classify that
+        # original error.
         return classify(error.__context__)
     if isinstance(error, redis.exceptions.ConnectionError) and refused_before_sending(error):
         return Outcome.REFUSED
@@ -98,17 +98,18 @@ def classify(error: Exception) -> Outcome:
 
 
 def refused_before_sending(error: BaseException) -> bool:
-    """Whether the kernel refused the connection that the command was to go out on.
+    """Return whether the command was never sent because its connection was refused.
 
-    redis-py refreshes its slot table while it handles an error, so an error of that may hide an earlier one:
-    believed only if nothing but redirects happened before.
+    redis-py refreshes its slot map while it handles an error, so a refused connection may hide an earlier
+    error. It is therefore trusted only if nothing but redirects came before it.
     """
     cause = error.__context__
     return isinstance(cause, ConnectionRefusedError) and only_redirects(cause.__context__)
 
 
 def only_redirects(error: BaseException | None) -> bool:
-    """Whether an error and all that it was raised in the handling of leave the command certainly unsent."""
+    """Return whether `error` and every exception in its `__context__` chain leave the command certainly
+    unexecuted."""
     harmless = (redis.exceptions.MovedError, redis.exceptions.AskError, ConnectionRefusedError, LookupError)
     while error is not None:
         if not (isinstance(error, harmless) or found_closed(error)):
@@ -118,6 +119,7 @@ def only_redirects(error: BaseException | None) -> bool:
 
 
 def found_closed(error: BaseException) -> bool:
-    """Whether a pool looked at an idle connection and saw that it has ended: that is before it sends."""
-    looked = error.__traceback__
-    return looked is not None and looked.tb_frame.f_code.co_name in ("ensure_connection", "get_connection")
+    """Return whether `error` was raised by a pool's check of an idle connection, which happens before
+    sending."""
+    trace = error.__traceback__
+    return trace is not None and trace.tb_frame.f_code.co_name in ("ensure_connection", "get_connection")

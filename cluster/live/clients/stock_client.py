@@ -1,19 +1,18 @@
 """Wraps redis-py's cluster client so that it returns the same results as `raw_client`.
 
-`cluster/live/clients/redis_py.py` says which of its silent retries are closed and what its errors mean. Here
-come:
+`cluster/live/clients/redis_py.py` disables its silent retries and classifies its errors. This module adds:
 
-* replies as they are: RESP2, bytes, no callbacks that turn `:1` into True or an array into a dict, because
-  the workloads read a reply as a witness.
-* transactions, through the cluster pipeline. It sends `MULTI` … `EXEC` in one piece and, without retries,
-  once. It does not follow `MOVED` then (it only learns from it), so that is done here; such a transaction was
-  not executed. Nor does it ask for the slots again when a connection is lost (it counts to five first, and
-  each pipeline counts for itself), so a program of nothing but transactions would go on asking a dead
-  primary: done here, as redis-py does it for a single command.
-* a few more errors of a stock engine that are definite.
+* Unconverted replies: RESP2, bytes, and no callbacks that turn `:1` into True or an array into a dict. The
+  workloads need the exact reply.
+* Transactions, through the cluster pipeline. With retries disabled, it sends `MULTI` … `EXEC` once, in one
+  write. It then learns from `MOVED` but does not follow it, so this module resends such a transaction, which
+  was not executed. It also does not refresh the slot map after a lost connection (it waits for five errors,
+  counted per pipeline), so a program that only runs transactions would keep trying a dead primary. This
+  module refreshes the map, as redis-py does for a single command.
+* A few more definite errors of a stock engine.
 
-Read in redis-py 8.1. What an operation may take is not bounded by one timeout as in `raw_client`: after a
-lost connection redis-py asks for the slots again, node by node, before it says anything.
+This describes redis-py 8.1. Unlike in `raw_client`, no single timeout bounds an operation: after a lost
+connection, redis-py asks node after node for the slot map before it raises.
 """
 
 import time
@@ -31,21 +30,21 @@ from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.sim.workloads.kinds import LISTEN, LISTEN_S, MESSAGES
 from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
 
-# What redis-py itself reads when it connects; the replies to all others are left as they are.
+# Commands whose parsed replies redis-py needs to connect. All other replies are left unconverted.
 CALLBACKS_KEPT = ("COMMAND", "CLUSTER", "HELLO", "CLIENT", "INFO")
-ANNOTATION = "caused error: "  # in a pipeline, redis-py puts its own words before the node's
-MULTI_REFUSED = "Command # 0 "  # so it begins then
+ANNOTATION = "caused error: "  # in a pipeline, redis-py puts this before the node's error text
+MULTI_REFUSED = "Command # 0 "  # how the error text starts if MULTI itself was refused
 
-# Refusals besides those that `classify` knows.
+# Definite errors in addition to those that `classify` knows.
 DEFINITE_TOO = (redis.exceptions.ExecAbortError, redis.exceptions.OutOfMemoryError)
-# What a fault explains: the connection, the time, or the slots, asked for again after one of these.
+# Errors that a fault can explain: a lost connection, a timeout, or a failed slot map refresh after either.
 QUIET = (
     redis.exceptions.ConnectionError,
     redis.exceptions.TimeoutError,
     redis.exceptions.RedisClusterException,
 )
 
-# After these redis-py asks for the slots again, if it was a single command.
+# Errors after which redis-py refreshes the slot map for a single command.
 SLOTS_OLD = (
     redis.exceptions.ConnectionError,
     redis.exceptions.TimeoutError,
@@ -57,7 +56,7 @@ _Cluster: Any = RedisCluster
 
 
 class BareCluster(_Cluster):  # type: ignore[misc]
-    """A RedisCluster whose nodes' replies are not turned into anything."""
+    """A RedisCluster that returns replies without converting them to Python-friendly types."""
 
     def get_redis_connection(self, node: Any) -> Any:
         found = super().get_redis_connection(node)
@@ -68,12 +67,12 @@ class BareCluster(_Cluster):  # type: ignore[misc]
 
 
 class StockClient:
-    """One RedisCluster."""
+    """A `Caller` that performs operations through redis-py's RedisCluster."""
 
     def __init__(
         self, addresses: Sequence[tuple[str, int]], timeout_s: float, security: Security = OPEN
     ) -> None:
-        """Raises redis's RedisClusterException if no address answers."""
+        """Connect to the cluster. Raises RedisClusterException if no address answers."""
         options: dict[str, Any] = {"decode_responses": False, "protocol": 2}
         if security.logs_in:
             options |= {"username": WRITER, "password": PASSWORD}
@@ -82,7 +81,8 @@ class StockClient:
         self._db = connect(addresses, timeout_s, make=BareCluster, **options)
 
     def call(self, request: Request) -> Answer:
-        """One operation. Its words are sent a second time only if a node said that it didn't execute them."""
+        """Perform one operation and return its result. It is resent only if a node replied that it was not
+        executed."""
         commands = request.commands
         try:
             if request.command == LISTEN:
@@ -91,31 +91,31 @@ class StockClient:
                 return Answer(Result.OK, self._db.execute_command(*commands[0]))
             assert commands[0] == ("MULTI",) and commands[-1] == ("EXEC",), commands
             return Answer(Result.OK, self._transact(commands[1:-1]))
-        except Exception as error:  # of any kind: what is not understood is in doubt
+        except Exception as error:  # unknown errors count as in doubt
             return understand_error(error)
 
     def _listen(self, how: str, channel: str) -> list[bytes]:
-        heard: list[bytes] = []
+        messages: list[bytes] = []
         sharded = how == "SSUBSCRIBE"
         subscriber = self._db.pubsub(node=None if sharded else self._db.get_random_node())
-        hear = subscriber.get_sharded_message if sharded else subscriber.get_message
+        receive = subscriber.get_sharded_message if sharded else subscriber.get_message
         try:
             (subscriber.ssubscribe if sharded else subscriber.subscribe)(channel)
             deadline = time.monotonic() + LISTEN_S
             while (left := deadline - time.monotonic()) > 0:
-                message = hear(ignore_subscribe_messages=True, timeout=left)
+                message = receive(ignore_subscribe_messages=True, timeout=left)
                 if message is not None and message["type"].encode() in MESSAGES:
-                    heard.append(message["data"])
+                    messages.append(message["data"])
         finally:
             subscriber.close()
-        return heard
+        return messages
 
     def _transact(self, commands: Sequence[tuple[str, ...]]) -> list[object]:
         for _ in range(REDIRECTS_MAX):
             try:
                 return self._transact_once(commands)
             except redis.exceptions.MovedError:
-                pass  # not executed; the client has put the slot where it belongs
+                pass  # not executed; redis-py has updated its slot map
         return self._transact_once(commands)
 
     def _transact_once(self, commands: Sequence[tuple[str, ...]]) -> list[object]:
@@ -127,7 +127,8 @@ class StockClient:
             except redis.exceptions.MovedError:
                 raise
             except Exception as error:
-                # Some errors end it before EXEC's reply was read: the next command must not get it.
+                # Some errors are raised before EXEC's reply is read. The next command must not get that
+                # reply.
                 self._db.disconnect_connection_pools()
                 if isinstance(error, SLOTS_OLD):
                     self._db.nodes_manager.initialize()
@@ -139,22 +140,23 @@ class StockClient:
 
 
 def understand_error(error: Exception) -> Answer:
-    """When in doubt, DOUBT."""
+    """Convert a redis-py exception to an Answer: FAIL if the operation certainly did not run, otherwise
+    DOUBT."""
     text = str(error).rpartition(ANNOTATION)[2]
-    aborted = isinstance(error.__context__, redis.exceptions.ExecAbortError)  # and the error is why
+    aborted = isinstance(error.__context__, redis.exceptions.ExecAbortError)  # `error` caused the abort
     if _is_definite(error, text):
         if str(error).startswith(MULTI_REFUSED) and not aborted:
-            return Answer(Result.DOUBT, trouble=f"MULTI: {text}")  # what followed may have been executed
+            return Answer(Result.DOUBT, unexpected_error=f"MULTI: {text}")  # later commands may have run
         return Answer(Result.FAIL)
     if aborted:
-        return Answer(Result.FAIL, trouble=text)
+        return Answer(Result.FAIL, unexpected_error=text)
     if isinstance(error, QUIET) or text.startswith("INDOUBT"):
         return Answer(Result.DOUBT)
-    return Answer(Result.DOUBT, trouble=f"{type(error).__name__}: {text}")
+    return Answer(Result.DOUBT, unexpected_error=f"{type(error).__name__}: {text}")
 
 
 def _is_definite(error: Exception, text: str) -> bool:
     if classify(error) is Outcome.REFUSED or isinstance(error, DEFINITE_TOO):
         return True
-    # redis-py has no class for these, so the node's own word is still there.
+    # redis-py has no exception class for these errors, so the text still starts with the error code.
     return type(error) is redis.exceptions.ResponseError and text.split(" ", 1)[0] in DEFINITE_LIVE

@@ -1,34 +1,35 @@
-"""A client process of a live run: `python -P -m azimuth.cluster.live.clients.worker`, its job JSON on stdin.
+"""A client process of a live run: `python -P -m azimuth.cluster.live.clients.worker`, with a JSON job on
+stdin.
 
 | key of the job | meaning |
 |---|---|
-| `worker` | its number; no other process that works at the same time has it |
+| `worker` | the process's number, unique among those that run at the same time |
 | `via` | `cluster`: redis-py's RedisCluster, except for pipelines and plain clusters; `raw`: sockets |
-| `addresses` | `[[host, port], …]` of all nodes that clients may ask |
-| `shards` | `{"0001": [[0, 5460]], …}`: slots of each shard |
-| `seed` | what the clients' draws come from |
+| `addresses` | `[[host, port], …]` of all nodes that clients may connect to |
+| `shards` | `{"0001": [[0, 5460]], …}`: the slots of each shard |
+| `seed` | the seed of the clients' random choices |
 | `clients` | `[{"client": 12, "kind": "register", "ops_per_second": 3.75, "keys": 2}, …]`, see `ClientSpec` |
-| `log` | the operation log to write (`cluster/live/clients/oplog.py`); there must be no such file |
-| `op_timeout_ms` | how long an operation waits; 3000 if left out |
-| `mode` | `work` if left out, or `final` |
-| `final_timeout_s` | how long `final` tries; 60 if left out |
-| `setup` | the fields of `Setup` (cluster/sim/workloads/base.py); its defaults if left out |
-| `authority` | the file of the certificate authority, in a cluster with TLS |
+| `log` | the operation log to write (`cluster/live/clients/oplog.py`); the file must not exist |
+| `op_timeout_ms` | the timeout of an operation; default 3000 |
+| `mode` | `work` (default) or `final` |
+| `final_timeout_s` | how long `final` keeps retrying; default 60 |
+| `setup` | the fields of `Setup` (cluster/sim/workloads/base.py); optional |
+| `authority` | the path of the CA certificate, in a cluster with TLS |
 
-*work*: each client draws an operation, waits for its answer, and pauses as the simulator's `Driver` does:
-gaps are exponential, one operation is under way, what falls due meanwhile is not done. It works until stdin
-closes; then operations under way end, and it exits with 0.
+*work*: each client picks a random operation, waits for its reply, and pauses as the simulator's `Driver`
+does: intervals are exponential, one operation is in flight at a time, and operations that become due
+meanwhile are skipped. When stdin closes, the process finishes the operations in flight and exits with 0.
 
-*final*: every final read of the clients' kinds, until each was answered once. It exits with 0, or with 3 if
-the time was over before. Each attempt is an operation of its own in the log.
+*final*: performs every final read of the clients' workloads, retrying until each has succeeded once. Exits
+with 0, or with 3 on timeout. Each attempt is logged as a separate operation.
 
-Every 250 ms it prints totals: `{"acked": 17, "failed": 0, "in_doubt": 1}`, in `final` also `"unread"`.
-Errors that no workload may cause go to stderr. It ends with its parent, whatever ends that. A client whose
-log cannot be written stops the whole process: exit code 1, as for any bug of ours. A job that cannot be done:
-one line on stderr, exit code 2.
+Every 250 ms the process prints totals: `{"acked": 17, "failed": 0, "in_doubt": 1}`, plus `"unread"` in
+`final`. Errors that no workload should cause go to stderr. The process exits when its parent does. If the log
+cannot be written, or on an internal error, the whole process stops with exit code 1. An invalid job gives one
+line on stderr and exit code 2.
 
-Each client is a thread with a connection of its own, so one that waits blocks no other client. Clients of one
-kind draw from one `Workload`, as in the simulator.
+Each client is a thread with its own connections, so a waiting client blocks no other. Clients of the same
+kind share one `Workload`, as in the simulator.
 """
 
 import copy
@@ -61,32 +62,32 @@ from azimuth.cluster.types import ShardId, Slot
 REPORT_S = 0.25
 CONNECT_PAUSE_S = 0.1
 RETRY_PAUSE_S = 0.1  # between two attempts at a final read
-TROUBLES_MAX = 20  # told on stderr; the log has all operations anyway
-END_TIMEOUTS = 6  # so many operation timeouts may the last operations take: redis-py asks several nodes
+PRINTED_ERRORS_MAX = 20  # number of unexpected errors printed on stderr; the log has all operations
+END_TIMEOUTS = 6  # shutdown waits this many operation timeouts, because redis-py tries several nodes
 EXIT_UNREAD = 3
 VIAS = ("cluster", "raw")
 MODES = ("work", "final")
 
 
 class BadJob(AzimuthError):
-    """The job cannot be done. The text is one clear line."""
+    """The job is invalid. The message is a single line for the user."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientSpec:
-    """One client."""
+    """The workload, rate and keys of one client in a job."""
 
     client: int
     kind: str
     ops_per_second: float
-    keys: int  # a shard
-    shards: tuple[ShardId, ...] = ()  # it works on these alone; empty: on all
+    keys: int  # per shard
+    shards: tuple[ShardId, ...] = ()  # the shards that the client uses; empty means all
     reads_only: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """The job, checked."""
+    """The parsed and validated job of a worker process."""
 
     worker: int
     via: str
@@ -103,7 +104,7 @@ class Job:
 
     @classmethod
     def parse(cls, line: bytes) -> "Job":
-        """BadJob if anything is missing or cannot be."""
+        """Parse a job from a line of JSON. Raises BadJob if a field is missing or invalid."""
         try:
             raw = json.loads(line)
             job = cls(
@@ -157,7 +158,8 @@ class Job:
 
 
 class Scene:
-    """The `Stage` of the workloads: shards by their slots, values that no other process writes."""
+    """The workloads' `Stage` in a live run. It provides hash tags for each shard and values unique to this
+    process."""
 
     def __init__(
         self, worker: int, slots: Mapping[ShardId, Sequence[tuple[int, int]]], setup: Setup | None = None
@@ -165,7 +167,7 @@ class Scene:
         self.setup = setup or Setup()
         self.shards = sorted(slots)
         self.tags = find_tags(self.shards, lambda slot: self._shard_of(slots, slot))
-        # A worker that is started again began at another time.
+        # The start time keeps values unique when a worker is restarted.
         self._stem = f"w{worker}-{time.monotonic_ns() // 1_000_000:x}"
         self._count = itertools.count()
 
@@ -179,7 +181,8 @@ class Scene:
         return f"{self._stem}-{next(self._count)}"
 
     def part(self, shards: Sequence[ShardId]) -> "Scene":
-        """The same with these shards alone, if any are named."""
+        """Return a copy of this scene that is restricted to `shards`, or the scene itself if `shards` is
+        empty."""
         if not shards:
             return self
         part = copy.copy(self)
@@ -189,21 +192,22 @@ class Scene:
 
 @dataclass(slots=True)
 class Shared:
-    """What the threads of the process have in common."""
+    """The state that the threads of a worker process share."""
 
     job: Job
     log: OpLog
     stop: threading.Event = field(default_factory=threading.Event)
     drawing: threading.Lock = field(default_factory=threading.Lock)
-    troubles: "itertools.count[int]" = field(default_factory=itertools.count)
+    error_count: "itertools.count[int]" = field(default_factory=itertools.count)
 
-    def tell(self, client: int, command: str, key: str, trouble: str) -> None:
-        if next(self.troubles) < TROUBLES_MAX:
-            print(f"client {client}: {command} {key}: {trouble}", file=sys.stderr, flush=True)
+    def print_error(self, client: int, command: str, key: str, unexpected_error: str) -> None:
+        if next(self.error_count) < PRINTED_ERRORS_MAX:
+            print(f"client {client}: {command} {key}: {unexpected_error}", file=sys.stderr, flush=True)
 
 
 class Client(threading.Thread):
-    """One client: connects, works until it shall stop. `broken` if it ended by an error of ours."""
+    """A client thread that connects and works until it is stopped. `broken` is set if it ended with an
+    internal error."""
 
     def __init__(self, shared: Shared, number: int, workload: Workload) -> None:
         super().__init__(name=f"client {number}", daemon=True)
@@ -225,13 +229,13 @@ class Client(threading.Thread):
             self.shared.stop.set()
 
     def work(self, caller: Caller) -> None:
-        raise NotImplementedError  # a client that paces itself, or one that reads at the end
+        raise NotImplementedError  # see WorkloadClient and Reading
 
     def over(self) -> bool:
         return self.shared.stop.is_set()
 
     def _connect(self) -> Caller | None:
-        """Connecting is no operation: tried until it works, or the work is over."""
+        """Connect to the cluster, retrying until it succeeds. Return None if the client is stopped first."""
         job = self.shared.job
         security = Security(job.setup.users, job.authority)
         if job.via == "raw" or job.setup.plain or isinstance(self.workload, Pipeline):
@@ -245,7 +249,7 @@ class Client(threading.Thread):
         return None
 
     def perform(self, caller: Caller, request: Request, *, final: bool) -> Result:
-        """One operation, recorded before and after."""
+        """Perform one operation, logging it before it is sent and after it ends, and return its result."""
         log = self.shared.log
         number = log.begin(self.number, self.workload.kind, request, final=final)
         answer = caller.call(request)
@@ -253,8 +257,8 @@ class Client(threading.Thread):
         if result is Result.OK or request.command == PIPELINE:
             result, reply = self._understand(request, answer)
         log.end(number, result, reply, answer.by)
-        if answer.trouble:
-            self.shared.tell(self.number, request.command, request.key, answer.trouble)
+        if answer.unexpected_error:
+            self.shared.print_error(self.number, request.command, request.key, answer.unexpected_error)
         return result
 
     def _understand(self, request: Request, answer: Answer) -> tuple[Result, object]:
@@ -262,12 +266,14 @@ class Client(threading.Thread):
         try:
             return answer.result, self.workload.understand(op, answer.reply)
         except (ValueError, TypeError, LookupError) as error:
-            self.shared.tell(self.number, request.command, request.key, f"{error} in {answer.reply!r:.200}")
+            self.shared.print_error(
+                self.number, request.command, request.key, f"{error} in {answer.reply!r:.200}"
+            )
             return Result.DOUBT, None
 
 
 class WorkloadClient(Client):
-    """Draws, waits, pauses."""
+    """A client that performs random operations of a workload, one at a time, at a given mean rate."""
 
     def __init__(self, shared: Shared, spec: ClientSpec, workload: Workload) -> None:
         super().__init__(shared, spec.client, workload)
@@ -279,7 +285,7 @@ class WorkloadClient(Client):
             due += self.rng.expovariate(1.0) * self._mean_s
             now = time.monotonic()
             if due < now:
-                continue  # it fell due while another was under way
+                continue  # skip operations that became due while another was in flight
             if self.shared.stop.wait(due - now):
                 return
             with self.shared.drawing:
@@ -288,7 +294,7 @@ class WorkloadClient(Client):
 
 
 class Reading(Client):
-    """Reads everything of one kind, each until it is answered."""
+    """A client that performs a workload's final reads, retrying each until it succeeds."""
 
     def __init__(self, shared: Shared, number: int, workload: Workload, deadline: float) -> None:
         super().__init__(shared, number, workload)
@@ -325,7 +331,8 @@ def make_clients(shared: Shared) -> Sequence[Client]:
 
 
 def _make_readers(shared: Shared, scene: Scene) -> Sequence[Reading]:
-    """One for each kind, with the number of that kind's first client, and all keys that any of them had."""
+    """Create one final reader per workload kind. It takes the number of that kind's first client and reads
+    the keys of all its clients."""
     deadline = time.monotonic() + shared.job.final_timeout_s
     readers: list[Reading] = []
     for kind in sorted({spec.kind for spec in shared.job.clients}):
@@ -336,7 +343,7 @@ def _make_readers(shared: Shared, scene: Scene) -> Sequence[Reading]:
 
 
 class Supervisor:
-    """The main thread: starts the clients, tells the totals, knows when it is time to stop."""
+    """The worker's main loop, which starts the clients, prints totals and decides when to stop."""
 
     def __init__(self, shared: Shared, clients: Sequence[Client]) -> None:
         self._shared = shared
@@ -345,22 +352,23 @@ class Supervisor:
         self._final = shared.job.mode == "final"
 
     def run(self) -> int:
-        """The exit code."""
+        """Run the clients until it is time to stop, and return the process's exit code."""
         for client in self._clients:
             client.start()
-        while not self._is_time():
+        while not self._wait_for_stop():
             self._report()
         self._shared.stop.set()
-        patience = time.monotonic() + END_TIMEOUTS * self._shared.job.op_timeout_s
+        join_deadline = time.monotonic() + END_TIMEOUTS * self._shared.job.op_timeout_s
         for client in self._clients:
-            client.join(max(0.0, patience - time.monotonic()))  # what still runs then is in doubt
+            client.join(max(0.0, join_deadline - time.monotonic()))  # unfinished operations stay in doubt
         self._report()
         if any(client.broken for client in self._clients):
             return 1
         return EXIT_UNREAD if self._final and self._unread() else 0
 
-    def _is_time(self) -> bool:
-        """Waits a while. Whether stdin is closed, the parent gone, or all is done."""
+    def _wait_for_stop(self) -> bool:
+        """Wait up to REPORT_S, then return whether to stop: stdin is closed, the parent is gone, or the work
+        has ended."""
         if self._final:
             for client in self._clients:
                 client.join(REPORT_S / len(self._clients))
@@ -382,7 +390,7 @@ class Supervisor:
         if self._final:
             shown["unread"] = self._unread()
         if not select.select([], [1], [], 0)[1]:
-            return  # no reader: the work goes on, and ends when it should
+            return  # nobody is reading stdout; skip the report instead of blocking
         try:
             os.write(1, json.dumps(shown).encode() + b"\n")
         except BrokenPipeError:
@@ -390,7 +398,7 @@ class Supervisor:
 
 
 def main() -> int:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent, which closes stdin
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C, and then closes stdin
     try:
         job = Job.parse(_read_line())
         log = OpLog(job.log)
@@ -402,7 +410,7 @@ def main() -> int:
 
 
 def _read_line() -> bytes:
-    """The first line of stdin, without a buffer that would hide its end."""
+    """Read the first line of stdin, unbuffered so that `select` can later detect the end of the input."""
     line = b""
     while not line.endswith(b"\n"):
         data = os.read(0, 65536)

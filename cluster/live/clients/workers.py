@@ -1,6 +1,6 @@
 """Distributes the clients of a live run over processes.
 
-Half of the processes go through redis-py's cluster client, half through sockets of their own
+Half of the processes use redis-py's cluster client, and half use raw sockets
 (`cluster/live/clients/worker.py`).
 """
 
@@ -19,22 +19,22 @@ from azimuth.cluster.sim.scenario.schema import Scenario, WorkloadKind
 from azimuth.cluster.types import ShardId
 
 WORKERS = 4
-# Two more clients for each shard, so that its gaps can be told finely: all that one does is writes, and the
-# other one only reads.
+# Each shard gets two probe clients that measure its gaps with finer resolution: one only writes, and the
+# other only reads.
 PROBE_KIND: WorkloadKind = "chain"
 READ_PROBE_KIND: WorkloadKind = "register"
 PROBES_PER_SECOND = 20.0
 PROBE_KEYS = 2
 OP_TIMEOUT_MS = 3000
-FINAL_TIMEOUT_S = 60.0  # to read everything back
-FIRST_FINAL_CLIENT = 10_000  # clients that read everything back have numbers of their own
+FINAL_TIMEOUT_S = 60.0  # time allowed for the final reads
+FIRST_FINAL_CLIENT = 10_000  # the final readers' client numbers start here
 ARGV = (sys.executable, "-P", "-m", "azimuth.cluster.live.clients.worker")
 
 
 class Workers(ClientProcesses):
-    """The clients of a scenario."""
+    """The client processes that run a scenario's workloads."""
 
-    good_ends = (0, EXIT_UNREAD)
+    ok_exit_codes = (0, EXIT_UNREAD)
 
     def __init__(self, directory: Path, cluster: LiveCluster) -> None:
         super().__init__()
@@ -44,14 +44,15 @@ class Workers(ClientProcesses):
         self._addresses: list[tuple[str, int]] = []
 
     def start(self) -> None:
-        # Kept for reading back: keys are named after the slots that the shards have now.
+        # Saved for the final reads, because key names depend on the shards' slots at this time.
         self._shards, self._addresses = shard_ranges(self._cluster.topology), self._cluster.addresses()
         for number, clients in enumerate(share_out(self._cluster.scenario, self._shards)):
             if clients:
                 self._begin(number, clients, "work")
 
     def read_back(self) -> int:
-        """One process reads everything, and ends by itself. Returns how many keys it could not read."""
+        """Run one process that performs all final reads, and return the number of keys that it could not
+        read."""
         keys = {PROBE_KIND: PROBE_KEYS}
         for work in self._cluster.scenario.workloads:
             keys[work.kind] = max(keys.get(work.kind, 0), keys_per_shard(work.keys, self._shards))
@@ -64,7 +65,7 @@ class Workers(ClientProcesses):
         return self.totals()["unread"]
 
     def _begin(self, number: int, clients: list[dict[str, Any]], mode: str) -> None:
-        # Each begins with another node, so that no one of them must be alive.
+        # Each process starts with a different node, so no single node has to be alive.
         first = number % len(self._addresses)
         launcher = self._cluster.launcher
         certificates = launcher.config.tls_in(launcher.directory)
@@ -94,14 +95,16 @@ def keys_per_shard(keys: int, shards: Mapping[ShardId, object]) -> int:
 
 
 def share_out(scenario: Scenario, shards: Mapping[ShardId, object]) -> list[list[dict[str, Any]]]:
-    """The clients of each process: every workload's in turn, so that each process has some of each kind."""
+    """Return the list of clients for each process, assigned round-robin so that each gets a mix of
+    workloads."""
     shared: list[list[dict[str, Any]]] = [[] for _ in range(WORKERS)]
     number = 0
     for work in scenario.workloads:
         for _ in range(work.clients):
             rate_of_each = work.ops_per_second / work.clients
             keys = keys_per_shard(work.keys, shards)
-            # What is judged by search must stay short, and a process counts its own operations only.
+            # Histories that are checked by search must stay short, and a process counts only its own
+            # operations, so all `small` clients share one process.
             place = 0 if work.kind == "small" else number % WORKERS
             shared[place].append(client(number, work.kind, rate_of_each, keys))
             number += 1

@@ -2,26 +2,26 @@
 
     links = ProxyLinks(config.topology)
     links.start()
-    files = links.write_configs(config, directory)     # node id to the file that it must be started with
-    undo = links.cut([(a, b), (b, a)])                 # a directed pair: what a sends to b
+    files = links.write_configs(config, directory)     # the configuration file to start each node with
+    undo = links.cut([(a, b), (b, a)])                 # pairs are directed: (sender, receiver)
     undo()
     links.close()
 
-Rules, for all kinds of `Links`:
-1. A fault has taken effect when the call returns, and so has its end.
-2. Each undo undoes just its own fault: a link that was cut twice is whole when both are undone. It may be
-   called again, or after a `heal` or `close`, and then does nothing.
-3. `heal` ends all faults of all links that begin or end at the given nodes.
-4. A `LinksError` says in one line that the links cannot be trusted any more.
+Rules for all implementations of `Links`:
+1. Injecting or undoing a fault has taken effect when the call returns.
+2. Each undo function undoes only its own fault: a link that was cut twice works again when both cuts are
+   undone. Calling it again, or after `heal` or `close`, does nothing.
+3. `heal` ends all faults on all links from or to the given nodes.
+4. After a `LinksError`, the state of the links is unknown.
 
-`ProxyLinks` leads all links through one process (`cluster/live/faults/proxy.py`); it needs no privileges and
-no support by the kernel. `cluster/live/faults/netns.py` has the other kind.
+`ProxyLinks` routes all links through one process (`cluster/live/faults/proxy.py`) and needs no privileges or
+kernel support. The other implementation is in `cluster/live/faults/netns.py`.
 
-**Addresses.** Each node gets its own configuration, in which the `peer_port` of every other node is the hop's
-listener for what this node dials to that one. Hosts and client ports stay as they are, so clients are sent to
-the nodes themselves; only the bus port in CLUSTER NODES, which no client uses, is the hop's. All directed
-pairs get a listener, though of two nodes just one dials: then no connection can bypass the hop. Status and
-other admin calls go to the nodes themselves and work while all links are cut.
+**Addresses.** Each node gets its own configuration, in which every other node's `peer_port` is the proxy's
+listener for that pair. Hosts and client ports are unchanged, so clients connect to the nodes directly; only
+the bus port in CLUSTER NODES, which no client uses, is the proxy's. Every directed pair gets a listener,
+although only one node of a pair dials, so that no connection can bypass the proxy. Status and other admin
+calls go directly to the nodes and work while all links are cut.
 """
 
 import json
@@ -51,11 +51,11 @@ Undo = Callable[[], None]
 
 
 class LinksError(AzimuthError):
-    """A fault could not be made or mended. The text is one clear line."""
+    """A link fault could not be injected or healed. The message is a single line for the user."""
 
 
 class Links(Protocol):
-    """What a scenario does to the links between nodes. The module has the rules."""
+    """The interface for injecting faults into links between nodes. The module docstring lists its rules."""
 
     def start(self) -> None: ...
     def close(self) -> None: ...
@@ -66,7 +66,7 @@ class Links(Protocol):
 
 
 class ProxyProcess:
-    """The hop as a child process: a line to it, a line from it. For several threads."""
+    """A thread-safe handle on the proxy's child process, which answers each JSON line with one JSON line."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -79,7 +79,8 @@ class ProxyProcess:
         return None if self._child is None else self._child.pid
 
     def start(self, listeners: Sequence[Listener], avoid: Collection[int], seed: int) -> list[Address]:
-        """Returns where it listens, in the order of the listeners. Raises LinksError; then nothing runs."""
+        """Start the proxy and return the address of each listener, in order. Raises LinksError, after
+        cleaning up, on failure."""
         assert self._child is None, "started twice"
         self._stderr = tempfile.TemporaryFile()  # noqa: SIM115  # closed by close()
         try:
@@ -89,7 +90,7 @@ class ProxyProcess:
                 stdout=subprocess.PIPE,
                 stderr=self._stderr,
                 bufsize=0,
-                start_new_session=True,  # Ctrl-C is for us; it ends when we close its stdin
+                start_new_session=True,  # only the parent gets Ctrl-C; the proxy exits when stdin closes
             )
             rows = [listener.as_json() for listener in listeners]
             answer = self.ask({"listeners": rows, "avoid": sorted(avoid), "seed": seed})
@@ -102,7 +103,8 @@ class ProxyProcess:
         return [(str(host), int(port)) for host, port in answer["listening"]]
 
     def ask(self, command: dict[str, Any]) -> dict[str, Any]:
-        """Send a line and wait for the answer. Raises LinksError if it is an error or does not come."""
+        """Send a command to the proxy and return its reply. Raises LinksError on an error reply or a
+        timeout."""
         with self._lock:
             child = self._child
             if child is None or child.stdin is None:
@@ -113,7 +115,7 @@ class ProxyProcess:
                 raise LinksError(f"the link proxy has ended: {self._last_error_line()}") from None
             answer: dict[str, Any] = json.loads(self._read_line(child))
         if not answer["ok"]:
-            raise LinksError(f"the hop: {answer['error']}")
+            raise LinksError(f"the link proxy: {answer['error']}")
         return answer
 
     def _read_line(self, child: subprocess.Popen[bytes]) -> bytes:
@@ -134,10 +136,10 @@ class ProxyProcess:
         assert self._stderr is not None
         self._stderr.seek(0)
         lines = self._stderr.read().decode(errors="replace").split("\n")
-        return next((line for line in reversed(lines) if line.strip()), "it said nothing")
+        return next((line for line in reversed(lines) if line.strip()), "it printed no error")
 
     def close(self) -> None:
-        """End it and wait until it is gone. Idempotent."""
+        """Stop the proxy process and wait until it has exited. Idempotent."""
         with self._lock:
             child, self._child = self._child, None
             if child is not None:
@@ -155,17 +157,17 @@ class ProxyProcess:
 
 
 class ProxyLinks:
-    """`Links` through one hop.
+    """An implementation of `Links` that routes all peer traffic through one TCP proxy process.
 
-    By default there is a listener for each directed pair of the topology's nodes. Give `listeners` where
-    nodes find each other in another way; then names are whatever those say, and there are no `configs`.
+    By default there is a listener for each directed pair of the topology's nodes. Pass `listeners` if nodes
+    find each other in another way; node names then come from those listeners, and `configs` is unavailable.
     """
 
     def __init__(
         self, topology: Topology, listeners: Sequence[Listener] | None = None, *, seed: int = 0
     ) -> None:
         self._topology = topology
-        self._pairs: list[Pair] = []  # of our own listeners
+        self._pairs: list[Pair] = []  # the pairs of the default listeners
         if listeners is None:
             self._pairs = [(a.id, b.id) for a in topology.nodes for b in topology.nodes if a is not b]
             listeners = [self._between(dialer, to) for dialer, to in self._pairs]
@@ -178,28 +180,29 @@ class ProxyLinks:
 
     def _between(self, dialer: NodeId, to: NodeId) -> Listener:
         spec = self._topology.node(to)
-        # On the same host as the node itself: the description has one host for clients and for peers.
+        # Listen on the node's own host, because the configuration has one host for both clients and peers.
         return Listener(listen=(spec.host, 0), to=(spec.host, spec.peer_port), to_node=to, from_node=dialer)
 
     @property
     def pid(self) -> int | None:
-        """Of the hop; None if it does not run."""
+        """The pid of the proxy process, or None if it is not running."""
         return self._process.pid
 
     def start(self) -> None:
-        """Returns when the hop listens. Raises LinksError; then nothing runs."""
+        """Start the proxy and wait until it listens. Raises LinksError, after cleaning up, on failure."""
         avoid = {port for node in self._topology.nodes for port in (node.port, node.peer_port)}
         self.listening = self._process.start(self._listeners, avoid, self._seed)
 
     def close(self) -> None:
-        """End the hop, and with it all connections through it. Idempotent."""
+        """Stop the proxy, which closes all connections through it. Idempotent."""
         self._process.close()
 
-    # -- what nodes must be told ---------------------------------------------------------------------------
+    # -- node configurations -------------------------------------------------------------------------------
 
     def configs(self, config: ClusterConfig) -> dict[NodeId, ClusterConfig]:
-        """For each node the description that it must be started with. `start` comes first."""
-        assert self._pairs, "with listeners of one's own there is no description to change"
+        """Return a configuration for each node that routes its peer connections through the proxy. Call
+        `start` first."""
+        assert self._pairs, "custom listeners have no node configurations"
         assert self.listening, "the ports are known after the start"
         ports = {pair: address[1] for pair, address in zip(self._pairs, self.listening, strict=True)}
         return {
@@ -208,7 +211,8 @@ class ProxyLinks:
         }
 
     def write_configs(self, config: ClusterConfig, directory: Path) -> dict[NodeId, Path]:
-        """`configs` as files in this directory, which is made if need be. Raises ConfigError."""
+        """Write each node's configuration from `configs` to `directory`, creating it if needed, and return
+        the paths. Raises ConfigError on failure."""
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         paths = {}
         for node, seen in self.configs(config).items():
@@ -222,18 +226,20 @@ class ProxyLinks:
         return self._apply("cut", pairs)
 
     def slow(self, pairs: Collection[Pair], delay_ms: int) -> Undo:
-        """Delays of several faults on a link add up."""
+        """Delay all data on the links `pairs` by `delay_ms`. The delays of several faults on a link add
+        up."""
         return self._apply("slow", pairs, delay_ms=delay_ms)
 
     def lossy(self, pairs: Collection[Pair], drop_percent: float) -> Undo:
-        """As TCP lets one feel lost packets: what they carry, and all behind it, comes later."""
+        """Simulate packet loss on the links `pairs` as TCP shows it: lost data, and all data behind it,
+        arrives late."""
         return self._apply("lossy", pairs, drop_percent=drop_percent)
 
     def heal(self, nodes: Collection[NodeId] | None = None) -> None:
         self._process.ask({"do": "heal", "nodes": None if nodes is None else sorted(nodes)})
 
     def figures(self) -> dict[tuple[str, str], tuple[int, int]]:
-        """Of each link that was used: bytes that have passed, bytes that wait."""
+        """Return (bytes forwarded, bytes queued) for each link that has been used."""
         rows = self._process.ask({"do": "figures"})["links"]
         return {(row["from"], row["to"]): (row["passed"], row["waiting"]) for row in rows}
 
@@ -251,7 +257,8 @@ class ProxyLinks:
 
 
 def _seen_by(node: NodeId, topology: Topology, ports: Mapping[Pair, int]) -> Topology:
-    """The topology with every other node's peer port as this one must dial it."""
+    """Return a copy of `topology` in which every other node's peer port is the proxy port that `node` must
+    dial."""
     shards = tuple(
         replace(
             shard,

@@ -1,35 +1,35 @@
-"""Availability zones as network namespaces of this machine, and real cuts between them. Linux, root, `ip`.
+"""Runs availability zones in network namespaces and cuts the links between them. Needs Linux, root and `ip`.
 
     network = NetnsNetwork(topology.azs)
     network.create()
     topology = network.place(topology)              # every node at the address of its zone
-    ... network.argv(az, command) ...               # the command line that starts it inside the zone
+    ... network.argv(az, command) ...               # the command line that runs it inside the zone
     links = NetnsLinks(network, topology)
     undo = links.cut(pairs)
     links.close()                                   # removes everything
 
-Every zone is a namespace of its own, joined to the others by a bridge. The clients have one, too; what runs
-outside (the root namespace) reaches all of them at all times, which is for status and other admin calls:
+Every zone has its own namespace, and so do the clients. A bridge connects them. Processes outside (in the
+root namespace) can always reach all of them, for status and other admin calls:
 
     10.211.n.1        the bridge, outside
     10.211.n.2        the clients
-    10.211.n.11 …     the zones, in their order
+    10.211.n.11 …     the zones, in order
 
-`n` is free when the network is made, and all names carry the maker's process id, so several runs do not
-meet. No packet leaves the machine: nothing is forwarded from or to the bridge.
+`n` is an unused subnet, and all names contain the creator's pid, so concurrent runs do not collide. No packet
+leaves the machine: nothing is forwarded from or to the bridge.
 
-**A cut** from X to Y is one entry of X's neighbour table: the address of Y at an unused MAC. Packets go out
-and never arrive, as on a wire that is broken in one direction; sockets notice nothing but silence. All
-entries are permanent from the beginning, so nothing is ever resolved and a healed table is equal to the first
-one. The kernel needs neither netfilter nor netem for this; where the latter is missing there is no slow or
-lossy link either, and `NetnsLinks` refuses both. Rules of `cluster/live/faults/links.py` hold here, too.
+**A cut** from X to Y is an entry in X's neighbour table that maps Y's address to an unused MAC. Packets are
+sent and never arrive, and sockets get no error. All entries are permanent from the start, so no address is
+ever resolved and a healed table equals the initial one. This needs neither netfilter nor netem. Without netem
+there are no slow or lossy links, and `NetnsLinks` refuses both. The rules in `cluster/live/faults/links.py`
+apply here too.
 
-What is real here and only imitated by the hop: retransmission and its timeouts, also after healing; the end
-of the other direction when acknowledgements are lost; connections that time out instead of being held.
+Unlike with the proxy, TCP behaves as on a real network: it retransmits with its own timeouts, also after
+healing; the reverse direction stalls when acknowledgements are lost; and connection attempts time out.
 
-**Leaving nothing behind.** `close` removes what there is, also after a half-made `create`. A maker that was
-killed leaves its namespaces; `leftovers` lists what carries our names, `remove_leftovers` removes what
-belongs to processes that are gone. Processes inside are not ours to end: end them first.
+**Cleanup.** `close` removes whatever exists, also after a partial `create`. A killed process leaves its
+namespaces behind: `leftovers` lists everything with this module's name prefix, and `remove_leftovers` removes
+what belongs to dead processes. The caller must first stop the processes inside the namespaces.
 """
 
 import itertools
@@ -59,9 +59,9 @@ _OUTSIDE: Final = Az("(outside)")
 PREFIX: Final = "azl"
 _NAME: Final = re.compile(PREFIX + r"(?P<pid>\d+)[a-z](?P<kind>b|v|-)\d*")  # bridge, its ports, namespaces
 _NETWORK: Final = "10.211.{}.{}"
-_FIRST_ZONE: Final = 11  # the last part of its address
+_FIRST_ZONE: Final = 11  # last octet of the first zone's address
 AZS_MAX: Final = 200
-_BLACKHOLE: Final = "ff:ff:ff"  # the end of the MAC at which packets get lost
+_BLACKHOLE: Final = "ff:ff:ff"  # suffix of the unused MAC to which cut traffic is sent
 _CAP_NET_ADMIN, _CAP_SYS_ADMIN = 12, 21
 COMMAND_TIMEOUT_S = 30.0
 
@@ -70,7 +70,7 @@ _counter = itertools.count()
 
 
 def check_possible() -> None:
-    """ConfigError of one line if this machine or this user cannot have network namespaces."""
+    """Raise ConfigError if this machine or this user cannot create network namespaces."""
     if sys.platform != "linux":
         raise ConfigError("--netns: network namespaces exist on Linux only")
     if os.geteuid() != 0 or not _has_capabilities():
@@ -88,7 +88,7 @@ def _has_capabilities() -> bool:
 
 
 def _ip(commands: Iterable[str], namespace: str | None = None) -> None:
-    """Run several `ip` commands, up to the first one that fails. Raises LinksError."""
+    """Run several `ip` commands in one batch. Raises LinksError at the first command that fails."""
     _run(
         ["ip", *(("-n", namespace) if namespace else ()), "-batch", "-"], "".join(f"{c}\n" for c in commands)
     )
@@ -114,35 +114,36 @@ def _ask(*arguments: str) -> list[dict[str, Any]]:
 
 @dataclass(frozen=True, slots=True)
 class _Place:
-    """A zone, the clients, or outside."""
+    """The network endpoint of a zone, of the clients, or of the root namespace."""
 
     address: str
     mac: str
-    namespace: str | None  # None: outside
-    device: str  # through which it reaches the others
-    port: str | None  # its end at the bridge
+    namespace: str | None  # None for the root namespace
+    device: str  # the interface that reaches the other endpoints
+    port: str | None  # the bridge's end of the veth pair
 
 
 class NetnsNetwork:
-    """The namespaces of one run. Cuts may be made and mended by several threads."""
+    """The network namespaces and bridge of one run. Cuts may be injected and healed from several threads."""
 
     def __init__(self, azs: Sequence[Az]) -> None:
-        """Nothing is made yet. Raises ConfigError, see `check_possible`."""
+        """Check that namespaces for `azs` are possible, without creating any. Raises ConfigError if they are
+        not."""
         check_possible()
         if len(azs) > AZS_MAX:
             raise ConfigError(f"--netns: at most {AZS_MAX} availability zones, not {len(azs)}")
         self.azs = tuple(azs)
-        self.name = ""  # what all names begin with; "" before `create`
+        self.name = ""  # the prefix of all namespace and link names; "" before `create`
         self._places: dict[Az, _Place] = {}
         self._faults: dict[int, frozenset[AzPair]] = {}
         self._fault = 0
-        self._cut: frozenset[AzPair] = frozenset()  # what the neighbour tables say
+        self._cut: frozenset[AzPair] = frozenset()  # the cuts currently in the neighbour tables
         self._lock = threading.Lock()
 
-    # -- making and removing -------------------------------------------------------------------------------
+    # -- creation and removal ------------------------------------------------------------------------------
 
     def create(self) -> None:
-        """Raises LinksError; then nothing is left."""
+        """Create the bridge and all namespaces. Raises LinksError, after cleaning up, on failure."""
         assert not self.name, "created twice"
         try:
             subnet = self._create_bridge()
@@ -158,13 +159,13 @@ class NetnsNetwork:
             raise
 
     def _create_bridge(self) -> int:
-        """Find an unused name and subnet, and take both. Returns the subnet's number."""
+        """Create the bridge with an unused name and subnet, and return the subnet's number."""
         chance = random.SystemRandom()
         for _ in range(100):
             subnet = chance.choice(sorted(set(range(256)) - set(_subnets_in_use())))
             self.name = f"{PREFIX}{os.getpid()}{chr(ord('a') + next(_counter) % 26)}"
             if any(name.startswith(self.name) for name in leftovers()):
-                continue  # of an earlier process of our number
+                continue  # left by an earlier process with the same pid
             bridge, address = self._bridge, _NETWORK.format(subnet, 1)
             _ip(
                 [
@@ -219,7 +220,7 @@ class NetnsNetwork:
         )
 
     def close(self) -> None:
-        """Remove everything that was made. Idempotent. Raises LinksError if something stays."""
+        """Remove the namespaces and links of this network. Idempotent. Raises LinksError if any remains."""
         if self.name:
             _remove([name for name in leftovers() if name.startswith(self.name)])
         self.name = ""
@@ -230,11 +231,11 @@ class NetnsNetwork:
     # -- addresses --- --------------------------------------------------------------------------------------
 
     def address(self, az: Az) -> str:
-        """The IPv4 address of everything in this zone (or of CLIENTS)."""
+        """Return the IPv4 address of all processes in the zone `az`, which may also be CLIENTS."""
         return self._places[az].address
 
     def place(self, topology: Topology) -> Topology:
-        """The same topology with every node at the address of its zone."""
+        """Return a copy of `topology` in which every node has the address of its zone."""
         shards = tuple(
             replace(shard, nodes=tuple(replace(node, host=self.address(node.az)) for node in shard.nodes))
             for shard in topology.shards
@@ -242,10 +243,10 @@ class NetnsNetwork:
         return replace(topology, shards=shards)
 
     def argv(self, az: Az, argv: Sequence[str]) -> list[str]:
-        """The command line that starts a command in this zone (or among CLIENTS).
+        """Return the command line that runs `argv` in the namespace of `az`, which may also be CLIENTS.
 
-        `ip` replaces itself by the command: pid, parent, session and open files stay, so the caller has the
-        command's own process. Its command line in the process list is the bare one.
+        `ip` execs the command, so pid, parent, session and open files are preserved, and the process list
+        shows only `argv`.
         """
         namespace = self._places[az].namespace
         assert namespace is not None
@@ -254,7 +255,8 @@ class NetnsNetwork:
     # -- cuts ----------------------------------------------------------------------------------------------
 
     def cut(self, pairs: Collection[AzPair]) -> Undo:
-        """From now on nothing that the first zone sends arrives at the second one. Raises LinksError."""
+        """Drop all packets from the first zone of each pair to the second, and return the undo function.
+        Raises LinksError on failure."""
         assert all(a != b and {a, b} <= self._places.keys() - {_OUTSIDE} for a, b in pairs)
         with self._lock:
             self._fault += 1
@@ -270,11 +272,12 @@ class NetnsNetwork:
         return undo
 
     def cut_clients(self, azs: Collection[Az]) -> Undo:
-        """Clients do not reach these zones, nor hear from them. Processes outside still do."""
+        """Cut the clients off from `azs` in both directions. Processes in the root namespace still reach
+        these zones."""
         return self.cut([pair for az in azs for pair in ((CLIENTS, az), (az, CLIENTS))])
 
     def heal(self, azs: Collection[Az] | None = None) -> None:
-        """End every cut from or to these zones (None: all), those of clients included."""
+        """End every cut from or to `azs` (all zones if None), including cuts of the clients."""
         with self._lock:
             left = {
                 fault: frozenset(pair for pair in pairs if azs is not None and not {*pair} & {*azs})
@@ -284,7 +287,7 @@ class NetnsNetwork:
             self._apply()
 
     def _apply(self) -> None:
-        """Make the neighbour tables say what all faults together do."""
+        """Update the neighbour tables to match the union of all active faults."""
         wanted = frozenset(pair for pairs in self._faults.values() for pair in pairs)
         for az, place in self._places.items():
             changed = sorted(pair for pair in wanted ^ self._cut if pair[0] == az)
@@ -303,14 +306,14 @@ def _mac(subnet: int, host: int) -> str:
 
 
 def _subnets_in_use() -> list[int]:
-    """The `n` of every address 10.211.n.x that this machine has outside."""
+    """Return the `n` of every address 10.211.n.x in the root namespace."""
     addresses = [info["local"] for row in _ask("-4", "addr") for info in row["addr_info"]]
     parts = [address.split(".") for address in addresses]
     return [int(part[2]) for part in parts if part[:2] == _NETWORK.split(".")[:2]]
 
 
 def leftovers() -> list[str]:
-    """Namespaces and links of this machine that carry our names, those of a run under way included."""
+    """Return the names of all namespaces and links created by this module, including those of active runs."""
     found: list[str] = []
     for directory in ("/run/netns", "/sys/class/net"):
         if os.path.isdir(directory):
@@ -319,7 +322,8 @@ def leftovers() -> list[str]:
 
 
 def remove_leftovers() -> list[str]:
-    """Remove what belongs to processes that are gone; returns the names. Raises LinksError."""
+    """Remove the namespaces and links whose creator is gone, and return their names. Raises LinksError on
+    failure."""
     names = [name for name in leftovers() if not psutil.pid_exists(int(_part(name, "pid")))]
     _remove(names)
     return names
@@ -332,23 +336,24 @@ def _part(name: str, part: str) -> str:
 
 
 def _remove(names: Sequence[str]) -> None:
-    trouble = ""
-    # Ports first: then traffic ends at once, also of processes that still live inside.
+    last_error = ""
+    # Remove bridge ports first, so that traffic stops at once even if processes still run inside.
     for name in sorted(names, key=lambda name: "v-b".index(_part(name, "kind"))):
         try:
             _ip([f"netns del {name}" if _part(name, "kind") == "-" else f"link del {name}"])
         except LinksError as error:
-            trouble = str(error)  # or it has gone by itself meanwhile: what counts is whether it is there
+            last_error = str(error)  # it may already be gone; the check below decides
     left = sorted(set(names) & set(leftovers()))
     if left:
-        raise LinksError(f"{trouble}; left are {', '.join(left)}")
+        raise LinksError(f"{last_error}; left are {', '.join(left)}")
 
 
 class NetnsLinks:
-    """`Links` between zones that are namespaces. A fault must take whole zones, and may only be a cut.
+    """An implementation of `Links` on network namespaces. It supports only cuts, and only between whole
+    zones.
 
-    `close` removes the network; `start` makes it, if that was not done before (the addresses are needed for
-    the topology that nodes are started with).
+    `close` removes the network. `start` creates it unless the caller already has, to get the addresses for
+    the nodes' topology.
     """
 
     def __init__(self, network: NetnsNetwork, topology: Topology) -> None:
@@ -363,7 +368,8 @@ class NetnsLinks:
         self.network.close()
 
     def cut(self, pairs: Collection[Pair]) -> Undo:
-        """ConfigError if the pairs are not all those from some zones to some others."""
+        """Cut the links `pairs`. Raises ConfigError unless they are all the links from some zones to other
+        zones."""
         return self.network.cut(self._between_zones(pairs))
 
     def slow(self, pairs: Collection[Pair], delay_ms: int) -> Undo:
@@ -376,7 +382,8 @@ class NetnsLinks:
         return self.network.cut_clients(azs)
 
     def heal(self, nodes: Collection[NodeId] | None = None) -> None:
-        """ConfigError if the nodes are not all those of some zones."""
+        """End the cuts of the zones of `nodes` (all zones if None). Raises ConfigError if `nodes` covers only
+        part of a zone."""
         if nodes is None:
             self.network.heal()
             return

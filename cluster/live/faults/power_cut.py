@@ -1,25 +1,25 @@
-"""Simulates a power cut on a real directory: un-synced changes are recorded, and `lose_unsynced` undoes them.
+"""Simulates a power cut on a real directory: unsynced changes are recorded, and `lose_unsynced` undoes them.
 
-The page cache of a killed process survives, so a SIGKILL alone is no power cut. The shim therefore writes
-down, *before* each change to a file or a name, what stood there, and after each sync, what it made safe. The
-record is a file beside the data (`shim.unsynced/log`); it is written through the page cache too, and survives
-the process in the same way. Once the process is dead, `lose_unsynced` puts back what a disk without power
-could have forgotten. The model is that of `cluster/sim/kernel/disk.py`:
+The page cache survives a killed process, so SIGKILL alone is not a power cut. The shim therefore records the
+old state *before* each change to a file or directory entry, and after each sync, which changes became
+durable. This undo log is a file beside the data (`shim.unsynced/log`). It also goes through the page cache,
+so it survives the process too. Once the process is dead, `lose_unsynced` reverts changes that a power cut
+could have lost. The model is that of `cluster/sim/kernel/disk.py`:
 
-* **Bytes**: each sector of 512 bytes is as it was after some prefix of its un-synced writes, each sector for
-  itself. So records tear, and later ones may be there without earlier ones. A sync of a range (RWF_DSYNC)
-  keeps exactly that range. How much the kernel had written back by itself is drawn for each file: nothing,
-  anything, or all of it.
-* **Length**: that of some moment since the last sync of the file.
-* **Names**: of the changes in a directory that were not synced with it, a prefix survives. A file that was
-  removed or replaced comes back, since the record keeps a hard link to it.
+* **Bytes**: each 512-byte sector independently keeps a prefix of its unsynced writes. Records can therefore
+  tear, and later ones may survive without earlier ones. A range sync (RWF_DSYNC) keeps exactly that range.
+  How much the kernel had already written back is chosen at random for each file: nothing, a part, or
+  everything.
+* **Length**: any length that the file had since its last sync.
+* **Names**: a prefix of each directory's unsynced changes survives. A removed or replaced file can come back,
+  because the recorder keeps a hard link to it.
 
-Harsher than most file systems: they write pages, order names behind data, and write everything back after
-half a minute. A node whose promises hold here needs none of that.
+This is harsher than most file systems, which write whole pages, order directory changes after data, and write
+everything back after half a minute. A node that passes here depends on none of that.
 
-**A record that is cut short** (the process was killed while it wrote it) belongs to a change that was never
-begun, and does not count. A change that was recorded and not made is undone to what is there. A sync that was
-made and not recorded was never acknowledged.
+**A truncated record** (the process was killed while writing it) belongs to a change that never began, and is
+ignored. Undoing a change that was recorded but not made has no effect. A sync that was made but not recorded
+was never acknowledged.
 """
 
 import fcntl
@@ -41,16 +41,16 @@ from azimuth.cluster.errors import ConfigError
 
 SIDE_NAME = "shim.unsynced"
 SECTOR_BYTES = 512
-RECORD_BYTES_MAX = 256 << 10  # beyond it the record starts anew as soon as nothing is un-synced
+RECORD_BYTES_MAX = 256 << 10  # a longer undo log is truncated as soon as everything is synced
 POLL_S = 0.01
-WHOLE = 1 << 62  # an end of a range: whatever the file's length is
+WHOLE = 1 << 62  # a range end that is beyond the end of any file
 
 _LENGTH = struct.Struct("<I")
 _link, _pwrite = os.link, os.pwrite  # the shim replaces the names in `os`
 
 
 class Kind(IntEnum):
-    """What a record begins with."""
+    """The type tag at the start of each undo log record."""
 
     FILE = 0
     CHANGE = 1
@@ -61,14 +61,14 @@ class Kind(IntEnum):
 
 @dataclass(slots=True)
 class Change:
-    """An un-synced write, or change of length, of one file."""
+    """An unsynced write or length change of one file."""
 
     serial: int
     position: int
     length: int
-    old: bytes  # what stood there before; zeros behind its end
-    size_before: int | None  # None: the length of the file was synced since
-    ranges: list[tuple[int, int]]  # what of the write is not synced; low, high
+    old: bytes  # the previous contents; any bytes beyond its end were zeros
+    size_before: int | None  # the previous length; None if the length is unchanged or has been synced
+    ranges: list[tuple[int, int]]  # the (low, high) ranges of the write that are still unsynced
 
     def synced(self, low: int, high: int) -> None:
         self.size_before = None
@@ -82,7 +82,8 @@ class Change:
 
     @property
     def is_cut(self) -> bool:
-        """The file ended with these bytes, and was made shorter by them."""
+        """Whether this change truncated the file, so that it covers the bytes that were removed from the
+        end."""
         before = self.size_before
         return before is not None and self.length > 0 and self.position + self.length == before
 
@@ -96,24 +97,25 @@ class Change:
 
 @dataclass(slots=True)
 class NameChange:
-    """An un-synced change of a directory's names."""
+    """An unsynced change to a directory's entries."""
 
     serial: int
     kind: str  # create, mkdir, rename, unlink, rmdir
     name: str
-    to: str  # the new name, of a rename
-    inode: int  # of what was renamed or removed
-    kept: str  # the hard link to what was replaced or removed; "" if nothing was
+    to: str  # the new name, for a rename
+    inode: int  # the inode that was renamed or removed
+    kept: str  # name of the hard link to the replaced or removed file; "" if there is none
 
 
 class Unsynced:
-    """The contents of the record. The shim builds them as it runs, and a reader rebuilds them."""
+    """The unsynced changes that the undo log describes. The shim maintains them, and `read_record` rebuilds
+    them."""
 
     def __init__(self) -> None:
         self.inodes: dict[int, int] = {}  # file number -> inode
         self.numbers: dict[int, int] = {}  # inode -> the last file number that had it
-        self.changes: dict[int, list[Change]] = {}  # of each file number, oldest first
-        self.names: dict[str, list[NameChange]] = {}  # of each directory, relative to the data's
+        self.changes: dict[int, list[Change]] = {}  # by file number, oldest first
+        self.names: dict[str, list[NameChange]] = {}  # by directory, relative to the data directory
         self.serial = 0
         self.file_number = 0
 
@@ -122,7 +124,7 @@ class Unsynced:
         return not self.changes and not self.names
 
     def apply(self, record: Sequence[object]) -> list[NameChange]:
-        """Returns the changes of names that are safe now."""
+        """Apply one undo log record, and return the directory changes that it made durable."""
         match record:
             case (Kind.FILE, int() as number, int() as inode):
                 self.inodes[number], self.numbers[inode] = inode, number
@@ -166,7 +168,7 @@ class Unsynced:
 
 
 def read_record(data: bytes) -> Unsynced:
-    """What the bytes of a record's file say. A last record that is cut short does not count."""
+    """Parse the bytes of an undo log into its unsynced changes. A truncated last record is ignored."""
     found, at = Unsynced(), 0
     while at + _LENGTH.size <= len(data):
         (size,) = _LENGTH.unpack_from(data, at)
@@ -179,14 +181,15 @@ def read_record(data: bytes) -> Unsynced:
 
 
 class Recorder:
-    """The shim's side. Thread-safe, but each file has one writer at a time.
+    """The shim's writer of the undo log. Thread-safe, provided that each data file has one writer at a time.
 
-    The order for a caller: `before_…`, the change itself, and after a sync that was begun when `serial` was
-    s, `synced(…, upto=s)`. An OSError of a `before_…` means that the change must not be made.
+    Call a `before_…` method, then make the change. If that method raises OSError, the change must not be
+    made. After a sync that began when `serial` was s, call `synced(…, upto=s)`.
     """
 
     def __init__(self, data: Path) -> None:
-        """Goes on with the record of the last life. Raises ConfigError if another process has it."""
+        """Open and lock the undo log in `data`, continuing that of the node's previous run. Raises
+        ConfigError if another process holds the lock."""
         self._side = data / SIDE_NAME
         self._kept = self._side / "kept"
         self._kept.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -218,7 +221,8 @@ class Recorder:
         return self._state.serial
 
     def file_number(self, inode: int, *, fresh: bool = False) -> int:
-        """The file's number in the record. `fresh`: the file is new, even if its inode was used before."""
+        """Return the undo log's number for the file with this inode. With `fresh`, assign a new number
+        because the inode was reused for a new file."""
         with self._lock:
             number = self._state.numbers.get(inode)
             if number is None or fresh:
@@ -229,14 +233,17 @@ class Recorder:
     def before_change(
         self, number: int, position: int, length: int, old: bytes, size_before: int | None
     ) -> None:
-        """`length` bytes at `position` will change, where `old` stands (and zeros behind it, or nothing).
-        `size_before`: the length of the file, if that will change."""
+        """Record that `length` bytes at `position` of a file are about to change.
+
+        `old` is their current content; missing bytes count as zeros. `size_before` is the file's length if
+        the change alters it, otherwise None.
+        """
         with self._lock:
             if number not in self._announced:
                 self._announce(number, self._state.inodes[number])
             serial = self._state.serial + 1
             self._put(Kind.CHANGE, serial, number, position, length, old.rstrip(b"\0"), size_before)
-            self._state.changes[number][-1].old = b""  # only the file needs to remember
+            self._state.changes[number][-1].old = b""  # the old bytes are needed only on disk
 
     def _announce(self, number: int, inode: int) -> None:
         self._put(Kind.FILE, number, inode)
@@ -246,12 +253,13 @@ class Recorder:
         with self._lock:
             if number in self._state.changes:
                 self._put(Kind.SYNC, upto, number, low, high)
-                self._maybe_start_anew()
+                self._maybe_truncate_log()
 
     def before_name_change(
         self, directory: str, kind: str, name: str, to: str = "", inode: int = 0, keep: Path | None = None
     ) -> None:
-        """`keep`: a file that is to lose its name."""
+        """Record that an entry of `directory` is about to change. `keep` is a file that the change will
+        remove or replace; a hard link to it is kept."""
         with self._lock:
             kept = ""
             if keep is not None:
@@ -266,7 +274,7 @@ class Recorder:
                 for change in self._put(Kind.SYNC_NAMES, upto, directory):
                     if change.kept:
                         (self._kept / change.kept).unlink(missing_ok=True)
-                self._maybe_start_anew()
+                self._maybe_truncate_log()
 
     def _put(self, *record: object) -> list[NameChange]:
         data = msgpack.packb(record)
@@ -278,12 +286,12 @@ class Recorder:
                 count = _pwrite(self._descriptor, view, at)
                 at, view = at + count, view[count:]
         except OSError:
-            os.ftruncate(self._descriptor, self._size)  # what follows begins here, and may be shorter
+            os.ftruncate(self._descriptor, self._size)  # drop the partial record: the next may be shorter
             raise
         self._size = at
         return self._state.apply(record)
 
-    def _maybe_start_anew(self) -> None:
+    def _maybe_truncate_log(self) -> None:
         if self._size > RECORD_BYTES_MAX and self._state.clean:
             os.ftruncate(self._descriptor, 0)
             self._size = 0
@@ -291,7 +299,8 @@ class Recorder:
 
 
 def _take(descriptor: int, data: Path, wait_s: float) -> None:
-    """The lock that a living node holds. ConfigError if it still does after `wait_s`."""
+    """Take the undo log's lock, which a running node holds. Raises ConfigError if it is still held after
+    `wait_s`."""
     deadline = time.monotonic() + wait_s
     while True:
         try:
@@ -309,19 +318,19 @@ def _read_all(descriptor: int) -> bytes:
 
 @dataclass(slots=True)
 class LostFile:
-    """What became of one file. Sectors: the un-synced ones."""
+    """The effect of a simulated power cut on one file."""
 
     sectors: int = 0
-    lost: int = 0  # of them are not as the process left them
-    size: tuple[int, int] = (0, 0)  # as the process left it, and now
+    lost: int = 0  # how many of the unsynced `sectors` were reverted
+    size: tuple[int, int] = (0, 0)  # length before and after the power cut
 
 
 @dataclass(slots=True)
 class Lost:
-    """What a power cut took."""
+    """The file contents and directory changes that a simulated power cut discarded."""
 
     files: dict[str, LostFile] = field(default_factory=dict)  # by path, relative to the data directory
-    names: list[str] = field(default_factory=list)  # changes of names that were undone
+    names: list[str] = field(default_factory=list)  # directory changes that were undone
 
     def __bool__(self) -> bool:
         return bool(self.names) or any(f.lost or f.size[0] != f.size[1] for f in self.files.values())
@@ -337,10 +346,11 @@ class Lost:
 
 
 def lose_unsynced(data: Path, rng: random.Random, wait_s: float = 10.0) -> Lost:
-    """Do to a dead node's directory what a power cut at its death would have done.
+    """Revert a random part of the unsynced changes in a dead node's directory, as a power cut would, and
+    return what was lost.
 
-    A thread that was in a write when the process was killed ends with the write, so this waits for the last
-    of them. Raises ConfigError if the process lives. A directory that no shim has watched loses nothing.
+    A killed process exits only after its writes in progress finish, so this waits up to `wait_s` for it.
+    Raises ConfigError if the process is still running. A directory that the shim never managed loses nothing.
     """
     lost = Lost()
     side = data / SIDE_NAME
@@ -348,7 +358,7 @@ def lose_unsynced(data: Path, rng: random.Random, wait_s: float = 10.0) -> Lost:
         return lost
     with _dead(side / "log", data, wait_s) as descriptor:
         state = read_record(_read_all(descriptor))
-        for directory in sorted(state.names):  # parents before what is in them
+        for directory in sorted(state.names):  # parents before their subdirectories
             kept = rng.randint(0, len(state.names[directory]))
             for change in reversed(state.names[directory][kept:]):
                 if (data / directory).is_dir() and _undo(data / directory, change, side / "kept"):
@@ -378,7 +388,8 @@ def _dead(log: Path, data: Path, wait_s: float) -> Iterator[int]:
 
 
 def _undo(directory: Path, change: NameChange, kept: Path) -> bool:
-    """False if it had not been made: the process died just before."""
+    """Undo one directory change. Return False if the process died after recording the change but before
+    making it."""
     path = directory / change.name
     match change.kind:
         case "create":
@@ -420,7 +431,7 @@ def _paths_by_inode(data: Path) -> dict[int, Path]:
 
 
 def _lose_in_file(path: Path, changes: Sequence[Change], rng: random.Random) -> LostFile:
-    # How much the kernel had written back by itself: often nothing, sometimes all.
+    # How much the kernel had already written back: often nothing, sometimes everything.
     odds = rng.choice((0.0, 0.0, 0.5, 0.5, 1.0))
     descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     try:
@@ -435,7 +446,7 @@ def _lose_in_file(path: Path, changes: Sequence[Change], rng: random.Random) -> 
         found = LostFile(size=(size, new_size))
         for sector, touching in sorted(_by_sector(changes).items()):
             kept = _kept_of(len(touching), odds, rng)
-            # Where the file is as long as it was, its end is there again too.
+            # If a truncation is undone, the bytes that it removed must come back too.
             kept = min([kept, *(at for at, change in enumerate(touching) if change.serial in uncut)])
             found.sectors += 1
             found.lost += kept < len(touching)
@@ -453,12 +464,13 @@ def _lose_in_file(path: Path, changes: Sequence[Change], rng: random.Random) -> 
 
 
 def _kept_of(count: int, odds: float, rng: random.Random) -> int:
-    """How many of `count` changes in a row survive."""
+    """Choose how many of `count` consecutive changes survive: none if `odds` is 0, all if it is 1, otherwise
+    a random number."""
     return 0 if odds == 0.0 else count if odds == 1.0 else rng.randint(0, count)
 
 
 def _by_sector(changes: Sequence[Change]) -> dict[int, list[Change]]:
-    """The changes that touch each sector with bytes that are not synced, oldest first."""
+    """Group `changes` by the sectors in which they have unsynced bytes, oldest first."""
     found: dict[int, list[Change]] = {}
     for change in changes:
         touched = {

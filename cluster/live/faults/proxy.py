@@ -1,31 +1,30 @@
-"""The hop: a TCP proxy process for all traffic between nodes. It can cut links, and delay or drop data.
+"""A TCP proxy process for all traffic between nodes. It can cut links, and delay or drop data.
 
     python -P -m azimuth.cluster.live.faults.proxy
 
-The first line on stdin is the configuration, `{"listeners": [...], "avoid": [port, ...], "seed": 7}`; the
-answer is `{"ok": true, "listening": [[host, port], ...]}`, in the order of the listeners. Each further line
-is a command, and each gets a line in answer, `{"ok": true}` or `{"ok": false, "error": "..."}`, when it has
-taken effect:
+The first line on stdin is the configuration, `{"listeners": [...], "avoid": [port, ...], "seed": 7}`. The
+reply is `{"ok": true, "listening": [[host, port], ...]}`, in the order of the listeners. Each further line is
+a command, answered by `{"ok": true}` once it has taken effect, or by `{"ok": false, "error": "..."}`:
 
     {"do": "cut", "fault": 7, "pairs": [["0001-001", "0001-002"], ...]}  the number is chosen by the caller
     {"do": "slow", "fault": 8, "pairs": [...], "delay_ms": 30}
     {"do": "lossy", "fault": 9, "pairs": [...], "drop_percent": 5}
-    {"do": "undo", "fault": 7}             just this one; nothing if there is none of this number
-    {"do": "heal", "nodes": ["0001-001"]}  all faults on links from and to these; null: on all links
+    {"do": "undo", "fault": 7}             only this fault; an unknown number is ignored
+    {"do": "heal", "nodes": ["0001-001"]}  all faults on links from and to these nodes; null: on all links
     {"do": "figures"}                      {"ok": true, "links": [{"from", "to", "passed", "waiting"}, ...]}
 
-`cluster/live/faults/proxy_stream.py` describes the effect of each fault. Faults on one link add up: it is
-whole when each of its cuts has been undone. The hop ends when stdin closes, so it cannot outlive its parent.
+`cluster/live/faults/proxy_stream.py` describes the effect of each fault. Faults on one link add up: the link
+works again when all its cuts are undone. The proxy exits when stdin closes, so it cannot outlive its parent.
 
 **Identifying peers.** Each listener has one destination. The dialing peer is either configured (`from_node`)
 or looked up by the connection's source address (`from_by_source`). There "*" matches all unlisted addresses;
 without "*" their connections are reset. The lookup is for systems in which all peers reach a member at the
 same address.
 
-**Opening a connection** takes both directions, as TCP's handshake does. While one is cut, a new connection is
-accepted and held; if its dialer gives up before that has healed, the other side never hears of it, as of a
-lost SYN. A slow link takes a round trip longer, a lost SYN is sent again after a second. Unlike on a real
-network, a dialer to a dead node is accepted and then reset, not refused.
+**Opening a connection** needs both directions, as TCP's handshake does. While either is cut, a new connection
+is accepted and held. If the dialer gives up before the link heals, the destination never sees the connection,
+as with a lost SYN. A slow link adds one round trip, and a lost SYN is retransmitted after a second. Unlike on
+a real network, a connection to a dead node is accepted and then reset, not refused.
 """
 
 import asyncio
@@ -44,29 +43,30 @@ from azimuth.cluster.live.faults.proxy_stream import TIMEOUT_MAX_S, Flow, Link, 
 
 SYN_TIMEOUT_S = 1.0
 ANY_SOURCE = "*"
-LINE_BYTES_MAX = 16 << 20  # all pairs of a large cluster
-FAULTS = {"cut": "", "slow": "delay_ms", "lossy": "drop_percent"}  # and what says how much
+LINE_BYTES_MAX = 16 << 20  # enough for all pairs of a large cluster
+FAULTS = {"cut": "", "slow": "delay_ms", "lossy": "drop_percent"}  # fault kind -> the key of its amount
 
 Address = tuple[str, int]
 Pair = tuple[str, str]
 
 
 class BadCommand(Exception):
-    """A line on stdin that cannot be carried out. The text says why."""
+    """A command on stdin is invalid. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """Where connections are taken, where they lead, and whose they are."""
+    """A listening address of the proxy, with its destination and the nodes at both ends of its
+    connections."""
 
-    listen: Address  # port 0: one that the system chooses
+    listen: Address  # with port 0, the system chooses the port
     to: Address
     to_node: str
     from_node: str | None = None  # None: see from_by_source
     from_by_source: Mapping[str, str] = field(default_factory=dict)  # source address, or "*", to name
 
     def dialer(self, source: str) -> str | None:
-        """The peer that dials from this address, or None if it is unknown."""
+        """Return the name of the peer that dials from the address `source`, or None if it is unknown."""
         if self.from_node is not None:
             return self.from_node
         return self.from_by_source.get(source, self.from_by_source.get(ANY_SOURCE))
@@ -86,7 +86,7 @@ class Listener:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """What one command did to some links."""
+    """An active fault on a set of links, created by one command."""
 
     kind: str
     pairs: frozenset[Pair]
@@ -94,7 +94,7 @@ class Fault:
 
 
 class Proxy:
-    """All listeners, links and faults of this process. What is being established is a task of `tasks`."""
+    """The listeners, links and active faults of the proxy process. Connections are established in `tasks`."""
 
     def __init__(self, listeners: Iterable[Listener], rng: random.Random, tasks: asyncio.TaskGroup) -> None:
         self.listeners = tuple(listeners)
@@ -102,7 +102,7 @@ class Proxy:
         self.links = {(a, b): Link(rng) for a in names for b in names}
         self._tasks = tasks
         self._faults: dict[int, Fault] = {}
-        self._changed = asyncio.Event()  # set at the next change, and then replaced
+        self._changed = asyncio.Event()  # set and replaced whenever the faults change
         self._commands: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
             **dict.fromkeys(FAULTS, self._on_fault),
             "undo": self._on_undo,
@@ -113,15 +113,14 @@ class Proxy:
     # -- connections ---------------------------------------------------------------------------------------
 
     async def listen(self, avoid: set[int]) -> list[Address]:
-        """Take all addresses; where the system chooses the port, none of `avoid`. Raises OSError."""
+        """Bind all listeners and return their addresses. Ports that the system chooses are never in `avoid`.
+        Raises OSError if binding fails."""
         return [await self._listen(listener, avoid) for listener in self.listeners]
 
     async def _listen(self, listener: Listener, avoid: set[int]) -> Address:
         loop = asyncio.get_running_loop()
         host, port = listener.listen
-        unwanted: list[
-            asyncio.Server
-        ] = []  # open until we have another one, or the same port would come again
+        unwanted: list[asyncio.Server] = []  # kept open so that the system does not offer the same port again
         try:
             while True:
                 server = await loop.create_server(lambda: self._accept(listener), host, port, backlog=1024)
@@ -164,7 +163,8 @@ class Proxy:
         back.open()
 
     async def _shake_hands(self, forth: Flow, back: Flow) -> None:
-        """Until a SYN and its answer have passed. If the dialer gives up before, this task is cancelled."""
+        """Wait until a simulated SYN and its reply have crossed both links. If the dialer disconnects first,
+        the current task is cancelled."""
         task = asyncio.current_task()
         assert task is not None
         dialer = forth.source
@@ -189,7 +189,7 @@ class Proxy:
     # -- commands ------------------------------------------------------------------------------------------
 
     def do(self, command: dict[str, Any]) -> dict[str, Any]:
-        """Carry out one command. Raises BadCommand."""
+        """Execute one command and return its reply. Raises BadCommand if the command is invalid."""
         handler = self._commands.get(str(command.get("do")))
         if handler is None:
             raise BadCommand(f"do: there are {', '.join(self._commands)}, not {command.get('do')!r}")
@@ -198,7 +198,7 @@ class Proxy:
     def _on_fault(self, command: dict[str, Any]) -> dict[str, Any]:
         number, kind = int(command["fault"]), str(command["do"])
         if number in self._faults:
-            raise BadCommand(f"fault {number} is there already")
+            raise BadCommand(f"fault {number} already exists")
         pairs = frozenset((str(a), str(b)) for a, b in command["pairs"])
         for a, b in sorted(pairs - set(self.links)):
             raise BadCommand(f"there is no link from {a} to {b}")
@@ -230,7 +230,8 @@ class Proxy:
         return {"links": rows}
 
     def _apply(self, pairs: Iterable[Pair]) -> None:
-        """Make these links what all faults together say. All are changed before anything passes."""
+        """Recompute the links `pairs` from all active faults, then forward queued data. All links are updated
+        before any data passes."""
         ordered = sorted(pairs)
         for pair in ordered:
             link = self.links[pair]
@@ -250,11 +251,12 @@ class Proxy:
 
 
 class _StdinClosed(Exception):
-    """The end: takes down what is still being established."""
+    """Raised when stdin closes, to cancel the connections that are still being established."""
 
 
 async def serve(stdin: TextIO, stdout: TextIO) -> None:
-    """Until stdin closes. An exception in a callback ends it too: a bug must not look like a network."""
+    """Run the proxy until stdin closes. An exception in a callback also ends it, so that a bug in the proxy
+    is not mistaken for a network fault."""
     loop = asyncio.get_running_loop()
     main = asyncio.current_task()
     assert main is not None

@@ -1,28 +1,28 @@
-"""One direction of one TCP connection through the hop, and what faults on its link do to it.
+"""Forwards one direction of a TCP connection through the proxy, and applies the faults of its link.
 
-A *link* is a directed pair of names, with the faults that are on it now. A *flow* takes bytes from one socket
-to another and belongs to a link. A connection that A dialed to B has two: what A sends takes the link A to B,
-what B sends the link B to A. So it does not matter which side dials.
+A *link* is a directed pair of node names, with its current faults. A *flow* carries bytes from one socket to
+another and belongs to a link. A connection between A and B has two flows: A's bytes use the link from A to B,
+and B's bytes the link from B to A. It therefore does not matter which side dials.
 
-**What faults look like over TCP.** Nothing of a stream is ever missing or doubled, since TCP mends that; it
-only comes later, and so does all that is behind it.
-* *Cut*: bytes are held and nothing else happens, no reset, no end. On healing they pass, in order. The end or
-  the reset of one side is held like its bytes; a reset takes back the bytes still held, as it discards a
-  kernel's send buffer.
-* *Slow*: each chunk passes so much later. Bandwidth is not limited, up to the bound below. What is under way
-  comes at once when the link is mended.
-* *Lossy*: for each 1,448 bytes of a chunk a draw; if one is lost, the chunk comes one retransmission timeout
-  later, 200 ms, and if it is lost again another one of twice the time, and so on. Duplicated packets are
-  invisible to users of TCP, so there is no such fault here.
+**Faults as seen over TCP.** A stream never loses or duplicates bytes, because TCP repairs that. Affected
+bytes only arrive later, as does everything behind them.
+* *Cut*: bytes are held, without a reset or EOF, and pass in order on healing. A side's EOF or reset is held
+  like its bytes. A reset discards the bytes still held, as it discards a kernel's send buffer.
+* *Slow*: each chunk is delayed. Bandwidth is limited only by the buffer bound below. Delayed data arrives at
+  once when the link is healed.
+* *Lossy*: each 1,448 bytes of a chunk are lost with a given probability. A chunk with a loss is delayed by
+  one retransmission timeout of 200 ms, which doubles with each further loss. Duplicated packets are invisible
+  to users of TCP, so there is no such fault.
 
-**Where a real network differs.** After healing, a real sender waits for its next retransmission, up to as
-long again as the cut lasted; held bytes pass here at once. The other direction of a one-way cut goes on here
-for as long as it likes, while real TCP stops after some packets because their acknowledgements are lost. A
-lost packet is never mended before the timeout (no fast retransmit). What the receiver's kernel has taken is
-out of reach: a cut does not take it back. `cluster/live/faults/netns.py` has the real things.
+**Differences from a real network.** After healing, a real sender waits for its next retransmission, up to as
+long again as the cut lasted; here held bytes pass at once. The reverse direction of a one-way cut keeps
+working, while real TCP stalls after some packets because their acknowledgements are lost. There is no fast
+retransmit. A cut does not affect bytes that the receiver's kernel already has. `cluster/live/faults/netns.py`
+provides the real behaviour.
 
-**Bounds.** A flow holds BUFFER_BYTES_MAX and what one more read brings, then its source is not read any more
-and the sender feels it. What a receiver's kernel does not take is held in the same way.
+**Bounds.** A flow queues at most BUFFER_BYTES_MAX plus one read. It then stops reading its source, which
+applies backpressure to the sender. Bytes that the receiver's kernel does not accept are queued in the same
+way.
 """
 
 import asyncio
@@ -36,10 +36,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal, cast
 
-BUFFER_BYTES_MAX = 4 << 20  # what Linux lets a socket's send buffer grow to
+BUFFER_BYTES_MAX = 4 << 20  # the maximum size of a socket's send buffer on Linux
 RESUME_BYTES = BUFFER_BYTES_MAX // 2
-PACKET_BYTES = 1448  # what fits into an Ethernet frame besides the headers
-RETRANSMIT_S = 0.2  # the least that Linux waits before it sends a packet again
+PACKET_BYTES = 1448  # TCP payload of one Ethernet frame
+RETRANSMIT_S = 0.2  # Linux's minimum retransmission timeout
 TIMEOUT_MAX_S = 120.0
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
@@ -47,15 +47,15 @@ Ending = Literal["", "end", "reset"]
 
 
 class Link:
-    """One directed pair: the faults on it, and the flows that take it."""
+    """A directed link between two nodes, with its current faults and the flows that use it."""
 
     def __init__(self, rng: random.Random) -> None:
         self._random = rng.random
         self.cuts = 0
         self.delay_s = 0.0
-        self.drop = 0.0  # chance that a packet is lost
+        self.drop = 0.0  # probability that a packet is lost
         self.flows: set[Flow] = set()
-        self.passed = 0  # bytes
+        self.passed = 0  # bytes forwarded
 
     @property
     def is_clean(self) -> bool:
@@ -63,11 +63,11 @@ class Link:
 
     @property
     def waiting(self) -> int:
-        """Bytes that have come from their senders and not passed yet."""
+        """The number of bytes received from senders and not yet forwarded."""
         return sum(flow.queued_bytes for flow in self.flows)
 
     def loses(self, packets: int = 1) -> bool:
-        """Whether at least one of so many packets is lost."""
+        """Decide at random whether at least one of `packets` packets is lost."""
         return bool(self.drop) and self._random() >= (1 - self.drop) ** packets
 
     def flush(self) -> None:
@@ -78,13 +78,13 @@ class Link:
 @dataclass(slots=True)
 class Chunk:
     data: bytes
-    ending: Ending = ""  # not "": nothing comes after it
-    sent: float = 0.0  # monotonic seconds; in the future: when it will be sent again
-    timeout_s: float = 0.0  # it was lost and is sent again so long afterwards; 0: it is under way
+    ending: Ending = ""  # if set, this is the flow's last chunk
+    sent: float = 0.0  # monotonic send time in seconds; in the future if a retransmission is pending
+    timeout_s: float = 0.0  # the retransmission timeout if the chunk was lost; 0 if it is in transit
 
 
 class Flow:
-    """A bounded queue between two sockets. Nothing passes before `open`."""
+    """A bounded queue of bytes from one socket to another. Nothing is forwarded before `open`."""
 
     def __init__(self, link: Link, source: "Side", sink: "Side") -> None:
         self.link = link
@@ -92,13 +92,13 @@ class Flow:
         self.sink = sink
         self.queue: deque[Chunk] = deque()
         self.queued_bytes = 0
-        self.is_over = False  # its end has been passed on, or the receiver is gone
+        self.is_over = False  # the EOF or reset was forwarded, or the receiver is gone
         self._is_open = False
         self._timer: asyncio.TimerHandle | None = None
         link.flows.add(self)
 
     def open(self) -> None:
-        """The connection is established: what waited for that is sent now."""
+        """Mark the connection as established, and send the chunks that were queued before."""
         self._is_open = True
         for chunk in self.queue:
             self._send(chunk)
@@ -115,7 +115,7 @@ class Flow:
             self.source.read(False)
 
     def end(self, ending: Ending) -> None:
-        """The source has sent all that it will. A reset takes back what has not passed."""
+        """Queue the source's EOF or reset. A reset discards the bytes that are still queued."""
         if self.is_over:
             return
         if ending == "reset":
@@ -140,13 +140,14 @@ class Flow:
             chunk.sent += RETRANSMIT_S
 
     def flush(self) -> None:
-        """Forward all bytes that may pass now. Call this after removing an obstacle."""
+        """Forward all bytes that may pass now. Call this whenever the link's faults change or the sink
+        becomes writable."""
         self._stop_timer()
         while self.queue and self._is_open and self.sink.writable and not self.link.cuts:
             chunk = self.queue[0]
             wait_s = self._wait_s(chunk)
             if wait_s > 0:
-                # The loop's timers count whole milliseconds; too early would be another turn.
+                # Round up, because the loop's timers count whole milliseconds and must not fire early.
                 wait_s = math.ceil(wait_s * 1000) / 1000
                 self._timer = asyncio.get_running_loop().call_later(wait_s, self.flush)
                 break
@@ -160,8 +161,11 @@ class Flow:
             self.source.read(True)
 
     def _wait_s(self, chunk: Chunk) -> float:
-        """How long until there is something to do about it; 0 or less: it has arrived. It is the link as it
-        is now that counts, so what is under way comes at once when a slow link is mended."""
+        """Return the seconds until `chunk` arrives or is retransmitted; 0 or less means that it has arrived.
+
+        A due retransmission is made here. The link's current delay applies, so healing a slow link delivers
+        at once.
+        """
         now = time.monotonic()
         if chunk.timeout_s and chunk.sent <= now:
             chunk.timeout_s = min(2 * chunk.timeout_s, TIMEOUT_MAX_S) if self.link.loses() else 0.0
@@ -180,7 +184,7 @@ class Flow:
             self.sink.write_end()
 
     def close(self) -> None:
-        """Nothing passes any more; what still comes from the source is dropped. Idempotent."""
+        """Stop forwarding, and discard queued data and any further data from the source. Idempotent."""
         self.is_over = True
         self.queue.clear()
         self.queued_bytes = 0
@@ -195,7 +199,8 @@ class Flow:
 
 
 class Side(asyncio.Protocol):
-    """One of a connection's two sockets: the source of the flow `out`, the sink of the flow `inbound`."""
+    """One of a proxied connection's two sockets. It is the source of the flow `out` and the sink of
+    `inbound`."""
 
     def __init__(self, on_made: Callable[["Side"], None] | None = None) -> None:
         self._on_made = on_made
@@ -204,18 +209,18 @@ class Side(asyncio.Protocol):
         self.out: Flow | None = None
         self.inbound: Flow | None = None
         self.writable = False
-        self.is_gone = False  # it has sent all that it will
+        self.is_gone = False  # the remote end has sent EOF or a reset
         self.on_gone: Callable[[], object] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
-        transport.set_write_buffer_limits(high=0)  # what the kernel does not take waits in the flow
+        transport.set_write_buffer_limits(high=0)  # data that the kernel does not accept stays in the flow
         self.writable = True
         if self._on_made is not None:
             self._on_made(self)
 
     def address(self) -> str:
-        """Of the other end; "" if it is gone already."""
+        """Return the IP address of the remote end, or "" if it has already disconnected."""
         assert self._transport is not None
         peer = self._transport.get_extra_info("peername")
         return str(peer[0]) if peer else ""
@@ -226,7 +231,7 @@ class Side(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self._end("end")
-        return True  # the other direction goes on
+        return True  # keep the other direction open
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
@@ -251,7 +256,8 @@ class Side(asyncio.Protocol):
             self.inbound.flush()
 
     def read(self, wanted: bool) -> None:
-        """Read on, or leave it in the kernel so that the sender has to wait."""
+        """Resume reading from the socket if `wanted`, otherwise pause reading to apply backpressure to the
+        sender."""
         if wanted == self._reads or self._transport is None or self._transport.is_closing():
             return
         self._reads = wanted
@@ -265,7 +271,7 @@ class Side(asyncio.Protocol):
         self._transport.write(data)
 
     def write_end(self) -> None:
-        """Close half of it; both sockets whole, if the other direction is over, too."""
+        """Send EOF on this socket. Close both sockets if the other direction has ended too."""
         assert self.out is not None
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write_eof()
@@ -278,7 +284,7 @@ class Side(asyncio.Protocol):
             self._transport.close()
 
     def abort(self) -> None:
-        """Close it with a reset."""
+        """Close the socket with a TCP reset."""
         transport = self._transport
         if transport is None:
             return

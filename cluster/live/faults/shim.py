@@ -1,33 +1,34 @@
 """Runs a node with disk and clock faults: `python -P -m azimuth.cluster.live.faults.shim`, with a node's
 arguments.
 
-It runs cluster/runtime/main.py as it is, in the same process, after putting itself between the node and what
-the node calls: functions of `os`, of `time`, and the event loop's timers. It is a layer of Python, no FUSE
-and no LD_PRELOAD; a run that uses it tells the user. It is controlled through `DIR/shim` (`shim_control.py`)
-and keeps its record of un-synced changes in `DIR/shim.unsynced` (`power_cut.py`).
+The shim runs cluster/runtime/main.py unchanged in the same process, after patching functions of `os` and
+`time` and the event loop's timers. It is pure Python, without FUSE or LD_PRELOAD; a run that uses it reports
+that to the user. It is controlled through `DIR/shim` (`shim_control.py`) and keeps its undo log of unsynced
+changes in `DIR/shim.unsynced` (`power_cut.py`).
 
-**Files** under DIR, except the directories of engines and of admin's sockets, text logs, and our own files:
+**Files** under DIR are affected, except the engine and admin socket directories, text logs, and the shim's
+own files:
 
 | fault | what the node sees |
 |---|---|
-| full | ENOSPC from what would allocate: new names, reserving, longer files; on a thin volume all writes |
-| stall | the bytes are in the page cache, and the call does not return before the stall is over |
-| lying syncs | success at once; nothing became safer |
+| full | ENOSPC from calls that allocate: new files, fallocate, growth; on a thin volume from all writes |
+| stall | the bytes are in the page cache, but the call does not return before the stall is over |
+| lying syncs | immediate success, although nothing became durable |
 | power cut | `lose_unsynced` once the process is dead |
 
-**Clocks**: CLOCK_BOOTTIME and the wall clock, by `clock_gettime`, `time` and their `_ns`. A jump moves only
-them, as a suspend does. A drift also changes how long the loop's `call_later` waits, since a quartz that runs
-fast does so for everything. CLOCK_MONOTONIC stays true: the fault injection itself is measured by it.
+**Clocks**: CLOCK_BOOTTIME and the wall clock are affected, through `clock_gettime`, `time` and their `_ns`
+variants. A jump moves only these clocks, as a suspend does. A drift also scales the loop's `call_later`,
+because a fast oscillator affects all timers. CLOCK_MONOTONIC is unchanged, because the fault injection itself
+uses it.
 
-What cannot be modelled stops the node (AssertionError): hard links, renames across directories (other than
-out of an engine's) and of directories, descriptors duplicated. What would slip past is named in `READS` and
-`WRITES`, and a test holds the log's code to these.
+Operations that the model does not cover stop the node with an AssertionError: hard links, renames of
+directories or across directories (except out of an engine's), and duplicated descriptors. Other calls would
+bypass the shim, so a test checks that the WAL's code uses only those in `READS` and `WRITES`.
 
-The core in C writes and reads its clock through `cluster/native/include/faults.h`, so it gets the same
-faults.
+The C core writes and reads its clock through `cluster/native/include/faults.h`, so it gets the same faults.
 
-Left out: the engine process, which sees the real disk and clocks (it keeps nothing on disk with us, and its
-expiries are the primary's decisions); a read that fails or rots (simulator).
+Left out: the engine process, which sees the real disk and clocks (it persists nothing, and the primary
+decides expiries); and failing or corrupted reads, which the simulator covers.
 """
 
 import argparse
@@ -53,10 +54,10 @@ from azimuth.cluster.live.faults.shim_control import BOOTTIME, CONTROL_NAME, FUL
 __all__ = ["Lost", "Shim", "ShimControl", "lose_unsynced", "main"]
 
 NOT_WATCHED = frozenset({"admin", "engine", "snapshot-engine", "node.log", CONTROL_NAME, SIDE_NAME})
-TEXT_LOGS = ".jsonl"  # events and audit: no data depend on them
-STALL_STEP_S = 0.005  # a stall may be ended before its time
+TEXT_LOGS = ".jsonl"  # event and audit logs, on which no data depends
+STALL_STEP_S = 0.005  # polling interval, because a stall may be ended early
 
-# Functions of `os` that the log may call: those that we stand in for, and those that change nothing.
+# Functions of `os` that the WAL may call: those that the shim patches, and those that change nothing.
 WRITES = ("open", "close", "write", "writev", "pwrite", "pwritev", "fsync", "fdatasync", "posix_fallocate",
           "ftruncate", "rename", "replace", "unlink", "remove", "mkdir", "rmdir")  # fmt: skip
 READS = ("fstat", "stat", "lseek", "pread", "listdir", "getpid")
@@ -65,25 +66,30 @@ _NEVER_ON_DESCRIPTORS = ("dup", "dup2", "sendfile", "copy_file_range", "splice",
 
 _SYNC_FLAGS = getattr(os, "RWF_DSYNC", 0) | getattr(os, "RWF_SYNC", 0)
 _SYNC_OPEN = os.O_DSYNC  # O_SYNC contains it
-_BLOCK_BYTES = 512  # what st_blocks counts
+_BLOCK_BYTES = 512  # the unit of st_blocks
 
 
 @dataclass(slots=True)
 class _Open:
-    """A descriptor of a file or directory that we watch."""
+    """The shim's state for an open descriptor of a watched file or directory."""
 
-    directory: str | None  # of a directory: its path relative to the data's
-    number: int  # of a file: its number in the recorder
-    reader: int  # a descriptor to read what a write is about to replace
+    directory: str | None  # for a directory, its path relative to the data directory
+    number: int  # for a file, its number in the recorder
+    reader: int  # a descriptor for reading the bytes that a write will replace
     durable: bool  # opened with O_DSYNC: every write is synced
     append: bool
 
 
 class Shim:
-    """Everything that stands between one node and its system. Install it before the node runs."""
+    """The fault injection layer between one node and its file system and clocks. Install it before the node
+    runs."""
 
     def __init__(self, data: Path) -> None:
-        """Makes the control file if it is missing. Raises ConfigError; OSError if the disk is really full."""
+        """Open the undo log and the control file in `data`, creating them if needed.
+
+        Raises ConfigError if the control file is unusable or another node runs there, and OSError if the real
+        disk is full.
+        """
         self._data = os.path.abspath(data)
         data.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.control = ShimControl.create(data / CONTROL_NAME)
@@ -97,10 +103,10 @@ class Shim:
         self._undo: list[Callable[[], None]] = []
         self._last_boottime_ns = 0
 
-    # -- putting it in and taking it out --------------------------------------------------------------------
+    # -- installing and uninstalling -----------------------------------------------------------------------
 
     def install(self) -> None:
-        self.control.say_started()
+        self.control.record_start()
         for name in WRITES:
             if hasattr(os, name):  # not all exist on macOS
                 self._patch(os, name, getattr(self, f"_{name}"))
@@ -121,7 +127,7 @@ class Shim:
                 self._undo.append(lambda group=group: group.discard(ours))  # type: ignore[misc]
 
     def uninstall(self) -> None:
-        """For tests. What was opened through us must be closed already."""
+        """Restore the patched functions, for tests. Files opened through the shim must already be closed."""
         while self._undo:
             self._undo.pop()()
         self._recorder.close()
@@ -134,11 +140,13 @@ class Shim:
     def __exit__(self, *_: object) -> None:
         self.uninstall()
 
-    # -- which files ---------------------------------------------------------------------------------------
+    # -- watched files -------------------------------------------------------------------------------------
 
     def _watched(self, path: Any, dir_fd: int | None) -> tuple[str, str] | None:
-        """Directory (relative to the data's) and name; None if it is none of ours. The data directory itself
-        is ("", "")."""
+        """Split a watched path into its directory, relative to the data directory, and its name.
+
+        Returns ("", "") for the data directory itself, and None if the path is not watched.
+        """
         if isinstance(path, int):
             return None
         path = os.fsdecode(path)
@@ -162,21 +170,22 @@ class Shim:
     # -- faults --------------------------------------------------------------------------------------------
 
     def _refuse_if_full(self, descriptor: int | None = None, end: int = 0) -> None:
-        """ENOSPC if this would allocate: a new name, or bytes up to `end`."""
+        """Raise ENOSPC if the disk is full and the call would allocate space: a new directory entry if
+        `descriptor` is None, otherwise a write up to `end`."""
         full = self.control.full
         if not full:
             return
         if descriptor is not None and full != FULL_THIN:
             status = os.fstat(descriptor)
             if end <= status.st_size <= status.st_blocks * _BLOCK_BYTES:
-                return  # all of its blocks are its own
-        self.control.say_refused()
+                return  # all blocks of the file are already allocated
+        self.control.count_refused()
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def _wait_stall(self) -> None:
         left_ns = self.control.stall_left_ns
         if left_ns > 0:
-            self.control.say_stalled()
+            self.control.count_stalled()
         while left_ns > 0:
             time.sleep(min(STALL_STEP_S, left_ns / 1e9))
             left_ns = self.control.stall_left_ns
@@ -245,7 +254,8 @@ class Shim:
         return self._write_here(entry, fd, _bytes_of(buffers), lambda: real(fd, buffers))
 
     def _write_here(self, entry: _Open, fd: int, size: int, call: Callable[[], int]) -> int:
-        """At the descriptor's own position, which a second call would not find again."""
+        """Perform a write at the descriptor's current position, with faults. `call` advances that position,
+        so it must run only once."""
         position = os.fstat(fd).st_size if entry.append else os.lseek(fd, 0, os.SEEK_CUR)
         return self._write_at(entry, fd, position, size, call)
 
@@ -284,7 +294,11 @@ class Shim:
         call: Callable[[], int],
         call_synced: Callable[[], int] | None = None,
     ) -> int:
-        """`call` writes into the page cache; `call_synced` does so as well, and on to the disk."""
+        """Perform a write of `size` bytes at `position`, recording it in the undo log and applying disk
+        faults.
+
+        `call` writes to the page cache only. `call_synced`, if given, writes the same bytes durably.
+        """
         self._refuse_if_full(fd, position + size)
         file_size = os.fstat(fd).st_size
         self._recorder.before_change(
@@ -344,7 +358,7 @@ class Shim:
         self._wait_stall()
         if self.control.lying:
             return
-        serial = self._recorder.serial  # what comes later may have come too late for this sync
+        serial = self._recorder.serial  # later changes may not be covered by this sync
         real(fd)
         if entry.directory is None:
             self._recorder.synced(entry.number, serial)
@@ -366,7 +380,7 @@ class Shim:
     def _rename_as(self, name: str, src: Any, dst: Any, src_fd: int | None, dst_fd: int | None) -> None:
         here, there = self._watched(src, src_fd), self._watched(dst, dst_fd)
         if here is None and there is not None and os.fsdecode(src).startswith(self._data + os.sep):
-            # What an engine has dumped comes among our files: a new name, and a sync is still to come.
+            # An engine's dump moves into a watched directory. Treat it as a new, still unsynced entry.
             self._refuse_if_full()
             if os.path.lexists(self._path(there)):
                 self._unlink(self._path(there))
@@ -407,7 +421,8 @@ class Shim:
         self._real["rmdir"](path, dir_fd=dir_fd)
 
     def _refusing(self, name: str, real: Callable[..., Any]) -> Callable[..., Any]:
-        """For what the model of a power cut does not know."""
+        """Wrap an `os` function that the power cut model does not cover, so that using it on a watched file
+        fails an assertion."""
 
         def checked(*arguments: Any, **options: Any) -> Any:
             for argument in arguments:
@@ -430,7 +445,7 @@ class Shim:
         real: int = self._real["clock_gettime_ns"](clock)
         if clock == BOOTTIME:
             seen = real + self.control.clock_ahead_ns(real)
-            if seen < self._last_boottime_ns:  # read on both sides of a change
+            if seen < self._last_boottime_ns:  # the read raced with a clock change
                 return self._last_boottime_ns
             self._last_boottime_ns = seen
             return seen
@@ -453,7 +468,8 @@ class Shim:
         control = self.control
 
         class DriftingLoop(uvloop.Loop):
-            """Timers go by the node's quartz. The rate is that of the moment when the timer is set."""
+            """An event loop whose timers follow the node's clock drift, at the rate in effect when each timer
+            is set."""
 
             def call_later(  # type: ignore[override]
                 self, delay: float, callback: Any, *args: Any, context: Any = None
@@ -471,9 +487,12 @@ def _bytes_of(buffers: Sequence[Any]) -> int:
 
 
 def _write_for_core(file: int, data: bytes, position: int, syncs: bool) -> int:
-    """Writes for the core's disk thread, which exists only on Linux.
+    """Write `data` for the C core's disk thread (Linux only), durably if `syncs`. Return the number of bytes
+    written.
 
-    A Python that was built for an old C library, as conda-forge's is, lacks RWF_DSYNC."""
+    Falls back to fdatasync on a Python without RWF_DSYNC, such as conda-forge's, which is built for an old C
+    library.
+    """
     if hasattr(os, "RWF_DSYNC"):
         return os.pwritev(file, [data], position, os.RWF_DSYNC if syncs else 0)
     written = os.pwrite(file, data, position)
@@ -483,7 +502,8 @@ def _write_for_core(file: int, data: bytes, position: int, syncs: bool) -> int:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Runs the node; its exit code. 64 if the shim cannot be put in, 74 if its own disk is really full."""
+    """Run the node under the shim and return its exit code. Return 64 if the shim cannot be installed, and 74
+    if the real disk is full."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--data", type=Path, required=True)

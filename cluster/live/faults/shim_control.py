@@ -1,22 +1,22 @@
 """The control file through which a run injects disk and clock faults into a node under the shim.
 
-One file of a page, mapped into both processes. Every field is an aligned signed 64-bit integer and is read
-and written in one piece, so no side ever waits for the other; the file outlives the node, and the node's next
-life reads on. What belongs together (a clock's rate and since when) goes into a fresh slot of a ring, and one
-counter then points to it.
+The file is one page, mapped into both processes. Every field is an aligned signed 64-bit integer that is read
+and written atomically, so neither side ever waits for the other. The file outlives the node, and a restarted
+node keeps using it. Values that must change together (a clock's rate and its start time) are written to a new
+slot of a ring, and a counter is then updated to point to that slot.
 
 | fields | written by | meaning |
 |---|---|---|
-| magic, version | `create` | 0 |
-| full | us | 0, `FULL_RESERVED` or `FULL_THIN` |
-| stall until | us | CLOCK_MONOTONIC ns; no write and no sync ends before it |
-| syncs lie | us | a sync returns at once, and nothing is safer than before |
-| clock changes, ring | us | how often the clock was changed; the last change: real time, ns ahead, ppm |
-| pid, refused, stalled | the node | its process; calls answered with ENOSPC; calls that had to wait |
+| magic, version | `create` | the file format |
+| full | the run | 0, `FULL_RESERVED` or `FULL_THIN` |
+| stall until | the run | CLOCK_MONOTONIC ns; no write or sync completes before it |
+| syncs lie | the run | a sync returns at once without making anything durable |
+| clock changes, ring | the run | the number of clock changes; for each: real time, ns ahead, ppm |
+| pid, refused, stalled | the node | its process; calls that failed with ENOSPC; calls that had to wait |
 
-**The clock** that a node sees is the real one plus an offset. The offset jumps ahead or grows at a rate,
-never jumps back, and is the same for CLOCK_BOOTTIME and the wall clock. It outlives the node, as a machine's
-does.
+**The clock** that a node sees is the real one plus an offset. The offset jumps ahead or changes at a rate,
+never jumps back, and is the same for CLOCK_BOOTTIME and the wall clock. It survives restarts of the node, as
+a machine's clock does.
 """
 
 import fcntl
@@ -42,8 +42,8 @@ _MAGIC, _VERSION, _FULL, _STALL_UNTIL, _SYNCS_LIE, _CLOCK_CHANGES = range(6)
 _PID, _REFUSED, _STALLED = range(16, 19)
 _RING, _RING_SLOTS, _SLOT_FIELDS = 64, 32, 4
 
-FULL_RESERVED = 1  # no block is left; what was reserved before can still be written
-FULL_THIN = 2  # as on a volume that allocates with each write: nothing can be written
+FULL_RESERVED = 1  # no free blocks, but preallocated blocks can still be written
+FULL_THIN = 2  # every write fails, as on a volume that allocates on each write
 
 BOOTTIME: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _real_clock_ns = time.clock_gettime_ns  # the shim replaces the name in `time`
@@ -51,19 +51,20 @@ _real_monotonic_ns = time.monotonic_ns
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
-    """What the node has said. Counts only grow, also over its lives."""
+class NodeCounters:
+    """The pid and counters that a node's shim has reported. The counters keep growing across restarts."""
 
-    pid: int  # of its last life under the shim; 0: never started
-    refused: int  # calls that were answered with ENOSPC
-    stalled: int  # calls that had to wait, or wait now
+    pid: int  # of the node's latest run under the shim; 0 if it never started
+    refused: int  # calls that failed with ENOSPC
+    stalled: int  # calls that were stalled, including those still waiting
 
 
 class ShimControl:
-    """The control file of one node. Any number of processes may hold one."""
+    """A handle on one node's control file. Any number of processes may open the same file."""
 
     def __init__(self, path: Path) -> None:
-        """Raises ConfigError if there is no such file, or it is none of this version."""
+        """Open and map an existing control file. Raises ConfigError if it is missing or has another
+        format."""
         self.path = path
         try:
             self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -84,21 +85,21 @@ class ShimControl:
 
     @classmethod
     def create(cls, path: Path) -> "ShimControl":
-        """The control file at `path`; a new one, without a fault, if there is none. Its directory must exist.
+        """Open the control file at `path`, first creating one without faults if it is missing.
 
-        Raises ConfigError.
+        The directory must exist. Raises ConfigError on failure.
         """
         if path.exists():
             return cls(path)
         temporary = path.with_name(f".{path.name}.{os.getpid()}.{time.monotonic_ns()}")
-        page = bytearray(CONTROL_BYTES)  # written out in full: a hole in a full tmpfs would be a SIGBUS later
+        page = bytearray(CONTROL_BYTES)  # not sparse: a hole in a full tmpfs would cause a SIGBUS later
         fields = memoryview(page).cast("q")
         fields[_MAGIC], fields[_VERSION] = MAGIC, VERSION
         try:
             descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             try:
                 os.write(descriptor, page)
-                os.link(temporary, path)  # all of it at once, and never over an existing one
+                os.link(temporary, path)  # atomic, and never replaces an existing file
             except FileExistsError:
                 pass
             finally:
@@ -109,7 +110,7 @@ class ShimControl:
         return cls(path)
 
     def close(self) -> None:
-        """Idempotent. The file stays, and what it says."""
+        """Unmap and close the control file, leaving it and its faults in place. Idempotent."""
         if self._descriptor >= 0:
             self._fields.release()
             self._map.close()
@@ -122,50 +123,55 @@ class ShimControl:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    # -- what is done to the node --------------------------------------------------------------------------
+    # -- injecting faults ----------------------------------------------------------------------------------
 
     def disk_full(self, full: bool = True, *, reserved_blocks_hold: bool = False) -> None:
-        """Whatever would allocate fails with ENOSPC, from the next call on.
+        """Make the node's calls that allocate disk space fail with ENOSPC, or end that fault if `full` is
+        false.
 
-        Without `reserved_blocks_hold` every write does, as on a thin volume or a file system that copies on
-        write. With it, blocks reserved by posix_fallocate can still be written, as on ext4: then a node with
-        a half-empty segment does not notice until it needs a new one.
+        By default every write fails, as on a thin volume or a copy-on-write file system. With
+        `reserved_blocks_hold`, blocks reserved by posix_fallocate can still be written, as on ext4, so a node
+        does not notice until it needs a new WAL segment.
         """
         self._fields[_FULL] = (FULL_RESERVED if reserved_blocks_hold else FULL_THIN) if full else 0
 
     def disk_stall(self, ms: int) -> None:
-        """No write and no sync ends within the next `ms`; a call that is made meanwhile waits in its
+        """Block the node's writes and syncs for the next `ms` milliseconds. Each call waits in its own
         thread."""
         self._fields[_STALL_UNTIL] = _real_monotonic_ns() + ms * 1_000_000
 
     def disk_free(self) -> None:
-        """The end of `disk_full`, and of `disk_stall` before its time."""
+        """End a `disk_full` fault and any `disk_stall` in progress."""
         self._fields[_FULL] = self._fields[_STALL_UNTIL] = 0
 
     def syncs_lie(self, lie: bool = True) -> None:
-        """From now on syncs do nothing and report success. No node can survive a power cut with this disk: it
-        is here to show that a power cut is one."""
+        """Make the node's syncs report success without doing anything.
+
+        No node can survive a power cut with such a disk. Tests use it to show that the simulated power cut
+        loses data.
+        """
         self._fields[_SYNCS_LIE] = lie
 
     def clock_jump(self, ms: int) -> None:
-        """The node's boot clock and wall clock go ahead by that, at once. They never go back."""
+        """Advance the node's boot clock and wall clock by `ms` at once. `ms` must not be negative."""
         assert ms >= 0, "a boot clock never goes back"
         with self._clock_change() as (now_ns, ahead_ns, ppm):
             self._put_clock(now_ns, ahead_ns + ms * 1_000_000, ppm)
 
     def clock_drift(self, percent: float) -> None:
-        """From now on the node's clocks run that much faster than real ones; negative: slower. No jump."""
+        """Make the node's clocks run `percent` faster than real time (slower if negative), without a jump."""
         assert percent > -100, "a boot clock never stands still"
         with self._clock_change() as (now_ns, ahead_ns, _):
             self._put_clock(now_ns, ahead_ns, round(percent * 10_000))
 
     def lose_unsynced(self, rng: random.Random) -> Lost:
-        """Once the process is dead: take what a power cut would have taken. See `power_cut.py`."""
+        """Discard unsynced changes of the dead node, as a power cut would (see `power_cut.py`)."""
         return lose_unsynced(self.path.parent, rng)
 
     @contextmanager
     def _clock_change(self) -> Iterator[tuple[int, int, int]]:
-        """Real time, how far ahead the clock is, and its rate, with other writers kept away."""
+        """Lock out other writers, and yield the real time in ns, the clock's offset in ns and its drift in
+        ppm."""
         fcntl.flock(self._descriptor, fcntl.LOCK_EX)
         try:
             now_ns = _real_clock_ns(BOOTTIME)
@@ -177,18 +183,18 @@ class ShimControl:
         fields, changes = self._fields, self._fields[_CLOCK_CHANGES] + 1
         slot = _slot(changes)
         fields[slot], fields[slot + 1], fields[slot + 2] = now_ns, ahead_ns, ppm
-        fields[_CLOCK_CHANGES] = changes  # only now is the slot read
+        fields[_CLOCK_CHANGES] = changes  # publishes the slot to readers
 
-    # -- what the shim reads, and what the node has said -----------------------------------------------------
+    # -- reading faults, and the node's reports ------------------------------------------------------------
 
     @property
     def full(self) -> int:
-        """0, FULL_RESERVED or FULL_THIN."""
+        """The state of the disk-full fault: 0, FULL_RESERVED or FULL_THIN."""
         return self._fields[_FULL]
 
     @property
     def stall_left_ns(self) -> int:
-        """0 or less: no stall."""
+        """The remaining time of the disk stall in ns; 0 or less if there is no stall."""
         until = self._fields[_STALL_UNTIL]
         return until - _real_monotonic_ns() if until else 0
 
@@ -197,7 +203,7 @@ class ShimControl:
         return bool(self._fields[_SYNCS_LIE])
 
     def clock_ahead_ns(self, real_boottime_ns: int) -> int:
-        """How far the node's clocks are ahead of the real ones at that moment."""
+        """Return how far the node's clocks are ahead of the real ones at the real time `real_boottime_ns`."""
         fields = self._fields
         changes = fields[_CLOCK_CHANGES]
         if not changes:
@@ -212,21 +218,21 @@ class ShimControl:
 
     @property
     def clock_fields(self) -> tuple[memoryview, memoryview]:
-        """The count of changes, and their ring: the core in C reads them itself."""
+        """Memory views of the clock change counter and of the ring, which the C core reads directly."""
         return self._fields[_CLOCK_CHANGES:], self._fields[_RING:]
 
     @property
-    def seen(self) -> Seen:
-        return Seen(self._fields[_PID], self._fields[_REFUSED], self._fields[_STALLED])
+    def seen(self) -> NodeCounters:
+        return NodeCounters(self._fields[_PID], self._fields[_REFUSED], self._fields[_STALLED])
 
-    def say_started(self) -> None:
-        """The node's part, as are the next two."""
+    def record_start(self) -> None:
+        """Record the current process as the node's pid. The shim calls this when it is installed."""
         self._fields[_PID] = os.getpid()
 
-    def say_refused(self) -> None:
+    def count_refused(self) -> None:
         self._fields[_REFUSED] += 1
 
-    def say_stalled(self) -> None:
+    def count_stalled(self) -> None:
         self._fields[_STALLED] += 1
 
 

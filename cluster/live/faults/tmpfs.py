@@ -1,16 +1,15 @@
 """Mounts a small file system on a node's directory, so that its disk can really be full (Linux, root).
 
-It is a tmpfs, mounted over the directory. `fill` writes until the kernel says ENOSPC; from then on the node
-gets it as well, whatever code it runs: from the log's new segments and from the engine's files. It needs
-neither FUSE nor the shim; a run that uses it tells the user.
+A tmpfs is mounted over the directory. `fill` writes until the kernel returns ENOSPC. From then on all of the
+node's code gets ENOSPC too, for new WAL segments as well as for the engine's files. This needs neither FUSE
+nor the shim; a run that uses it reports that to the user.
 
-Two things to know. Blocks that are reserved stay writable on a full file system, and the log reserves a
-segment at a time: the node notices when it needs the next one, or at its start if it has none. And a tmpfs is
-memory: it survives every process and no power cut. For power cuts, and for a disk on which nothing can be
-written at all, there is the shim.
+There are two limitations. Preallocated blocks stay writable on a full file system, and the WAL preallocates a
+segment at a time, so the node notices only when it needs a new segment. And a tmpfs is memory, so it cannot
+model a power cut. Use the shim for power cuts and for a disk on which every write fails.
 
-`close` unmounts at once, even if files are still open, so it also cleans up after a killed run. `leftovers`
-finds mounts that were never closed.
+`close` unmounts at once, even if files are still open, so it can also clean up after a killed run.
+`leftovers` finds mounts that were never closed.
 """
 
 import ctypes
@@ -22,20 +21,20 @@ from pathlib import Path
 from azimuth.cluster.errors import ConfigError
 
 FILLER_NAME = "filler"
-MARK = "azimuth-disk"  # the mount's source: what /proc says of it, and how we know ours
+MARK = "azimuth-disk"  # the mount's source in /proc, which identifies these mounts
 CHUNK = bytes(1 << 20)
 
-MNT_DETACH = 2  # gone from the tree now, freed with its last user
+MNT_DETACH = 2  # detach now, and free when the last user is gone
 MS_NOSUID, MS_NODEV, MS_NOEXEC = 2, 4, 8
 
 
 def can_mount() -> bool:
-    """Whether a `SmallDisk` can be had here: Linux, root, and allowed to mount."""
+    """Return whether this process can mount a `SmallDisk`, which needs Linux, root and CAP_SYS_ADMIN."""
     return sys.platform == "linux" and os.geteuid() == 0 and _may_mount()
 
 
 class SmallDisk:
-    """A tmpfs of `size_mb` over the directory `path`, which must be empty. Not mounted before `mount`."""
+    """A tmpfs of `size_mb` over the empty directory `path`. It is not mounted until `mount` is called."""
 
     def __init__(self, path: Path, size_mb: int) -> None:
         assert size_mb > 0
@@ -43,8 +42,8 @@ class SmallDisk:
         self.size_mb = size_mb
 
     def mount(self) -> None:
-        """Raises ConfigError of one line: not root, not Linux, not an empty directory, refused by the
-        kernel."""
+        """Mount the tmpfs. Raises ConfigError without Linux and root, if the directory is not empty, or if
+        the kernel refuses."""
         if sys.platform != "linux" or os.geteuid() != 0:
             raise ConfigError(f"cannot mount a small disk on {self.path}: that needs Linux and root")
         try:
@@ -70,8 +69,8 @@ class SmallDisk:
         return self.path in leftovers(self.path)
 
     def fill(self) -> None:
-        """Nothing more fits: a file takes all blocks that are left. May be called again: then it takes what
-        became free."""
+        """Fill all free space with a filler file. Calling this again takes the space that has been freed
+        since."""
         assert self.mounted, "would fill the disk that we live on"
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW
         filler = os.open(self.path / FILLER_NAME, flags, 0o600)
@@ -85,7 +84,7 @@ class SmallDisk:
             os.close(filler)
 
     def free(self) -> None:
-        """The end of `fill`. Idempotent."""
+        """Delete the filler file that `fill` wrote. Idempotent."""
         (self.path / FILLER_NAME).unlink(missing_ok=True)
 
     @property
@@ -94,7 +93,7 @@ class SmallDisk:
         return found.f_bavail * found.f_frsize
 
     def close(self) -> None:
-        """Unmount, even if files are still open. Their contents are lost. Idempotent."""
+        """Unmount the tmpfs, even if files are still open. Its contents are lost. Idempotent."""
         while self.mounted:
             if _libc().umount2(os.fsencode(self.path), MNT_DETACH) != 0:
                 reason = os.strerror(ctypes.get_errno())
@@ -109,12 +108,12 @@ class SmallDisk:
 
     @staticmethod
     def leftovers(directory: Path = Path("/")) -> list[Path]:
-        """As the function of the module."""
+        """Return the mount points of small disks at or below `directory`."""
         return leftovers(directory)
 
 
 def leftovers(directory: Path = Path("/")) -> list[Path]:
-    """Where small disks are mounted at or below `directory`, one path for each mount."""
+    """Return the mount points of small disks at or below `directory`, one path for each mount."""
     try:
         lines = Path("/proc/self/mountinfo").read_text(encoding="utf-8").splitlines()
     except OSError:
@@ -130,7 +129,7 @@ def leftovers(directory: Path = Path("/")) -> list[Path]:
 
 
 def _unescaped(text: str) -> str:
-    r"""The kernel writes a blank in a path as \040."""
+    r"""Decode the octal escapes in a path from /proc/self/mountinfo, such as \040 for a space."""
     pieces = text.split("\\")
     return pieces[0] + "".join(chr(int(piece[:3], 8)) + piece[3:] for piece in pieces[1:])
 
@@ -140,7 +139,7 @@ def _libc() -> ctypes.CDLL:
 
 
 def _may_mount() -> bool:
-    """Root in a container often may not: the capability decides."""
+    """Return whether this process has CAP_SYS_ADMIN, which root in a container often lacks."""
     cap_sys_admin = 21
     try:
         for line in Path("/proc/self/status").read_text(encoding="utf-8").splitlines():

@@ -1,17 +1,17 @@
 """Injects faults into a cluster of real processes: the live implementation of a scenario's actions.
 
-| fault | by |
+| fault | mechanism |
 |---|---|
 | kill, pause, resume, restart, start, engine_kill, engine_hang | signals, through the launcher |
-| isolate, cut, slow, lossy | a hop between the nodes (`faults/links.py`), or real links (`faults/netns.py`) |
+| isolate, cut, slow, lossy | a proxy between the nodes (`faults/links.py`), or `faults/netns.py` |
 | power_cut, disk_full, disk_stall, clock_jump, clock_drift | a shim in the node (`faults/shim.py`) |
-| disk_full, where we may mount | also a small file system that is filled (`live/faults/tmpfs.py`) |
+| disk_full, if mounting is allowed | also a small file system that is filled (`faults/tmpfs.py`) |
 | transfer, empty, drain | the admin service |
 
-Only what the scenario needs is put in: without faults of links there is no hop, without faults of disks and
-clocks the nodes run as they always do. `FaultTools.words` describes what was set up.
+Only the tools that the scenario needs are set up: there is no proxy without link faults, and no shim without
+disk or clock faults. `FaultTools.words` describes the setup.
 
-Everything that makes a fault returns how to undo just that, as in the simulator.
+As in the simulator, each method that injects a fault returns a function that undoes only that fault.
 """
 
 import json
@@ -51,32 +51,32 @@ Undo = Callable[[], None]
 
 LINK_ACTIONS: frozenset[Action] = frozenset({"isolate", "cut", "slow", "lossy"})
 SHIM_ACTIONS: frozenset[Action] = frozenset({"power_cut", "disk_stall", "clock_jump", "clock_drift"})
-DISK_MB = 256  # of each node's small file system
+DISK_MB = 256  # size of each node's tmpfs
 NOT_ASYNC: frozenset[Action] = frozenset(
     {"disk_full", "disk_stall", "disk_heal", "clock_jump", "clock_drift"}
 )
 SHIM_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.faults.shim")
 ASYNC_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.runtime.async_node")
 STATUS_TIMEOUT_S = 0.4
-ANSWER_S = 5.0  # how long a step waits for an answer
+ANSWER_S = 5.0  # how long a step waits for a node to answer
 RETRY_S = 0.1
 
 
 def nothing() -> None:
-    """There is nothing to undo."""
+    """Do nothing. This is the undo function of actions that need no undoing."""
 
 
 @dataclass(frozen=True, slots=True)
 class FaultTools:
-    """What has to stand between the nodes and the world, so that a scenario's faults can be made."""
+    """The fault injection tools that a scenario needs around its nodes."""
 
-    proxy: bool = False  # links go through a process that can cut and delay them
-    namespaces: bool = False  # every AZ in a network namespace; links are cut for real
-    shim: bool = False  # file and clock calls of the nodes go through ours
-    small_disks: bool = False  # node directories on file systems that can be filled
+    proxy: bool = False  # links go through a proxy process that can cut and delay them
+    namespaces: bool = False  # each AZ has a network namespace, and the kernel cuts links
+    shim: bool = False  # the nodes' file and clock calls go through the shim
+    small_disks: bool = False  # node directories are on small file systems that can be filled
 
     def words(self) -> list[str]:
-        """One sentence for each, to show to the user."""
+        """Return a one-line description of each enabled tool, to show to the user."""
         found = []
         if self.namespaces:
             found.append("each AZ in a network namespace of its own; links are cut for real")
@@ -90,7 +90,11 @@ class FaultTools:
 
 
 def fault_tools_for(scenario: Scenario, *, durability: Durability, netns: bool) -> FaultTools:
-    """What this scenario needs. ConfigError, one line, that names the first step which cannot be done so."""
+    """Return the fault injection tools that `scenario` needs.
+
+    Raises ConfigError, naming the first such step, if a step is impossible with this `durability` and
+    `netns`.
+    """
     actions = {step.action for step in scenario.steps}
     for step in scenario.steps:
         if (why := why_not(step, durability=durability, netns=netns)) is not None:
@@ -107,7 +111,7 @@ def fault_tools_for(scenario: Scenario, *, durability: Durability, netns: bool) 
 
 
 def why_not(step: Step, *, durability: Durability, netns: bool) -> str | None:
-    """Why a step cannot be done to real processes in this way; None if it can."""
+    """Return the reason why `step` cannot run on real processes with these settings, or None if it can."""
     if durability == "async" and step.action in NOT_ASYNC:
         return "disk and clock faults cannot be injected into stock Valkey without persistence"
     if step.options.clients and not netns:
@@ -123,19 +127,20 @@ def why_not(step: Step, *, durability: Durability, netns: bool) -> str | None:
 
 
 class LiveLauncher(Launcher):
-    reachable = True  # whether the nodes' ports are ours to look at
+    reachable = True  # False if the nodes' ports are in other network namespaces and cannot be checked
 
     def _check_ports(self, nodes: Sequence[NodeId]) -> None:
         if self.reachable:
             super()._check_ports(nodes)
 
     def strike(self, nodes: Sequence[NodeId]) -> None:
-        """Like `kill`, but ignores the lock: a fault does not wait for other work on the cluster."""
+        """Kill `nodes` without taking the cluster's lock, so that a fault does not wait for other
+        operations."""
         kill_families([ref for node, ref in self.running().items() if node in nodes])
 
 
 class LiveCluster:
-    """Nodes as processes in `directory`, which is ours alone and disappears with `close`."""
+    """A cluster of real processes in its own `directory`, with a method for each fault. `close` stops it."""
 
     def __init__(
         self, scenario: Scenario, directory: Path, *, durability: Durability, tools: FaultTools, seed: int,
@@ -145,8 +150,8 @@ class LiveCluster:
         self.tools = tools
         self.durability = durability
         self.chance = random.Random(f"live {scenario.name} {seed}")
-        self.node_logs: dict[NodeId, bytes] = {}  # read when all has ended; directories may be unmounted then
-        self.down: set[NodeId] = set()  # dead because a step killed them
+        self.node_logs: dict[NodeId, bytes] = {}  # read at shutdown, before the directories are unmounted
+        self.down: set[NodeId] = set()  # nodes that a step has stopped on purpose
         self._directory = directory
         self._network: NetnsNetwork | None = None
         self._links: Links | None = None
@@ -159,7 +164,7 @@ class LiveCluster:
         self.launcher = LiveLauncher(directory, argv_of=self._argv)
         self._supervisor = copy(self.launcher)
         self._supervisor.lock_timeout_s = 0
-        self.known: dict[NodeId, NodeSpec] = {}  # all nodes that there ever were
+        self.known: dict[NodeId, NodeSpec] = {}  # every node that has ever been a member
         self.admin: AdminClient
         self._works: list[Work] = []
         self._scalings: dict[ShardId, Scaling] = {}
@@ -168,7 +173,8 @@ class LiveCluster:
 
     @property
     def topology(self) -> Topology:
-        """As it is now: what `maintenance.py` begins has a launcher of its own, and brings other members."""
+        """The current topology, reloaded when cluster.toml changes. Maintenance tasks change the membership
+        through their own launcher."""
         path = self.launcher.config_path
         changed_ns = path.stat().st_mtime_ns
         if self._topology is None or changed_ns != self._read_ns:
@@ -177,13 +183,17 @@ class LiveCluster:
 
     @property
     def works(self) -> bool:
-        """A planned step is under way: it takes as long as it takes."""
+        """Whether a maintenance task (drain, scaling or upgrade) is still running. Such tasks have no fixed
+        duration."""
         return any(work.is_alive() for work in self._works)
 
-    # -- life ------------------------------------------------------------------------------------------
+    # -- startup and shutdown ------------------------------------------------------------------------------
 
     def up(self, say: Progress) -> None:
-        """Start everything and wait until every shard serves. Raises AzimuthError; `close` is due anyhow."""
+        """Start the nodes and fault tools, and wait until every shard serves.
+
+        Raises AzimuthError on failure. The caller must call `close` either way.
+        """
         part = self.scenario.cluster
         engine = find_engine(None)
         check_engine(engine)
@@ -207,7 +217,7 @@ class LiveCluster:
             topology = without_journals(topology)
         config = ClusterConfig(
             topology, self.scenario.raft, part.read_mode, durability=self.durability,
-            allow_insecure_network=self._network is not None,  # namespaces of our own
+            allow_insecure_network=self._network is not None,  # the namespaces are private to this run
         )  # fmt: skip
         if self.durability == "journal":
             config = patient(config, slowness())
@@ -260,8 +270,8 @@ class LiveCluster:
         return argv if self._network is None else self._network.argv(self.topology.node(node).az, argv)
 
     def close(self) -> None:
-        """End and remove everything that this cluster made, whatever state it is in. Idempotent."""
-        with ExitStack() as undo:  # last one first; each is done, whatever becomes of the others
+        """Stop and remove everything that this cluster created, whatever state it is in. Idempotent."""
+        with ExitStack() as undo:  # runs in reverse order, even if a step fails
             if self._network is not None:
                 undo.callback(self._network.close)
             for disk in self._disks.values():
@@ -278,7 +288,8 @@ class LiveCluster:
                 undo.callback(self.admin.close)
 
     def _end_works(self) -> None:
-        """Without nodes they come to nothing, and let go of the lock."""
+        """Stop the maintenance tasks. If any is still running, kill the nodes so that it fails and releases
+        the lock."""
         for work in self._works:
             work.stop()
         if self.works:
@@ -289,7 +300,7 @@ class LiveCluster:
             with suppress(OSError):
                 self.node_logs[node] = self.launcher.log_path(node).read_bytes()
 
-    # -- what can be seen ------------------------------------------------------------------------------
+    # -- cluster state -------------------------------------------------------------------------------------
 
     def statuses(self, admin: AdminClient | None = None) -> dict[NodeId, admin_pb2.StatusReply]:
         nodes, client = self.topology.nodes, admin or self.admin
@@ -298,23 +309,27 @@ class LiveCluster:
         return client.statuses([node.id for node in nodes], timeout_s=STATUS_TIMEOUT_S)
 
     def client_argv(self, argv: Sequence[str]) -> list[str]:
-        """The command line that starts a client where it can be cut off from zones, if that is possible."""
+        """Return the command line that runs `argv` in the clients' network namespace, or `argv` if there is
+        none."""
         return list(argv) if self._network is None else self._network.argv(CLIENTS, argv)
 
     def addresses(self) -> list[tuple[str, int]]:
-        """Where clients begin."""
+        """Return the host and port of every node that clients can connect to."""
         return [(node.host, node.port) for node in self.topology.nodes if not node.journal_only]
 
     def ended(self) -> list[NodeId]:
-        """Nodes that ended although no step killed them."""
+        """Return the nodes that are not running although no step has stopped them."""
         running = self.launcher.running()
         return [node.id for node in self.topology.nodes if node.id not in {*running, *self.down}]
 
     # -- processes -------------------------------------------------------------------------------------
 
     def restart(self, node: NodeId) -> bool:
-        """Restart a node that ended by itself. False if it still runs. LaunchError: try later, since another
-        command that works on the cluster may have stopped it."""
+        """Restart a node that has exited. Return False if it is still running.
+
+        Raises LaunchError if it cannot be started now. Retry later: another command that holds the cluster's
+        lock may have stopped the node.
+        """
         return bool(self._supervisor.start([node]))
 
     def kill(self, nodes: Sequence[NodeId], *, lose_unsynced: bool) -> Undo:
@@ -338,7 +353,8 @@ class LiveCluster:
         self.launcher.resume(nodes)
 
     def _engines(self, nodes: Sequence[NodeId]) -> list[ProcessRef]:
-        """Of those that run. A busy node may not answer at once, and must not be left out for that."""
+        """Return the engine processes of those `nodes` that are running and not paused. Retry for up to
+        ANSWER_S, so that a busy node is not skipped."""
         launcher, found = self.launcher, dict[NodeId, ProcessRef | None]()
         awake = set(launcher.running()) - launcher.paused()
         wanted = {node for node in nodes if node in awake and not launcher.node(node).journal_only}
@@ -372,8 +388,8 @@ class LiveCluster:
                 if self.admin.transfer(primary).accepted:
                     break
             except Unreachable:
-                break  # it died meanwhile: there is nothing to hand over
-            time.sleep(RETRY_S)  # another failover is under way, or no replica has caught up yet
+                break  # the primary has died, so there is nothing to transfer
+            time.sleep(RETRY_S)  # another failover is in progress, or no replica has caught up yet
         return nothing
 
     # -- links -----------------------------------------------------------------------------------------
@@ -397,11 +413,11 @@ class LiveCluster:
         assert isinstance(self._links, NetnsLinks), "fault_tools_for has refused it"
         let_in = self._links.cut_clients({self.topology.node(node).az for node in inside})
 
-        def mend() -> None:
+        def undo_both() -> None:
             undo()
             let_in()
 
-        return mend
+        return undo_both
 
     def cut(self, senders: Sequence[NodeId], receivers: Sequence[NodeId]) -> Undo:
         return self.links.cut([(a, b) for a in senders for b in receivers if a != b])
@@ -430,7 +446,7 @@ class LiveCluster:
 
     def disk_full(self, nodes: Sequence[NodeId]) -> Undo:
         for node in nodes:
-            # What a log has reserved can still be written on a full tmpfs; so the shim is asked as well.
+            # Space that the WAL has preallocated stays writable on a full tmpfs, so use the shim as well.
             self._controls[node].disk_full(True)
             if node in self._disks:
                 self._disks[node].fill()
@@ -463,10 +479,10 @@ class LiveCluster:
 
         return stop
 
-    # -- the end ---------------------------------------------------------------------------------------
+    # -- healing, and dispatching steps --------------------------------------------------------------------
 
     def heal_everything(self) -> None:
-        """Links and disks are whole, clocks run evenly, what is paused or dead runs."""
+        """Heal all links and disks, end clock drift, resume paused nodes and start dead ones."""
         self.heal(None)
         all_nodes = [node.id for node in self.topology.nodes]
         self.disk_heal(all_nodes)
@@ -476,7 +492,8 @@ class LiveCluster:
         self.start(all_nodes)
 
     def act(self, step: Step, nodes: Sequence[NodeId]) -> Undo:
-        """Do one step now; `cut`, `transfer` and `restart` have methods of their own."""
+        """Perform one step and return its undo function. The caller handles `cut`, `transfer`, `restart`,
+        `lose_disk` and `engine_slow` itself."""
         options = step.options
         match step.action:
             case "kill" | "power_cut":
@@ -534,8 +551,11 @@ class LiveCluster:
 
 
 def async_links(topology: Topology) -> dict[str, object]:
-    """What `--links` of an asynchronous node wants: its peers reach it at an address of the hop's, and know
-    it by the address from which it calls. Both are loopback addresses, which Linux has without asking."""
+    """Return the contents of the `--links` file for asynchronous nodes.
+
+    Peers reach each node at one of the proxy's addresses, and the proxy identifies a node by its source
+    address. Both are loopback addresses, which Linux provides without setup.
+    """
     nodes = {
         node.id: {
             "announce_host": proxy_address(number),
@@ -548,7 +568,8 @@ def async_links(topology: Topology) -> dict[str, object]:
 
 
 def async_listeners(topology: Topology) -> list[Listener]:
-    """One for each port of each engine: replication goes to the clients' port, gossip to the bus."""
+    """Return a proxy listener for both ports of each engine: the client port, which also carries replication,
+    and the cluster bus port for gossip."""
     sources = {source_address(number): str(node.id) for number, node in enumerate(topology.nodes, 1)}
     return [
         Listener(

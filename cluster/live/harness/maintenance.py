@@ -1,7 +1,7 @@
-"""`azimuth az drain`, `undrain` and `upgrade` on real processes, while everything else goes on.
+"""Runs `azimuth az drain`, `undrain`, `upgrade` and replica changes in the background of a live run.
 
-They take seconds: so they have a thread, and a launcher of their own, whose lock keeps others' changes apart.
-What a fault interrupts is tried again, as an operator would.
+These take seconds, so each has its own thread and its own launcher, whose lock serializes it with other
+changes. An operation that a fault interrupts is retried, as an operator would do.
 """
 
 import threading
@@ -22,7 +22,7 @@ PAUSE_S: Final = 0.1
 
 
 class Work:
-    """Something that is done to a cluster by a thread."""
+    """A maintenance task that runs on a cluster in a background thread."""
 
     def __init__(self, launcher: Launcher) -> None:
         self._launcher = copy(launcher)
@@ -33,7 +33,7 @@ class Work:
         return self._thread.is_alive()
 
     def stop(self) -> None:
-        """What was begun is finished; nothing is tried again."""
+        """Stop retrying. An attempt that is in progress still finishes."""
         self._ended.set()
 
     def _begin(self, work: Callable[[], None]) -> None:
@@ -43,11 +43,12 @@ class Work:
 
 class Draining(Work):
     def __init__(self, launcher: Launcher, az: str, on_return: Callable[[], None]) -> None:
-        """`on_return` is called when the zone may run again."""
+        """Start draining `az`. `on_return` is called after `come_back`, when the zone's nodes may run
+        again."""
         super().__init__(launcher)
         self._az = az
         self._on_return = on_return
-        self._begin(lambda: self._insist(drain.drain, until=self._ended))
+        self._begin(lambda: self._retry(drain.drain, until=self._ended))
 
     def come_back(self) -> None:
         draining = self._thread
@@ -56,29 +57,30 @@ class Draining(Work):
         def work() -> None:
             draining.join()
             self._on_return()
-            # A scenario's clients connect again without a pause.
-            self._insist(partial(drain.undrain, reconnect_s=0), until=threading.Event())
+            # A scenario's clients reconnect immediately.
+            self._retry(partial(drain.undrain, reconnect_s=0), until=threading.Event())
 
         self._begin(work)
 
-    def _insist(self, do: Callable[..., object], until: threading.Event) -> None:
-        insist(self._launcher, lambda: do(self._launcher, self._az, lambda text: None), until)
+    def _retry(self, do: Callable[..., object], until: threading.Event) -> None:
+        retry(self._launcher, lambda: do(self._launcher, self._az, lambda text: None), until)
 
 
 class Upgrading(Work):
-    """What is installed is started anew; the same version, if there is no other."""
+    """A rolling restart of all nodes with the installed version, even if they already run that version."""
 
     def __init__(self, launcher: Launcher) -> None:
         super().__init__(launcher)
         restart = partial(upgrade, self._launcher, None, lambda text: None, all_nodes=True)
-        self._begin(lambda: insist(self._launcher, restart, until=self._ended))
+        self._begin(lambda: retry(self._launcher, restart, until=self._ended))
 
 
 class Scaling(Work):
-    """A shard is to have so many replicas."""
+    """A task that adds or removes replicas until a shard has the requested number."""
 
     def __init__(self, launcher: Launcher, shard: ShardId, replicas: int, before: "Scaling | None") -> None:
-        """`before`: what was wanted until now."""
+        """Start scaling `shard` to `replicas`. `before` is the shard's previous Scaling, which is stopped
+        first."""
         super().__init__(launcher)
         self._shard = shard
         self._replicas = replicas
@@ -87,13 +89,13 @@ class Scaling(Work):
             if before is not None:
                 before.stop()
                 before._thread.join()
-            insist(self._launcher, self._change, until=self._ended)
+            retry(self._launcher, self._change, until=self._ended)
 
         self._begin(work)
 
     def _change(self) -> None:
         while not self._ended.is_set():
-            with self._launcher.locked():  # the description is read again
+            with self._launcher.locked():  # taking the lock reloads the configuration
                 nodes = self._launcher.topology.shard(self._shard).nodes
             more = self._replicas + 1 - sum(not (node.journal_only or node.joining) for node in nodes)
             if not more:
@@ -101,7 +103,7 @@ class Scaling(Work):
             change_replicas(self._launcher, self._shard, 1 if more > 0 else -1, None, lambda text: None)
 
 
-def insist(launcher: Launcher, do: Callable[[], object], until: threading.Event) -> None:
+def retry(launcher: Launcher, do: Callable[[], object], until: threading.Event) -> None:
     while not until.is_set() and launcher.exists():
         try:
             do()

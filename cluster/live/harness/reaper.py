@@ -2,14 +2,14 @@
 
     python -P -m azimuth.cluster.live.harness.reaper DIR PARENT_PID
 
-Nodes are processes of their own that outlive the command which started them. A test run may end in any way,
-by SIGKILL too, and must leave none behind. So the keeper is started before the first node and watches two
-things: its standard input, a pipe that only its parent holds, and its parent's pid. A child that the parent
-forks may inherit the pipe and hold it open, so the pipe alone would not do.
+Nodes are separate processes that outlive the command that started them. A test run may end in any way,
+including SIGKILL, and must leave no node behind. The reaper is therefore started before the first node and
+watches both its standard input, a pipe that its parent holds, and its parent's pid. The pipe alone is not
+enough, because a forked child of the parent may inherit it and keep it open.
 
-When its parent is gone the keeper kills every node of the clusters in DIR, unmounts what
-is mounted there, removes network namespaces whose maker is gone, and deletes DIR. A parent that tidies up
-itself has removed DIR before it closes the pipe; then nothing is left to do.
+When the parent is gone, the reaper kills every node of the clusters in DIR, unmounts the file systems there,
+deletes DIR, and removes network namespaces whose creator is gone. A parent that cleans up by itself removes
+DIR before it closes the pipe, and the reaper then does nothing.
 """
 
 import os
@@ -25,7 +25,8 @@ DISMISS_TIMEOUT_S = 10.0
 
 
 class Reaper:
-    """The keeper of `directory` as its parent sees it. `dismiss` is due when the directory is gone."""
+    """The parent's handle on the reaper process for `directory`. Call `dismiss` after removing the
+    directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -56,8 +57,8 @@ class Reaper:
             self._process.wait()
 
 
-def wait_alone(parent: int) -> None:
-    """Returns when the pipe is closed or the parent has died."""
+def wait_for_parent_exit(parent: int) -> None:
+    """Block until standard input is closed or the process `parent` has died."""
     while os.getppid() == parent:
         readable, _, _ = select.select([0], [], [], POLL_S)
         if readable and not os.read(0, 4096):
@@ -65,18 +66,18 @@ def wait_alone(parent: int) -> None:
 
 
 def clear(directory: Path) -> None:
-    """End what runs out of `directory`, then delete it."""
+    """Kill the nodes of all clusters under `directory`, unmount their disks, and delete the directory."""
     if not directory.is_dir():
         return
     from azimuth.cluster.control.local.cluster_directory import CONFIG_NAME
     from azimuth.cluster.control.local.launcher import Launcher
-    from azimuth.cluster.live.faults.tmpfs import (  # not before: most keepers never need them
+    from azimuth.cluster.live.faults.tmpfs import (  # imported late: most reapers never need them
         SmallDisk,
         leftovers,
     )
 
-    for description in sorted(directory.rglob(CONFIG_NAME)):
-        launcher = Launcher(description.parent)
+    for config_path in sorted(directory.rglob(CONFIG_NAME)):
+        launcher = Launcher(config_path.parent)
         launcher.kill(launcher.node_ids())
     for mounted in leftovers(directory):
         SmallDisk(mounted, 1).close()
@@ -84,18 +85,18 @@ def clear(directory: Path) -> None:
 
 
 def remove_namespaces() -> None:
-    """Those of a parent that was killed: they carry its number."""
+    """Remove the network namespaces of runs whose process is gone. Their names contain the creator's pid."""
     from azimuth.cluster.live.faults.links import LinksError
     from azimuth.cluster.live.faults.netns import leftovers, remove_leftovers
 
     if leftovers():
-        with suppress(LinksError):  # another keeper may be at it
+        with suppress(LinksError):  # another reaper may be removing them too
             remove_leftovers()
 
 
 def main() -> None:
     directory, parent = Path(sys.argv[1]), int(sys.argv[2])
-    wait_alone(parent)
+    wait_for_parent_exit(parent)
     if directory.is_dir():
         clear(directory)
         remove_namespaces()

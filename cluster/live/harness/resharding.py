@@ -1,7 +1,7 @@
 """Moves all slots away from a real shard during a run, and moves them back.
 
-It takes seconds, in which other steps begin: so it has a thread, and asks nodes by a client of its own. What
-a fault interrupts is tried again, as an operator would.
+This takes seconds, during which other steps begin, so it has its own thread and admin client. A move that a
+fault interrupts is retried, as an operator would do.
 """
 
 import threading
@@ -10,12 +10,12 @@ from contextlib import suppress
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.operations.move_slots import Planned, move_slots, plan_rebalance, read_owners
-from azimuth.cluster.live.harness.maintenance import insist
+from azimuth.cluster.live.harness.maintenance import retry
 from azimuth.cluster.types import ShardId, Slot
 
 
 class _Stopped(Exception):
-    """Something else is to be done now."""
+    """Raised from the progress callback to abort a slot move that has been cancelled."""
 
 
 class Emptying:
@@ -56,4 +56,4 @@ class Emptying:
             with suppress(_Stopped), self._launcher.admin() as client:
                 move_slots(self._launcher, client, slots, planned.to, 0, on_progress)
 
-        insist(self._launcher, move, until=stopped)
+        retry(self._launcher, move, until=stopped)

@@ -1,21 +1,21 @@
-"""Records a live run and computes its figures: the JSON that `scenario run` prints and the report shows.
+"""Records a live run and computes its metrics: the JSON that `scenario run` prints and the report shows.
 
-Figures, all in milliseconds and counts of operations:
+The metrics are in milliseconds or counts of operations:
 
-* **write gap**: how long a shard acknowledged no write around a fault that struck its primary: the longest
-  time between two acknowledged writes of that shard, one after the other, that begins within three seconds
-  after the fault (or spans it). One figure for each pause; faults that fall into the same one share it.
-  Without such a fault, the longest time in the whole run for each shard. Clients write some tens of times a
-  second to a shard, so about that much is in every figure. Read gap likewise.
-* **planned failover**: how long a shard held writes back for each.
-* **throughput**: acknowledged operations a second before the first fault, from there to the end of the last,
-  and afterwards.
-* **recovery**: from the end of the last fault until every shard served and every node had caught up, be that
-  while the clients still worked or afterwards.
-* **latency**: of acknowledged operations, by nearest rank.
+* **write gap**: how long a shard acknowledged no write after a fault hit its primary. It is the longest time
+  between two consecutive acknowledged writes of that shard that spans the fault or begins within three
+  seconds after it. Each gap is reported once, even if several faults fall into it. Without such a fault, it
+  is each shard's longest gap in the whole run. Clients write to a shard some tens of times a second, which
+  limits the resolution. The read gap is defined likewise.
+* **planned failover**: how long a shard held back writes during each planned failover.
+* **throughput**: acknowledged operations per second before the first fault, from then to the end of the last
+  fault, and afterwards.
+* **recovery**: the time from the end of the last fault until every shard served and every node had caught up,
+  whether or not the clients were still running.
+* **latency**: nearest-rank percentiles of acknowledged operations.
 
-`lost`, `stale_reads` and `linearizable` are what the checkers say (`cluster/sim/checkers/`), unchanged. They
-judge also what was done while the clients were starting, so `acked`, `failed` and `in_doubt` count that, too.
+`lost`, `stale_reads` and `linearizable` come unchanged from the checkers (`cluster/sim/checkers/`). The
+checkers also see operations from the clients' startup, so `acked`, `failed` and `in_doubt` include those too.
 """
 
 import json
@@ -33,9 +33,9 @@ from azimuth.cluster.sim.scenario.schema import Scenario, Step, Subject
 from azimuth.cluster.sim.workloads.history import DIVERGED, LOST_WRITE, STALE_READ, Op, Result, Violation
 from azimuth.cluster.types import NodeId, ShardId
 
-STEP_MS: Final = 100  # of the timeline
+STEP_MS: Final = 100  # width of a timeline bucket
 GAP_AFTER_US: Final = 3_000_000
-LEASE_SLACK_US: Final = 100_000  # of a cut that takes effect link by link
+LEASE_SLACK_US: Final = 100_000  # allows for a cut that takes effect link by link
 READS: Final = frozenset(
     {
         "GET", "LRANGE", "SMEMBERS", "ZSCORE", "ZRANGE", "XRANGE", "XREVRANGE", "GEOSEARCH", "GEOPOS",
@@ -68,11 +68,12 @@ class StepDone:
     until_us: int | None
     step: Step
     nodes: tuple[NodeId, ...]
-    hit: tuple[ShardId, ...]  # shards whose primary was among them
+    hit: tuple[ShardId, ...]  # shards whose primary was among `nodes`
 
     @property
     def lasts(self) -> bool:
-        """Whether it is a state that has an end, not a moment."""
+        """Whether the step's action has a duration, like a pause, and is not instantaneous, like a clock
+        jump."""
         return self.step.action not in (
             "start", "resume", "heal", "disk_heal", "clock_jump", "engine_kill", "transfer"
         )  # fmt: skip
@@ -94,7 +95,8 @@ class Event:
 
 @dataclass(slots=True)
 class Record:
-    """Everything that one run saw. Times are microseconds of CLOCK_MONOTONIC."""
+    """The steps, events, client history and violations of one run. Times are microseconds of
+    CLOCK_MONOTONIC."""
 
     scenario: Scenario
     seed: int
@@ -102,8 +104,8 @@ class Record:
     means: list[str]
     topology: Topology
     started: str  # ISO time
-    began_us: int = 0  # the workloads began, and time counts
-    ended_us: int = 0  # the workloads ended
+    began_us: int = 0  # start of the workloads; reported times are relative to it
+    ended_us: int = 0  # end of the workloads
     offset_us: int = 0  # wall clock minus CLOCK_MONOTONIC
     steps: list[StepDone] = field(default_factory=list)
     missing: list[Step] = field(default_factory=list)  # steps that never began
@@ -114,17 +116,18 @@ class Record:
     violations: list[Violation] = field(default_factory=list)
     digests: dict[str, dict[str, str]] = field(default_factory=dict)
     recovery_ms: int | None = None
-    answered_by: Mapping[int, str] = field(default_factory=dict)  # "host:port", where the client knows it
+    answered_by: Mapping[int, str] = field(default_factory=dict)  # "host:port" by operation number, if known
     versions: dict[str, str] = field(default_factory=dict)
     known: Mapping[NodeId, NodeSpec] = field(default_factory=dict)  # also added and removed nodes
-    handed_over: list[tuple[int, ShardId]] = field(default_factory=list)  # since when writes were held back
-    elected_itself: bool = False  # a shard missed its leader, be it that the machine was too busy
+    handed_over: list[tuple[int, ShardId]] = field(default_factory=list)  # start times of planned failovers
+    elected_itself: bool = False  # an unplanned election began, possibly because the machine was too busy
 
     def spec(self, node: NodeId) -> NodeSpec:
         return self.known.get(node) or self.topology.node(node)
 
     def read_node_logs(self, logs: Mapping[NodeId, Path]) -> None:
-        """Elections, starts and deaths as the nodes tell them. What is no line of ours is left out."""
+        """Record elections, starts and exits from the nodes' log files. Lines that are not JSON events are
+        skipped."""
         for node, path in sorted(logs.items()):
             try:
                 lines = path.read_text(errors="replace").splitlines()
@@ -132,16 +135,16 @@ class Record:
                 continue
             for line in lines:
                 try:
-                    told = json.loads(line)
-                    what, when = told["event"], datetime.fromisoformat(told["timestamp"])
+                    logged = json.loads(line)
+                    what, when = logged["event"], datetime.fromisoformat(logged["timestamp"])
                 except (ValueError, KeyError, TypeError):
                     continue
-                self.note(int(when.timestamp() * 1e6) - self.offset_us, node, what, told)
+                self.note(int(when.timestamp() * 1e6) - self.offset_us, node, what, logged)
         self.events.sort(key=lambda event: event.at_us)
         self.primaries.sort(key=lambda seen: seen.at_us)
 
     def note(self, at_us: int, node: NodeId, what: str, fields: Mapping[str, object]) -> None:
-        """What a node told, if it belongs here."""
+        """Record a log event of `node` if the report or the metrics use that kind of event."""
         if what in EVENTS:
             self.events.append(Event(at_us, node, what))
         if what == "became_candidate" and at_us >= self.began_us and not fields.get("transfer"):
@@ -151,16 +154,17 @@ class Record:
         if what == "serving_changed" and fields.get("new") == "primary":
             self.primaries.append(PrimarySeen(at_us, self.spec(node).shard, node))
 
-    # -- figures ---------------------------------------------------------------------------------------
+    # -- metrics -------------------------------------------------------------------------------------------
 
     @property
     def worked(self) -> list[Op]:
-        """Operations that began while the clients worked."""
+        """The operations that began after the start of the workloads, without the final reads."""
         return [op for op in self.history if not op.final and op.began_us >= self.began_us]
 
     @property
     def acked_by_workloads(self) -> int:
-        """What the file's own clients got done. Those that look for gaps have the numbers behind theirs."""
+        """The number of acknowledged operations of the scenario's own clients. The gap probes, which have
+        higher client numbers, are excluded."""
         clients = sum(work.clients for work in self.scenario.workloads)
         return sum(op.result is Result.OK and op.client < clients for op in self.worked)
 
@@ -177,7 +181,10 @@ class Record:
         return max((done.until_us or done.began_us for done in self.steps), default=None)
 
     def gaps(self, ops: Sequence[Op]) -> dict[str, Any]:
-        """The longest pauses between acknowledgements, see the module."""
+        """Return the longest pauses between acknowledgements of `ops`, with their percentiles.
+
+        There is one gap for each fault that hit a primary, or one for each shard if no fault did.
+        """
         ends: dict[ShardId, list[int]] = {shard.id: [self.began_us] for shard in self.topology.shards}
         for op in ops:
             if op.result is Result.OK and op.number in self.shard_of and op.ended_us <= self.ended_us:
@@ -200,8 +207,8 @@ class Record:
         return _spread(each)
 
     def planned_failovers(self) -> dict[str, Any]:
-        """How long each shard held writes back, by the nodes' own clocks: so the clients' pauses are not in
-        it."""
+        """Return how long each planned failover held back writes, with percentiles. The times come from the
+        nodes' logs, so they exclude the clients' pauses."""
         each = []
         for at_us, shard in sorted(self.handed_over):
             served = (seen.at_us for seen in self.primaries if seen.shard == shard and seen.at_us >= at_us)
@@ -267,7 +274,8 @@ class Record:
         return found
 
     def judged(self) -> list[Violation]:
-        """What broke a promise, and what the file expects and the run did not show."""
+        """Return the violations that fail the run: broken guarantees, and unmet expectations of the scenario
+        file."""
         shown = Shown(
             acked=self.acked_by_workloads,
             lost=self.lost,
@@ -279,7 +287,7 @@ class Record:
         if self.subject == "azimuth":
             forgiven = allowed(self.scenario, shown)
             found = [violation for violation in self.violations if violation.kind not in forgiven]
-        else:  # it promises nothing about what is read and what is lost
+        else:  # asynchronous replication does not rule out stale reads or lost writes
             found = [violation for violation in self.violations if violation.kind == LIVENESS]
         return found + unmet(self.scenario, self.subject, shown)
 
@@ -289,8 +297,11 @@ class Record:
 
     @property
     def minority_acked(self) -> int:
-        """Answers of nodes that a step had isolated together with less than half of the AZs, to operations
-        that began when any lease that they had was over. Only of clients that know which node answered."""
+        """The number of operations acknowledged by nodes that were isolated in a minority of the AZs.
+
+        Only operations count that began after any lease had expired, and whose client knows which node
+        answered.
+        """
         lease_us = self.scenario.raft.lease_ms * 1000 + LEASE_SLACK_US
         address = {node.id: f"{node.host}:{node.port}" for node in self._nodes()}
         count = 0
@@ -410,7 +421,7 @@ class Record:
         }  # fmt: skip
 
     def _expectations(self, judged: Sequence[Violation]) -> list[dict[str, Any]]:
-        """Each in words, and whether it was met."""
+        """Return each expectation of the scenario as text, with whether the run met it."""
         expect = self.scenario.expect
         acked = self.acked_by_workloads
         broken = [v.text for v in judged if v.kind == EXPECTATION]
@@ -444,8 +455,11 @@ def is_read(op: Op) -> bool:
 
 
 def is_write(op: Op) -> bool:
-    """A subscription, or a wait for a job that timed out, neither reads nor writes. Any node accepts a
-    PUBLISH, even without a primary."""
+    """Return whether `op` counts as a write in the metrics.
+
+    A subscription and a timed-out wait for a job neither read nor write. A PUBLISH does not count because any
+    node accepts it, even without a primary.
+    """
     if op.command == "LISTEN" or op.workload == "broadcast":
         return False
     return not is_read(op) and (op.command, op.reply) != ("TAKE", None)
@@ -462,7 +476,8 @@ def _spread(each: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def longest_gap(times: Sequence[int], low: int, high: int) -> tuple[int, int] | None:
-    """(begin, length) of the longest pause in sorted `times` that spans `low` or begins before `high`."""
+    """Return (begin, length) of the longest gap in sorted `times` that spans `low` or begins between `low`
+    and `high`. Return None if there is no such gap."""
     begin = max(0, bisect_left(times, low) - 1)
     end = bisect_left(times, high)
     pairs = [(times[i], times[i + 1] - times[i]) for i in range(begin, min(end, len(times) - 1))]
@@ -470,10 +485,10 @@ def longest_gap(times: Sequence[int], low: int, high: int) -> tuple[int, int] | 
 
 
 def percentile(ordered: Sequence[float], percent: float) -> float | None:
-    """By nearest rank: the smallest value that `percent` % of all are not above."""
+    """Return the nearest-rank percentile of the sorted values, or None if there are none."""
     if not ordered:
         return None
-    rank = ceil(round(len(ordered) * percent / 100, 6))  # 99.9 % of 1,000 is a little more than 999 in floats
+    rank = ceil(round(len(ordered) * percent / 100, 6))  # in floats, 99.9 % of 1,000 is slightly above 999
     return ordered[max(rank, 1) - 1]
 
 

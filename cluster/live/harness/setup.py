@@ -14,7 +14,8 @@ SHORT_WAIT_MS = 100
 
 
 def configured(config: ClusterConfig, setup: Setup, directory: Path) -> ClusterConfig:
-    """Returns the configuration with the settings of `setup`. `directory` is the cluster's."""
+    """Return `config` with the TLS, limit and plain settings of `setup`. `directory` is the cluster's
+    directory."""
     limits = config.limits
     if setup.command_bytes_max:
         limits = replace(limits, command_bytes_max=setup.command_bytes_max, unavailable_wait_ms=SHORT_WAIT_MS)
@@ -24,7 +25,8 @@ def configured(config: ClusterConfig, setup: Setup, directory: Path) -> ClusterC
 
 
 def create_users(launcher: Launcher) -> None:
-    """Creates the users of a test cluster, and waits until the nodes know them. Raises ConfigError."""
+    """Create the users of a test cluster, and wait until the nodes know them. Raises ConfigError on
+    failure."""
     for user in ACCESS.users.values():
         fields = {"name": user.name, "rules": user.access, "passwords": list(user.passwords)}
         change_access(launcher, "user create", fields)

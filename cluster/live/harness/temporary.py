@@ -1,9 +1,9 @@
-"""Throw-away clusters of real nodes, for the demo, measurements, live runs, the pytest plugin and tests.
+"""Throw-away clusters of real nodes, for the demo, benchmarks, live runs, the pytest plugin and tests.
 
-`TemporaryClusters` is one temporary directory for any number of clusters. `close` ends whatever runs out of
-it and deletes it. If the process dies before that, its keeper (reaper.py) does the same.
+`TemporaryClusters` is one temporary directory for any number of clusters. `close` kills their nodes and
+deletes the directory. If the process dies first, its reaper (reaper.py) does the same.
 
-`make_anywhere` makes a new cluster on ports that are free, wherever its directory is.
+`make_anywhere` creates a cluster on free ports, in any directory.
 """
 
 import tempfile
@@ -29,24 +29,24 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.harness.reaper import Reaper, clear
 from azimuth.cluster.runtime.config import ClusterConfig
 
-PREFIX: Final = "azlive-"  # short: engines have sockets there
+PREFIX: Final = "azlive-"  # short, because the engines' Unix socket paths are under it
 START_ATTEMPTS: Final = 3  # another process may take a free port before we bind it
 
 
 class TemporaryClusters:
-    """`close` is due, whatever happens; it may be called again."""
+    """A temporary directory for clusters, guarded by a reaper process. Always call `close`."""
 
     def __init__(self) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix=PREFIX))
         self._reaper = Reaper(self.directory)
 
     def launcher(self, name: str = "c") -> Launcher:
-        """Of a cluster in here, which need not be there yet."""
+        """Return a launcher for the cluster in the subdirectory `name`, which need not exist yet."""
         return Launcher(self.directory / name)
 
     def close(self) -> None:
-        """An interrupt waits until it is done."""
-        with uninterrupted(), ExitStack() as undo:  # last one first, each whatever becomes of the others
+        """Kill all nodes and delete the directory. Idempotent. Ctrl-C is deferred until cleanup is done."""
+        with uninterrupted(), ExitStack() as undo:  # runs in reverse order, even if a step fails
             undo.callback(self._reaper.dismiss)
             undo.callback(clear, self.directory)
 
@@ -63,8 +63,11 @@ def make_anywhere(
     on_progress: Progress | None = None,
     adjust: Callable[[ClusterConfig], ClusterConfig] = lambda config: config,
 ) -> UpResult:
-    """As `azimuth up`, on free ports. Returns when every shard serves. Raises AzimuthError; then nothing
-    remains. `adjust` is given the description before anything is started."""
+    """Create a cluster on free ports, as `azimuth up` does, and wait until every shard serves.
+
+    `adjust` may change the configuration before anything starts. Raises AzimuthError, after cleaning up, on
+    failure.
+    """
     launcher.check_usable()
     shards = DEFAULT_SHARDS if options.shards is None else options.shards
     replicas = DEFAULT_REPLICAS if options.replicas is None else options.replicas

@@ -1,4 +1,4 @@
-"""What all figures of the report share: colors, and a sheet of rows over one time axis."""
+"""The parts that all figures of the report share: colours, and a stack of panels over one time axis."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -48,7 +48,7 @@ def light(name: str) -> str:
 
 
 def plain(text: object) -> str:
-    """For plotly, which reads a little HTML in every text: this has none."""
+    """Escape `text` for plotly, which interprets some HTML tags in every label."""
     return str(text).replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
 
 
@@ -60,7 +60,7 @@ def az_color(run: Result, az: str, tint: bool = False) -> str:
 
 @dataclass
 class Sheet:
-    """A figure that grows downwards, one panel after the other, over one time axis in seconds."""
+    """A figure under construction: a vertical stack of panels that share one time axis in seconds."""
 
     end_ms: float
     panels: list[tuple[int, int]] = field(default_factory=list)  # top and height in px
@@ -81,7 +81,7 @@ class Sheet:
         self.height += HEAD_PX - 6
 
     def panel(self, title: str, height: int, **axis: Any) -> str:
-        """A new panel below the others; returns the name of its y axis, as traces want it."""
+        """Add a panel below the others, and return the name by which traces refer to its y axis."""
         self.titles.append((self.height, title, False))
         self.height += 20
         self.panels.append((self.height, height))
@@ -157,7 +157,7 @@ class Sheet:
 
 def base_layout(height: int) -> dict[str, Any]:
     return {
-        "template": "none",  # plotly's own look, which would be most of the figure
+        "template": "none",  # plotly's default template would be most of the figure's JSON
         "height": height,
         "autosize": True,
         "margin": {"l": 92, "r": 14, "t": 0, "b": AXIS_PX, "pad": 6},

@@ -1,8 +1,8 @@
 """Builds HTML safely: every value that is not already `Html` is escaped.
 
-A result holds strings that others wrote: titles and stories of scenario files, keys, values, node names. The
-page is put together by `tag` only, which escapes every child and every attribute, so there is no place where
-one could forget it. JSON that is embedded in a `<script>` goes through `json_for_script`.
+A result holds untrusted strings: titles and stories of scenario files, keys, values and node names. The page
+is assembled only by `tag`, which escapes every child and attribute, so escaping cannot be forgotten. JSON
+that is embedded in a `<script>` goes through `json_for_script`.
 """
 
 import base64
@@ -15,7 +15,7 @@ VOID = frozenset({"br", "hr", "img", "input", "link", "meta"})
 
 
 class Html(str):
-    """Text that is HTML already. Only `tag`, `join` and the page's own files make it."""
+    """A string that is already safe HTML. Create it only through this module or from the page's own files."""
 
     __slots__ = ()
 
@@ -34,8 +34,11 @@ def join(*children: Child) -> Html:
 
 
 def tag(name: str, *children: Child, **attributes: object) -> Html:
-    """`tag("p", "a < b", class_="note")`. A trailing underscore is dropped, other ones become dashes. An
-    attribute that is None or False is left out, one that is True has no value."""
+    """Build an HTML element with escaped children and attributes, as in `tag("p", "a < b", class_="note")`.
+
+    In attribute names, a trailing underscore is dropped and other underscores become dashes. An attribute
+    that is None or False is omitted, and an attribute that is True has no value.
+    """
     words = [name]
     for key, value in attributes.items():
         if value is None or value is False:
@@ -49,9 +52,11 @@ def tag(name: str, *children: Child, **attributes: object) -> Html:
 
 
 def json_for_script(value: Any) -> Html:
-    """JSON that can stand inside `<script>`: no `<`, so neither `</script>` nor `<!--` can occur in it.
+    """Serialize `value` as JSON that is safe inside `<script>`: `<` is escaped, so neither `</script>` nor
+    `<!--` can occur.
 
-    What is not a number in JSON (NaN) is refused with ValueError."""
+    Raises ValueError for NaN and infinity.
+    """
     text = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
@@ -59,6 +64,7 @@ def json_for_script(value: Any) -> Html:
 
 
 def content_hash(text: str) -> str:
-    """As a content security policy names an inline script."""
+    """Return the SHA-256 source expression that allows the inline script `text` in a content security
+    policy."""
     digest = hashlib.sha256(text.encode()).digest()
     return f"'sha256-{base64.b64encode(digest).decode()}'"

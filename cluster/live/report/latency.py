@@ -1,4 +1,4 @@
-"""The latency plot of a report: p50, p99, p99.9 and the longest of each row, on a logarithmic axis."""
+"""The latency plot of a report: p50, p99, p99.9 and the maximum of each row, on a logarithmic axis."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -1,17 +1,17 @@
 """Computes the state of every node and the primary of every shard over the time of a run.
 
-A result lists steps (faults and their targets), events (observed on nodes) and changes of primaries. The
-report's lanes are intervals derived from all three:
+A result lists steps (faults and their targets), events (logged by nodes) and changes of primaries. The
+report's rows are intervals derived from all three:
 
-1. A fault lasts until the step says it ended, or until a later step that ends its kind (`ENDS`) and has the
-   node among its targets or no targets at all, or until the end of the run.
-2. A node that is dead by a step or by itself is up again when it is seen to start, if that was recorded.
-3. Of several states at once the one stands that leaves the node least: dead, paused, isolated, impaired,
-   primary, replica.
-4. A primary is primary until another one of its shard is, until it is seen to step down, or until it dies;
-   and again when it is elected again before any other one.
+1. A fault lasts until its step's recorded end. Failing that, it lasts until a later step that ends its kind
+   (`ENDS`) and targets the node or has no targets, or else until the end of the run.
+2. A node that was killed or exited is up again at its next start event, if one was recorded.
+3. If several states apply at once, the first of these wins: dead, paused, isolated, impaired, primary,
+   replica.
+4. A node is primary until another node of its shard is, until it steps down, or until it dies. It is primary
+   again if it is re-elected before any other node.
 
-All times are milliseconds since the workloads began, cut to the length of the run.
+All times are milliseconds since the workloads began, clamped to the length of the run.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,7 +27,7 @@ ISOLATED: Final = "isolated"
 IMPAIRED: Final = "impaired"
 PRIMARY: Final = "primary"
 REPLICA: Final = "replica"
-STATES: Final = (DEAD, PAUSED, ISOLATED, IMPAIRED, PRIMARY, REPLICA)  # what hides what
+STATES: Final = (DEAD, PAUSED, ISOLATED, IMPAIRED, PRIMARY, REPLICA)  # in order of precedence
 
 STATE_OF: Final = {
     "kill": DEAD,
@@ -60,11 +60,11 @@ ENDS: Final = {
     "disk_stall": ("disk_heal",),
 }
 
-# What nodes tell of themselves, by what it means here. Everything else is only in the list of events.
+# Node events, grouped by their meaning here. Other events appear only in the report's event list.
 ELECTED: Final = frozenset({"became_leader", "takeover"})
 STEPPED_DOWN: Final = frozenset({"demoted", "quorum_lost", "durable_quorum_lost"})
 STARTED: Final = frozenset({"node_started"})
-STOPPED: Final = frozenset({"node_stopped"})  # by itself: a killed node logs nothing
+STOPPED: Final = frozenset({"node_stopped"})  # a voluntary exit: a killed node logs nothing
 ENGINE_DIED: Final = frozenset({"engine_died"})
 ENGINE_BOOTED: Final = frozenset({"engine_booted"})
 
@@ -74,8 +74,8 @@ class Interval:
     from_ms: float
     until_ms: float
     state: str
-    why: str = ""  # the steps behind it, if any
-    leads: bool = False  # it is the primary of its shard, whatever else it is
+    why: str = ""  # the steps that caused this state, if any
+    leads: bool = False  # the node is its shard's primary, whatever its `state`
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,13 +91,13 @@ class PrimaryPeriod:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One step as a bar: it ends where what it did was undone."""
+    """One step as a bar on the timeline, from its start until it was undone."""
 
     action: str
     target: str
     nodes: tuple[str, ...]
     from_ms: float
-    until_ms: float  # equals from_ms if it is done at once
+    until_ms: float  # equals from_ms for an instantaneous step
 
     @property
     def name(self) -> str:
@@ -111,7 +111,7 @@ def duration_of(run: Result) -> float:
 
 
 def nodes_of(run: Result) -> list[tuple[str, str, str]]:
-    """(az, shard, node), by AZ in the cluster's order, then by shard."""
+    """Return (az, shard, node) for every node, sorted by AZ in the cluster's order and then by shard."""
     cluster = run.get("cluster") or {}
     order = {str(az): number for number, az in enumerate(azs_of(run))}
     found = [
@@ -136,7 +136,8 @@ def shards_of(run: Result) -> list[str]:
 
 
 def target_text(nodes: Sequence[str], run: Result) -> str:
-    """The shortest true name: an AZ rather than its nodes, nothing if it is every node."""
+    """Return a short label for a set of nodes: "all nodes", or the names of whole AZs followed by the other
+    nodes."""
     wanted = set(nodes)
     everyone = {node for _, _, node in nodes_of(run)}
     if not wanted:
@@ -184,18 +185,18 @@ def _within(at_ms: object, end: float) -> float:
 
 
 def primary_periods(run: Result) -> list[PrimaryPeriod]:
-    """Every shard's primaries in order of time."""
+    """Return the periods in which each node was primary, by shard and then by time."""
     end = duration_of(run)
     az_of = {node: az for az, _, node in nodes_of(run)}
     losses = {node: [each.from_ms for each in intervals] for node, intervals in _deaths(run).items()}
     gains: dict[str, list[float]] = {}
-    for node, events in _seen(run).items():
+    for node, events in _events_by_node(run).items():
         losses.setdefault(node, []).extend(at for at, what in events if what in STEPPED_DOWN)
         gains[node] = [at for at, what in events if what in ELECTED]
     periods = []
     for shard in shards_of(run):
         seen = [each for each in run.get("primaries") or () if str(each.get("shard")) == shard]
-        seen.sort(key=lambda each: float(each.get("at_ms") or 0))  # several may be of before the workloads
+        seen.sort(key=lambda each: float(each.get("at_ms") or 0))  # several may predate the workloads
         changes = [(_within(each.get("at_ms"), end), str(each.get("node") or "")) for each in seen]
         for (from_ms, node), (until_ms, _) in pairwise([*changes, (end, "")]):
             for begin, over in _held(from_ms, until_ms, losses.get(node, ()), gains.get(node, ())):
@@ -207,7 +208,8 @@ def primary_periods(run: Result) -> list[PrimaryPeriod]:
 def _held(
     from_ms: float, until_ms: float, losses: Sequence[float], gains: Sequence[float]
 ) -> Iterator[tuple[float, float]]:
-    """When a node really was primary while no other one was: it may lose that and be elected again."""
+    """Yield the intervals between `from_ms` and `until_ms` in which a node was primary, given the times at
+    which it lost the role and was re-elected."""
     begin: float | None = from_ms
     while begin is not None and begin < until_ms:
         lost = min((at for at in losses if begin < at < until_ms), default=until_ms)
@@ -215,8 +217,8 @@ def _held(
         begin = min((at for at in gains if lost < at < until_ms), default=None)
 
 
-def _seen(run: Result) -> dict[str, list[tuple[float, str]]]:
-    """What each node told, and when."""
+def _events_by_node(run: Result) -> dict[str, list[tuple[float, str]]]:
+    """Return each node's events as (time in ms, event name)."""
     end = duration_of(run)
     seen: dict[str, list[tuple[float, str]]] = {}
     for event in run.get("events") or ():
@@ -226,9 +228,10 @@ def _seen(run: Result) -> dict[str, list[tuple[float, str]]]:
 
 
 def _deaths(run: Result) -> dict[str, list[Interval]]:
-    """When each node was dead: by a step, or as it was seen to die."""
+    """Return the intervals in which each node was dead, because a step killed it or because it logged its
+    exit."""
     end = duration_of(run)
-    seen = _seen(run)
+    seen = _events_by_node(run)
     found: dict[str, list[Interval]] = {}
     for fault in faults_of(run):
         if STATE_OF.get(fault.action) != DEAD:
@@ -248,7 +251,7 @@ def _deaths(run: Result) -> dict[str, list[Interval]]:
 
 
 def states_of(run: Result) -> dict[str, list[Interval]]:
-    """Each node's lane: intervals without gaps from the beginning to the end of the run."""
+    """Return each node's states as contiguous intervals from the start to the end of the run."""
     end = duration_of(run)
     deaths = _deaths(run)
     marks: dict[str, list[Interval]] = {node: list(deaths.get(node, ())) for _, _, node in nodes_of(run)}
@@ -259,7 +262,7 @@ def states_of(run: Result) -> dict[str, list[Interval]]:
         for node in fault.nodes:
             if node in marks:
                 marks[node].append(Interval(fault.from_ms, fault.until_ms, state, fault.name))
-    for node, events in _seen(run).items():
+    for node, events in _events_by_node(run).items():
         for at, what in events:
             if what in ENGINE_DIED and node in marks:
                 back = (when for when, other in events if other in ENGINE_BOOTED and when > at)

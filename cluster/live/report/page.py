@@ -1,19 +1,18 @@
 """The report: one HTML file with the scenario, its result, and the commands that repeat it.
 
-`write_report(result, path)` takes the JSON of a live run, or of several runs of one scenario under the
-names of their subjects, and writes a page that needs nothing else: no network, no other file. The plots are
-plotly's, whose script is in the page, compressed; the browser unpacks it. The JSON is in the page too,
-unchanged, as `<script type="application/json" id="result">`.
+`write_report(result, path)` takes the JSON of a live run, or of several runs of one scenario keyed by
+subject, and writes a self-contained page. It embeds plotly's script, compressed, and the unchanged JSON as
+`<script type="application/json" id="result">`.
 
-1. Every number is there without a script: in the tables, each in an element with `data-field`, the path of
-   that number in the JSON. The plots add shape, not facts.
-2. Nothing from the result is markup. `report_html.tag` escapes it for the page, `report_sheet.plain` for
-   plotly, `json_for_script` for the embedded JSON, and the page's policy runs no script but its own two.
-3. What is missing from the result is left out or shown as a dash; an interrupted run has a report, too.
+1. Every number is readable without JavaScript: it is in a table, in an element whose `data-field` is the
+   number's path in the JSON. The plots add no facts.
+2. Nothing from the result is interpreted as markup. `html.tag` escapes it for the page, `figure.plain` for
+   plotly and `json_for_script` for the embedded JSON, and the content security policy allows only the page's
+   own two scripts.
+3. Values missing from the result are omitted or shown as a dash, so an interrupted run has a report too.
 
-What it says of one run is in `report_run`, the words and the choice of numbers in `report_text`, the states
-of nodes in `report_lanes`, the figures in `report_plots`; look and behaviour are `page.css` and
-`page.js`.
+The details of one run are in `run_section`, the wording and choice of metrics in `text`, node states in
+`node_states`, and the figures in `plots`. Style and behaviour are in `page.css` and `page.js`.
 """
 
 import base64
@@ -59,13 +58,15 @@ TILES: Final = (
 )
 PERCENTILES: Final = (("p50", "p50"), ("p99", "p99"), ("p999", "p99.9"), ("max", "longest"))
 PHASES: Final = ("reads", "writes", "before", "during", "after")
-FAULT_VIEWS_MAX: Final = 6  # buttons; more of them would be a wall
+FAULT_VIEWS_MAX: Final = 6  # limit on the buttons that zoom to a fault
 VIEW_MARGIN_MS: Final = 700
 
 
 def write_report(result: Mapping[str, Any], path: Path) -> None:
-    """Write the page to `path`; its directory is made if need be. OSError if that fails, ValueError if the
-    result is not JSON."""
+    """Write the HTML report to `path`, creating its directory if needed.
+
+    Raises OSError if writing fails, and ValueError if the result is not valid JSON.
+    """
     text = page(result)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text, encoding="utf-8")
@@ -77,7 +78,8 @@ def page(result: Result) -> str:
 
 
 def document(title: str, body: Html, result: Result, drawn: Mapping[str, Any]) -> str:
-    """A whole page. `drawn`: plotly figures by the id of the place where each goes (see `plot`)."""
+    """Return a complete HTML page. `drawn` maps the ids of placeholders (see `plot`) to their plotly
+    figures."""
     script = part("page.js")
     library = get_plotlyjs()
     slots = {
@@ -92,7 +94,7 @@ def document(title: str, body: Html, result: Result, drawn: Mapping[str, Any]) -
         "script": script,
     }
     text = part("page.html")
-    # One pass from left to right: what is put into one slot is never searched for another.
+    # Substitute in a single pass, so that inserted text is never searched for placeholders.
     pieces = text.split("{{")
     return pieces[0] + "".join(
         slots[name] + rest for name, rest in (piece.split("}}", 1) for piece in pieces[1:])
@@ -105,7 +107,7 @@ def part(name: str) -> str:
 
 @functools.cache
 def packed_library() -> str:
-    """Plotly's own script, less than half as long as it is by itself."""
+    """Return plotly's script, gzipped and base64-encoded, which more than halves its size."""
     return base64.b64encode(gzip.compress(get_plotlyjs().encode(), 9, mtime=0)).decode()
 
 
@@ -118,7 +120,7 @@ def color_rules() -> str:
 
 
 def figures(result: Result) -> dict[str, Any]:
-    """By the id of the place where each is drawn."""
+    """Return the report's plotly figures as JSON, keyed by the id of their placeholder element."""
     runs = runs_of(result)
     found: dict[str, Any] = {}
     if is_comparison(result):
@@ -143,7 +145,7 @@ def page_title(result: Result) -> str:
 def body(result: Result, drawn: Mapping[str, Any]) -> Html:
     runs = runs_of(result)
     comparing = is_comparison(result)
-    # So that the page has its final length before a plot is drawn.
+    # Reserve the plots' heights, so that the layout does not shift when they are drawn.
     heights = {name: int(figure["layout"]["height"]) for name, figure in drawn.items()}
     first = runs[0][1]
     parts = [
@@ -207,7 +209,7 @@ def tiles(run: Result) -> Html:
 
 
 def contrast(runs: Sequence[tuple[str, Result]]) -> Html:
-    """The one number that it is all about, side by side."""
+    """Render one tile per run with its number of lost writes, side by side."""
     found = []
     for subject, run in runs:
         lost = run.get("lost")
@@ -265,7 +267,7 @@ def comparison_section(runs: Sequence[tuple[str, Result]]) -> Html:
 
 
 def numbers_section(run: Result) -> Html:
-    """What the tiles have no room for."""
+    """Render the section with the tables of write gaps, read gaps and throughput."""
     gap_keys = (("p50", "p50"), ("p99", "p99"), ("max", "longest"))
     gap_rows = (("write_gap_ms", "no write, ms"), ("read_gap_ms", "no read, ms"))
     rate_keys = (("before", "before"), ("during", "during"), ("after", "after"))
@@ -283,7 +285,7 @@ def numbers_section(run: Result) -> Html:
 
 
 def grid(head: Sequence[Html], rows: Sequence[Html]) -> Html:
-    """A table whose first column has no title."""
+    """Render a table whose first column has no heading."""
     return tag("table", tag("thead", tag("tr", tag("td"), *head)), tag("tbody", *rows))
 
 
@@ -307,7 +309,7 @@ def matrix(run: Result, rows: Sequence[tuple[str, str]], columns: Sequence[tuple
 
 
 def timeline_section(runs: Sequence[tuple[str, Result]], heights: Mapping[str, int], comparing: bool) -> Html:
-    said = (
+    hint = (
         "On one time axis and one scale. Drag over a plot to look closer, double-click to go back."
         if comparing
         else "Drag over a plot to look closer, double-click to go back."
@@ -315,7 +317,7 @@ def timeline_section(runs: Sequence[tuple[str, Result]], heights: Mapping[str, i
     return tag(
         "section",
         tag("h2", "What happened"),
-        tag("p", said, class_="note"),
+        tag("p", hint, class_="note"),
         views(runs),
         legend(runs, nodes=not comparing),
         plot(
@@ -328,7 +330,7 @@ def timeline_section(runs: Sequence[tuple[str, Result]], heights: Mapping[str, i
 
 
 def views(runs: Sequence[tuple[str, Result]]) -> Html:
-    """Buttons, since dragging needs a mouse."""
+    """Render buttons that zoom the timeline to each fault, for readers who cannot drag with a mouse."""
     end = max(lanes.duration_of(run) for _, run in runs)
     wanted: dict[str, tuple[float, float]] = {"The whole run": (0.0, end)}
     for fault in lanes.faults_of(runs[0][1]):
@@ -415,7 +417,7 @@ def latency_section(
     )
 
 
-# ------------------------------------------------------------------------------------------------- around it
+# ------------------------------------------------------------------ run description and commands to repeat it
 
 
 def what_was_run(runs: Sequence[tuple[str, Result]], comparing: bool) -> Html:

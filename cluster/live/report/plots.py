@@ -1,15 +1,14 @@
 """The plots of a report, as plotly figures built from a result.
 
-`timeline` stacks panels over one time axis: the faults; the operations acknowledged per second; rows for lost
-writes and writes in doubt; one row a shard, its throughput in the colour of the zone that its primary is in;
-one row a node, grouped by zone, with what the node could do. `comparison` sets two runs above each other on
-the same axis and the same scale.
+`timeline` stacks panels over one time axis: the faults; the operations acknowledged per second; lost writes
+and writes in doubt; each shard's throughput, in the colour of its primary's zone; and each node's state,
+grouped by zone. `comparison` stacks two runs on the same axis and scale.
 
-Colour means one thing only: the zone. Everything else is told by shape, pattern or place, so that nothing
-depends on telling two colours apart. `bad` (lost writes) always comes with a cross and a number.
+Colour only identifies the zone. Everything else is shown by shape, pattern or position, so that no
+information depends on distinguishing two colours. `bad` (lost writes) always comes with a cross and a number.
 
-Figures are built in the light palette. The page replaces each colour by its dark twin where the reader wants
-that, so both values of a name stand together in `PALETTE`, and light values are unique.
+Figures are built in the light palette. In dark mode the page replaces each colour with its dark counterpart,
+so `PALETTE` holds both values for each name, and the light values must be unique.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,8 +26,8 @@ from azimuth.cluster.live.report.figure import (
 )
 from azimuth.cluster.live.report.text import name_of, number_text, seconds_text
 
-STEPS_NAMED_MAX: Final = 14  # more names would cover each other
-GAPS_NAMED_MAX: Final = 3  # a shard: the longest, if they are at least half as long as the longest of all
+STEPS_NAMED_MAX: Final = 14  # more labels would overlap
+GAPS_NAMED_MAX: Final = 3  # labels per shard, for gaps at least half as long as the longest of the run
 
 ACTION_PX, PLOT_PX, COUNT_PX, SHARD_PX, NODE_PX = 22, 170, 24, 46, 20
 
@@ -37,7 +36,7 @@ ACTION_PX, PLOT_PX, COUNT_PX, SHARD_PX, NODE_PX = 22, 170, 24, 46, 20
 
 
 def timeline(run: Result) -> go.Figure:
-    """One run in full."""
+    """Plot the full timeline of one run: faults, throughput, lost writes, shards and nodes."""
     sheet = Sheet(lanes.duration_of(run))
     first = add_faults(sheet, run)
     add_throughput(sheet, run, rate_max(run))
@@ -50,7 +49,7 @@ def timeline(run: Result) -> go.Figure:
 
 
 def nodes(run: Result) -> go.Figure:
-    """What the comparison has no room for."""
+    """Plot the faults and node states of one run. The comparison plot omits the node states."""
     sheet = Sheet(lanes.duration_of(run))
     first = last = add_faults(sheet, run)
     if lanes.nodes_of(run):
@@ -60,7 +59,7 @@ def nodes(run: Result) -> go.Figure:
 
 
 def comparison(runs: Sequence[tuple[str, Result]]) -> go.Figure:
-    """Several runs above each other: the same time axis, the same scale, without the nodes."""
+    """Plot several runs above each other, with the same time axis and scale and without node states."""
     sheet = Sheet(max(lanes.duration_of(run) for _, run in runs))
     top = max(rate_max(run) for _, run in runs)
     shard_top = max(shard_rate_max(run) for _, run in runs)
@@ -75,8 +74,8 @@ def comparison(runs: Sequence[tuple[str, Result]]) -> go.Figure:
 
 
 def add_bands(sheet: Sheet, run: Result, first: str, last: str) -> None:
-    """A band for each fault; where there are many, one for each time in which there is any: all of
-    them would be dark."""
+    """Shade the duration of each fault. If there are many faults, merge overlapping ones so that the shading
+    does not get too dark."""
     faults = lanes.faults_of(run)
     if len(faults) <= STEPS_NAMED_MAX:
         sheet.bands += [(fault.from_ms, fault.until_ms, first, last) for fault in faults]
@@ -91,7 +90,7 @@ def add_bands(sheet: Sheet, run: Result, first: str, last: str) -> None:
 
 
 def add_faults(sheet: Sheet, run: Result) -> str:
-    """One row for each kind of action, in the order in which they first occur."""
+    """Add a panel with one row for each kind of fault, in order of first occurrence. Return its y axis."""
     faults = lanes.faults_of(run)
     actions = list(dict.fromkeys(fault.action for fault in faults)) or ["none"]
     row = {action: -number for number, action in enumerate(actions)}
@@ -140,7 +139,7 @@ def fault_hover(fault: lanes.Fault) -> str:
 
 
 def fault_label(fault: lanes.Fault, row: int, axis: str, end_ms: float) -> dict[str, Any]:
-    """Beside its mark, on the side where there is room."""
+    """Return the annotation that names a fault's target, on the side of its marker that has enough space."""
     left = fault.from_ms > 0.72 * end_ms
     return {
         "text": plain(fault.target),
@@ -161,7 +160,7 @@ def per_second(counts: Sequence[float], step_ms: float) -> list[float]:
 
 
 def times(counts: Sequence[float], step_ms: float) -> list[float]:
-    """The beginning of each bucket, in seconds."""
+    """Return the start time of each bucket, in seconds."""
     return [round(number * step_ms / 1000, 3) for number in range(len(counts))]
 
 
@@ -218,7 +217,8 @@ def add_throughput(sheet: Sheet, run: Result, top: float) -> str:
 
 
 def add_counts(sheet: Sheet, run: Result) -> str:
-    """Rows that are empty when all is well, and say so."""
+    """Add a panel that marks lost writes, writes in doubt and other violations, with their counts. Return its
+    y axis."""
     violations = run.get("violations") or ()
     others = [each for each in violations if each.get("kind") != "lost_write"]
     other = [at for each in others for at in each.get("at_ms") or ()]
@@ -242,7 +242,7 @@ def add_counts(sheet: Sheet, run: Result) -> str:
         ticktext=[f"{label} {number_text(count)}" for label, count, *_ in rows],
         range=[0.6 - len(rows), 0.6],
     )
-    for number, (_, _, moments, symbol, color, said) in enumerate(rows):
+    for number, (_, _, moments, symbol, color, hover_text) in enumerate(rows):
         marker: dict[str, Any] = {"symbol": symbol, "size": 8, "color": light(color)}
         if symbol == "circle-open":
             marker["line"] = {"width": 1.5}
@@ -252,7 +252,7 @@ def add_counts(sheet: Sheet, run: Result) -> str:
                 x=[at / 1000 for at in moments],
                 y=[-number] * len(moments),
                 marker=marker,
-                hovertemplate=f"{said} at %{{x:.3f}} s<extra></extra>",
+                hovertemplate=f"{hover_text} at %{{x:.3f}} s<extra></extra>",
                 yaxis=axis,
             )
         )
@@ -292,7 +292,7 @@ def add_shard_area(
     rates = per_second(counts, step_ms)
     heights = [floor + 0.8 * rate / top for rate in rates]
     end = lanes.duration_of(run)
-    # What was acknowledged while no primary was seen is shown all the same.
+    # Also show operations that were acknowledged while no primary was known.
     edges = [0.0, *(edge for each in periods for edge in (each.from_ms, each.until_ms)), end]
     between = zip(edges[::2], edges[1::2], strict=True)
     unknown = [
@@ -321,7 +321,7 @@ def add_shard_area(
                 yaxis=axis,
             )
         )
-    told = [primary_at(periods, number * step_ms) for number in range(len(rates))]
+    primary_labels = [primary_at(periods, number * step_ms) for number in range(len(rates))]
     sheet.traces.append(
         go.Scatter(
             mode="lines",
@@ -329,7 +329,7 @@ def add_shard_area(
             y=heights,
             line={"width": 0, "color": light("muted")},
             customdata=[
-                f"<b>shard {plain(shard)}</b>, {number_text(round(rate))}/s<br>{told[number]}"
+                f"<b>shard {plain(shard)}</b>, {number_text(round(rate))}/s<br>{primary_labels[number]}"
                 for number, rate in enumerate(rates)
             ],
             hovertemplate="%{customdata}<br>%{x:.2f} s<extra></extra>",
@@ -348,7 +348,8 @@ def primary_at(periods: Sequence[lanes.PrimaryPeriod], at_ms: float) -> str:
 def area_under(
     heights: Sequence[float], step_ms: float, floor: float, from_ms: float, until_ms: float
 ) -> tuple[list[float], list[float]]:
-    """The outline of a stepped curve over its floor between two moments."""
+    """Return the x and y coordinates of the polygon between a step curve and `floor`, from `from_ms` to
+    `until_ms`."""
     x = [from_ms / 1000]
     y = [floor]
     for number in range(int(from_ms // step_ms), len(heights)):
@@ -364,7 +365,8 @@ def area_under(
 
 
 def add_gaps(sheet: Sheet, run: Result, shard: str, floor: float, axis: str) -> None:
-    """Every write gap as a bar on the shard's floor, the longest ones with their length."""
+    """Draw each write gap of `shard` as a bar on its baseline, and label the longest ones with their
+    length."""
     gaps = [
         each for each in (run.get("write_gap_ms") or {}).get("each") or () if str(each.get("shard")) == shard
     ]
@@ -406,8 +408,8 @@ def add_gaps(sheet: Sheet, run: Result, shard: str, floor: float, axis: str) -> 
 
 
 def add_elections(sheet: Sheet, run: Result, floors: Mapping[str, float], axis: str) -> None:
-    """Mark elections, promotions and demotions above the shard's curve. A primary covers the election that
-    made it one, if both are so near that they look like one."""
+    """Mark elections, promotions and demotions above each shard's curve. A promotion's marker is drawn over
+    that of its election if they overlap."""
     changes: list[tuple[float, str, str, str, str]] = []  # at_ms, shard, symbol, color, text
     for event in run.get("events") or ():
         what = str(event.get("what", ""))
@@ -481,7 +483,8 @@ def node_bars(
     row: Mapping[str, float],
     axis: str,
 ) -> go.Bar:
-    """All intervals of one state in one zone: a pattern has one colour for all bars of a trace."""
+    """Return one bar trace for all intervals of one state in one zone, because plotly allows one pattern
+    colour per trace."""
     color = light("surface") if state == lanes.DEAD else az_color(run, az, tint=not leads)
     marker: dict[str, Any] = {"color": color, "line": {"width": 0}}
     if state in PATTERNS:

@@ -8,7 +8,7 @@ from azimuth.cluster.live.report.text import Result, name_of, number_text, secon
 
 
 def field(path: str, value: object, class_: str | None = None) -> Html:
-    """A number of the JSON, with the path at which it stands there."""
+    """Render a value from the result, with its JSON path in the `data-field` attribute."""
     return tag("span", number_text(value), data_field=path, class_=class_)
 
 
@@ -20,13 +20,14 @@ def states_seen(runs: Sequence[Result]) -> Iterator[tuple[str, str]]:
 
 
 def drawing(name: str, style: str | None = None) -> Html:
-    """One of the small pictures in the page's file. They say nothing that the text beside them does not."""
+    """Render one of the SVG icons in page.html. Icons are decorative, so they are hidden from screen
+    readers."""
     use = tag("use", href=f"#{name}")
     return tag("svg", use, aria_hidden="true", style=style, class_=f"drawing {name}")
 
 
 def brand(where: str) -> Html:
-    """What stands at the top of each report, and what this one is about."""
+    """Render the logo and name at the top of a report, with `where` as the subtitle."""
     return tag(
         "div",
         drawing("logo"),
@@ -186,7 +187,7 @@ def digest_text(value: object) -> str:
 
 
 def log(run: Result) -> Html:
-    """Everything that happened, in words, in order of time: for readers who do not see the plot."""
+    """Render all steps and events as a chronological table, as a text alternative to the plot."""
     lines: list[tuple[float, str, str]] = []
     for fault in lanes.faults_of(run):
         until = f", until {seconds_text(fault.until_ms)}" if fault.until_ms > fault.from_ms else ""

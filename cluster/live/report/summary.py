@@ -1,6 +1,6 @@
 """Summarizes a run for the terminal: a rich console can print `summary(result)`.
 
-It needs 80 columns and no colour: every verdict is a word, colours only repeat it.
+The summary fits in 80 columns and is readable without colour.
 """
 
 from rich.console import Group, RenderableType
@@ -26,7 +26,8 @@ VIOLATIONS_SHOWN = 5
 
 
 def summary(result: Result) -> RenderableType:
-    """The title, a table, one line of verdict, what was not as expected, and where to look next."""
+    """Return the terminal summary of a result: title, metrics, verdict, failures, and how to repeat the
+    run."""
     parts: list[RenderableType] = [heading(result), table(result), ""]
     found = verdict(result)
     parts.append(Text.assemble((f"{found.word}. ", "bold green" if found.held else "bold red"), found.text))
@@ -65,8 +66,8 @@ def cell(run: Result, measure: Measure) -> Text:
 
 
 def failure_lines(subject: str, run: Result) -> list[RenderableType]:
-    """What is not as expected. Violations of a subject that is meant to break are what the run was for; the
-    table counts them."""
+    """Return lines for a run's unmet expectations and violations. In a comparison, the violations of subjects
+    other than Azimuth are expected and are not listed."""
     before = f"{name_of(subject)}: " if subject else ""
     lines: list[RenderableType] = [Text(f"✕ {before}not met: {what}") for what in unmet(run)]
     found = run.get("violations") or ()

@@ -1,10 +1,10 @@
-"""Formats a result as text, for the page (`report`) and the terminal (`summary`).
+"""Formats a result as text, for the HTML page (`page`) and the terminal (`summary`).
 
-Both show the same verdict and the same table, so they are written once, here, without a word of HTML or of
-colour. A result is the JSON of one live run, or of several runs under the names of their subjects.
+Both show the same verdict and the same table, so these are defined here, without HTML or colour. A result is
+the JSON of one live run, or of several runs keyed by subject.
 
-Numbers are shown as they are in the JSON, with thousands separated and fractions cut to what can be read;
-what is missing or null is a dash, never a zero.
+Numbers are shown with thousands separators and rounded for readability. A missing or null value is shown as a
+dash, never as zero.
 """
 
 import shlex
@@ -22,13 +22,13 @@ NAMES_IN_SENTENCES: Final = {**NAMES, "async": "asynchronous replication"}
 
 @dataclass(frozen=True, slots=True)
 class Measure:
-    """One row of the table of figures."""
+    """One row of the table of metrics."""
 
     label: str
-    path: tuple[str, ...]  # where it stands in a run's JSON
+    path: tuple[str, ...]  # the value's path in a run's JSON
     unit: str = ""
-    bad_above_zero: bool = False  # anything but 0 is what Azimuth exists to prevent
-    opens_group: bool = False  # a little room above it
+    bad_above_zero: bool = False  # a nonzero value violates Azimuth's guarantees
+    opens_group: bool = False  # the row has extra space above it
 
 
 MEASURES: Final = (
@@ -65,7 +65,7 @@ def is_comparison(result: Result) -> bool:
 
 
 def runs_of(result: Result) -> list[tuple[str, Result]]:
-    """Each run with the name of its subject, Azimuth first."""
+    """Return (subject, run) for each run in `result`, with Azimuth first."""
     if not is_comparison(result):
         return [(str(result.get("subject") or "azimuth"), result)]
     known = [name for name in SUBJECTS if isinstance(result.get(name), Mapping)]
@@ -78,7 +78,7 @@ def name_of(subject: str) -> str:
 
 
 def value_at(run: Result, path: Sequence[str]) -> Any:
-    """What stands at `path`, or None where the JSON has nothing there."""
+    """Return the value at `path` in a run's JSON, or None if there is none."""
     value: Any = run
     for key in path:
         if not isinstance(value, Mapping):
@@ -106,7 +106,7 @@ def with_unit(value: object, unit: str) -> str:
 
 
 def seconds_text(at_ms: object) -> str:
-    """A moment of a run, to the millisecond, as all tables and the plots write it."""
+    """Format a time in ms as seconds with three decimals, or as a dash if it is not a number."""
     return f"{at_ms / 1000:.3f} s" if isinstance(at_ms, int | float) else NOTHING
 
 
@@ -157,7 +157,7 @@ def _run_sentence(run: Result) -> str:
 
 
 def repeat_commands(result: Result) -> Iterator[tuple[str, str]]:
-    """The commands that repeat the run, each with a description."""
+    """Yield (description, command) for each command that repeats or explains the run."""
     seen = set()
     _, first = runs_of(result)[0]
     for subject, run in runs_of(result):

@@ -1,7 +1,7 @@
-"""The totals of several runs, for `scenario run` and `docs/scenarios.md`.
+"""The totals of several runs, for `scenario run` and the documentation of scenarios.
 
-One row for each file and subject. The write gaps of all its runs are taken together: how they are spread says
-more than the figures of any run.
+There is one row for each scenario and subject. The write gaps of all its runs are pooled, because their
+distribution is more informative than any single run.
 """
 
 from collections.abc import Sequence
@@ -16,8 +16,8 @@ COUNTS = ("acked", "in_doubt", "lost", "stale_reads")
 
 
 def totals(results: Sequence[Result]) -> list[dict[str, Any]]:
-    """In the order in which files and subjects first appear. A run that ended in an error counts as one that
-    did not hold."""
+    """Return one row of totals for each scenario and subject, in order of first appearance. A run that ended
+    in an error counts as failed."""
     groups: dict[tuple[str, str], list[Result]] = {}
     for result in results:
         for subject, run in runs_of(result):
@@ -48,7 +48,7 @@ def spread(runs: Sequence[Result]) -> dict[str, float | None]:
 
 
 def totals_table(rows: Sequence[dict[str, Any]]) -> Table:
-    """For 80 columns. Gaps are write gaps."""
+    """Render the rows from `totals` as a table that fits in 80 columns. Its gap columns show write gaps."""
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
     table.add_column("")
     for heading in ("runs", "held", "acked", "lost", "gap p50", "p99", "max, ms"):

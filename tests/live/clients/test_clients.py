@@ -94,7 +94,7 @@ def test_an_unexpected_error_is_in_doubt_and_told(caller: MakeCaller, node: Fake
     node.behaviour = lambda command: b"-WRONGTYPE Operation against a key\r\n"
     answer = caller(node.address).call(PUSH)
     assert answer.result is Result.DOUBT
-    assert "WRONGTYPE" in answer.trouble
+    assert "WRONGTYPE" in answer.unexpected_error
     assert len(node.seen) == 1
 
 
@@ -173,7 +173,7 @@ def test_a_transaction_that_may_have_happened_in_part_is_in_doubt_and_told(
     node.behaviour = in_turn(*answers)
     answer = caller(node.address).call(TRANSACTION)
     assert answer.result is Result.DOUBT
-    assert answer.trouble
+    assert answer.unexpected_error
     assert node.count("EXEC") == 1
 
 
