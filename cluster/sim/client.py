@@ -1,21 +1,21 @@
-"""Simulated clients. Each behaves like a usual cluster client, but never retries silently.
+"""Simulated clients. Each behaves like a typical cluster client, but never retries silently.
 
-It knows the seed nodes, guesses each shard's primary, follows `MOVED`, and otherwise sends each operation
-once:
+A client knows the seed nodes, guesses each shard's primary, follows `MOVED`, and otherwise sends each
+operation once:
 
-| what comes back | recorded as |
+| response | recorded as |
 |---|---|
 | a reply | OK |
 | an error in `DEFINITE`, too many redirects, no connection | FAIL: it was never executed |
-| `INDOUBT`, the connection ends or nothing comes in time | DOUBT |
+| `INDOUBT`, a lost connection or a timeout | DOUBT |
 | any other error | a violation: nothing in the workloads may cause one |
 
-A pipeline (sim/workloads/pipelines.py) is never sent again, and the reply to each of its commands is
-recorded.
+A pipeline (sim/workloads/pipelines.py) is never resent, and the reply to each of its commands is recorded.
 
-A connection is TCP: in order, late, in pieces, and when the node's process dies either reset or silent. The
-bytes are RESP both ways, through the product's own parser and front. Where there are users, a connection
-begins with AUTH, and the first operation follows without waiting for the reply.
+Connections behave like TCP: bytes arrive in order, delayed and possibly split. When the node's process dies,
+a connection is either reset or goes silent. Both directions carry RESP through the product's own parser and
+front. If the cluster has users, a connection begins with AUTH, and the first operation follows without
+waiting for the reply.
 """
 
 import random
@@ -41,7 +41,7 @@ LOGIN = pack([b"AUTH", WRITER.encode(), PASSWORD.encode()])
 
 
 class Pending:
-    """One operation that waits for its replies on a connection."""
+    """An operation that is waiting for its replies."""
 
     __slots__ = (
         "came_us",
@@ -60,25 +60,25 @@ class Pending:
         self.op = op
         self.shard = shard
         self.data = data
-        self.replies = replies  # how many replies it causes; the last one counts
-        self.received: list[object] = []  # of a pipeline, where every reply counts
+        self.replies = replies  # number of replies expected; the last one is the result
+        self.received: list[object] = []  # all replies so far; pipelines only
         self.redirects = 0
         self.sent = False
-        self.came_us = 0  # when the node took it out of its socket
+        self.came_us = 0  # when the node read the request from its socket
         self.moved: str | None = None
         self.done = False
 
 
 class Caller(Protocol):
-    """Whose connection it is."""
+    """The client that owns a `Connection`."""
 
     sim: SimCluster
     number: int
 
     def delay(self) -> int: ...
 
-    def judge_leaving(self, machine: Machine, pending: Pending, reply: object) -> None:
-        """At the moment when a reply leaves its node."""
+    def check_outgoing_reply(self, machine: Machine, pending: Pending, reply: object) -> None:
+        """Check a reply against the safety invariants at the instant the node sends it."""
         ...
 
     def on_reply(self, pending: Pending, reply: object) -> None: ...
@@ -86,7 +86,7 @@ class Caller(Protocol):
 
 
 class Connection:
-    """A client's connection to one life of one node: its `ClientTransport`."""
+    """A client's connection to one incarnation of a node. Implements `ClientTransport`."""
 
     def __init__(self, client: Caller, machine: Machine) -> None:
         self._client = client
@@ -95,21 +95,21 @@ class Connection:
         self.process: SimProcess | None = machine.process
         self.open = True
         self.login_failed = False  # the client then closes it after the first operation
-        self.dead = False  # something was lost on the way: a stream has no holes, so nothing passes any more
+        self.dead = False  # data was lost; a TCP stream has no gaps, so nothing more is delivered
         self.expected: deque[Pending | None] = deque()  # None: a reply that is only counted
         self._session: ClientSession | None = None
         self._unsent_login = LOGIN if self._sim.setup.users else b""
         self._awaits_login = self._sim.setup.users
         self._reader = hiredis.Reader()
-        self._there = 0  # order towards the node
-        self._back = 0  # order towards the client
+        self._to_node_us = 0  # time of the latest delivery to the node; keeps order
+        self._to_client_us = 0  # time of the latest delivery to the client
         delay = client.delay()
         if self.process is None or machine.id in self._sim.client_cut:
             self._fail_later(delay)
         else:
-            self._there = self._sim.world.now + delay
-            self.process.at(self._there, self._accept)
-            self._sim.world.at(self._there + 1, self._check_accepted)
+            self._to_node_us = self._sim.world.now + delay
+            self.process.at(self._to_node_us, self._accept)
+            self._sim.world.at(self._to_node_us + 1, self._check_accepted)
 
     def _accept(self) -> None:
         if self.open and self.process is not None and self._session is None:
@@ -136,7 +136,7 @@ class Connection:
         data, self._unsent_login = self._unsent_login + pending.data, b""
         when = self._sim.world.now
         for piece in split_at_random(data, self._sim.config.split_percent, self._sim.split_rng):
-            when = self._there = max(self._there + 1, when + self._client.delay())
+            when = self._to_node_us = max(self._to_node_us + 1, when + self._client.delay())
             if self.process is not None:
                 self.process.at(when, partial(self._arrive, pending, piece))
 
@@ -147,7 +147,7 @@ class Connection:
             self._session.receive(data)
 
     def _read_replies(self, data: bytes) -> list[Any]:
-        """Parses what the node wrote, and leaves out the reply to the login."""
+        """Parse the bytes that the node wrote and return the replies, except the reply to AUTH."""
         self._sim.world.note_bytes(data)
         self._reader.feed(data)
         replies = []
@@ -174,17 +174,17 @@ class Connection:
             if pending is None:
                 self._note_redirect(reply)
             else:
-                self._client.judge_leaving(self.machine, pending, reply)
+                self._client.check_outgoing_reply(self.machine, pending, reply)
                 replies.append((pending, reply))
         self.dead = self.dead or self.machine.id in self._sim.client_cut
         if self.dead:
             return
-        when = max(self._back + 1, self._sim.world.now + self._client.delay())
-        self._back = when
+        when = max(self._to_client_us + 1, self._sim.world.now + self._client.delay())
+        self._to_client_us = when
         self._sim.world.at(when, partial(self._deliver, replies))
 
     def _note_redirect(self, reply: object) -> None:
-        """MULTI or a queued command was answered with an error: EXEC will only say that."""
+        """Remember a MOVED reply to MULTI or a queued command, because EXEC will only report an abort."""
         if isinstance(reply, hiredis.ReplyError):
             following = next(pending for pending in self.expected if pending is not None)
             text = str(reply)
@@ -192,9 +192,9 @@ class Connection:
                 following.moved = text
 
     def close(self) -> None:
-        """As in TCP, the end comes behind the replies."""
-        self._back = max(self._back + 1, self._sim.world.now + self._client.delay())
-        self._sim.world.at(self._back, self._closed)
+        """Close the connection from the node's side, after the replies already sent have arrived."""
+        self._to_client_us = max(self._to_client_us + 1, self._sim.world.now + self._client.delay())
+        self._sim.world.at(self._to_client_us, self._closed)
 
     def pause_reading(self) -> None: ...
     def resume_reading(self) -> None: ...
@@ -206,11 +206,11 @@ class Connection:
         if self.open:
             for pending, reply in replies:
                 self._client.on_reply(pending, reply)
-            if any(self._is_spoiled_by(pending) for pending, _ in replies):
+            if any(self._needs_reconnect_after(pending) for pending, _ in replies):
                 self._closed()
 
-    def _is_spoiled_by(self, pending: Pending) -> bool:
-        """Returns whether the connection has an unknown user or database now that an operation has ended."""
+    def _needs_reconnect_after(self, pending: Pending) -> bool:
+        """Return whether the finished operation left the connection with an unknown user or database."""
         if pending.op.command == PIPELINE:
             return pending.done and (
                 self.login_failed or needs_reconnect(pending.op.argument, pending.received)
@@ -218,13 +218,13 @@ class Connection:
         return self.login_failed
 
     def on_process_ended(self, *, reset: bool) -> None:
-        """The node's process is gone. Its kernel says so, unless the machine is gone as well."""
+        """Handle the end of the node's process. The client is notified only if `reset` is true."""
         self._session = None
         if reset:
             self._sim.world.after(self._client.delay(), self._closed)
 
     def _closed(self) -> None:
-        """The client learns that the connection has ended."""
+        """Close the connection and notify the client."""
         if self.open:
             self.shut()
             self._client.on_closed(self)
@@ -238,45 +238,47 @@ class Connection:
 
 
 class Listener(Connection):
-    """A subscriber for a while, on a connection of its own: what it hears is the reply to LISTEN."""
+    """A temporary subscriber on its own connection. The messages it receives are the result of LISTEN."""
 
     def __init__(self, client: "SimClient", machine: Machine, pending: Pending) -> None:
         super().__init__(client, machine)
         self._listens_for = client
         self._pending = pending
-        self._heard: list[bytes] = []
+        self._messages: list[bytes] = []
         self._sim.world.after(int(LISTEN_S * 1_000_000), self._closed)
         if self.process is not None:
-            self._there += 2  # behind the check whether it was accepted
-            self.process.at(self._there, partial(self._arrive, pending, self._unsent_login + pending.data))
+            self._to_node_us += 2  # after `_check_accepted`
+            self.process.at(
+                self._to_node_us, partial(self._arrive, pending, self._unsent_login + pending.data)
+            )
 
     def write(self, data: bytes) -> None:
         replies = self._read_replies(data)
         self.dead = self.dead or self.machine.id in self._sim.client_cut
         if self.dead or not self.open:
             return
-        self._back = max(self._back + 1, self._sim.world.now + self._client.delay())
-        self._sim.world.at(self._back, partial(self._hear, replies))
+        self._to_client_us = max(self._to_client_us + 1, self._sim.world.now + self._client.delay())
+        self._sim.world.at(self._to_client_us, partial(self._on_pushes, replies))
 
-    def _hear(self, replies: list[Any]) -> None:
+    def _on_pushes(self, replies: list[Any]) -> None:
         for reply in replies if self.open else ():
             if isinstance(reply, hiredis.ReplyError):
                 self._end(Result.FAIL)
             elif reply[0] in MESSAGES:
-                self._heard.append(reply[2])
+                self._messages.append(reply[2])
 
     def _closed(self) -> None:
-        """The time is over, or the connection. What was heard until then was heard."""
+        """Finish the subscription successfully when its time is up or its connection ends."""
         if self.open:
             self._end(Result.OK)
 
     def _end(self, result: Result) -> None:
         self.shut()
-        self._listens_for.end_listening(self._pending, result, self._heard)
+        self._listens_for.end_listening(self._pending, result, self._messages)
 
 
 class SimClient:
-    """Sends operations, keeps what it believes of the cluster, records what it sees."""
+    """A client that sends operations, tracks each shard's presumed primary and records the results."""
 
     def __init__(self, sim: SimCluster, number: int, rng: random.Random) -> None:
         self.sim = sim
@@ -284,7 +286,7 @@ class SimClient:
         self.rng = rng
         self._random = rng.random
         self._delay_us = sim.config.client_delay_us
-        self._believes: dict[ShardId, NodeId] = {}
+        self._presumed_primary: dict[ShardId, NodeId] = {}
         self._connections: dict[NodeId, Connection] = {}
         self.outstanding = 0
         self.timeout_us = sim.config.op_timeout_us
@@ -294,25 +296,25 @@ class SimClient:
         return 50 + int(self._delay_us * self._random() ** 2)
 
     def submit(self, op: Op, shard: ShardId, data: bytes, replies: int = 1) -> None:
-        """Start an operation that is in the history already."""
+        """Send an operation that is already recorded in the history."""
         pending = Pending(op, shard, data, replies)
         self.outstanding += 1
         if op.command == LISTEN:
-            node = self._believes.get(shard) or self._any_node(shard)
+            node = self._presumed_primary.get(shard) or self._any_node(shard)
             Listener(self, self.sim.machines[node], pending)
             return
         self.sim.world.after(self.timeout_us, partial(self._timed_out, pending))
         self._attempt(pending)
 
-    def end_listening(self, pending: Pending, result: Result, heard: list[bytes]) -> None:
-        self._finish(pending, result, heard)
+    def end_listening(self, pending: Pending, result: Result, messages: list[bytes]) -> None:
+        self._finish(pending, result, messages)
 
     def _attempt(self, pending: Pending) -> None:
         if pending.done:
             return
-        node = self._believes.get(pending.shard)
+        node = self._presumed_primary.get(pending.shard)
         if node is None:
-            node = self._believes[pending.shard] = self._any_node(pending.shard)
+            node = self._presumed_primary[pending.shard] = self._any_node(pending.shard)
         connection = self._connections.get(node)
         if connection is None or not connection.open:
             connection = self._connections[node] = Connection(self, self.sim.machines[node])
@@ -339,7 +341,9 @@ class SimClient:
         elif code == "INDOUBT":
             self._finish(pending, Result.DOUBT)
         elif code in DEFINITE or (code == "NOAUTH" and self.sim.setup.users):
-            self._believes[pending.shard] = self._any_node(pending.shard, self._believes.get(pending.shard))
+            self._presumed_primary[pending.shard] = self._any_node(
+                pending.shard, self._presumed_primary.get(pending.shard)
+            )
             self._finish(pending, Result.FAIL)
         else:
             self.sim.on_unexpected_error(pending.op, text)
@@ -350,11 +354,11 @@ class SimClient:
         if isinstance(reply, hiredis.ReplyError) and str(reply).startswith("MOVED"):
             pending.moved = str(reply)
             if node := self.sim.node_at.get(pending.moved.rsplit(" ", 1)[1]):
-                self._believes[pending.shard] = node
+                self._presumed_primary[pending.shard] = node
         if len(pending.received) == pending.replies:
             result = result_of(pending.replies, pending.received)
             if result is Result.FAIL and not pending.moved:
-                self._believes.pop(pending.shard, None)
+                self._presumed_primary.pop(pending.shard, None)
             self._finish(pending, result, pending.received)
 
     def _follow(self, pending: Pending, text: str) -> None:
@@ -365,16 +369,16 @@ class SimClient:
             return
         pending.sent = False  # a redirected command was not executed
         again = pending.redirects > 2
-        self._believes[pending.shard] = node
+        self._presumed_primary[pending.shard] = node
         self.sim.world.after(RETRY_US if again else 0, partial(self._attempt, pending))
 
     def on_closed(self, connection: Connection) -> None:
-        """Whatever was on its way there is in doubt; what was never sent is tried elsewhere."""
+        """Handle a closed connection: mark sent operations as in doubt and retry unsent ones elsewhere."""
         waiting = [each for each in dict.fromkeys(connection.expected) if each is not None and not each.done]
         connection.expected.clear()
-        for shard, node in sorted(self._believes.items()):
+        for shard, node in sorted(self._presumed_primary.items()):
             if node == connection.machine.id:
-                self._believes[shard] = self._any_node(shard, node)
+                self._presumed_primary[shard] = self._any_node(shard, node)
         for pending in waiting:
             if pending.sent:
                 self._finish(pending, Result.DOUBT)
@@ -383,18 +387,18 @@ class SimClient:
 
     def _timed_out(self, pending: Pending) -> None:
         if not pending.done:
-            node = self._believes.get(pending.shard)
+            node = self._presumed_primary.get(pending.shard)
             self._finish(pending, Result.DOUBT if pending.sent else Result.FAIL)
             connection = self._connections.get(node) if node is not None else None
             if connection is not None and connection.open:
-                connection.shut()  # no reply of it will be believed any more
+                connection.shut()  # late replies on this connection must be ignored
                 self.on_closed(connection)
 
     def _finish(self, pending: Pending, result: Result, reply: object = None) -> None:
         pending.done = True
         self.outstanding -= 1
         if self.restless and self._random() < self.restless:
-            self._believes.pop(pending.shard, None)
+            self._presumed_primary.pop(pending.shard, None)
         op = pending.op
         op.result = result
         if result is not Result.DOUBT:
@@ -406,8 +410,8 @@ class SimClient:
             op.reply = self.sim.workload_of(op).understand(op, pending.received)
         self.sim.availability.on_finished(op, pending.shard)
 
-    def judge_leaving(self, machine: Machine, pending: Pending, reply: object) -> None:
-        """At the moment when a reply leaves its node."""
+    def check_outgoing_reply(self, machine: Machine, pending: Pending, reply: object) -> None:
+        """Check a reply against the safety invariants at the instant the node sends it."""
         if isinstance(reply, hiredis.ReplyError):
             return
         if pending.op.command == PIPELINE and not isinstance(reply, int | list):
@@ -429,9 +433,11 @@ class SimClient:
 
 
 class Driver:
-    """A client that draws from one workload, `ops_per_second` on average, at most `depth` at a time.
+    """A load generator that issues one workload's operations through a client.
 
-    A probe goes on when `ops_max` is reached: it asks whether any node serves."""
+    It averages `ops_per_second`, with at most `depth` operations outstanding. A `probe` continues after
+    `ops_max` is reached, because it tests whether any node serves.
+    """
 
     def __init__(
         self,
@@ -458,7 +464,7 @@ class Driver:
 
     @property
     def busy(self) -> bool:
-        """Something that it began has not ended."""
+        """Whether an operation is outstanding."""
         return self._client.outstanding > 0
 
     def _later(self) -> None:

@@ -1,6 +1,6 @@
 """A simulated cluster: its machines, the checks on them, and the history of its clients.
 
-Clients, planned faults and simulated operators act on this. `Simulation` adds the phases of a run.
+Clients, planned faults and simulated operators act on a `SimCluster`. `Simulation` adds the phases of a run.
 """
 
 import random
@@ -39,10 +39,8 @@ class SimCluster(Environment):
         self.machines_in_order = [self.machines[node.id] for node in self.topology.nodes]
         self.spares = [self.machines[node.id] for node in self.spare_specs]
         self.faults = Faults(self, self.machines_in_order)
-        self.replacing: dict[
-            Machine, Machine
-        ] = {}  # under way: the newcomer, and the member that it replaces
-        self.scaling_to: dict[ShardId, int] = {}  # under way: the number of replicas wanted
+        self.replacing: dict[Machine, Machine] = {}  # in progress: new member -> the member it replaces
+        self.scaling_to: dict[ShardId, int] = {}  # in progress: the target number of replicas
         self.node_at = {f"{node.host}:{node.port}": node.id for node in self.all_specs}
         self.shards = [shard.id for shard in self.topology.shards]
         self.tags = find_tags(self.shards, lambda slot: self.topology.shard_of_slot(slot).id)
@@ -58,9 +56,9 @@ class SimCluster(Environment):
         self.availability = Availability(self, lambda shard: self.primary_of(shard) is not None)
         self.workloads: dict[str, Workload] = {}
         self.first_ack_after: dict[ShardId, int] = {}
-        self.cut_off: set[NodeId] = set()  # an unreachable minority
-        self.minority_acked = 0  # what it let out all the same
-        self.acks_from = 1 << 62  # a true time: acknowledgements of operations begun later are noted
+        self.cut_off: set[NodeId] = set()  # the nodes of an isolated minority
+        self.minority_acked = 0  # replies that the minority sent anyway
+        self.acks_from = 1 << 62  # only operations begun from this true time on enter `first_ack_after`
 
     def _make_machine(self, spec: NodeSpec) -> Machine:
         rng = random.Random(f"machine {self.config.seed} {spec.id}")
@@ -69,7 +67,8 @@ class SimCluster(Environment):
         clock = NodeClock(self.world, start_us=start_us, drift_ppm=drift)
         if any(work.kind == "session" for work in self.config.workloads):
             wall_rng = random.Random(f"wall {self.config.seed} {spec.id}")
-            clock.jump_wall(wall_rng.randrange(CLOCKS_APART_US // 2) - start_us)  # as its checker must assume
+            # Within the skew that the session checker assumes
+            clock.jump_wall(wall_rng.randrange(CLOCKS_APART_US // 2) - start_us)
         disk = SimDisk(
             self.world,
             rng,
@@ -87,15 +86,15 @@ class SimCluster(Environment):
 
     # -- members -------------------------------------------------------------------------------------------
 
-    def enlist(self, machine: Machine) -> None:
-        """It belongs to the cluster now, and may be struck as any other."""
+    def add_member(self, machine: Machine) -> None:
+        """Add a machine to the cluster, which makes it a possible target of faults."""
         self.machines_in_order.append(machine)
         self.machines_in_order.sort(key=lambda one: one.id)
         if not machine.spec.journal_only:
             self.serving_nodes[machine.shard].append(machine.id)
 
-    def discharge(self, machine: Machine) -> None:
-        """It does not any more."""
+    def remove_member(self, machine: Machine) -> None:
+        """Remove a machine from the cluster."""
         self.machines_in_order.remove(machine)
         if not machine.spec.journal_only:
             self.serving_nodes[machine.shard].remove(machine.id)
@@ -104,7 +103,7 @@ class SimCluster(Environment):
         return all(self.primary_of(shard.id) is not None for shard in self.topology.shards)
 
     def primaries_of(self, shard: ShardId) -> list[Machine]:
-        """The running nodes that consider themselves the shard's primary."""
+        """Return the running nodes that consider themselves the shard's primary."""
         found = []
         for node_id in self.serving_nodes[shard]:
             machine = self.machines[node_id]
@@ -119,7 +118,7 @@ class SimCluster(Environment):
         return found
 
     def primary_of(self, shard: ShardId) -> Machine | None:
-        """The shard's primary. If two nodes claim the role, the more advanced one."""
+        """Return the shard's primary, or None. If several nodes claim the role, return the most advanced."""
         found = self.primaries_of(shard)
         if len(found) < 2:
             return found[0] if found else None
@@ -159,7 +158,7 @@ class SimCluster(Environment):
 
     def on_acknowledged(self, op: Op, shard: ShardId) -> None:
         if op.workload == "broadcast":
-            return  # any node takes it, whether there is a primary or not
+            return  # any node accepts a broadcast, even without a primary
         self.availability.on_acknowledged(shard)
         if op.began_us >= self.acks_from:
             self.first_ack_after.setdefault(shard, self.world.now)

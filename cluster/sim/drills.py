@@ -1,13 +1,13 @@
-"""Ways to lose an availability zone, as configurations: the same cluster and clients, one fault each.
+"""Drills: run configurations that each lose an availability zone in one specific way.
 
-Random runs say whether a subject breaks; drills say on which occasion, how often, and how much it loses.
-Each is drawn from a seed (which zone, at which instant), everything else is equal: three shards over three
-zones, so every zone holds a primary, and a hundred operations a second of kinds whose losses are counted one
-by one. `run_drill` runs one over many seeds and adds up.
+Random runs show whether a subject breaks. Drills show under which fault, how often, and how much it loses.
+The seed chooses the zone and the instant. The rest is fixed: three shards over three zones, so every zone
+holds a primary, and 100 operations a second from workloads whose lost writes can be counted individually.
+`run_drill` runs one drill over many seeds and sums the results.
 
-The first ones are steps of one stair. A system that acknowledges before it replicates loses what is between
-the two when the primary goes, so how much depends on how long that takes and on what goes with it. A SIGKILL
-alone takes nothing: what a process has sent, its kernel still delivers.
+The first drills increase in severity. A system that acknowledges before it replicates loses the unreplicated
+writes when its primary fails, so the loss depends on the replication lag and on what fails with the primary.
+A SIGKILL alone loses nothing, because the kernel still delivers what the process has sent.
 """
 
 import random
@@ -20,9 +20,9 @@ from azimuth.cluster.sim.workloads.history import Violation
 
 AT_US = 3_000_000
 AWAY_US = 3_000_000
-DYING_US = 150_000  # from the failure of a zone's switches to that of its machines
-SLOW_30_MS = 0.1  # of what the fault `slow` takes as its amount
-BOTH_WAYS = 0.5  # of `isolate`: no message in or out, clients still reach it
+DYING_US = 150_000  # delay between the failure of a zone's switches and of its machines
+SLOW_30_MS = 0.1  # `amount` of the `slow` fault
+BOTH_WAYS = 0.5  # `amount` of `isolate` that cuts both directions and leaves clients connected
 WORKLOADS = (
     WorkloadConfig("list", clients=8, ops_per_second=40.0, keys=4),
     WorkloadConfig("set", clients=8, ops_per_second=30.0, keys=4),
@@ -35,8 +35,8 @@ Faults = Callable[[float, int], tuple[PlannedFault, ...]]
 @dataclass(frozen=True, slots=True)
 class Drill:
     text: str
-    faults: Faults  # of the zone (a `pick`) and the instant
-    load: int = 1  # so many times the hundred operations a second
+    faults: Faults  # builds the faults from the zone (a `pick`) and the time
+    load: int = 1  # multiple of the base rate of 100 operations a second
 
 
 def _kill(az: float, at_us: int) -> tuple[PlannedFault, ...]:
@@ -84,7 +84,7 @@ DRILLS: dict[str, Drill] = {
 def drill_config(name: str, seed: int) -> SimConfig:
     rng = random.Random(f"drill {name} {seed}")
     zone = rng.randrange(3)
-    # A pick below a half names a zone: see `swarm._az_or_one`.
+    # A pick below 0.5 selects a zone: see `swarm._az_or_one`.
     drill = DRILLS[name]
     faults = drill.faults((zone + 0.5) / 6, AT_US + rng.randrange(1_000_000))
     return SimConfig(
@@ -102,12 +102,12 @@ def drill_config(name: str, seed: int) -> SimConfig:
 
 @dataclass(slots=True)
 class DrillResult:
-    """What a subject made of one drill over many seeds."""
+    """The totals of one drill for one subject over many seeds."""
 
     drill: str
     subject: str
     runs: int = 0
-    runs_that_lost: int = 0  # acknowledged writes
+    runs_that_lost: int = 0  # runs that lost acknowledged writes
     runs_with_violations: int = 0  # of any kind
     acked: int = 0
     lost: int = 0

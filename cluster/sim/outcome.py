@@ -9,7 +9,7 @@ from azimuth.cluster.sim.workloads.history import Op, Violation
 
 @dataclass(slots=True)
 class Outcome:
-    """What a run says in the end."""
+    """The violations, statistics and history of a finished run."""
 
     seed: int
     subject: str
@@ -22,14 +22,14 @@ class Outcome:
     failed: int
     lost: int
     stale_reads: int
-    outages_ms: list[int]  # each time that a shard had no primary, to 20 ms, while clients worked
-    unavailable_ms: int  # summed over shards: tenths of seconds in which clients asked in vain
+    outages_ms: list[int]  # each period in which a shard had no primary while clients ran, to 20 ms
+    unavailable_ms: int  # total over all shards of the 100 ms intervals with requests but no success
     faults: list[tuple[int, str]]
     marks: dict[str, int] = field(default_factory=dict)
     messages: int = 0
     events: int = 0
     pending: list[str] = field(default_factory=list)
-    work_began_us: int = 0  # true time from which `faults` count
+    work_began_us: int = 0  # true time to which the times in `faults` are relative
     proof: list[Op] = field(default_factory=list)  # the operations that the violations name
     history: list[Op] = field(default_factory=list)
     topology: Topology | None = None

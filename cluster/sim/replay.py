@@ -1,8 +1,8 @@
-"""A run as a file: the whole configuration as JSON and back.
+"""Replay files: a run's whole configuration as JSON.
 
-A seed repeats a run only while the generator of runs is unchanged; a shrunk run has no seed that draws it at
-all. Both can be kept this way. What is read is checked like any user's file: unknown keys, wrong types and
-impossible values are one line each (ConfigError), never a run that means something else.
+A seed reproduces a run only while the run generator is unchanged, and no seed generates a shrunk run. A
+replay file preserves both. Loading validates the file like any user input: an unknown key, a wrong type or an
+impossible value raises a one-line ConfigError.
 """
 
 import json
@@ -23,12 +23,15 @@ T = TypeVar("T")
 
 
 def dump(config: SimConfig, subject: str) -> str:
-    """JSON, to be read by `load` and by people."""
+    """Return the configuration and the subject's name as readable JSON for `load`."""
     return json.dumps({"format": FORMAT, "subject": subject, "config": asdict(config)}, indent=1) + "\n"
 
 
 def load(text: str, where: str) -> tuple[SimConfig, str]:
-    """Configuration and subject. `where` begins every error: the file's name."""
+    """Parse a replay file and return its configuration and the subject's name.
+
+    Raises ConfigError, prefixed with the file name `where`, if the file is invalid.
+    """
     try:
         value = json.loads(text)
     except (ValueError, RecursionError) as error:
@@ -54,7 +57,7 @@ def _build(kind: type[T], value: object, where: str) -> T:
         return kind(
             **{name: _convert(hints[name], value[name], f"{where}.{name}") for name in hints if name in value}
         )
-    except ConfigError as error:  # of RaftConfig: it does not know where it stands
+    except ConfigError as error:  # RaftConfig's errors do not include the location
         text = str(error)
         raise ConfigError(text if text.startswith(where.partition(":")[0]) else f"{where}: {text}") from None
 
@@ -66,7 +69,7 @@ def _refuse_unknown(value: Mapping[str, object], names: tuple[str, ...], where: 
 
 
 def _convert(hint: Any, value: object, where: str) -> object:
-    """`value` as the type that a field is declared with."""
+    """Convert a JSON value to the type `hint`. Raises ConfigError if the value does not match."""
     hint = getattr(hint, "__supertype__", hint)  # NewType
     origin, inner = get_origin(hint), get_args(hint)
     if is_dataclass(hint):
@@ -94,7 +97,7 @@ _NAMES: Final = {int: "an integer", float: "a number", str: "a string", bool: "t
 
 
 def _check(config: SimConfig, where: str) -> None:
-    """What types do not say."""
+    """Raise ConfigError if a value has the right type but is unknown or out of range."""
     for work in config.workloads:
         if work.kind not in KINDS:
             raise ConfigError(f"{where}: no workload {shown(work.kind)}; there are {', '.join(KINDS)}")

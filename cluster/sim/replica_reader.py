@@ -1,8 +1,9 @@
 """Clients that read from replicas, after `READONLY`.
 
-They are promised less than the history's checkers ask for: a replica lags. But it shows committed data only,
-and two reads on one connection never go back in time, also when the engine was lost and filled again between
-them. So they read what only grows: counters, lists and sets. Their reads are in no history.
+Replicas lag, so these reads have weaker guarantees than the history checkers require and are not part of the
+history. A replica must still return only committed data, and two reads on one connection must never go back
+in time, even if the engine was reloaded between them. To check that, the clients read values that only grow:
+counters, lists and sets.
 """
 
 import random
@@ -28,7 +29,8 @@ SIZES: dict[str, Callable[[object], int]] = {
 
 
 class ReplicaReader:
-    """One after the other, on one connection to one node; a new one when that ends."""
+    """A client that reads sequentially from one node, and reconnects to a random node if the connection
+    ends."""
 
     def __init__(self, sim: SimCluster, number: int) -> None:
         self.sim = sim
@@ -65,12 +67,12 @@ class ReplicaReader:
         self.sim.world.after(self.sim.config.op_timeout_us, partial(self._give_up, self._connection, pending))
 
     def _give_up(self, connection: Connection, pending: Pending) -> None:
-        if not pending.done and connection is self._connection:  # a former one may have lost a reply
+        if not pending.done and connection is self._connection:  # ignore timeouts of earlier connections
             connection.shut()
             self.on_closed(connection)
 
-    def judge_leaving(self, machine: Machine, pending: Pending, reply: object) -> None:
-        """At the moment when a reply leaves its node."""
+    def check_outgoing_reply(self, machine: Machine, pending: Pending, reply: object) -> None:
+        """Check that a reply contains only committed values at the instant the node sends it."""
         if isinstance(reply, hiredis.ReplyError):
             return
         values = self.sim.workload_of(pending.op).values_shown(pending.op, reply)

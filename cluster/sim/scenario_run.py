@@ -1,9 +1,8 @@
-"""Runs a scenario file in the simulator: its steps on the faults of `sim/faults/basic.py`, its expectations
-at the end.
+"""Run a scenario file in the simulator: map its steps to faults, then check its expectations.
 
-The seed draws what the file leaves open: random targets, delays, the order of what happens at once. So one
-file is as many runs as there are seeds. There is no separate liveness phase: a file says itself what is
-healed and when; at its end everything is healed, replicas must agree, and every key is read.
+The seed chooses what the file leaves open: random targets, delays and the order of simultaneous events. There
+is no separate liveness phase, because the file specifies what heals and when. At the end everything is
+healed, the replicas must agree, and every key is read.
 """
 
 import random
@@ -23,11 +22,11 @@ from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.types import NodeId, ShardId
 
 POLL_US = 5_000
-SNAPSHOT_BYTES = 20_000  # a node that has lost its disk recovers only where snapshots are made
+SNAPSHOT_BYTES = 20_000  # a node that lost its disk can recover only if snapshots are enabled
 
 
 def config_of(scenario: files.Scenario, seed: int) -> SimConfig:
-    """What a file and a seed make together."""
+    """Return the run configuration for a scenario and a seed."""
     rng = random.Random(f"scenario {scenario.name} {seed}")
     shards, actions = scenario.cluster.shards, {step.action for step in scenario.steps}
     return SimConfig(
@@ -69,7 +68,7 @@ class ScenarioSimulation(Simulation):
         super()._safety_phase()
 
     def _liveness_phase(self) -> None:
-        """A file's own steps say what heals."""
+        """Skip the liveness phase, because the scenario's steps decide what heals."""
 
     def _outcome(self) -> Outcome:
         outcome = super()._outcome()
@@ -85,13 +84,13 @@ class ScenarioSimulation(Simulation):
         if outcome.subject == "azimuth":
             forgiven = allowed(self.scenario, shown)
             outcome.violations = [item for item in outcome.violations if item.kind not in forgiven]
-        subject: files.Subject = outcome.subject  # type: ignore[assignment]  # its names are the subjects'
+        subject: files.Subject = outcome.subject  # type: ignore[assignment]  # subjects use the same names
         outcome.violations += unmet(self.scenario, subject, shown)
         return outcome
 
 
 class SimScene:
-    """The simulator as a place where steps happen."""
+    """The simulator's implementation of `Scene`, the cluster on which scenario steps act."""
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
@@ -161,9 +160,9 @@ def _restart(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> 
 
 
 def _isolate(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Undo:
-    mend = sim.faults.isolate(machines, step.options.direction, clients=step.options.clients)
+    repair = sim.faults.isolate(machines, step.options.direction, clients=step.options.clients)
     if 2 * len({machine.az for machine in machines}) >= len(sim.config.azs):
-        return mend
+        return repair
     inside = {machine.id for machine in machines}
     is_over = False
 
@@ -175,7 +174,7 @@ def _isolate(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> 
         nonlocal is_over
         is_over = True
         sim.cut_off.difference_update(inside)
-        mend()
+        repair()
 
     sim.world.after(minority_after_us(sim, machines), watch)
 
@@ -183,7 +182,8 @@ def _isolate(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> 
 
 
 def minority_after_us(sim: Simulation, machines: Sequence[Machine]) -> int:
-    """From when on a cut-off minority must be silent: once its leases have ended, each by its own clock."""
+    """Return the delay after which an isolated minority must stop replying, because its leases have
+    expired."""
     leases_us = (machine.clock.true_delay(sim.config.raft.lease_ms * 1000) for machine in machines)
     return max(leases_us, default=0) + 2 * sim.config.delay_max_us
 
@@ -239,7 +239,7 @@ def _hang(sim: Simulation, machine: Machine, step: files.Step) -> object:
 
 
 def _each(act: Callable[[Simulation, Machine, files.Step], Undo]) -> "Act":
-    """Turns an action on one machine into an action on all machines of a target."""
+    """Turn an action on one machine into an action on all machines of a target."""
 
     def act_on_all(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Undo:
         undos = [act(sim, machine, step) for machine in machines]

@@ -1,24 +1,24 @@
-"""Reduces a failing run to the fewest faults and operations that still cause the same violation.
+"""Reduce a failing run to the fewest faults and operations that still cause the same violation.
 
-A run is its `SimConfig` and nothing else, so shrinking is: change the configuration, run it, keep the change
-if the run still fails *in the same way*. What counts as the same way is `sort_of`: the kind of violation
-and, of an exception in a node, the function that raised it. Another assertion is another bug.
+A run is fully determined by its `SimConfig`. The shrinker changes the configuration, runs it, and keeps the
+change if the run still fails in the same way. `sort_of` defines "the same way": the kind of violation and,
+for an exception in a node, the function that raised it.
 
-Passes, in this order, again and again until a whole round changes nothing or `runs_max` runs are spent:
+These passes repeat until a whole round changes nothing or `runs_max` runs are used:
 
-1. **faults**: delta debugging (Zeller and Hildebrandt, 2002). Faults were drawn before the run, so leaving
-   one out moves none of the others.
-2. **operations**: bisection for the least `ops_max`.
-3. **duration**: bisection, to a twentieth.
-4. **workloads**: left out one by one; then one client each, one operation at a time, half as often.
-5. **shards**: as few as will do.
-6. **calm**: a network that loses nothing, clocks that run evenly.
+1. **faults**: delta debugging (Zeller and Hildebrandt, 2002). Faults are drawn before the run, so removing
+   one does not move the others.
+2. **operations**: bisection for the smallest `ops_max`.
+3. **duration**: bisection, to within 5 %.
+4. **workloads**: remove each in turn, then try one client, one outstanding operation and half the rate.
+5. **shards**: as few as possible.
+6. **background faults**: a reliable network and clocks without drift.
 
-Each result is a failing run by itself, and no single fault can be left out of the last one. It need not be
-the smallest of all: later passes may have helped where an earlier one gave up, and bisection supposes that
-what fails with few operations also fails with more. Deterministic: nothing is drawn here.
+Every intermediate result is a failing run, and no single fault can be removed from the last one. That run is
+not necessarily minimal: a later pass may enable an earlier one, and bisection assumes that a run that fails
+with few operations also fails with more. Shrinking is deterministic.
 
-Left out: shrinking within a fault (its length, its target). Reading is served by fewer events, not by rounder
+The duration and target of a fault are not shrunk, because fewer events help a reader more than rounder
 numbers.
 """
 
@@ -44,11 +44,11 @@ _RAISED_IN: Final = re.compile(r"(\w+): .*\((\w+), line \d+\)", re.DOTALL)
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A change that was kept."""
+    """A change to the configuration that preserved the failure."""
 
-    run: int  # it was the so-manieth run
+    run: int  # number of the run that tested the change
     text: str
-    faults: int  # that were left then
+    faults: int  # number of faults remaining
     ops: int
 
 
@@ -58,23 +58,23 @@ OnStep = Callable[[Step, SimConfig], None]
 @dataclass(slots=True)
 class Shrunk:
     config: SimConfig
-    summary: Summary  # of its run
+    summary: Summary  # of the run with `config`
     steps: list[Step] = field(default_factory=list)
     runs: int = 0
     complete: bool = True  # False: `runs_max` was reached
 
 
 def sort_of(violation: Violation) -> str:
-    """Equal for violations that speak of the same bug, as far as their texts tell."""
+    """Return a key that is equal for violations that appear to come from the same bug."""
     if violation.kind in (BUG, INVARIANT):
-        raised = _RAISED_IN.search(violation.text.partition(": ")[2])  # behind the node's name
+        raised = _RAISED_IN.search(violation.text.partition(": ")[2])  # skip the node's name
         if raised is not None:
             return f"{violation.kind} {raised[1]} in {raised[2]}"
     return violation.kind
 
 
 def same_failure(first: Summary) -> Fails:
-    """Whether a run breaks what this one broke first."""
+    """Return a predicate that tests whether a run has the same kind of violation as the first in `first`."""
     wanted = sort_of(first.violations[0])
     return lambda summary: any(sort_of(violation) == wanted for violation in summary.violations)
 
@@ -88,10 +88,11 @@ def shrink(
     on_run: Callable[[int], None] = lambda runs: None,
     on_step: OnStep = lambda step, config: None,
 ) -> Shrunk:
-    """The smallest run that could be found. `subject` makes a fresh one for each run. ConfigError if the run
-    does not fail.
+    """Return the smallest failing run that can be found. Raises ConfigError if `config` does not fail.
 
-    `fails` is by default: the first violation of the whole run is there again."""
+    `subject` creates a fresh subject for each run. By default, `fails` requires the original run's first
+    violation to recur.
+    """
     first = _run(config, subject)
     on_run(1)
     if fails is None and first.ok:
@@ -103,7 +104,7 @@ def shrink(
     try:
         while shrinker.round():
             pass
-    except _Enough:
+    except _RunsExhausted:
         shrinker.best.complete = False
     return shrinker.best
 
@@ -120,8 +121,8 @@ def _halved(work: WorkloadConfig) -> WorkloadConfig:
     return replace(work, ops_per_second=max(OPS_PER_SECOND_MIN, work.ops_per_second / 2))
 
 
-class _Enough(Exception):
-    """All runs are spent."""
+class _RunsExhausted(Exception):
+    """The limit `runs_max` was reached."""
 
 
 class _Shrinker:
@@ -147,22 +148,22 @@ class _Shrinker:
         return self.best.config
 
     def round(self) -> bool:
-        """Every pass once. True if anything became smaller."""
+        """Run every pass once and return whether the configuration shrank."""
         before = len(self.best.steps)
         self._drop_faults()
         self._lower_ops()
         self._shorten()
         self._drop_workloads()
         self._drop_shards()
-        self._calm()
+        self._drop_background_faults()
         return len(self.best.steps) > before
 
     def _keeps_failing(self, config: SimConfig, text: str) -> bool:
-        """Run it; if it still fails it is the best from now on."""
+        """Run `config` and return whether it still fails. If so, keep it as the best result."""
         if config in self._tried:
             return False
         if self.best.runs >= self._runs_max:
-            raise _Enough
+            raise _RunsExhausted
         self._tried.add(config)
         summary = _run(config, self._subject)
         self.best.runs += 1
@@ -203,7 +204,7 @@ class _Shrinker:
         if self._config.ops_max is not None:
             most = min(most, self._config.ops_max)
         while most - least > 1:
-            # none at all first: then there is nothing to search
+            # Try zero operations first, which makes the search unnecessary.
             ops_max = 0 if least < 0 else (most + least) // 2
             if self._keeps_failing(replace(self._config, ops_max=ops_max), f"at most {ops_max} operations"):
                 most = ops_max
@@ -241,7 +242,7 @@ class _Shrinker:
             if self._keeps_failing(replace(self._config, shards=shards), f"{shards} of its shards"):
                 return
 
-    def _calm(self) -> None:
+    def _drop_background_faults(self) -> None:
         for name, text in (
             ("drop_percent", "no message dropped"),
             ("duplicate_percent", "no message doubled"),

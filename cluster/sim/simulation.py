@@ -1,15 +1,15 @@
 """One simulated run: it starts a cluster and clients, injects faults, heals them, and checks the history.
 
-Phases
-1. **boot**: all nodes start; every shard must get a serving primary.
-2. **safety**: clients work, faults happen, invariants are checked after every event.
-3. **liveness**: no new faults; a random quorum of AZs is healed, the rest stays as hostile as it is for good.
-   The healed part must take a write on every shard in time (sim/invariants/deadlines.py).
-4. **healing**: everything is healed; replicas converge, all nodes name the primaries, every key is read once
-   (`Op.final`), the digests are compared.
+Phases:
+1. **boot**: all nodes start, and every shard must get a serving primary.
+2. **safety**: clients run, faults are injected, and invariants are checked after every event.
+3. **liveness**: no new faults begin. A random quorum of AZs is healed, and the others keep their faults.
+   Every shard must accept a write before a deadline (sim/invariants/deadlines.py).
+4. **healing**: everything is healed. Replicas must converge and all nodes must name the right primaries. Then
+   every key is read once (`Op.final`) and the digests are compared.
 
-What is found are `Violation`s: of the checkers, which see only the history; of `Safety`; of liveness; and any
-exception that a node raised, since a node that stops itself with an assertion has found a bug.
+A `Violation` comes from the history checkers, from `Safety`, from a missed liveness deadline, or from an
+exception in a node, because a failed assertion there is a bug.
 """
 
 import random
@@ -50,7 +50,7 @@ NEEDLESS_DOUBT = "needless_doubt"
 
 
 class Broken(Exception):
-    """A violation that ends the run at once: going on would only make noise."""
+    """Raised to end the run after a fatal violation, because further violations would only be noise."""
 
 
 class Simulation(SimCluster):
@@ -90,7 +90,10 @@ class Simulation(SimCluster):
         return self._outcome()
 
     def go(self, duration_us: int, stop: Callable[[], bool] | None = None) -> bool:
-        """Let time pass, at most until `stop()`. True if it stopped."""
+        """Advance time by `duration_us` or until `stop()` is true, and return whether it stopped early.
+
+        Raises Broken after a fatal violation.
+        """
         stopped = self.world.run_until(self.world.now + duration_us, stop)
         if self.world.broken:
             raise Broken
@@ -109,7 +112,7 @@ class Simulation(SimCluster):
             self._create_users()
 
     def _create_users(self) -> None:
-        """Proposes the users at the first shard's primary until every node knows them."""
+        """Propose the users at the first shard's primary until every node knows them."""
 
         def all_know() -> bool:
             nodes = [machine.node for machine in self.machines_in_order]
@@ -139,7 +142,7 @@ class Simulation(SimCluster):
             self.world.at(self._work_began + fault.at_us, lambda number=number: self._begin_fault(number))  # type: ignore[misc]
         self.go(self.config.duration_us)
         self._work_ended = self.world.now
-        self.hostile_for_good = True
+        self.faults_are_permanent = True
 
     def _begin_fault(self, number: int) -> None:
         if not self.accepting or self.world.now > self._work_began + self.config.duration_us:
@@ -148,13 +151,13 @@ class Simulation(SimCluster):
         undo = swarm.apply(self, fault)
 
         def end() -> None:
-            if not self.hostile_for_good:
+            if not self.faults_are_permanent:
                 undo()
 
         self.world.after(fault.duration_us, end)
 
     def _liveness_phase(self) -> None:
-        """Only a quorum is healed. It must serve."""
+        """Heal only a quorum of AZs and check that every shard serves before the deadline."""
         azs = list(self.config.azs)
         damaged = {
             machine.az
@@ -174,8 +177,9 @@ class Simulation(SimCluster):
         healed = [machine for machine in self.machines_in_order if machine.az in quorum]
         finish_upgrades(self, healed)
         self._heal(healed)
-        # Two things that no consensus can see: a leader in the hostile rest that its followers hear and
-        # clients don't, and one whose engine hangs (it is given ten seconds, for a script may take long).
+        # Consensus cannot detect two faults, so they are healed everywhere: a leader that reaches its
+        # followers but not its clients, and a leader whose engine hangs (it gets ten seconds, because a
+        # script may run long).
         self.client_cut.clear()
         for machine in self.machines_in_order:
             machine.kill_at = None  # no more kills: the quorum's leader might die just before the deadline
@@ -188,15 +192,15 @@ class Simulation(SimCluster):
         if not self.drivers:
             return
         client = SimClient(self, self._reader_number, random.Random(f"probe {self.config.seed}"))
-        # A leader in the hostile rest may be slow for good: the probe waits for what comes late.
+        # A leader in an unhealed AZ may stay slow, so the probe waits for late replies.
         client.timeout_us = max(client.timeout_us, PROBE_TIMEOUT_US)
-        client.restless = 0.0  # it would find that node again
+        client.restless = 0.0  # a restless probe would keep returning to that leader
         probe = Driver(client, self._probe_workload(), 50.0, 64, probe=True)
         probe.start()
         installed = self.trace.marks["began_anew"]
         timeout_us = self.config.raft.election_timeout_max_ms * 1000
         self.go(self.network.backlog_us({machine.id for machine in healed}))
-        self.go(timeout_us)  # by then a deposed leader has noticed it
+        self.go(timeout_us)  # long enough for a deposed leader to notice
         served = self.go(serve_deadline_us(self.config) - timeout_us, self._every_shard_serves)
         installing = any(machine.node is not None and machine.node.installing for machine in healed)
         if not served and (installing or self.trace.marks["began_anew"] > installed):
@@ -218,7 +222,7 @@ class Simulation(SimCluster):
         self._fail_liveness(f"{' '.join(shards)} {what} within {ms} ms although a quorum was healed")
 
     def _serves(self, shard: ShardId) -> bool:
-        """Some node has had an entry of its own term committed, and its engine is the primary."""
+        """Return whether the shard has a primary that has committed an entry of its own term."""
         return any(
             machine.node is not None and machine.node.established for machine in self.primaries_of(shard)
         )
@@ -227,7 +231,7 @@ class Simulation(SimCluster):
         return all(self._serves(shard.id) for shard in self.topology.shards)
 
     def _holds_quorums(self, azs: Sequence[str]) -> bool:
-        """Of every shard these AZs hold a majority of the members, and one with an engine among them."""
+        """Return whether `azs` hold a majority of every shard's members, including one with an engine."""
         for shard in self.topology.shards:
             inside = [node for node in shard.nodes if node.az in azs]
             if len(inside) * 2 <= len(shard.nodes) or all(node.journal_only for node in inside):
@@ -242,7 +246,7 @@ class Simulation(SimCluster):
         return len(self.first_ack_after) == len(self.serving_nodes)
 
     def _heal(self, machines: Sequence[Machine]) -> None:
-        """Links among these work, their disks too, they run."""
+        """Repair the links among `machines` and their disks, and start or resume their processes."""
         ids = {machine.id for machine in machines}
         self.network.heal(ids)
         self.client_cut -= ids
@@ -267,7 +271,7 @@ class Simulation(SimCluster):
             driver.stop()
 
     def _converge(self) -> None:
-        if self.config.leaves_no_doubt:  # then what was begun has an end, and has it soon enough to be seen
+        if self.config.leaves_no_doubt:  # let outstanding operations finish, so that none stays in doubt
             self.go(self.config.op_timeout_us, lambda: not any(driver.busy for driver in self.drivers))
         if not self.go(CONVERGE_US, self._settled):
             self._fail_liveness(f"replicas did not converge: {self._positions()}")
@@ -286,7 +290,7 @@ class Simulation(SimCluster):
             self._fail_liveness(text)
 
     def _wrong_redirects(self) -> list[str]:
-        """The nodes that redirect a shard's clients to a node that is not its primary."""
+        """Return the nodes that redirect a shard's clients to a node that is not its primary."""
         if not self.is_azimuth:
             return []
         found = []
@@ -300,7 +304,7 @@ class Simulation(SimCluster):
         return found
 
     def _settled(self) -> bool:
-        # An operator would give up a newcomer that refuses to start.
+        # Wait for replacements, except of a new member that refuses to start: an operator would abandon it.
         if any(not newcomer.corrupt for newcomer in self.replacing):
             return False
         for shard in self.topology.shards:
@@ -318,12 +322,12 @@ class Simulation(SimCluster):
         return True
 
     def _positions(self) -> str:
-        told = []
+        states = []
         for machine in self.machines_in_order:
             node = machine.node
             state = f"{node.position} {'settled' if node.settled else 'not settled'}" if node else "down"
-            told.append(f"{machine.id} {'corrupt' if machine.corrupt else state}")
-        return ", ".join(told)
+            states.append(f"{machine.id} {'corrupt' if machine.corrupt else state}")
+        return ", ".join(states)
 
     def _read_everything(self) -> None:
         reader = SimClient(self, self._reader_number + 1, random.Random(f"reader {self.config.seed}"))
@@ -333,7 +337,8 @@ class Simulation(SimCluster):
             driver = Driver(reader, workload, 1.0, 1)
             wanted += [(driver, request) for request in workload.final_reads()]
         for driver, request in wanted:
-            until_us = self.world.now + READ_BACK_US  # an election takes some where a sync takes half
+            # An election takes seconds if a sync takes half a second
+            until_us = self.world.now + READ_BACK_US
             while self.world.now < until_us:
                 op = driver.issue(request, final=True)
                 self.go(10_000_000, lambda op=op: op.ended_us < 1 << 62 or reader.outstanding == 0)  # type: ignore[misc]
@@ -344,10 +349,11 @@ class Simulation(SimCluster):
                 self._fail_liveness(f"{op.key} cannot be read although everything is healed")
 
     def _compare_digests(self) -> None:
-        """Checks that the replicas of each shard hold the same data at the same offset.
+        """Check that the replicas of each shard hold the same data at the same offset.
 
-        Keys may still expire. The primary's engine is then ahead until the deletion is committed, which takes
-        as long as the disks do. So the comparison is retried until a deadline, not a number of times."""
+        Keys may still expire. The primary's engine is then ahead until the deletion is committed, which
+        depends on the disks. So the comparison is retried until a deadline, not a fixed number of times.
+        """
         deadline_us = self.world.now + CONVERGE_US
         while self.world.now < deadline_us:
             if not self.go(deadline_us - self.world.now, self._settled):
@@ -389,7 +395,7 @@ class Simulation(SimCluster):
                     NEEDLESS_DOUBT, op.key, f"{op.command} is in doubt, and nothing had failed", (op.number,)
                 )
                 for op in self.history
-                if op.result is Result.DOUBT and op.command != LISTEN  # which may last longer than the run
+                if op.result is Result.DOUBT and op.command != LISTEN  # LISTEN may outlast the run
             ]
         self.violations += found
         results = [op.result for op in self.history if not op.final]

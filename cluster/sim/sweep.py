@@ -1,10 +1,10 @@
-"""Parses lists of seeds, runs them, and summarizes each result.
+"""Parse lists of seeds, run them, and summarize each result.
 
-The caller hands out seeds to worker processes, which call `run_summarized`, and gathers `Summary`
-objects. The processes, the progress bar and every wall clock are the caller's (`cli/sim/pool.py`).
+The caller distributes seeds to worker processes, which call `run_summarized`, and collects the `Summary`
+objects. The caller also owns the progress bar and all real clocks (`cli/sim/pool.py`).
 
-A run of which the *simulator* breaks is a failing seed too (`SIMULATOR_ERROR`): it must neither end a sweep
-of ten thousand nor hide in it.
+An exception in the simulator itself makes the seed fail with `SIMULATOR_ERROR`, so that it neither aborts a
+large sweep nor goes unnoticed.
 """
 
 import re
@@ -30,7 +30,7 @@ _PART: Final = re.compile(r"(\d{1,18})(?:\.\.(\d{1,18}))?", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """What a sweep keeps of a run. Small, and everything in it can be pickled."""
+    """The small, picklable part of an `Outcome` that a sweep keeps."""
 
     seed: int
     subject: str
@@ -40,7 +40,7 @@ class Summary:
     virtual_us: int
     acked: int
     lost: int
-    ops: int  # that clients began before the final reads
+    ops: int  # operations that clients began before the final reads
 
     @property
     def ok(self) -> bool:
@@ -51,7 +51,10 @@ class Summary:
 
 
 def parse_seeds(text: str) -> Sequence[int]:
-    """`7`, `1,5,9`, `0..10000` (from 0 to 9999), and these with commas between. ConfigError: one line."""
+    """Parse seeds such as `7`, `1,5,9`, `0..10000` (0 to 9999), or a comma-separated mix of these.
+
+    Raises ConfigError if the text is invalid.
+    """
     parts = [_parse_part(part.strip(), text) for part in text.split(",")]
     if len(parts) == 1:
         return parts[0]
@@ -75,14 +78,14 @@ def _parse_part(part: str, text: str) -> range:
 
 
 def make_subject(name: str) -> Subject:
-    """What is put into the simulator under this name."""
+    """Create the system under test that is registered as `name`."""
     return SUBJECTS[name]()
 
 
 def run_seed(
     seed: int, *, subject: str = "azimuth", scenario: Scenario | None = None, sink: Sink | None = None
 ) -> Outcome:
-    """The run that this seed draws, or of this scenario with this seed."""
+    """Run the configuration that `seed` generates, or `scenario` with that seed."""
     if scenario is None:
         return run_config(swarm.draw_config(seed), subject=subject, sink=sink)
     from azimuth.cluster.sim.scenario_run import run_scenario
@@ -95,7 +98,7 @@ def run_config(config: SimConfig, *, subject: str = "azimuth", sink: Sink | None
 
 
 def run_summarized(seed: int, subject: str = "azimuth", scenario: Scenario | None = None) -> Summary:
-    """What a worker process does."""
+    """Run a seed and return its summary. An exception in the simulator becomes a violation."""
     try:
         return summarize(run_seed(seed, subject=subject, scenario=scenario))
     except Exception as error:
@@ -117,7 +120,7 @@ def summarize(outcome: Outcome) -> Summary:
 
 
 def crashed(seed: int, subject: str, error: Exception) -> Summary:
-    """The simulator itself broke in this run."""
+    """Return the summary of a run in which the simulator itself raised `error`."""
     text = " ".join(f"{type(error).__name__}: {error}".split())
     violation = Violation(SIMULATOR_ERROR, "", text)
     return Summary(seed, subject, (violation,), trace_hash="", unseed=0, virtual_us=0, acked=0, lost=0, ops=0)

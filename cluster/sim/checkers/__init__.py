@@ -1,49 +1,47 @@
 """The checkers decide whether a correct system could have produced the history that clients saw.
 
-They are pure functions over a history (cluster/sim/workloads/history.py); none of them knows how it came
-about. Each workload is designed so that the reply is the witness, which makes checking a sort and a sweep,
-not a search:
+They are pure functions of a history (cluster/sim/workloads/history.py). Each workload is designed so that its
+replies reveal the order of operations, which makes checking a sort and a sweep instead of a search:
 
 | workload | module | needs | cost |
 |---|---|---|---|
-| register | `zones` | unique values | O(n log n) |
-| list | `lists` | unique values; RPUSH returns the length | O(n log n) and once over all reads |
+| register | `register` | unique values | O(n log n) |
+| list | `lists` | unique values; RPUSH returns the length | O(n log n) and one pass over all reads |
 | counter | `counter` | INCR returns the value | O(n log n) |
 | chain | `chain` | unique values; SET … GET returns the old one | O(n log n) for each final read |
-| set | `sets` | unique members, never removed | O(n log n) and once over all reads |
-| transaction | `transactions` | as list, on several keys | O(n log n) and once over all reads |
-| small | `linearizability` | a short history | exponential at worst; bounded, undecided is red |
-| session | `sessions` | as register; wall clocks that agree | O(n log n), see there |
-| leaderboard | `boards` | ZINCRBY returns the score | O(n log n) for each player |
-| stream | `streams` | unique values; XADD returns the id | O(n log n) and once over all reads |
-| geo | `places` | unique members, never moved | O(n log n) and once over all reads |
-| bank | `bank` | a ledger that is written with the accounts | O(n log n) and once over all audits |
+| set | `sets` | unique members, never removed | O(n log n) and one pass over all reads |
+| transaction | `transactions` | as list, on several keys | O(n log n) and one pass over all reads |
+| small | `common.linearizability` | a short history | exponential at worst; bounded, undecided fails |
+| session | `sessions` | as register; wall clocks that agree | O(n log n), see the module |
+| leaderboard | `leaderboard` | ZINCRBY returns the score | O(n log n) for each player |
+| stream | `streams` | unique values; XADD returns the id | O(n log n) and one pass over all reads |
+| geo | `geo` | unique members, never moved | O(n log n) and one pass over all reads |
+| bank | `bank` | a ledger that is written with the accounts | O(n log n) and one pass over all audits |
 | queue | `queues` | unique values | O(n log n) |
 | script | `lists` | a script that numbers what it appends | as list |
-| message, broadcast | `messages` | unique values | O(n log n) for each subscriber |
+| message, broadcast | `pubsub` | unique values | O(n log n) for each subscriber |
 | pipeline | `pipelines` | unique values; the reply to every command | O(n) |
-| effects | `digests` | replicas that stand still | one comparison for each node |
+| effects | `digests` | idle replicas | one comparison for each node |
 
-`ladder` (states that climb by one) and `findings` are what they share; `dependencies` and `graphs` (cycles)
-serve `transactions`.
+`common.monotonic` and `common.findings` are shared. `dependencies` and `common.graphs` find cycles for
+`transactions`.
 
-All are sound: what an order explains is accepted. All but `transactions`, `sessions`, `boards`, `places`,
-`queues`, `messages`, `bank` and `pipelines` are exact, too: what no order explains is refused. (Their modules
-say what they leave out.)
+All checkers are sound: they accept every history that some valid order explains. All except `transactions`,
+`sessions`, `leaderboard`, `geo`, `queues`, `pubsub`, `bank` and `pipelines` are also exact: they reject every
+other history. The inexact modules document what they miss.
 
-Only acknowledged reads count. An acknowledged write happened between its begin and its end;
-one in doubt happened once at any time after its begin, or never, whatever its `reply` and `ended_us` say; a
-failed one never. Times that are equal are concurrent, so a clock that is too coarse hides violations and
-invents none.
+Only acknowledged reads count. An acknowledged write happened between its start and its end. A write in doubt
+happened once at any time after its start, or never, regardless of its `reply` and `ended_us`. A failed write
+never happened. Equal times count as concurrent, so a coarse clock can hide violations but not invent them.
 
-A violation is told once, where it is most plainly visible, and what follows from it is left out as far as
-that can be known: the number of lost writes is the number of acknowledged writes that are gone, and the
-number of stale reads is the number of reads that were stale. Of a register only the newest acknowledged
-value can be lost, once for each final read that lacks it: the older ones would have been overwritten anyway.
-At most 100 violations of a kind are kept for each key.
+Each violation is reported once, where it is most evident, and its consequences are omitted where possible. So
+the number of lost writes is the number of acknowledged writes that are gone, and the number of stale reads is
+the number of reads that were stale. In a register only the newest acknowledged value can be lost, once for
+each final read that lacks it, because older values would have been overwritten anyway. At most 100 violations
+of each kind are kept per key.
 
-Left out: the order that one client's own operations have beyond their times (a client that does not wait is
-two clients), and whether a history is long or contended enough to prove anything; the caller must judge that.
+Not checked: the order of one client's operations beyond their times (a client that does not wait counts as
+two), and whether a history is long or contended enough to prove anything. The caller must judge that.
 """
 
 from collections.abc import Callable, Sequence
@@ -88,11 +86,11 @@ CHECKERS: dict[str, Callable[[str, Sequence[Op]], list[Violation]]] = {
     "pipeline": check_pipelines,
 }
 WHOLE_HISTORY = "transaction"
-NOT_JUDGED = "effects"  # by its replies; `check_digests` judges what it leaves behind
+NOT_JUDGED = "effects"  # its replies are not checked; `check_digests` checks the resulting data
 
 
 def check_history(history: Sequence[Op]) -> list[Violation]:
-    """Every broken promise in a history of any mix of workloads, in an order that depends on nothing else."""
+    """Return all violations in a history of any mix of workloads, in a deterministic order."""
     violations = list(malformed(history))
     for op in history:
         if op.workload not in CHECKERS and op.workload not in (WHOLE_HISTORY, NOT_JUDGED):

@@ -1,16 +1,16 @@
-"""Workload bank: `TRANSFER` is MULTI, `DECRBY from n`, `INCRBY to n`, `RPUSH ledger entry`, EXEC; `AUDIT` is
-MULTI, GET of all accounts, LRANGE, EXEC. An entry is `value:from:to:n`; all accounts start at 0.
+"""The checker for the `bank` workload.
 
-The ledger tells in which order the transfers happened, and with the ledger everything else is known:
+`TRANSFER` is MULTI, `DECRBY from n`, `INCRBY to n`, `RPUSH ledger entry`, EXEC. `AUDIT` is MULTI, GET of all
+accounts, LRANGE, EXEC. An entry is `value:from:to:n`, and all accounts start at 0. The ledger gives the order
+of the transfers, which determines everything else:
 
-1. the ledger is a list (lists.py): every acknowledged transfer stands in it once, at the place that it
-   returned, and places and lengths follow real time;
-2. the balances of an audit are those that come out when its ledger is replayed, so their sum is 0;
-3. the two balances that a transfer returned are those at its place of the ledger.
+1. The ledger is a list (lists.py): every acknowledged transfer appears once, at the position that it
+   returned, and positions and lengths follow real time.
+2. The balances in an audit equal the result of replaying its ledger, so their sum is 0.
+3. The two balances that a transfer returned are those at its position in the ledger.
 
-A bank is a function of its ledger, so this is exact as far as the ledger is known. Left out: balances that
-were returned behind a place which no audit shows and no acknowledged transfer took.
-Cost: O(n log n) and once over every audit.
+The check is exact as far as the ledger is known. It skips balances returned after a position that no audit
+shows and no acknowledged transfer took. Cost: O(n log n) and one pass over every audit.
 """
 
 from collections.abc import Sequence
@@ -24,7 +24,7 @@ Balances = dict[int, int]
 
 
 def check_bank(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """All violations of one bank."""
+    """Return all violations in the operations on one bank."""
     findings = Findings(key)
     ledger: list[Op] = []
     audits: list[tuple[Op, Sequence[object], Sequence[object]]] = []
@@ -39,7 +39,7 @@ def check_bank(key: str, ops: Sequence[Op]) -> list[Violation]:
             if found is not None:
                 audits.append((op, *found))
         else:
-            findings.odd_command(op)
+            findings.invalid_command(op)
     check = ListCheck(key, ledger)
     findings.violations += check.run()
     for op, balances, entries in audits:
@@ -49,7 +49,7 @@ def check_bank(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def parse_entry(entry: object) -> tuple[int, int, int] | None:
-    """(from, to, amount)."""
+    """Parse a ledger entry into (from, to, amount). Returns None if it is malformed."""
     words = entry.split(":") if isinstance(entry, str) else []
     if len(words) != 4 or not all(word.isdecimal() for word in words[1:]):
         return None
@@ -62,20 +62,20 @@ def _as_push(op: Op, findings: Findings) -> Op:
         case [giver, taker, length] if type(giver) is int and type(taker) is int and is_count(length, 1):
             push.reply = length
         case _ if op.result is Result.OK:
-            findings.odd_reply(op)
+            findings.invalid_reply(op)
             push.result = Result.DOUBT
     return push
 
 
 def _audited(op: Op, findings: Findings) -> tuple[Sequence[object], Sequence[object]] | None:
-    """Balances and ledger; None if it was not acknowledged or cannot be."""
+    """Return an audit's balances and ledger, or None if it was not acknowledged or its reply is malformed."""
     if op.result is not Result.OK:
         return None
     match elements(op.reply):
         case [list() | tuple() as balances, list() | tuple() as entries]:
             if balances and all(type(balance) is int for balance in balances):
                 return balances, entries
-    findings.odd_reply(op)
+    findings.invalid_reply(op)
     return None
 
 
@@ -86,7 +86,7 @@ def apply_entry(balances: Balances, entry: tuple[int, int, int]) -> None:
 
 
 def _check_audit(op: Op, balances: Sequence[object], entries: Sequence[object], findings: Findings) -> None:
-    """Rule 2."""
+    """Check that an audit's balances equal the result of replaying its ledger."""
     expected: Balances = {}
     for each in entries:
         entry = parse_entry(each)
@@ -109,7 +109,10 @@ def _check_audit(op: Op, balances: Sequence[object], entries: Sequence[object], 
 
 
 def _check_transfers(check: ListCheck, ops: Sequence[Op], findings: Findings) -> None:
-    """Rule 3, along the longest ledger that was seen, and as far beyond as places were acknowledged."""
+    """Check the balances that each transfer returned against its position in the ledger.
+
+    The ledger is the longest one read, extended by consecutive acknowledged transfers.
+    """
     acked = {op.argument: op for op in ops if op.command == "TRANSFER" and op.result is Result.OK}
     ledger: list[object] = list(check.list)
     beyond = {place: value for value, place in check.acked.items() if value not in check.findings.named}

@@ -1,17 +1,17 @@
-"""Workload chain: `SET k v GET` → the old value, and `GET k`. Values are unique.
+"""The checker for the `chain` workload: `SET k v GET` → the old value, and `GET k`. Values are unique.
 
-An acknowledged operation names the one right before it, so the operations form runs that must stand in the
-history without a gap. A run starts at the first state or at a write in doubt whose value another write
-claims: what that replaced is unknown. The history is linearizable iff
+An acknowledged write *claims* its predecessor by returning that value, so the writes form *runs* that must be
+contiguous in the linearization. A run starts at the initial state, or at a write in doubt whose value another
+write claims, because its own predecessor is unknown. The history is linearizable iff
 
 1. claimed and read values were written by a client, and each is claimed once;
-2. no run is a cycle, and each follows real time, its reads included;
-3. runs can be put one after another, the one from the first state foremost. They are zones (register.py): it
-   is enough that no two of them must each precede the other.
+2. no run is a cycle, and each follows real time, including its reads;
+3. the runs can be ordered, starting with the one from the initial state. Runs are zones (register.py), so it
+   suffices that no two must each precede the other.
 
-A final read shows the end of the history: whatever was acknowledged before it and stands behind it, on
-another branch, or in a run that cannot come before, is lost. Each cause is told once: what is lost or out of
-order is left out of what follows. Cost: O(n log n), times the number of final reads.
+A final read shows the end of the history. A write acknowledged before it is lost if it follows the value
+read, is on another branch, or is in a run that cannot come earlier. Each cause is reported once: lost and
+misordered writes are excluded from later checks. Cost: O(n log n) times the number of final reads.
 """
 
 from collections.abc import Iterator, Sequence
@@ -36,11 +36,11 @@ from azimuth.cluster.sim.workloads.history import (
 class Link:
     """One value in the chain: its write, and the operations that claim or read it."""
 
-    write: Op | None  # None wrote the first value
+    write: Op | None  # None for the initial value
     before: "Link | None" = None
     after: "list[Link]" = field(default_factory=list)
     reads: list[Op] = field(default_factory=list)
-    dropped: bool = False  # lost, or in a cycle: already a finding
+    dropped: bool = False  # already reported, for example as lost or in a cycle
 
     @property
     def began_us(self) -> int:
@@ -52,7 +52,7 @@ class Link:
 
 
 def check_chain(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """All violations on one key."""
+    """Return all violations in the `chain` operations on one key."""
     check = ChainCheck(key, ops)
     check.add_claims()
     check.add_reads()
@@ -64,7 +64,7 @@ def check_chain(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def subtree(link: Link) -> Iterator[Link]:
-    """The link and all that follow it, except what was dropped."""
+    """Yield `link` and all links that follow it, except dropped ones."""
     waiting = [link]
     while waiting:
         link = waiting.pop()
@@ -85,10 +85,11 @@ class ChainCheck:
     # Building the runs.
 
     def find(self, op: Op) -> Link | None:
-        """The link whose value `op` returned, if there can be one."""
+        """Return the link of the value that `op` returned. Reports a violation and returns None if
+        impossible."""
         value = op.reply
         if value is not None and not isinstance(value, str):
-            self.findings.odd_reply(op)
+            self.findings.invalid_reply(op)
             return None
         link = self.links.get(value)
         if link is None or link.write is op:
@@ -111,7 +112,7 @@ class ChainCheck:
     def add_reads(self) -> None:
         for op in self.ops:
             if op.command not in ("SETGET", "GET"):
-                self.findings.odd_command(op)
+                self.findings.invalid_command(op)
             elif op.command == "GET" and op.result is Result.OK:
                 link = self.find(op)
                 if link and op.ended_us < link.began_us:
@@ -122,10 +123,10 @@ class ChainCheck:
                     link.reads.append(op)
 
     def roots(self) -> list[Link]:
-        """Where runs start, and writes that perhaps never were, which do no harm."""
+        """Return the links without a known predecessor: the starts of runs, and harmless writes in doubt."""
         return [link for link in self.links.values() if link.before is None and not link.dropped]
 
-    # Leaving out what is certainly wrong.
+    # Dropping links that are certainly wrong.
 
     def drop_cycles(self) -> None:
         rooted: set[str | None] = set()
@@ -147,7 +148,7 @@ class ChainCheck:
                 one.dropped = True
 
     def drop_lost(self) -> None:
-        """Everything acknowledged that cannot come before the value of a final read."""
+        """Report and drop acknowledged writes that cannot precede the value of a final read."""
         finals = [
             (op, link) for link in self.links.values() for op in link.reads if op.final and not link.dropped
         ]
@@ -183,7 +184,7 @@ class ChainCheck:
                     break
 
     def drop(self, lost: list[Link], final: Op) -> None:
-        """Names acknowledged writes that a final read should show, and leaves out all that follows them."""
+        """Report the writes in `lost` as missing from `final`, and drop them and their successors."""
         for link in lost:
             assert link.write is not None
             text = (
@@ -196,7 +197,7 @@ class ChainCheck:
                 one.dropped = True
 
     def check_forks(self) -> None:
-        """Rule 1. The first branch stays, by the end of its operation."""
+        """Report values that two writes claim, and keep only the branch whose write ended first."""
         for link in list(self.links.values()):
             link.after = [one for one in link.after if not one.dropped]
             link.after.sort(key=lambda one: one.ended_us)
@@ -208,7 +209,7 @@ class ChainCheck:
                 for one in list(subtree(other)):
                     one.dropped = True
 
-    # What is left are runs without branches.
+    # Checking the remaining runs, which have no branches.
 
     def check_runs(self) -> None:
         zones: list[Zone] = []
@@ -224,7 +225,7 @@ class ChainCheck:
             self.findings.add(ORDER, text, *ops)
 
     def check_writes(self, run: list[Link]) -> None:
-        """Each write ends after all that it follows have begun."""
+        """Check that no write in a run ended before one of its predecessors began."""
         latest = run[0]
         for link in run[1:]:
             if link.ended_us < latest.began_us and latest.write and link.write:
@@ -235,7 +236,10 @@ class ChainCheck:
                 latest = link
 
     def check_reads(self, run: list[Link]) -> None:
-        """Each read ends after all before its value have begun, and begins before any after it have ended."""
+        """Check that each read in a run fits real time.
+
+        A read must not end before an earlier write begins, or begin after a newer value was observed.
+        """
         latest = run[0]
         for link in run:
             if link.began_us > latest.began_us and not link.dropped:
@@ -248,7 +252,7 @@ class ChainCheck:
                     )
                     self.findings.add(ORDER, text, op, write)
             link.reads = [op for op in link.reads if op.ended_us >= latest.began_us]
-        newer: Op | None = None  # the first to end of all that stand behind
+        newer: Op | None = None  # the earliest-ending operation that proves a newer value
         for link in reversed(run):
             for op in link.reads:
                 if newer is not None and newer.ended_us < op.began_us:

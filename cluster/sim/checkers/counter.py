@@ -1,9 +1,8 @@
-"""Workload counter: `INCR k` → the new value, `GET k` → the value, from 0.
+"""The checker for the `counter` workload: `INCR k` → the new value, `GET k` → the value, starting at 0.
 
-Every reply is a height (sim/checkers/common/monotonic.py). If two acknowledged increments return the same
-number, one was applied on a state that lacked the other, or was answered twice. A counter cannot tell an
-increment that was applied twice from a failed one that was applied once; both show as a value that no
-operation explains.
+Every reply is a height (common/monotonic.py). If two acknowledged increments return the same number, one was
+applied to a state that lacked the other, or was answered twice. A counter cannot distinguish an increment
+applied twice from a failed one applied once: both appear as a value that no operation explains.
 """
 
 from collections.abc import Sequence
@@ -23,21 +22,21 @@ from azimuth.cluster.sim.workloads.history import (
 
 
 def check_counter(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """All violations on one key: O(n log n)."""
+    """Return all violations in the `counter` operations on one key, in O(n log n)."""
     findings = Findings(key)
     increments: list[Rung] = []
     reads: list[Rung] = []
     doubts: list[Op] = []
     for op in ops:
         if op.command not in ("INCR", "GET"):
-            findings.odd_command(op)
+            findings.invalid_command(op)
             continue
         climbs = op.command == "INCR"
         if op.result is Result.OK and is_count(op.reply, int(climbs)):
             (increments if climbs else reads).append(Rung(op, op.reply, climbs))
             continue
         if op.result is Result.OK:
-            findings.odd_reply(op)
+            findings.invalid_reply(op)
         if climbs and op.result is not Result.FAIL:
             doubts.append(op)
     named = _given_twice(increments, findings)
@@ -56,7 +55,8 @@ def check_counter(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def _given_twice(increments: list[Rung], findings: Findings) -> set[int]:
-    """Increments whose number an earlier one had already got."""
+    """Report increments that returned the same value as an earlier one, and return their operation
+    numbers."""
     owners: dict[int, Op] = {}
     named: set[int] = set()
     for rung in increments:
@@ -69,7 +69,7 @@ def _given_twice(increments: list[Rung], findings: Findings) -> set[int]:
 
 
 def _lost(increments: list[Rung], reads: list[Rung], findings: Findings) -> set[int]:
-    """Final reads that lack acknowledged increments, each of which is named once."""
+    """Report each acknowledged increment that a final read lacks, and return the numbers of those reads."""
     highest_first = sorted(increments, key=lambda rung: -rung.height)
     lost: set[int] = set()
     explained: set[int] = set()
@@ -95,7 +95,7 @@ def _account(increments: list[Rung], reads: list[Rung], doubts: list[Op], findin
     if rung is None:
         return
     made = [one.op for one in increments] + doubts
-    # With no increment that could have been applied twice, it was a failed one or none at all.
+    # If no increment could have been applied twice, the extra one had failed or was never sent.
     kind = DOUBLE_APPLY if any(op.began_us <= rung.ended_us for op in made) else ABORTED_READ
     text = (
         f"#{rung.op.number} returned {rung.height}; with {len(increments)} acknowledged and {len(doubts)} in "

@@ -1,10 +1,10 @@
 """The dependency graph of transactions (transactions.py explains its edges).
 
-Besides a node for each transaction there are nodes that only pass an order on. Real time has one for each
-end: a transaction points to the node of its end, each such node to the next, and the last before a begin to
-the transaction that begins, so n operations cost 2n edges and not n². A key has one for the end of what is
-known: transactions that read all of it come before that node, and pushes with an unknown position come after
-it.
+Besides one node per transaction, the graph has auxiliary nodes that only carry ordering. For real time there
+is one per end time: a transaction points to the node of its end, each such node points to the next, and the
+last one before a transaction's start points to that transaction. So n operations need O(n) edges instead of
+n². Each key has one node for the end of its known prefix: transactions that read the whole prefix precede it,
+and pushes with an unknown position follow it.
 """
 
 from bisect import bisect_left, bisect_right
@@ -16,7 +16,7 @@ from azimuth.cluster.sim.workloads.history import Op, Result
 
 
 class Graph:
-    """What must precede what. The first nodes are the transactions; the others only pass an order on."""
+    """A precedence graph. The first nodes are the transactions, and the others are auxiliary."""
 
     def __init__(self, ops: Sequence[Op]) -> None:
         self.ops = ops
@@ -46,7 +46,7 @@ class Graph:
                 self.add_edge(first + ended - 1, node, "time")
 
     def add_key(self, key: str, check: ListCheck) -> None:
-        """Edges ww, wr and rw. Positions whose writers are not in the graph are skipped."""
+        """Add the ww, wr and rw edges of one key, skipping positions whose writers are not in the graph."""
         known: list[tuple[int, int]] = []  # (position, node)
         unplaced: list[int] = []
         for value, op in check.pushes.items():
@@ -81,7 +81,8 @@ class Graph:
         reads: list[tuple[int, int]],
         unplaced: list[int],
     ) -> None:
-        """These pushes come after every position up to the first one without a known writer."""
+        """Order the pushes with an unknown position after the contiguous prefix of positions with known
+        writers."""
         taken = {check.position(value) for value in check.pushes}
         filled = len(check.list)
         while filled + 1 in taken:

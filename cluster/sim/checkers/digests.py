@@ -1,8 +1,8 @@
-"""Any workload: replicas that have applied the same effects hold the same data.
+"""The digest check for all workloads: replicas that have applied the same effects hold the same data.
 
-A node reports the offset up to which it has applied its shard's effect stream and a digest of its whole
-dataset there. Equal offsets with different digests are a broken promise at any time. At the end, when no
-client writes and all replicas have caught up, the offsets must be equal too, or there was nothing to compare.
+A node reports its applied offset in the shard's effect stream and a digest of its whole data set at that
+offset. Equal offsets with different digests are always a violation. At the end of a run, when no client
+writes and all replicas have caught up, the offsets must be equal too, or nothing would be compared.
 """
 
 from collections.abc import Mapping
@@ -13,17 +13,20 @@ from azimuth.cluster.sim.workloads.history import DIVERGED, Violation
 def check_digests(
     shard: str, digests: Mapping[str, tuple[int, str]], *, at_end: bool = True
 ) -> list[Violation]:
-    """`digests`: node -> (offset, digest). One violation for each offset at which replicas differ."""
+    """Return a violation for each offset at which replicas differ. `digests` maps node to (offset, digest).
+
+    With `at_end`, differing offsets are also a violation.
+    """
     groups: dict[int, dict[str, list[str]]] = {}  # offset -> digest -> nodes
     for node, (offset, digest) in sorted(digests.items()):
         groups.setdefault(offset, {}).setdefault(digest, []).append(node)
     violations: list[Violation] = []
     for offset, holders in sorted(groups.items()):
         if len(holders) > 1:
-            told = " but ".join(
+            details = " but ".join(
                 f"{digest} on {', '.join(nodes)}" for digest, nodes in sorted(holders.items())
             )
-            violations.append(Violation(DIVERGED, shard, f"at offset {offset}: {told}"))
+            violations.append(Violation(DIVERGED, shard, f"at offset {offset}: {details}"))
     if at_end and len(groups) > 1:
         nodes_at = (
             f"{offset} on {', '.join(sorted(node for nodes in holders.values() for node in nodes))}"

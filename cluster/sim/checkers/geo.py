@@ -1,11 +1,12 @@
-"""Workload geo: `GEOADD k lon lat member` → 1, `GEOSEARCH` of all with places, `GEOPOS k member`.
+"""The checker for the `geo` workload: `GEOADD k lon lat member` → 1, `GEOSEARCH` of all, `GEOPOS k member`.
 
-1. The members are a set that only grows (sets.py), of which a search is a read.
-2. Every member is shown where it was put, within the cell of a 52-bit hash.
-3. A position is shown of no member that was not yet added, and of every one that was acknowledged or shown
-   before; what a position proves, a later search shows.
+1. The members form a set that only grows (sets.py), and a search is a read of that set.
+2. Every member is returned at the position where it was added, within one cell of a 52-bit geohash.
+3. GEOPOS returns no member that was not yet added, and every member that was acknowledged or returned before.
+   A later search includes every member that GEOPOS has returned.
 
-1 and 2 are exact. Left out of 3: that a search which shows another member may be younger than its begin.
+Checks 1 and 2 are exact. Check 3 ignores that a search which includes another member may have taken effect
+later than it began.
 """
 
 from collections.abc import Sequence
@@ -15,46 +16,46 @@ from azimuth.cluster.sim.checkers.common.findings import Findings, elements, sho
 from azimuth.cluster.sim.checkers.sets import check_set
 from azimuth.cluster.sim.workloads.history import ABORTED_READ, LOST_WRITE, STALE_READ, Op, Result, Violation
 
-CELL_DEGREES = (6e-6, 3e-6)  # 360 / 2^26 and 170.1 / 2^26, and a little for printing
+CELL_DEGREES = (6e-6, 3e-6)  # 360 / 2^26 and 170.1 / 2^26, plus a margin for formatting
 
 Place = tuple[float, float]
 
 
 def check_geo(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """All violations on one key."""
+    """Return all violations in the `geo` operations on one key."""
     findings = Findings(key)
     put: dict[str, Place] = {}
-    plain: list[Op] = []  # as a set's
+    set_ops: list[Op] = []  # translated for the set checker
     asked: list[Op] = []
     for op in ops:
         match op.command, op.argument:
             case "GEOADD", [str(member), float() as lon, float() as lat]:
                 put.setdefault(member, (lon, lat))
-                plain.append(replace(op, command="SADD", argument=member))
+                set_ops.append(replace(op, command="SADD", argument=member))
             case "GEOSEARCH", None:
                 found = _members(op, findings)
                 result = op.result if found is not None else Result.DOUBT
-                plain.append(replace(op, command="SMEMBERS", result=result, reply=list(found or ())))
+                set_ops.append(replace(op, command="SMEMBERS", result=result, reply=list(found or ())))
             case "GEOPOS", str():
                 asked.append(op)
             case _:
-                findings.odd_command(op)
-    findings.violations += check_set(key, plain)
+                findings.invalid_command(op)
+    findings.violations += check_set(key, set_ops)
     for op in ops:
         if op.command == "GEOSEARCH" and op.result is Result.OK:
             for member, place in (_members(op, None) or {}).items():
                 _check_place(op, member, place, put, findings)
     adds = {
         value: op
-        for value, op in writes_of(plain, "SADD", Findings(key)).items()
+        for value, op in writes_of(set_ops, "SADD", Findings(key)).items()
         if op.result is not Result.FAIL
     }
-    _check_positions(asked, plain, put, adds, findings)
+    _check_positions(asked, set_ops, put, adds, findings)
     return findings.violations
 
 
 def _members(op: Op, findings: Findings | None) -> dict[str, Place] | None:
-    """What a search shows; None if that cannot be."""
+    """Return the members and positions in a search's reply, or None if the reply is malformed."""
     found: dict[str, Place] = {}
     rows = elements(op.reply)
     for row in rows if rows is not None else [None]:
@@ -63,13 +64,13 @@ def _members(op: Op, findings: Findings | None) -> dict[str, Place] | None:
                 found[member] = (lon, lat)
             case _:
                 if findings is not None and op.result is Result.OK:
-                    findings.odd_reply(op)
+                    findings.invalid_reply(op)
                 return None
     return found
 
 
 def _check_place(op: Op, member: str, place: Place, put: dict[str, Place], findings: Findings) -> None:
-    """Rule 2."""
+    """Check that `member` was returned within one geohash cell of where it was added."""
     wanted = put.get(member, place)
     if any(abs(one - other) > cell for one, other, cell in zip(place, wanted, CELL_DEGREES, strict=True)):
         text = f"#{op.number} shows {shown(member)} at {place[0]:f} {place[1]:f}, "
@@ -77,11 +78,11 @@ def _check_place(op: Op, member: str, place: Place, put: dict[str, Place], findi
 
 
 def _check_positions(
-    asked: Sequence[Op], plain: Sequence[Op], put: dict[str, Place], adds: dict[str, Op], findings: Findings
+    asked: Sequence[Op], set_ops: Sequence[Op], put: dict[str, Place], adds: dict[str, Op], findings: Findings
 ) -> None:
-    """Rule 3."""
-    proofs: dict[str, Op] = {}  # member -> what proved it first
-    searches = [op for op in plain if op.command == "SMEMBERS" and op.result is Result.OK]
+    """Check that GEOPOS returns a position exactly for the members that can exist at that time."""
+    proofs: dict[str, Op] = {}  # member -> the first operation that proved it exists
+    searches = [op for op in set_ops if op.command == "SMEMBERS" and op.result is Result.OK]
     positions: list[Op] = []
     for op in asked:
         member = op.argument
@@ -97,7 +98,7 @@ def _check_positions(
                 text = f"#{op.number} shows {shown(member)}, which no client had added"
                 findings.add(ABORTED_READ, text, op, add)
             case _:
-                findings.odd_reply(op)
+                findings.invalid_reply(op)
     shows: list[tuple[int, int, Op, tuple[str, ...]]] = [
         (op.ended_us, op.number, op, (str(op.argument),)) for op in positions
     ]
@@ -126,7 +127,7 @@ def _check_positions(
 def _check_searches(
     searches: Sequence[Op], positions: Sequence[Op], adds: dict[str, Op], findings: Findings
 ) -> None:
-    """What only a position proves: the set's checker does not know it."""
+    """Check that searches include the members proved only by GEOPOS, which the set checker does not see."""
     proofs = sorted(positions, key=lambda op: op.ended_us)
     proved: dict[str, Op] = {}
     at = 0

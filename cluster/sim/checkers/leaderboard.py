@@ -1,12 +1,12 @@
-"""Workload leaderboard: `ZINCRBY k 1 player` → the new score, `ZSCORE`, and `ZRANGE` of all, highest first.
+"""The checker for the `leaderboard` workload: `ZINCRBY k 1 player`, `ZSCORE`, and `ZRANGE` of all players.
 
-1. Each player's score is a counter (counter.py), of which a whole board is a read.
-2. A board stands in order, the highest first, equals by name backwards, each player once.
-3. A board is one moment. If it shows a score, it is not older than the begin of the increment that gave it,
-   so it shows whatever was there before that. And of two boards one is nowhere below the other.
+1. Each player's score is a counter (counter.py), and reading the whole board reads every counter.
+2. A board is sorted by descending score, then by descending name, and lists each player once.
+3. A board is an atomic snapshot. It is no older than the start of any increment that it includes, so it must
+   include everything visible before that. Of any two boards, one has no score below the other's.
 
-1 and 2 are exact. Of 3 it is left out which score an increment in doubt gave; it is asked only of boards on
-which 1 and 2 found nothing, because everything would follow from those. Cost: O(n log n), times the players.
+Checks 1 and 2 are exact. Check 3 ignores which score an increment in doubt produced, and runs only if 1 and 2
+found nothing, because it would repeat their findings. Cost: O(n log n) times the number of players.
 """
 
 from bisect import bisect_right
@@ -24,12 +24,12 @@ Scores = dict[str, int]
 class Board:
     op: Op
     scores: Scores
-    began_us: int  # when it must have begun at the earliest
-    newest: Op | None = None  # the increment that says so, if it isn't the read itself
+    began_us: int  # earliest time at which the read can have taken effect
+    newest: Op | None = None  # the increment that sets that bound, if it is not the read's own start
 
 
 def check_leaderboard(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """All violations on one board; those about one player have `key player` as their key."""
+    """Return all violations on one leaderboard. Those about a single player have the key `key player`."""
     findings = Findings(key)
     boards = [board for op in ops if op.command == "ZRANGE" if (board := _board(op, findings))]
     players: dict[str, list[Op]] = {}
@@ -37,7 +37,7 @@ def check_leaderboard(key: str, ops: Sequence[Op]) -> list[Violation]:
         if op.command in ("ZINCRBY", "ZSCORE") and isinstance(op.argument, str):
             players.setdefault(op.argument, []).append(op)
         elif op.command != "ZRANGE":
-            findings.odd_command(op)
+            findings.invalid_command(op)
     for board in boards:
         for player in board.scores:
             players.setdefault(player, [])
@@ -49,13 +49,13 @@ def check_leaderboard(key: str, ops: Sequence[Op]) -> list[Violation]:
         counted.sort(key=lambda op: (op.began_us, op.number))
         findings.violations += check_counter(f"{key} {player}", counted)
     if not findings.violations:
-        _check_moments(boards, ops, findings)
+        _check_atomic(boards, ops, findings)
         _check_growth(boards, findings)
     return findings.violations
 
 
 def _board(op: Op, findings: Findings) -> Board | None:
-    """Rule 2."""
+    """Parse a ZRANGE reply and check that it is sorted. Returns None if it is unacknowledged or malformed."""
     if op.result is not Result.OK:
         return None
     scores: list[tuple[int, str]] = []
@@ -65,7 +65,7 @@ def _board(op: Op, findings: Findings) -> Board | None:
             case [str(player), score] if is_count(score, 1):
                 scores.append((score, player))
             case _:
-                findings.odd_reply(op)
+                findings.invalid_reply(op)
                 return None
     found = {player: score for score, player in scores}
     if scores != sorted(scores, reverse=True) or len(found) != len(scores):
@@ -73,10 +73,10 @@ def _board(op: Op, findings: Findings) -> Board | None:
     return Board(op, found, op.began_us)
 
 
-def _check_moments(boards: Sequence[Board], ops: Sequence[Op], findings: Findings) -> None:
-    """Rule 3, in the order in which the boards must have begun."""
-    given: dict[str, list[tuple[int, Op]]] = {}  # player -> the scores that increments gave, rising
-    known: list[tuple[int, int, str, int, Op]] = []  # by when, which player had what
+def _check_atomic(boards: Sequence[Board], ops: Sequence[Op], findings: Findings) -> None:
+    """Check that each board includes every score that was visible before its newest increment began."""
+    given: dict[str, list[tuple[int, Op]]] = {}  # player -> (score, increment) pairs
+    known: list[tuple[int, int, str, int, Op]] = []  # (end time, op number, player, score, op)
     for op in ops:
         if op.result is Result.OK and op.command != "ZRANGE" and isinstance(op.argument, str):
             assert type(op.reply) is int
@@ -114,7 +114,7 @@ def _check_moments(boards: Sequence[Board], ops: Sequence[Op], findings: Finding
 
 
 def _latest(scores: list[tuple[int, Op]]) -> tuple[list[int], list[Op]]:
-    """For each score the increment at most so high that began last."""
+    """Return the sorted scores and, for each, the latest-starting increment up to that score."""
     scores.sort(key=lambda one: one[0])
     begins: list[Op] = []
     for _, op in scores:
@@ -123,7 +123,7 @@ def _latest(scores: list[tuple[int, Op]]) -> tuple[list[int], list[Op]]:
 
 
 def _check_growth(boards: Sequence[Board], findings: Findings) -> None:
-    """Rule 3: in the order of their sums each board is nowhere below the one before."""
+    """Check that, with boards ordered by total score, no player's score decreases from one to the next."""
     smaller: Board | None = None
     for board in sorted(boards, key=lambda board: (sum(board.scores.values()), board.op.number)):
         if smaller is not None:

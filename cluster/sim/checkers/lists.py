@@ -1,12 +1,12 @@
-"""Workload list: `RPUSH k v` → the length after it, `LRANGE k` → all values. Values are unique.
+"""The checker for the `list` workload: `RPUSH k v` → the new length, `LRANGE k` → all values.
 
-A list only grows, so there is one list of which every read is a prefix: the longest read is taken for it. The
-value whose push returned n stands at position n in every read that is long enough. What is left is a question
-of heights (sim/checkers/common/monotonic.py): lengths follow real time, and the unexplained positions can be
-given to pushes in doubt. Cost: O(n log n) and once over every read.
+Values are unique and a list only grows, so every read must be a prefix of the longest read. The value whose
+push returned n is at position n in every read that is long enough. The rest is a check of heights
+(common/monotonic.py): lengths follow real time, and unexplained positions must be attributable to pushes in
+doubt. Cost: O(n log n) and one pass over every read.
 
-A read that disagrees with the longest one is a finding by itself and is not asked about lengths, because
-after a fork of the history everything would follow from it. Nor is a push that is lost or out of place.
+A read that disagrees with the longest one is reported and then excluded from the length checks, because a
+forked history would fail them all. So is a push that is lost or misplaced.
 """
 
 from collections.abc import Iterator, Sequence
@@ -30,21 +30,21 @@ from azimuth.cluster.sim.workloads.history import (
 class Read:
     op: Op
     values: Sequence[object]
-    agrees: bool = True  # with the longest
+    agrees: bool = True  # is a prefix of the longest read
 
 
 def check_list(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """All violations on one key."""
+    """Return all violations in the `list` operations on one key."""
     return ListCheck(key, ops).run()
 
 
 def longest(reads: Sequence[Read]) -> Read | None:
-    """The first of the longest reads."""
+    """Return the earliest of the longest reads, or None if there are no reads."""
     return max(reads, key=lambda read: (len(read.values), -read.op.number), default=None)
 
 
 def reads_of(ops: Sequence[Op]) -> Iterator[Read]:
-    """Every acknowledged read with a reply that can be one."""
+    """Yield every acknowledged LRANGE with a well-formed reply."""
     for op in ops:
         if op.command == "LRANGE" and op.result is Result.OK:
             values = elements(op.reply)
@@ -53,7 +53,7 @@ def reads_of(ops: Sequence[Op]) -> Iterator[Read]:
 
 
 class ListCheck:
-    """One key's evidence, and what has already been found about each value."""
+    """The check of one list key: its pushes, its reads, and the findings so far."""
 
     def __init__(self, key: str, ops: Sequence[Op]) -> None:
         self.findings = Findings(key)
@@ -67,7 +67,7 @@ class ListCheck:
         self.kept = {
             value for read in self.reads if read.op.final for value in read.values if isinstance(value, str)
         }
-        self.faulty: set[int] = set()  # final reads in which something acknowledged is missing
+        self.faulty: set[int] = set()  # final reads that lack an acknowledged value
         for value, op in self.pushes.items():
             if op.result is Result.OK and is_count(op.reply, 1):
                 self.acked[value] = op.reply
@@ -87,15 +87,16 @@ class ListCheck:
     def check_replies(self) -> None:
         for op in self.ops:
             if op.command not in ("RPUSH", "LRANGE"):
-                self.findings.odd_command(op)
+                self.findings.invalid_command(op)
             elif op.result is Result.OK:
                 odd = elements(op.reply) is None if op.command == "LRANGE" else not is_count(op.reply, 1)
                 if odd:
-                    self.findings.odd_reply(op)
+                    self.findings.invalid_reply(op)
 
     def check_agreement(self) -> None:
-        """Every read is a beginning of the longest. The same deviation in many reads counts once."""
-        best, told = self.longest, set[str]()
+        """Check that every read is a prefix of the longest. A deviation shared by many reads is reported
+        once."""
+        best, reported = self.longest, set[str]()
         for read in self.reads:
             if best is None or list(read.values) == list(best.values[: len(read.values)]):
                 continue
@@ -103,13 +104,13 @@ class ListCheck:
             pairs = zip(read.values, best.values, strict=False)
             at = next(place for place, (one, other) in enumerate(pairs) if one != other)
             here, there = shown(read.values[at]), shown(best.values[at])
-            if f"{at} {here}" not in told:
-                told.add(f"{at} {here}")
+            if f"{at} {here}" not in reported:
+                reported.add(f"{at} {here}")
                 text = f"position {at + 1} is {here} in #{read.op.number}, {there} in #{best.op.number}"
                 self.findings.add(ORDER, text, read.op, best.op)
 
     def check_final(self) -> None:
-        """Whatever was acknowledged before a final read stands in it."""
+        """Check that a final read contains every value that was acknowledged before it began."""
         for read in self.reads:
             if not read.op.final:
                 continue
@@ -124,7 +125,7 @@ class ListCheck:
                     self.findings.name(value, LOST_WRITE, text, op, read.op)
 
     def check_elements(self, view: Read) -> None:
-        """Only values that a client pushed, each once."""
+        """Check that a read contains only values that a client pushed without failing, each once."""
         places: dict[str, int] = {}
         for place, value in enumerate(view.values, 1):
             if not isinstance(value, str) or value not in self.pushes:
@@ -143,7 +144,8 @@ class ListCheck:
             places[value] = place
 
     def check_positions(self, view: Read) -> None:
-        """An acknowledged value stands where its push said, if the read is long enough."""
+        """Check that each acknowledged value is at the position its push returned, if the read is long
+        enough."""
         places: dict[str, int] = {}
         for place, value in enumerate(view.values, 1):
             if isinstance(value, str):
@@ -159,7 +161,7 @@ class ListCheck:
                     f"{shown(value)} of #{op.number} was acknowledged at {position}, where "
                     f"{shown(view.values[position - 1])} stands in #{view.op.number}"
                 )
-                if view.agrees:  # otherwise it may stand there in the longest, and the deviation is told
+                if view.agrees:  # otherwise the deviation is already reported, and the longest may be right
                     late = op.ended_us < view.op.began_us and value not in self.kept
                     self.findings.name(value, LOST_WRITE if late else ORDER, text, op, view.op)
 
@@ -173,7 +175,7 @@ class ListCheck:
                 self.findings.name(value, ORDER, text, one, other)
 
     def check_lengths(self) -> None:
-        """Lengths follow real time, and a push can explain every position."""
+        """Check that lengths follow real time, and that some push can explain every position."""
         rungs = [Rung(read.op, len(read.values), climbs=False) for read in self.reads if read.agrees]
         for value, op in self.pushes.items():
             height = self.position(value)
@@ -181,7 +183,7 @@ class ListCheck:
                 rungs.append(Rung(op, height, climbs=True))
         for high, low in falls(rungs):
             before = f"but #{high.op.number} had seen length {high.height}"
-            if low.climbs and not high.climbs:  # the read agrees with the list, in which the value stands
+            if low.climbs and not high.climbs:  # the read is a prefix of the list that holds the value
                 text = f"#{high.op.number} shows {shown(low.op.argument)} before #{low.op.number} pushed it"
                 self.findings.add(ABORTED_READ, text, high.op, low.op)
             elif low.climbs:
@@ -201,5 +203,5 @@ class ListCheck:
             self.findings.add(DOUBLE_APPLY, text, rung.op)
 
     def position(self, value: str) -> int | None:
-        """Where a value stands; None if that is unknown or in doubt."""
+        """Return the position of `value`, or None if it is unknown or the value was already reported."""
         return None if value in self.findings.named else self.acked.get(value, self.places.get(value))

@@ -1,15 +1,15 @@
-"""Checks the `pipeline` workload (cluster/sim/workloads/pipelines.py): only what a client meant may be
-executed.
+"""The checker for the `pipeline` workload: only what a client intended may be executed.
 
-The commands and replies of a pipeline decide for each value whether it must be in the final list, may be, or
-must not be. The state that counts is the one that the client asked for, whatever the reply to that was:
+The commands and replies of a pipeline (cluster/sim/workloads/pipelines.py) decide for each value whether it
+must, may or must not be in the final list. The connection state that counts is the one that the client
+requested, regardless of the reply:
 
 1. A command with a definite error is not executed. Neither is a transaction whose EXEC got one, or null.
 2. Nothing in the data of an oversized command is executed, and the command itself is refused.
 3. A transaction is executed whole or not at all. It is not executed if one of its commands was refused, if
    its WATCH was refused, or if the client itself changed the watched key.
-4. A write goes to the database of the last SELECT, and is not executed after AUTH as a user that may not.
-5. An acknowledged value is at the position that its reply names. No value is there twice.
+4. A write goes to the database of the last SELECT, and is not executed after AUTH as a read-only user.
+5. An acknowledged value is at the position that its reply names. No value appears twice.
 6. A user is denied nothing that the user may do.
 
 Without a final read of the key only the replies are checked.
@@ -36,9 +36,9 @@ from azimuth.cluster.sim.workloads.users import READER
 
 WRONG_REPLY = "wrong_reply"
 WRONG_DATABASE = "wrong_database"
-_UNANSWERED = IN_DOUBT  # a reply that never came says as little
+_UNANSWERED = IN_DOUBT  # a missing reply counts as in doubt
 _ALWAYS_POSSIBLE = {f"-{code}" for code in (*DEFINITE, "INDOUBT", "MOVED", "BUSY", "OOM")}
-_LOGIN_ERRORS = ("-WRONGPASS", "-NOAUTH")  # of a node that has restarted and not yet read the users
+_LOGIN_ERRORS = ("-WRONGPASS", "-NOAUTH")  # from a restarted node that has not yet loaded the users
 
 
 @dataclass(slots=True)
@@ -60,7 +60,7 @@ class _Unit:
 
 
 def check_pipelines(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """Returns the violations among the pipelines on one key."""
+    """Return the violations among the pipelines on one key."""
     findings = Findings(key)
     final: dict[int, tuple[Op, Sequence[str]]] = {}  # by database
     for op in ops:
@@ -84,7 +84,7 @@ def check_pipelines(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def _steps(op: Op) -> Iterator[tuple[str, str, object, int]]:
-    """Yields the name, argument and reply of each command, and the database that it is meant for."""
+    """Yield the name, argument and reply of each command, and the database that it is meant for."""
     steps: Any = op.argument
     database = 0
     replies = op.reply if isinstance(op.reply, list) else []
@@ -94,7 +94,7 @@ def _steps(op: Op) -> Iterator[tuple[str, str, object, int]]:
 
 
 def _check_errors(op: Op, findings: Findings) -> None:
-    """Reports errors that nothing in the pipeline explains, and oversized commands that got none."""
+    """Report errors that nothing in the pipeline explains, and oversized commands that got no error."""
     is_reader = has_failed = False
     for name, argument, reply, _ in _steps(op):
         is_reader = argument == READER if name == "AUTH" else is_reader
@@ -114,7 +114,8 @@ def _check_errors(op: Op, findings: Findings) -> None:
 
 
 def _units(op: Op) -> Iterator[_Unit]:
-    """Yields what a pipeline appends, each with the reason why it must not, if there is one."""
+    """Yield the atomic units that a pipeline appends, each with the reason it must not be executed, if
+    any."""
     denied = watch_broken = ""
     is_watching = False
     transaction: _Unit | None = None
@@ -152,14 +153,14 @@ def _units(op: Op) -> Iterator[_Unit]:
 
 
 def _may_follow(unit: _Unit, read: Op) -> bool:
-    """Returns whether an acknowledged unit may have been executed after a final read."""
+    """Return whether an acknowledged unit may have been executed after a final read."""
     length = max(len(reply) for _, _, reply, _ in _steps(read) if isinstance(reply, list))
     first = unit.positions[0]
     return unit.op.ended_us >= read.began_us and is_count(first, length + 1)
 
 
 def _check_unit(unit: _Unit, found: list[list[tuple[int, int]]], read: Op | None, findings: Findings) -> None:
-    """Compares a unit with the places at which its values were `found` by the final reads."""
+    """Compare a unit with the places at which its values were `found` by the final reads."""
     op, values = unit.op, " ".join(unit.values)
     if unit.forbidden:
         if any(found) or unit.positions:

@@ -1,15 +1,15 @@
-"""Workloads message and broadcast.
+"""The checkers for the `message` and `broadcast` workloads.
 
-`PUBLISH channel v` → how many heard it, `LISTEN` → what one subscriber heard in a while.
+`PUBLISH channel v` → the number of receivers, `LISTEN` → the messages that one subscriber received.
 
-Pub/sub promises little, in Redis and here: a message reaches a subscriber once or not at all. So only
+As in Redis, pub/sub delivers at most once, so there are only three checks:
 
-1. no subscriber receives a message that was never published, failed, or was published only later;
-2. no subscriber hears a message twice;
-3. of two messages one after the other no subscriber hears the second first. Of a broadcast that is not
-   promised: what was said at different nodes takes different ways.
+1. No subscriber receives a message that was never published, failed, or was published only later.
+2. No subscriber receives a message twice.
+3. Messages published one after the other are received in that order. This does not hold for broadcasts,
+   because messages published at different nodes take different paths.
 
-A publication in doubt may be heard. Cost: O(n log n) for each subscriber.
+A message whose publication is in doubt may be received. Cost: O(n log n) for each subscriber.
 """
 
 from collections.abc import Sequence
@@ -19,12 +19,12 @@ from azimuth.cluster.sim.workloads.history import ABORTED_READ, DOUBLE_APPLY, OR
 
 
 def check_message(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """All violations on one sharded channel."""
+    """Return all violations on one sharded channel."""
     return _check(key, ops, ordered=True)
 
 
 def check_broadcast(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """All violations on one channel of the whole cluster."""
+    """Return all violations on one cluster-wide channel."""
     return _check(key, ops, ordered=False)
 
 
@@ -33,23 +33,23 @@ def _check(key: str, ops: Sequence[Op], *, ordered: bool) -> list[Violation]:
     published = writes_of(ops, "PUBLISH", findings)
     for op in ops:
         if op.command not in ("PUBLISH", "LISTEN"):
-            findings.odd_command(op)
+            findings.invalid_command(op)
         elif op.result is Result.OK and op.command == "PUBLISH":
             if not is_count(op.reply, 0):
-                findings.odd_reply(op)
+                findings.invalid_reply(op)
         elif op.result is Result.OK:
-            _check_heard(op, published, findings, ordered)
+            _check_received(op, published, findings, ordered)
     return findings.violations
 
 
-def _check_heard(op: Op, published: dict[str, Op], findings: Findings, ordered: bool) -> None:
-    heard = elements(op.reply)
-    if heard is None:
-        findings.odd_reply(op)
+def _check_received(op: Op, published: dict[str, Op], findings: Findings, ordered: bool) -> None:
+    received = elements(op.reply)
+    if received is None:
+        findings.invalid_reply(op)
         return
     known: dict[str, Op] = {}
-    latest: Op | None = None  # of those heard so far, the one that began last
-    for value in heard:
+    latest: Op | None = None  # the latest-starting publication received so far
+    for value in received:
         source = published.get(value) if isinstance(value, str) else None
         if source is None or source.result is Result.FAIL or source.began_us > op.ended_us:
             why = "which no client had published"

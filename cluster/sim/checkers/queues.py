@@ -1,15 +1,15 @@
-"""Workload queue: `RPUSH k v` → the length, `BLPOP k` → a value or, when the time is over, nothing. Values
-are unique; the remaining values are read in the end (`REST`), when some operations may still be under way.
+"""The checker for the `queue` workload: `RPUSH k v` → the length, `BLPOP k` → a value, or null on timeout.
 
-Each value goes to one worker. So
+Values are unique. The remaining values are read at the end (`REST`), when some operations may still be in
+flight. Each value goes to one worker:
 
-1. no client takes, or finds at the end, a value that was never pushed, failed, or was pushed only later;
-2. no value is taken twice, and none is still there after it was taken;
-3. what was acknowledged is taken, or there in the end. A take in doubt may have had one value, and no more;
-4. first in, first out: of two pushes one after the other the second is not taken before the first;
-5. a client gets nothing only from an empty queue: no value was in it during the whole operation.
+1. No client takes, or finds at the end, a value that was never pushed, failed, or was pushed only later.
+2. No value is taken twice, or is still there after it was taken.
+3. Every acknowledged value is taken or remains at the end. Each take in doubt may account for one value.
+4. Of two values pushed one after the other, the second is not taken before the first.
+5. A take returns null only if no value was in the queue during the whole operation.
 
-Sound, not exact: 4 and 5 look at pairs only. Cost: O(n log n).
+The check is sound but not exact, because 4 and 5 only consider pairs. Cost: O(n log n).
 """
 
 from collections.abc import Sequence
@@ -30,28 +30,28 @@ from azimuth.cluster.sim.workloads.history import (
 
 @dataclass(slots=True, eq=False)
 class Item:
-    """A value that a client took, or that is still there."""
+    """A value that a client took, or that remained in the queue at the end."""
 
     push: Op
     take: Op
 
     @property
     def gone_from_us(self) -> int:
-        """Until then it was there for certain, if its push had ended."""
+        """The earliest time at which the value may have left the queue."""
         return self.take.began_us
 
 
 def check_queue(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """All violations on one key."""
+    """Return all violations in the `queue` operations on one key."""
     findings = Findings(key)
     pushes = writes_of(ops, "PUSH", findings)
     items: dict[str, Item] = {}
     for op in ops:
         if op.command not in ("PUSH", "TAKE", "REST"):
-            findings.odd_command(op)
+            findings.invalid_command(op)
         elif op.result is Result.OK and op.command == "PUSH":
             if not is_count(op.reply, 1):
-                findings.odd_reply(op)
+                findings.invalid_reply(op)
         elif op.result is Result.OK:
             for value in _values(op, findings):
                 _note(value, op, pushes, items, findings)
@@ -68,12 +68,12 @@ def _values(op: Op, findings: Findings) -> Sequence[object]:
         return () if op.reply is None else (op.reply,)
     found = elements(op.reply)
     if found is None:
-        findings.odd_reply(op)
+        findings.invalid_reply(op)
     return found or ()
 
 
 def _note(value: object, op: Op, pushes: dict[str, Op], items: dict[str, Item], findings: Findings) -> None:
-    """Rules 1 and 2."""
+    """Record that `op` returned `value`, and check that the value was pushed and is not taken twice."""
     push = pushes.get(value) if isinstance(value, str) else None
     if push is None or push.result is Result.FAIL:
         whose = f"of #{push.number}, which failed" if push else "which no client pushed"
@@ -93,7 +93,7 @@ def _note(value: object, op: Op, pushes: dict[str, Op], items: dict[str, Item], 
 
 
 def _seen_before_taken(one: Op, other: Op) -> Op | None:
-    """The operation that took the value, if the other one only saw it and may have been first."""
+    """Return the TAKE of a pair of TAKE and REST if the REST may have come first, otherwise None."""
     rest, take = (one, other) if one.command == "REST" else (other, one)
     both = (rest.command, take.command) == ("REST", "TAKE")
     return take if both and rest.began_us <= take.ended_us else None
@@ -102,7 +102,10 @@ def _seen_before_taken(one: Op, other: Op) -> Op | None:
 def _check_lost(
     ops: Sequence[Op], pushes: dict[str, Op], items: dict[str, Item], quiesce_us: int, findings: Findings
 ) -> None:
-    """Rule 3. `quiesce_us` is when the read of the remaining values began."""
+    """Report acknowledged values that were neither taken nor left, beyond what takes in doubt explain.
+
+    `quiesce_us` is when the read of the remaining values began.
+    """
     ended = [
         (value, op) for value, op in pushes.items() if op.result is Result.OK and op.ended_us < quiesce_us
     ]
@@ -117,7 +120,7 @@ def _check_lost(
 
 
 def _check_order(items: list[Item], findings: Findings) -> None:
-    """Rule 4."""
+    """Check that values are taken in the order in which they were pushed."""
     ended = sorted((item for item in items if item.push.result is Result.OK), key=lambda it: it.push.ended_us)
     place, latest = 0, None
     for item in sorted(items, key=lambda it: (it.push.began_us, it.push.number)):
@@ -135,7 +138,7 @@ def _check_order(items: list[Item], findings: Findings) -> None:
 
 
 def _check_empty(ops: Sequence[Op], items: list[Item], findings: Findings) -> None:
-    """Rule 5."""
+    """Check that no take returned null while a value was in the queue for its whole duration."""
     ended = sorted((item for item in items if item.push.result is Result.OK), key=lambda it: it.push.ended_us)
     place, latest = 0, None
     empty = [op for op in ops if op.command == "TAKE" and op.result is Result.OK and op.reply is None]

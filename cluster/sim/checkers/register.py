@@ -1,19 +1,20 @@
-"""Workload register: `SET k v` and `GET k` on unique values, by zones (Gibbons and Korach 1997, section 3).
+"""The checker for the `register` workload: `SET k v` and `GET k` with unique values.
 
-A value's *zone* runs from the earliest end to the latest begin among its write and its reads. Where it runs
-forward, the register held the value all that time; where it runs backward, all of them overlap and one
-instant between is enough. A history is linearizable iff
+It uses zones (Gibbons and Korach 1997, section 3). A value's *zone* runs from the earliest end to the latest
+start among its write and its reads. If it runs forward, the register held the value for that whole time. If
+it runs backward, all those operations overlap, and one instant within it is enough. A history is linearizable
+iff
 
-1. every read shows a value that a client wrote, and does not end before that write begins;
-2. no two forward zones overlap; 3. no backward zone lies within a forward one.
+1. every read returns a value that a client wrote, and does not end before that write begins;
+2. no two forward zones overlap;
+3. no backward zone lies within a forward one.
 
-Both 2 and 3 say: of two values, each would have to be older than the other. Most often one of the reads is
-plainly wrong: value b was written after a had been seen and was itself seen before a read began that still
-shows a. Such reads are named one by one and then left out; remaining conflicts are not attributed to a single
-read.
+Breaking 2 or 3 means that two values must each be older than the other. Usually one read is clearly stale:
+value b was written after a was seen, and was itself seen before a read began that still returns a. Such reads
+are reported individually and then excluded. Remaining conflicts are not attributed to a single read.
 
-Ends that coincide with begins are concurrent. A write in doubt may take effect at any time after it began;
-unless its value was read, it counts as never made. The first value, None, was written before everything.
+An end that coincides with a start counts as concurrent. A write in doubt may take effect at any time after it
+began, and is ignored unless its value was read. The initial value, None, precedes everything.
 """
 
 from bisect import bisect_left
@@ -36,17 +37,17 @@ from azimuth.cluster.sim.workloads.history import (
 
 @dataclass(slots=True, eq=False)
 class Zone:
-    """One value, or a run of operations that must stand together (chain.py)."""
+    """The time span of one value, or of a run of operations that must be contiguous (chain.py)."""
 
-    write: Op | None  # None wrote the first value
+    write: Op | None  # None for the initial value
     began_us: int  # of the write
-    first_end_us: int = NEVER_US  # it was in effect by then; NEVER_US: perhaps it never was
+    first_end_us: int = NEVER_US  # the value was in effect by then; NEVER_US: possibly never
     last_begin_us: int = BEFORE_ALL_US
     first: Op | None = None  # the operation that ended first
     last: Op | None = None  # the operation that began last
 
     def include(self, op: Op) -> None:
-        """Lets one operation count, which has an end only if it is acknowledged."""
+        """Extend the zone by one operation. Its end counts only if it was acknowledged."""
         if op.result is Result.OK and op.ended_us < self.first_end_us:
             self.first_end_us, self.first = op.ended_us, op
         if op.began_us > self.last_begin_us:
@@ -54,12 +55,12 @@ class Zone:
 
 
 def first_zone() -> Zone:
-    """The zone of a state that was there before everything."""
+    """Return the zone of the initial state, which precedes all operations."""
     return Zone(None, BEFORE_ALL_US, first_end_us=BEFORE_ALL_US)
 
 
 def conflicts(zones: Iterable[Zone]) -> Iterator[tuple[Zone, Zone]]:
-    """Pairs of zones each of which must precede the other, at most one pair for each zone: O(n log n)."""
+    """Yield pairs of zones that must each precede the other, at most one pair per zone, in O(n log n)."""
     zones = list(zones)
     forward = [zone for zone in zones if zone.first_end_us < zone.last_begin_us]
     forward.sort(key=attrgetter("first_end_us", "last_begin_us"))
@@ -78,7 +79,7 @@ def conflicts(zones: Iterable[Zone]) -> Iterator[tuple[Zone, Zone]]:
 
 
 def check_register(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """All violations on one key: O(n log n)."""
+    """Return all violations in the `register` operations on one key, in O(n log n)."""
     findings = Findings(key)
     zones = _zones(ops, findings)
     reads = _reads(ops, zones, findings)
@@ -93,31 +94,34 @@ def check_register(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def _zones(ops: Sequence[Op], findings: Findings) -> dict[str | None, Zone]:
-    """A zone for every value that was written, from its write alone."""
+    """Return a zone for every written value, based on its write alone."""
     zones: dict[str | None, Zone] = {None: first_zone()}
     for value, op in writes_of(ops, "SET", findings).items():
         zone = Zone(op, op.began_us, last_begin_us=op.began_us, last=op)
         if op.result is Result.OK:
             if op.reply is not None:
-                findings.odd_reply(op)
+                findings.invalid_reply(op)
             zone.first_end_us, zone.first = op.ended_us, op
         zones[value] = zone
     return zones
 
 
 def _reads(ops: Sequence[Op], zones: dict[str | None, Zone], findings: Findings) -> list[tuple[Op, Zone]]:
-    """Every read with the zone of its value, which it may make start earlier, except impossible ones."""
+    """Return each valid read with its value's zone, and report the impossible reads.
+
+    A read that ended before the zone's `first_end_us` moves that time earlier.
+    """
     reads: list[tuple[Op, Zone]] = []
     for op in ops:
         if op.command != "GET":
             if op.command != "SET":
-                findings.odd_command(op)
+                findings.invalid_command(op)
             continue
         if op.result is not Result.OK:
             continue
         value = op.reply
         if value is not None and not isinstance(value, str):
-            findings.odd_reply(op)
+            findings.invalid_reply(op)
             continue
         zone = zones.get(value)
         if zone is None:
@@ -138,13 +142,13 @@ def _reads(ops: Sequence[Op], zones: dict[str | None, Zone], findings: Findings)
 def _fresh_reads(
     reads: list[tuple[Op, Zone]], seen: list[Zone], findings: Findings
 ) -> Iterator[tuple[Op, Zone]]:
-    """Reads that are not plainly stale; the others become findings.
+    """Yield the reads that are not clearly stale, and report the others.
 
-    Plainly: there is a newer value whose write began after the shown one was in effect (`first_end_us`), and
-    which was in effect itself before the read began.
+    A read is clearly stale if a newer value was in effect before it began, and that value's write began after
+    the returned value was in effect (`first_end_us`).
     """
     seen = sorted(seen, key=attrgetter("first_end_us"))
-    newest = newest_acked = first_zone()  # the last written of those that are in effect
+    newest = newest_acked = first_zone()  # the last-written value known to be in effect
     lost: set[int] = set()
     at, count = 0, len(seen)
     for op, zone in sorted(reads, key=lambda read: read[0].began_us):

@@ -1,22 +1,20 @@
-"""Workload session: `SET k v PX ttl` and `GET k`. Values are unique; each is gone when its time is over.
+"""The checker for the `session` workload: `SET k v PX ttl` and `GET k`, with unique values that expire.
 
-When a write takes effect, its expiry is fixed on the wall clock of the primary of that moment; a later
-primary compares it with its own clock. So a value expires `ttl` after it took effect, give or take
-`CLOCKS_APART_US`: how far the wall clocks of a shard may be apart. The caller guarantees that bound. Of a
-write only the bounds of its effect are known: not before it began, and *by then* when it was acknowledged or
-the first read that shows it had ended. Hence
+A write's expiry is fixed on the wall clock of the primary that executes it, and a later primary compares it
+with its own clock. So a value expires `ttl` after it took effect, plus or minus `CLOCKS_APART_US`, the clock
+skew within a shard. The caller guarantees that bound. A write took effect no earlier than its start, and no
+later than its acknowledgement or the end of the first read that returned it. The checks are:
 
-1. reads that show values are those of a register (register.py): nothing failed, foreign, stale or lost;
-2. a value is not shown by a read that begins `ttl` and the slack after the value was in effect;
-3. a read shows nothing only if that may be so. If value v was in effect before the read began, and could
-   not yet expire when the read ended, then another write must have come after v (after the latest read of v
-   that had ended, too) and have expired by the end of the read;
-4. a read does not show nothing between two moments at which one value was there.
+1. Reads that return values behave like a register (register.py): none is failed, unknown, stale or lost.
+2. No read returns a value if it begins more than `ttl` plus the skew after the value was in effect.
+3. An empty read must be explainable. If value v was in effect before the read began and could not expire
+   before the read ended, another write must have followed v (and its latest completed read) and have expired
+   by the end of the read.
+4. No empty read lies between two times at which the same value was present.
 
-1 is exact, and nothing that a correct system shows is refused. Left out: giving the reads that show nothing
-to particular expiries all together; 3 and 4 ask each of them by itself. So a cycle of three and more, in
-which each read alone could be explained, is not found. Cost: O(n log n) for each time to live in use, and for
-each read that shows nothing a walk back to the newest value that it should show.
+Check 1 is exact, and no correct history is rejected. Checks 3 and 4 consider each empty read separately, so
+they miss a cycle of three or more in which each read alone is explainable. Cost: O(n log n) for each TTL in
+use, plus a walk back from each empty read to the newest value that it should return.
 """
 
 from bisect import bisect_left, bisect_right
@@ -36,22 +34,22 @@ from azimuth.cluster.sim.workloads.history import (
     Violation,
 )
 
-CLOCKS_APART_US = 50_000  # and the rounding of a time to live to milliseconds
+CLOCKS_APART_US = 50_000  # also covers the rounding of a TTL to milliseconds
 
 
 @dataclass(slots=True, eq=False)
 class Span:
-    """One value: when it came into effect, and for how long."""
+    """One written value, with its TTL and the time at which it took effect."""
 
     write: Op
     value: str
     ttl_us: int
-    by_us: int  # it was in effect by then; NEVER_US: perhaps it never was
+    by_us: int  # the value was in effect by then; NEVER_US: possibly never
     reads: list[Op] = field(default_factory=list)
 
     @property
     def expires_us(self) -> int:
-        """The earliest moment at which it may be gone by itself."""
+        """The earliest time at which the value may expire."""
         return self.write.began_us + self.ttl_us - CLOCKS_APART_US
 
     @property
@@ -60,24 +58,24 @@ class Span:
 
 
 def check_session(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """All violations on one key."""
+    """Return all violations in the `session` operations on one key."""
     findings = Findings(key)
     spans: dict[str, Span] = {}
-    plain: list[Op] = []  # as a register's
-    empty: list[Op] = []  # reads that show nothing
+    register_ops: list[Op] = []  # translated for the register checker
+    empty: list[Op] = []  # reads that returned null
     for op in ops:
         if op.command == "SET":
             span = _span(op, findings)
             if span is not None:
-                plain.append(replace(op, argument=span.value))
+                register_ops.append(replace(op, argument=span.value))
                 spans.setdefault(span.value, span)
         elif op.command == "GET" and op.result is Result.OK and op.reply is None:
             empty.append(op)
         else:
-            plain.append(op)
-    findings.violations += check_register(key, plain)
+            register_ops.append(op)
+    findings.violations += check_register(key, register_ops)
     blamed = {number for violation in findings.violations for number in _blamed(violation)}
-    for op in plain:
+    for op in register_ops:
         if op.command == "GET" and op.result is Result.OK and op.number not in blamed:
             seen = spans.get(op.reply) if isinstance(op.reply, str) else None
             if seen is not None:
@@ -94,19 +92,19 @@ def _span(op: Op, findings: Findings) -> Span | None:
     match op.argument:
         case [str(value), ttl_ms] if is_count(ttl_ms, 1):
             return Span(op, value, ttl_ms * 1000, op.ended_us if op.result is Result.OK else NEVER_US)
-    findings.odd_command(op)
+    findings.invalid_command(op)
     return None
 
 
 def _blamed(violation: Violation) -> tuple[int, ...]:
-    """Reads that prove nothing any more."""
+    """Return the numbers of the reads that a violation discredits, which later checks must ignore."""
     if violation.kind == ABORTED_READ:
         return violation.ops
     return violation.ops[-1:] if violation.kind in (STALE_READ, LOST_WRITE) else ()
 
 
 def _check_late(spans: Sequence[Span], findings: Findings) -> None:
-    """Rule 2."""
+    """Check that no read returns a value after its TTL and the allowed clock skew have passed."""
     for span in spans:
         for op in span.reads:
             late_us = op.began_us - (span.by_us + span.ttl_us)
@@ -120,16 +118,16 @@ def _check_late(spans: Sequence[Span], findings: Findings) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Proof:
-    """A moment at which a value was certainly there."""
+    """Evidence that a value was present at some instant between `at_us` and `by_us`."""
 
-    at_us: int  # not before this …
-    by_us: int  # … and before that
+    at_us: int
+    by_us: int
     span: Span
     op: Op
 
 
 class _Empty:
-    """Rules 3 and 4: which reads may show nothing."""
+    """The check that every read which returned null can be explained by an expiry or by the initial state."""
 
     def __init__(self, key: str, spans: Sequence[Span]) -> None:
         proofs = [_Proof(span.write.began_us, span.by_us, span, span.write) for span in spans]
@@ -174,11 +172,12 @@ class _Empty:
                 findings.add(STALE_READ, text, span.write, last, op)
 
     def newest(self, op: Op, *, acked: bool) -> _Proof | None:
-        """The latest proof of a value that was there before this read and cannot expire by its end."""
+        """Return the latest proof of a value that was present before the read `op` and cannot expire during
+        it."""
         for at in range(bisect_left(self.begins, op.began_us) - 1, -1, -1):
             proof = self.proofs[at]
             if proof.at_us + self.ttl_max_us - CLOCKS_APART_US <= op.ended_us:
-                return None  # nor can any that is older
+                return None  # no older proof can qualify either
             if (
                 proof.by_us < op.began_us
                 and proof.span.expires_us > op.ended_us
@@ -188,7 +187,7 @@ class _Empty:
         return None
 
     def may_have_expired(self, op: Op, after_us: int) -> bool:
-        """Whether some write can have come after that moment and be over by the end of the read."""
+        """Return whether some write can have taken effect after `after_us` and expired by the end of `op`."""
         for ttl_us, (begins, ends) in self.ends.items():
             latest_us = op.ended_us - ttl_us + CLOCKS_APART_US
             count = bisect_right(begins, latest_us)

@@ -1,14 +1,14 @@
-"""Workload set: `SADD k v` → 1, `SMEMBERS k` → all members. Values are unique and never removed.
+"""The checker for the `set` workload: `SADD k v` → 1, `SMEMBERS k` → all members.
 
-Reads of a growing set contain one another, and adding commutes, so it is enough that
+Values are unique and never removed. Reads of a growing set contain one another, and additions commute, so
+three checks suffice:
 
-1. a read shows no member whose SADD failed, never was, or began after the read had ended;
-2. it shows every member whose SADD was acknowledged before the read *must have begun*, and every member of a
-   read that had ended before that. A read that shows a member cannot be older than the begin of its SADD, so
-   its effective begin may be later than its own;
-3. of two reads that overlap, one contains the other.
+1. A read contains no member whose SADD failed, was never sent, or began after the read ended.
+2. A read contains every member that was acknowledged or read before its *effective start*. A read cannot be
+   older than the SADD of any member it contains, so its effective start may be later than its own.
+3. Of two overlapping reads, one contains the other.
 
-Cost: O(n log n) and once over every read.
+Cost: O(n log n) and one pass over every read.
 """
 
 from collections.abc import Sequence
@@ -32,24 +32,24 @@ from azimuth.cluster.sim.workloads.history import (
 class Read:
     op: Op
     members: set[str]
-    began_us: int  # when it must have begun at the earliest
-    newest: Op | None = None  # the SADD that says so, if it isn't the read itself
+    began_us: int  # effective start: the earliest time at which the read can have taken effect
+    newest: Op | None = None  # the SADD that sets that bound, if it is not the read's own start
     fresh: bool = True
 
 
 def check_set(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """All violations on one key."""
+    """Return all violations in the `set` operations on one key."""
     findings = Findings(key)
     adds = writes_of(ops, "SADD", findings)
     for op in ops:
         if op.command not in ("SADD", "SMEMBERS"):
-            findings.odd_command(op)
+            findings.invalid_command(op)
         elif op.command == "SADD" and op.result is Result.OK:
             if is_count(op.reply, 0) and op.reply == 0:
                 text = f"#{op.number} found its own member {shown(op.argument)} there already"
                 findings.add(DOUBLE_APPLY, text, op)
             elif not is_count(op.reply, 1) or op.reply > 1:
-                findings.odd_reply(op)
+                findings.invalid_reply(op)
     reads = _reads(ops, adds, findings)
     _check_freshness(reads, adds, findings)
     _check_containment([read for read in reads if read.fresh], findings)
@@ -57,22 +57,22 @@ def check_set(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def _reads(ops: Sequence[Op], adds: dict[str, Op], findings: Findings) -> list[Read]:
-    """Acknowledged reads with the members that they can have seen; the others become findings."""
+    """Return the acknowledged reads with their valid members, and report the impossible members."""
     reads: list[Read] = []
-    told: set[str] = set()
+    reported: set[str] = set()
     for op in ops:
         if op.command != "SMEMBERS" or op.result is not Result.OK:
             continue
         values = list(op.reply) if isinstance(op.reply, set | frozenset) else elements(op.reply)
         if values is None:
-            findings.odd_reply(op)
+            findings.invalid_reply(op)
             continue
         read = Read(op, set(), op.began_us)
         for value in values:
             add = adds.get(value) if isinstance(value, str) else None
             if add is None or add.result is Result.FAIL:
-                if shown(value) not in told:
-                    told.add(shown(value))
+                if shown(value) not in reported:
+                    reported.add(shown(value))
                     whose = f"of #{add.number}, which failed" if add else "which no client added"
                     findings.add(ABORTED_READ, f"#{op.number} shows {shown(value)}, {whose}", add, op)
                 continue
@@ -93,10 +93,10 @@ def _reads(ops: Sequence[Op], adds: dict[str, Op], findings: Findings) -> list[R
 
 
 def _check_freshness(reads: list[Read], adds: dict[str, Op], findings: Findings) -> None:
-    """Rule 2, in the order in which the reads must have begun."""
+    """Check that each read contains every member that was visible before its effective start."""
     added = sorted((op for op in adds.values() if op.result is Result.OK), key=lambda op: op.ended_us)
     ended = sorted(reads, key=lambda read: read.op.ended_us)
-    visible: dict[str, Op] = {}  # member -> what proves it: its SADD, or a read
+    visible: dict[str, Op] = {}  # member -> the SADD or read that proves it
     names: set[str] = set()
     lost: set[str] = set()
     next_add = next_read = 0
@@ -156,7 +156,7 @@ def _blame(
 
 
 def _check_containment(reads: list[Read], findings: Findings) -> None:
-    """Rule 3: in the order of size each contains the one before."""
+    """Check that, with reads ordered by size, each contains the previous one."""
     smaller: Read | None = None
     for read in sorted(reads, key=lambda read: (len(read.members), read.op.number)):
         if smaller is not None and not smaller.members <= read.members:

@@ -1,17 +1,16 @@
-"""Workload stream: `XADD k * f v` → id, `XRANGE k - +`, `XREVRANGE k + - COUNT n`. Values are unique.
+"""The checker for the `stream` workload: `XADD k * f v` → id, `XRANGE k - +`, `XREVRANGE k + - COUNT n`.
 
-A stream only grows at its end, and ids rise. So all ids in replies are its entries, in the same order for
-every client. Hence
+Values are unique. A stream only grows at its end and its ids increase, so every client sees the same entries
+in the same order:
 
-1. a read is sorted by id and shows only values that a client added, each under one id, the one that its XADD
-   returned;
-2. a read has no holes: of the known ids it shows all up to the newest that it shows (of the newest n: all
-   from the oldest that it shows);
-3. ids follow real time: an entry that was added later stands higher than everything acknowledged or shown
-   before (sim/checkers/common/monotonic.py), and a read shows everything that was.
+1. A read is sorted by id and contains only values that a client added, each under the id that its XADD
+   returned.
+2. A read has no gaps: it contains every known id up to its newest (for XREVRANGE, from its oldest).
+3. Ids follow real time: a new entry has a higher id than everything acknowledged or read before
+   (common/monotonic.py), and a read contains all of those.
 
-An acknowledged entry that a final read lacks is lost. It is exact: unknown entries (added in doubt, never
-shown) leave no gap behind. Cost: O(n log n) and once over every read.
+An acknowledged entry that a final read lacks is lost. The check is exact, because unknown entries (in doubt
+and never read) leave no gap. Cost: O(n log n) and one pass over every read.
 """
 
 from bisect import bisect_left, bisect_right
@@ -42,7 +41,7 @@ class Read:
 
     @property
     def whole(self) -> bool:
-        """Whether it goes back to the first entry."""
+        """Whether the read reaches back to the stream's first entry."""
         count = self.op.argument
         return self.op.command == "XRANGE" or (isinstance(count, int) and len(self.entries) < count)
 
@@ -53,7 +52,7 @@ def parse_id(text: object) -> Id | None:
 
 
 def check_stream(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """All violations on one key."""
+    """Return all violations in the `stream` operations on one key."""
     return StreamCheck(key, ops).run()
 
 
@@ -63,9 +62,9 @@ class StreamCheck:
         self.ops = ops
         self.adds = writes_of(ops, "XADD", self.findings)
         self.reads: list[Read] = []
-        self.ids: dict[str, Id] = {}  # value -> where it stands
+        self.ids: dict[str, Id] = {}  # value -> its id
         self.acked: set[str] = set()
-        self.faulty: set[int] = set()  # reads about which enough was said
+        self.faulty: set[int] = set()  # reads that were already reported
 
     def run(self) -> list[Violation]:
         self.collect()
@@ -75,7 +74,7 @@ class StreamCheck:
         self.check_time()
         return self.findings.violations
 
-    # Rule 1.
+    # Order and contents of each read.
 
     def collect(self) -> None:
         for op in self.ops:
@@ -83,11 +82,11 @@ class StreamCheck:
                 op.command == "XREVRANGE" and is_count(op.argument, 1)
             )
             if not known:
-                self.findings.odd_command(op)
+                self.findings.invalid_command(op)
             elif op.command == "XADD" and op.result is Result.OK and isinstance(op.argument, str):
                 place = parse_id(op.reply)
                 if place is None:
-                    self.findings.odd_reply(op)
+                    self.findings.invalid_reply(op)
                 elif self.adds[op.argument] is op:
                     self.ids[op.argument] = place
                     self.acked.add(op.argument)
@@ -103,12 +102,12 @@ class StreamCheck:
                 case [name, str(value)] if (place := parse_id(name)) is not None:
                     entries.append((place, value))
                 case _:
-                    self.findings.odd_reply(op)
+                    self.findings.invalid_reply(op)
                     return
         if op.command == "XREVRANGE":
             entries.reverse()
             if isinstance(op.argument, int) and len(entries) > op.argument:
-                self.findings.odd_reply(op)
+                self.findings.invalid_reply(op)
         places = [place for place, _ in entries]
         if any(one >= other for one, other in pairwise(places)):
             self.findings.add(ORDER, f"#{op.number} shows ids that do not rise", op)
@@ -137,7 +136,7 @@ class StreamCheck:
         return True
 
     def check_owners(self) -> None:
-        """An id belongs to one value."""
+        """Check that no two values have the same id."""
         owners: dict[Id, str] = {}
         for value, place in self.ids.items():
             owner = owners.setdefault(place, value)
@@ -146,7 +145,7 @@ class StreamCheck:
                 text = f"#{one.number} and #{other.number} both have id {text_of(place)}"
                 self.findings.name(value, ORDER, text, one, other)
 
-    # Rule 2, and what is lost.
+    # Lost entries and gaps.
 
     def check_final(self) -> None:
         finals = [read for read in self.reads if read.op.final and read.whole]
@@ -174,7 +173,7 @@ class StreamCheck:
                 place
                 for place in self.places[low:high]
                 if place not in read.entries and self.adds[self.values[place]].began_us <= read.op.ended_us
-            ]  # one that began later went below what was shown: rule 3
+            ]  # `check_time` reports a lower id that was added later
             if missing and read.op.number not in self.faulty:
                 self.faulty.add(read.op.number)
                 value = self.values[missing[0]]
@@ -185,7 +184,7 @@ class StreamCheck:
                 )
                 self.findings.add(ORDER, text, add, read.op)
 
-    # Rule 3.
+    # Real-time order.
 
     def check_time(self) -> None:
         rungs = [

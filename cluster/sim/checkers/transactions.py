@@ -1,20 +1,22 @@
-"""Workload transaction: `TXN` of RPUSH and LRANGE on several keys, after Elle's list-append (Kingsbury and
-Alvaro 2020). It must be strictly serializable: one order of the transactions, which follows real time.
+"""The checker for the `transaction` workload: `TXN` of RPUSH and LRANGE on several keys.
 
-1. Each key by itself is a list (lists.py), whose pushes and reads have the intervals of their transactions.
-   That finds what is lost, doubled, read though it failed, stale or misplaced within one key.
-2. Inside a transaction nothing comes between: lengths of one key go up by its own pushes only.
-3. All or nothing: if a push of a transaction was seen, a final read that began later shows its others.
-4. Across keys, a graph: a push precedes the next push of its key (ww), a push precedes the reads that show it
-   last (wr), a read precedes the next push that it doesn't show (rw), and a transaction precedes those that
-   began after it had ended (time). A cycle is a contradiction.
+It follows Elle's list-append (Kingsbury and Alvaro 2020). The history must be strictly serializable: there
+must be one order of the transactions that respects real time.
 
-The positions of pushes are those that acknowledged ones returned and those in the longest read. A transaction
-in doubt counts only if one of its pushes was seen; its unseen pushes then stand behind all known positions
-without a gap. Cost: O(n log n).
+1. Each key alone is a list (lists.py), whose pushes and reads have the intervals of their transactions. This
+   finds lost, duplicated, aborted, stale and misplaced values within one key.
+2. Isolation: within a transaction, a key's length grows only by that transaction's pushes.
+3. Atomicity: if one push of a transaction was seen, a final read that began later contains the others.
+4. Across keys, the dependency graph has no cycle. A push precedes the next push of its key (ww) and the reads
+   that end with it (wr). A read precedes the first push that it lacks (rw). A transaction precedes those that
+   began after it ended (time).
 
-What rules 1 to 3 named is left out of the graph, because cycles would only repeat it. Left out altogether:
-giving unexplained positions to particular transactions in doubt; rule 1 only counts them.
+Push positions come from acknowledged replies and from the longest read. A transaction in doubt counts only if
+one of its pushes was seen. Its unseen pushes then follow the contiguous known positions. Cost: O(n log n).
+
+Transactions reported by checks 1 to 3 are excluded from the graph, because cycles would only repeat those
+findings. Unexplained positions are not attributed to particular transactions in doubt; check 1 only counts
+them.
 """
 
 from bisect import bisect_left
@@ -31,9 +33,9 @@ from azimuth.cluster.sim.workloads.history import CYCLE, NEVER_US, ORDER, Op, Re
 @dataclass(slots=True, eq=False)
 class Txn:
     op: Op
-    # One for each command, with its own key, argument and reply, and the interval of the whole.
+    # One per command, with its own key, argument and reply, and the transaction's interval.
     parts: list[Op]
-    shown_us: int = NEVER_US  # when the first read that showed one of its pushes had ended
+    shown_us: int = NEVER_US  # end of the first read that returned one of its pushes
 
     @property
     def happened(self) -> bool:
@@ -41,7 +43,7 @@ class Txn:
 
 
 def check_transactions(ops: Sequence[Op]) -> list[Violation]:
-    """All violations of a whole history, each with the key that it concerns."""
+    """Return all violations among the transactions of a history, each with the key that it concerns."""
     return TransactionCheck(ops).run()
 
 
@@ -70,7 +72,8 @@ class TransactionCheck:
         return bounded(self.violations)
 
     def split(self, op: Op) -> Txn | None:
-        """One operation for each command; None if it has no meaning."""
+        """Split a transaction into one operation per command. Reports it and returns None if it is
+        malformed."""
         findings = Findings(op.key)
         commands = op.argument if isinstance(op.argument, list | tuple) else ()
         sound = op.command == "TXN" and all(
@@ -82,12 +85,12 @@ class TransactionCheck:
         )
         result, replies = op.result, [None] * len(commands)
         if not sound or not commands:
-            findings.odd_command(op)
+            findings.invalid_command(op)
         elif op.result is Result.OK:
             if isinstance(op.reply, list | tuple) and len(op.reply) == len(commands):
                 replies = list(op.reply)
             else:
-                findings.odd_reply(op)
+                findings.invalid_reply(op)
                 result = Result.DOUBT
         self.violations += findings.violations
         if not sound or not commands:
@@ -126,13 +129,14 @@ class TransactionCheck:
                     txn.shown_us = min(txn.shown_us, firsts[bisect_left(lengths, place)])
 
     def place(self, part: Op) -> int | None:
-        """The position of a push; None if it is unknown, or if this is none."""
+        """Return the position of a push, or None if it is unknown or `part` is not a push."""
         if part.command != "RPUSH" or not isinstance(part.argument, str):
             return None
         return self.lists[part.key].position(part.argument)
 
     def check_atomicity(self) -> None:
-        """Rule 3, for transactions in doubt: what an acknowledged one lacks at the end is a lost write."""
+        """Check that transactions in doubt are all or nothing. For acknowledged ones a missing push is a lost
+        write."""
         finals = {txn.op.number: txn for txn in self.txns if txn.op.final}
         shows: dict[int, dict[str, set[object]]] = {}
         for key, check in self.lists.items():
@@ -147,16 +151,19 @@ class TransactionCheck:
                 seen = [part for part in pushes if part.argument in there.get(part.key, ())]
                 cut = [part for part in pushes if part.argument not in there.get(part.key, (part.argument,))]
                 if cut and (seen or txn.shown_us < finals[number].op.began_us):
-                    told = ", ".join(f"{shown(part.argument)} on {part.key}" for part in cut)
-                    text = f"of #{txn.op.number} {len(seen)} pushes are in final #{number} but not {told}"
+                    details = ", ".join(f"{shown(part.argument)} on {part.key}" for part in cut)
+                    text = f"of #{txn.op.number} {len(seen)} pushes are in final #{number} but not {details}"
                     findings = Findings(cut[0].key)
                     findings.add(ORDER, text, txn.op, finals[number].op)
                     self.violations += findings.violations
                     break
 
     def check_inside(self) -> Iterator[Violation]:
-        """Rule 2. What shows too little is a finding. What shows too much is yielded, because a cycle with
-        the transaction that came between would tell more."""
+        """Check that within a transaction a list grows only by that transaction's pushes.
+
+        A list that is too short is reported. A violation for a list that is too long is yielded instead,
+        because a cycle with the interleaved transaction would explain it better.
+        """
         for txn in self.txns:
             lengths: dict[str, int] = {}  # key -> its length as this transaction must see it
             for part in txn.parts:
@@ -185,7 +192,8 @@ class TransactionCheck:
         return None
 
     def check_cycles(self, clean: list[Txn]) -> set[int]:
-        """Rule 4. Returns the numbers of all transactions that lie on some cycle."""
+        """Report a shortest cycle in each cyclic component, and return the numbers of the transactions in
+        them."""
         ops = [txn.op for txn in clean]
         graph = Graph(ops)
         graph.add_time()

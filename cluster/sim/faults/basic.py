@@ -1,11 +1,11 @@
-"""What can be done to a cluster, each with the way to undo it. Swarms and scenario files both use these.
+"""The basic faults, shared by random runs and scenario files. Each returns a function that undoes it.
 
-Every fault says for itself what it mends: two that overlap (an AZ cut off twice) do not heal each other.
+A fault undoes only its own effect, so overlapping faults (an AZ cut off twice) do not heal each other.
 
-**Budget.** Whatever is killed, cut, stopped, slowed or filled, nothing acknowledged may be lost; so these
-need no budget, and all nodes may go at once. What destroys *synced* bytes (`rot`, `misdirect`, `wipe`) would
-lose data for certain if it hit a majority of a shard's disks; so a run has one AZ whose disks may rot or be
-wiped, and a loss is a bug.
+**Fault budget.** Killing, cutting, pausing, slowing and filling must never lose acknowledged data, so these
+faults may hit all nodes at once. Faults that destroy *synced* data (`rot`, `misdirect`, `wipe`) would
+certainly lose data if they hit a majority of a shard's disks. They are limited to one AZ per run, so any loss
+is a bug.
 """
 
 import random
@@ -17,19 +17,19 @@ from azimuth.cluster.sim.machine.process import KILL_POINTS, Ending, Machine
 from azimuth.cluster.sim.model.engine import NEWER_VERSION
 from azimuth.cluster.types import NodeId, ShardId
 
-TOPPLE_POLL_US = 300  # less than a message takes
-ELECTED_US = 600_000  # by then the others have a leader
+TOPPLE_POLL_US = 300  # shorter than a message delay
+ELECTED_US = 600_000  # time for the remaining nodes to elect a leader
 GIVE_BACK_US = 50_000
 
 Undo = Callable[[], None]
 
 
 def nothing() -> None:
-    """There is nothing to undo."""
+    """Do nothing. This is the `Undo` of faults that need none."""
 
 
 def _undo(acts: list[Undo]) -> None:
-    """Once."""
+    """Run and remove the given undo functions, last first, so that each runs only once."""
     while acts:
         acts.pop()()
 
@@ -42,7 +42,7 @@ class Faults:
     # -- processes -------------------------------------------------------------------------------------
 
     def kill(self, machines: Sequence[Machine], *, lose_unsynced: bool) -> Undo:
-        """SIGKILL, or a power cut. They stay down until undone."""
+        """Kill the machines' processes, by a power cut if `lose_unsynced`. They stay down until undone."""
         for machine in machines:
             machine.wanted = False
             machine.end(Ending.POWER if lose_unsynced else Ending.KILLED)
@@ -54,7 +54,7 @@ class Faults:
             machine.boot()
 
     def kill_at(self, machine: Machine, point: int, *, lose_unsynced: bool) -> Undo:
-        """It dies the next time it comes to this point in the code; a supervisor starts it again."""
+        """Kill the process when it next reaches the given kill point. The supervisor restarts it."""
         machine.kill_at = KILL_POINTS[point % len(KILL_POINTS)]
         machine.kill_loses = lose_unsynced
 
@@ -64,7 +64,7 @@ class Faults:
         return forget
 
     def pause(self, machines: Sequence[Machine]) -> Undo:
-        """SIGSTOP; their clocks go on."""
+        """Pause the machines' processes, like SIGSTOP. Their clocks keep running."""
         stopped = [machine.process for machine in machines if machine.process is not None]
         for process in stopped:
             process.pause()
@@ -76,7 +76,7 @@ class Faults:
         return resume
 
     def suspend(self, machines: Sequence[Machine], ahead_us: int) -> Undo:
-        """The machine sleeps: nothing runs, and on waking its clocks have jumped ahead."""
+        """Suspend the machines. When they wake up, their clocks have jumped ahead by `ahead_us`."""
         resume = self.pause(machines)
 
         def wake() -> None:
@@ -87,18 +87,20 @@ class Faults:
         return wake
 
     def flip(self, machine: Machine) -> Undo:
-        """A bit flips in its memory: the next entry that it applies says to begin somewhere else."""
+        """Simulate a memory bit flip that corrupts the start offset of the next entry the node applies."""
         process = machine.process
         if process is not None and process.node is not None and self.sim.is_azimuth:
-            process.node.flip()  # type: ignore[attr-defined]  # of Azimuth's nodes only
+            process.node.flip()  # type: ignore[attr-defined]  # Azimuth nodes only
             process.flipped = True
         return nothing
 
     def change_engine(self, machines: Sequence[Machine], version: str = NEWER_VERSION) -> Undo:
-        """Their nodes are stopped and come back with an engine of that version, beside the others with
-        theirs. Undone: they get back what they had, although it may not understand what was written since."""
+        """Restart the machines' nodes with the given engine version.
+
+        Undoing restores the previous versions, which may not understand data written in the meantime.
+        """
         if not self.sim.is_azimuth:
-            return nothing  # the others promise nothing about it
+            return nothing  # other subjects do not support mixed versions
         self.sim.newest_engine = max(self.sim.newest_engine, version)
         before = [(machine, machine.engine_version) for machine in machines]
 
@@ -119,12 +121,15 @@ class Faults:
     # -- links -----------------------------------------------------------------------------------------
 
     def _border(self, machines: Sequence[Machine]) -> list[tuple[NodeId, NodeId]]:
-        """The links between these and all others."""
+        """Return the links between `machines` and all other nodes, in both directions."""
         inside = {machine.id for machine in machines}
         return [(a, b) for a, b in sorted(self.sim.network.links) if (a in inside) != (b in inside)]
 
     def isolate(self, machines: Sequence[Machine], direction: str = "both", *, clients: bool = False) -> Undo:
-        """Cut off from all others. `in`: they hear nothing; `out`: no node hears them."""
+        """Cut `machines` off from all other nodes, and from clients if `clients` is true.
+
+        `direction` is "both", "in" (they receive nothing) or "out" (their messages are lost).
+        """
         inside = {machine.id for machine in machines}
         links = self._border(machines)
         if direction != "both":
@@ -134,25 +139,27 @@ class Faults:
         if clients:
             self.sim.client_cut |= inside
 
-        def mend() -> None:
+        def repair() -> None:
             for a, b in links:
-                self.sim.network.mend(a, b)
+                self.sim.network.repair(a, b)
             if clients:
                 self.sim.client_cut -= inside
 
-        return mend
+        return repair
 
     def topple(self, shard: ShardId, lag_us: int) -> Undo:
-        """Each node that comes to lead the shard is cut off at once or soon, though not from its clients. The
-        one before is back among the others `lag_us` later."""
+        """Isolate each new leader of the shard soon after its election, but not from its clients.
+
+        The previously isolated leader rejoins `lag_us` later.
+        """
         rng = random.Random(f"topple {self.sim.config.seed} {self.sim.world.now}")
         members = [machine for machine in self._members if machine.shard == shard]
         led: set[str] = set()
         over = False
-        mend = nothing
+        repair = nothing
 
         def watch() -> None:
-            if over or self.sim.hostile_for_good:
+            if over or self.sim.faults_are_permanent:
                 return
             for machine in members:
                 if machine.node is None or not machine.node.leads:
@@ -163,23 +170,26 @@ class Faults:
             self.sim.world.after(TOPPLE_POLL_US, watch)
 
         def fall(machine: Machine) -> None:
-            nonlocal mend
-            if not over and not self.sim.hostile_for_good:
+            nonlocal repair
+            if not over and not self.sim.faults_are_permanent:
                 self.sim.trace.fault(f"{machine.id} is cut off as a leader")
-                self.sim.world.after(lag_us, mend)
-                mend = self.isolate([machine])
+                self.sim.world.after(lag_us, repair)
+                repair = self.isolate([machine])
 
         def stop() -> None:
             nonlocal over
             over = True
-            mend()
+            repair()
 
         watch()
         return stop
 
     def delay_acks(self, leader: Machine, follower: Machine) -> Undo:
-        """Two are cut off together, and what the follower acknowledges is stuck on its way. The others elect;
-        the old leader comes back and is given its place again. Only then do those acknowledgements arrive."""
+        """Delay a follower's acknowledgements until its leader has been deposed and elected again.
+
+        The two nodes are cut off together while the others elect a leader. The old leader then rejoins and
+        leadership is transferred back to it.
+        """
         network = self.sim.network
         members = [machine for machine in self._members if machine.shard == leader.shard]
         rest = [machine for machine in members if machine not in (leader, follower)]
@@ -189,13 +199,13 @@ class Faults:
         follower_away = [self.cut([follower], rest), self.cut(rest, [follower])]
 
         def come_back() -> None:
-            if leader_away and not self.sim.hostile_for_good:
+            if leader_away and not self.sim.faults_are_permanent:
                 follower_away.append(self.cut([leader], [follower]))
                 _undo(leader_away)
                 give_back()
 
         def give_back() -> None:
-            if not stuck or self.sim.hostile_for_good:
+            if not stuck or self.sim.faults_are_permanent:
                 return
             if leader.node is not None and leader.node.leads:
                 _undo(stuck)
@@ -205,34 +215,35 @@ class Faults:
                     self.transfer(machine)
             self.sim.world.after(GIVE_BACK_US, give_back)
 
-        def mend() -> None:
+        def repair() -> None:
             for acts in (leader_away, follower_away, stuck):
                 _undo(acts)
 
         self.sim.world.after(ELECTED_US, come_back)
-        return mend
+        return repair
 
     def cut(self, senders: Sequence[Machine], receivers: Sequence[Machine]) -> Undo:
-        """One way: what these send to those is lost."""
+        """Drop all messages from `senders` to `receivers`."""
         links = [(a.id, b.id) for a in senders for b in receivers if a is not b]
         for a, b in links:
             self.sim.network.cut(a, b)
 
-        def mend() -> None:
+        def repair() -> None:
             for a, b in links:
-                self.sim.network.mend(a, b)
+                self.sim.network.repair(a, b)
 
-        return mend
+        return repair
 
     def clog(self, machines: Sequence[Machine]) -> Undo:
-        """Messages to and from them pile up; unclogged link by link, in another order."""
+        """Hold back messages to and from `machines`. Undoing releases the links one by one in random
+        order."""
         links = self._border(machines)
         for a, b in links:
             self.sim.network.clog(a, b)
 
         def unclog() -> None:
             order = list(links)
-            # Its own chance: a fault that is left out must change no other draw.
+            # Use a separate generator, so that removing this fault changes no other random draw.
             random.Random(f"unclog {self.sim.config.seed} {self.sim.world.now}").shuffle(order)
             for place, (a, b) in enumerate(order):
                 self.sim.world.after(place * 5_000, lambda a=a, b=b: self.sim.network.unclog(a, b))  # type: ignore[misc]
@@ -244,11 +255,11 @@ class Faults:
         for link in links:
             link.slow_us += delay_us
 
-        def mend() -> None:
+        def repair() -> None:
             for link in links:
                 link.slow_us = max(0, link.slow_us - delay_us)
 
-        return mend
+        return repair
 
     def lossy(self, machines: Sequence[Machine], drop_percent: float, duplicate_percent: float) -> Undo:
         inside = {machine.id for machine in machines}
@@ -261,12 +272,12 @@ class Faults:
             link.drop_percent += drop_percent
             link.duplicate_percent += duplicate_percent
 
-        def mend() -> None:
+        def repair() -> None:
             for link in links:
                 link.drop_percent = max(0.0, link.drop_percent - drop_percent)
                 link.duplicate_percent = max(0.0, link.duplicate_percent - duplicate_percent)
 
-        return mend
+        return repair
 
     # -- disks -----------------------------------------------------------------------------------------
 
@@ -281,7 +292,7 @@ class Faults:
         return free
 
     def disk_stall(self, machines: Sequence[Machine], duration_us: int) -> Undo:
-        """Syncs that begin from now on end no sooner than this."""
+        """Block all syncs on the machines' disks until `duration_us` from now."""
         for machine in machines:
             machine.disk.stall_until = self.sim.world.now + duration_us
 
@@ -292,7 +303,7 @@ class Faults:
         return free
 
     def fail_sync(self, machine: Machine) -> Undo:
-        """EIO once, then false success."""
+        """Make the next sync fail with EIO. Later syncs succeed although the data was lost."""
         machine.disk.fail_syncs = 1
         return nothing
 
@@ -303,8 +314,10 @@ class Faults:
         return nothing
 
     def wipe(self, machine: Machine) -> Undo:
-        """Its disk is replaced by an empty one; until undone it is off. Without snapshots no peer could fill
-        it again in time, so then it stays out."""
+        """Power the machine off until undone, and replace its disk with an empty one.
+
+        Does nothing if snapshots are disabled, because no peer could restore the node in time.
+        """
         if not machine.keeps_snapshots:
             return nothing
         machine.wanted = False
@@ -317,7 +330,7 @@ class Faults:
         return nothing
 
     def misread(self, machines: Sequence[Machine]) -> Undo:
-        """The next piece that each reads of a snapshot has a flipped bit, and the reader does not notice."""
+        """Flip a bit in the next snapshot chunk that each machine reads, unnoticed by that machine."""
         for machine in machines:
             machine.disk.misread_next = True
 
@@ -368,7 +381,7 @@ class Faults:
         return nothing
 
     def slow_engine(self, machine: Machine, delay_us: int) -> Undo:
-        """Delays each turn of the machine's engines by up to `delay_us`, also after a restart."""
+        """Delay each turn of the machine's engines by up to `delay_us`, also after a restart."""
         machine.engine_slow_us = delay_us
 
         def restore() -> None:
@@ -385,7 +398,7 @@ class Faults:
     # -- clients and operations ------------------------------------------------------------------------
 
     def lull(self) -> Undo:
-        """Clients begin nothing."""
+        """Keep clients from starting operations until undone."""
         self.sim.lulls += 1
 
         def end() -> None:

@@ -1,8 +1,7 @@
-"""A shard gets more replicas, or fewer, as `azimuth replica` does it
-(cluster/control/operations/replicas.py).
+"""A simulated operator that changes a shard's number of replicas.
 
-What has to come and go says the same rule, cluster/az/replicas.py. The machines that may come stand ready;
-which zone they are in, and whether they have an engine, is known when they are needed.
+It mirrors `azimuth replica` (cluster/control/operations/replicas.py) and uses the same planner
+(cluster/az/replicas.py). A spare machine gets its zone, and is made journal-only or not, when it is needed.
 """
 
 from dataclasses import replace
@@ -19,11 +18,11 @@ from azimuth.cluster.types import ShardId
 
 ASK_US = 30_000
 STOPPED_AFTER_US = 50_000
-SPARES = 12  # of a shard, which is enough for a change from 0 to 5 replicas and back
+SPARES = 12  # per shard; enough to go from 0 to 5 replicas and back
 
 
 def scale(sim: SimCluster, shard: ShardId, replicas: int) -> None:
-    """One change at a time: it goes on to what was said last."""
+    """Start scaling the shard to `replicas`. If scaling is already in progress, only update its target."""
     is_under_way = shard in sim.scaling_to
     sim.scaling_to[shard] = replicas
     if not is_under_way:
@@ -39,7 +38,7 @@ class Scaling:
 
     def work(self) -> None:
         sim = self._sim
-        if sim.hostile_for_good or not (self._comes or self._goes or self._plan()):
+        if sim.faults_are_permanent or not (self._comes or self._goes or self._plan()):
             del sim.scaling_to[self._shard]
             return
         for machine in sim.machines_in_order:
@@ -49,7 +48,7 @@ class Scaling:
         sim.world.after(ASK_US, self.work)
 
     def _plan(self) -> bool:
-        """Whether there is something left to do."""
+        """Plan the next membership change if there is a primary. Returns False once the target is reached."""
         sim = self._sim
         nodes, primary = sim.topology.shard(self._shard).nodes, sim.primary_of(self._shard)
         engines = sum(not node.journal_only for node in nodes)
@@ -70,7 +69,7 @@ class Scaling:
         machine.az = place.az
         shard = sim.topology.shard(self._shard)
         machine.description = sim.topology.with_nodes(shard.id, [*shard.nodes, as_described(machine)])
-        sim.enlist(machine)
+        sim.add_member(machine)
         machine.wanted = True
         machine.boot()
         return machine
@@ -78,16 +77,16 @@ class Scaling:
     def _ask(self, machine: Machine) -> None:
         if machine.node is None or not (self._comes or self._goes):
             return
-        change = machine.node.inner.change_members  # type: ignore[attr-defined]  # an Azimuth node's
+        change = machine.node.inner.change_members  # type: ignore[attr-defined]  # Azimuth nodes only
         came, gone = [comes.spec for comes in self._comes], [goes.id for goes in self._goes]
         try:
             waits_for = change(came, gone, can_serve=all(map(can_serve, self._comes)))
         except (NotLeader, ValueError):
             return
         if not waits_for:
-            self._write_down()
+            self._update_topology()
 
-    def _write_down(self) -> None:
+    def _update_topology(self) -> None:
         sim, before = self._sim, self._sim.topology
         stay = [node for node in before.shard(self._shard).nodes if sim.machines[node.id] not in self._goes]
         sim.topology = before.with_nodes(self._shard, [*stay, *(comes.spec for comes in self._comes)])
@@ -95,7 +94,7 @@ class Scaling:
             comes.description = None
         for goes in self._goes:
             goes.description = before
-            sim.discharge(goes)
+            sim.remove_member(goes)
             sim.world.after(STOPPED_AFTER_US, partial(self._stop, goes))
         self._comes, self._goes = [], []
 

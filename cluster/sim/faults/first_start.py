@@ -1,4 +1,4 @@
-"""A first start as real nodes make it: every disk is empty, and the voters form their shard by asking.
+"""A realistic first start: every disk is empty, and the voters form their shard by querying each other.
 
 In other runs the simulator forms the shards itself, by starting their nodes as voters. Here nodes start late,
 crash, and lose their disks while the shard forms, and new members join without a log. Only the nodes of the
@@ -31,7 +31,7 @@ class NoHistoryFiles:
 
 
 def draw_first_start(config: SimConfig) -> SimConfig:
-    """Return the run, in some cases with a first start. Only nodes that keep snapshots can recover."""
+    """Return `config`, with `first_start` set for some seeds. Recovery requires snapshots to be enabled."""
     is_drawn = random.Random(f"first start {config.seed}").random() < SHARE
     return replace(config, first_start=True) if is_drawn and config.snapshot_bytes else config
 

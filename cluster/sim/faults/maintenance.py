@@ -1,5 +1,4 @@
-"""Maintenance, as an operator's commands do it: `azimuth az drain` (cluster/control/operations/drain.py) and
-`azimuth upgrade` (control/operations/upgrade.py there)."""
+"""Simulated versions of `azimuth az drain` and `azimuth upgrade` (see cluster/control/operations/)."""
 
 from collections.abc import Sequence
 
@@ -11,7 +10,7 @@ from azimuth.cluster.sim.model.engine import MODEL_VERSION, NEWER_VERSION
 POLL_US = 20_000
 DOWN_US = 200_000
 UPGRADE_POLL_US = 100_000
-FAREWELL_US = 1_000_000  # as there
+REDIRECT_US = 1_000_000  # time for clients to learn of a new primary, as in the real commands
 
 
 def _leads(sim: SimCluster, machine: Machine) -> bool:
@@ -19,27 +18,29 @@ def _leads(sim: SimCluster, machine: Machine) -> bool:
 
 
 def _is_needed(sim: SimCluster, machine: Machine, away: Sequence[Machine]) -> bool:
-    """Its shard does not stand without it and those that are `away`."""
+    """Return whether the machine must stay up because another member, not in `away`, is down or lagging."""
     mates = [mate for mate in sim.machines_in_order if mate.shard == machine.shard]
     nodes = [mate.node for mate in mates if mate is not machine and mate not in away]
     return any(node is None or not node.settled for node in nodes)
 
 
 def drain(sim: SimCluster, machines: Sequence[Machine]) -> Undo:
-    """Primaries leave, clients hear of it, and then each machine stops whose shard stands without the zone.
-    Undone: all start."""
+    """Move primaries off `machines`, wait for clients to follow, and stop each machine its shard can spare.
+
+    Undoing starts all of them.
+    """
     left, is_over, stop_at_us = list(machines), False, sim.world.now
 
     def work() -> None:
         nonlocal stop_at_us
-        if is_over or sim.hostile_for_good:
+        if is_over or sim.faults_are_permanent:
             return
         for machine in list(left):
             if _is_needed(sim, machine, away=machines):
                 continue
             if _leads(sim, machine):
                 sim.faults.transfer(machine)
-                stop_at_us = sim.world.now + FAREWELL_US
+                stop_at_us = sim.world.now + REDIRECT_US
             elif sim.world.now >= stop_at_us:
                 left.remove(machine)
                 machine.wanted = False
@@ -57,19 +58,18 @@ def drain(sim: SimCluster, machines: Sequence[Machine]) -> Undo:
 
 
 def upgrade(sim: SimCluster, machines: Sequence[Machine]) -> Undo:
-    """One after the other they stop and start with a newer engine, primaries last, once they have handed
-    over."""
+    """Restart the machines one by one with a newer engine. Primaries go last, after a leader transfer."""
     left, stop_at_us = list(machines), sim.world.now
 
     def work() -> None:
         nonlocal stop_at_us
-        if not left or sim.hostile_for_good:
+        if not left or sim.faults_are_permanent:
             return
-        machine = min(left, key=lambda one: _leads(sim, one))  # the first that does not
+        machine = min(left, key=lambda one: _leads(sim, one))  # the first non-leader
         if not _is_needed(sim, machine, away=()):
             if _leads(sim, machine):
                 sim.faults.transfer(machine)
-                stop_at_us = sim.world.now + FAREWELL_US
+                stop_at_us = sim.world.now + REDIRECT_US
             elif sim.world.now >= stop_at_us:
                 left.remove(machine)
                 machine.engine_version = sim.newest_engine = NEWER_VERSION
@@ -83,8 +83,10 @@ def upgrade(sim: SimCluster, machines: Sequence[Machine]) -> Undo:
 
 
 def finish_upgrades(sim: SimCluster, machines: Sequence[Machine]) -> None:
-    """Where these have only engines that are too old to serve, they get the newest. Elsewhere the older stay,
-    and have to leave it to the newer."""
+    """Upgrade the engines on `machines` in each shard in which none of them has the newest version.
+
+    In other shards the older engines stay, and must let a newer one become primary.
+    """
     leave = {goes.id for goes in sim.replacing.values()}
     for nodes in sim.serving_nodes.values():
         mine = [machine for machine in machines if machine.id in nodes and machine.id not in leave]
@@ -93,14 +95,16 @@ def finish_upgrades(sim: SimCluster, machines: Sequence[Machine]) -> None:
 
 
 def upgrade_outdated(sim: SimCluster) -> None:
-    """From now on each node that meets what is too new for its engine gets the newest. The others keep
-    theirs, and must hold the same data."""
+    """From now on, upgrade each node that encounters data too new for its engine.
+
+    The other nodes keep their engines and must hold the same data.
+    """
     if sim.newest_engine == MODEL_VERSION:
         return
     outdated = [
         machine
         for machine in sim.machines_in_order
-        if machine.node is not None and machine.node.outdated  # type: ignore[attr-defined]  # Azimuth's
+        if machine.node is not None and machine.node.outdated  # type: ignore[attr-defined]  # Azimuth only
     ]
     sim.faults.change_engine(outdated, sim.newest_engine)
     sim.world.after(UPGRADE_POLL_US, lambda: upgrade_outdated(sim))

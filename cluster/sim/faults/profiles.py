@@ -1,10 +1,10 @@
-"""Plots: themes that steer some random runs towards rare combinations of faults.
+"""Fault profiles, which bias some random runs towards rare combinations of faults.
 
-A conjunction of three rare things does not happen by chance within a few hundred runs: three leaders in a row
-that are cut off in time, or a disk that rots while its engine dies. So in every other run one of
-`FAULT_PROFILES` bends what was drawn towards such a conjunction. It changes limits and adds faults; targets,
-times and all the rest stay as random as before. Mutants of the product that no plain run finds turn red by
-these (`tests/sim/mutants.py`).
+Three rare conditions do not coincide by chance within a few hundred runs: for example three successive
+leaders that are cut off at the right time, or a disk that rots while its engine dies. So in half of the runs
+one of `FAULT_PROFILES` adjusts the drawn configuration. A profile changes limits and adds faults; targets,
+times and everything else stay random. Profiles catch mutants that unbiased runs miss
+(`tests/sim/mutants.py`).
 """
 
 import random
@@ -15,14 +15,14 @@ from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadC
 from azimuth.cluster.types import Az
 
 SHARE = 0.5
-LOADING_SHARE = 0.06  # of all runs; drawn apart, so that no seed of another plot changes
+LOADING_SHARE = 0.06  # share of all runs; separate from `SHARE`, so other profiles keep their seeds
 PIPELINES_SHARE = 0.16  # likewise
-BOTH_WAYS, DEAF = 0.5, 0.500001  # amounts of an `isolate` that leaves clients alone
+BOTH_WAYS, DEAF = 0.5, 0.500001  # amounts of `isolate` that leave clients connected
 FaultProfile = Callable[[random.Random, SimConfig], SimConfig]
 
 
 def apply_profile(config: SimConfig) -> SimConfig:
-    """The run with its plot, if its seed has one."""
+    """Return `config` adjusted by the fault profile that its seed selects, if any."""
     rng = random.Random(f"plot {config.seed}")
     chance = rng.random()
     if chance >= 1 - LOADING_SHARE:
@@ -36,24 +36,26 @@ def apply_profile(config: SimConfig) -> SimConfig:
 
 
 def _with(config: SimConfig, faults: Sequence[PlannedFault]) -> SimConfig:
-    """These as well, if they begin while clients work."""
+    """Return `config` with those of `faults` added that begin before the fault phase ends."""
     both = (*config.faults, *(fault for fault in faults if fault.at_us < config.duration_us))
     return replace(config, faults=tuple(sorted(both, key=lambda fault: fault.at_us)))
 
 
 def _leaders_in_a_row(rng: random.Random, config: SimConfig) -> SimConfig:
-    """A network that takes one leader after another from its followers, while clients still reach it. Each
-    leaves entries behind that no other member has."""
+    """Isolate successive leaders from their followers but not from clients.
+
+    Each leader is left with entries that no other member has.
+    """
     faults = [
         PlannedFault(at_us, "topple", rng.random(), rng.randint(600_000, 1_200_000), rng.random())
         for at_us in range(200_000, config.duration_us, 1_500_000)
     ]
-    raft = replace(config.raft, message_bytes_max=1)  # an entry is a message
+    raft = replace(config.raft, message_bytes_max=1)  # one entry per message
     return replace(_with(config, faults), raft=raft)
 
 
 def _late_acks(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Five zones, two of which lose the others, and a queue between those two that is emptied much later."""
+    """Use five zones, cut two off together, and deliver the acknowledgements between those two much later."""
     faults = [
         PlannedFault(at_us, "delay_acks", rng.random(), 1_500_000)
         for at_us in range(200_000, config.duration_us, 2_000_000)
@@ -63,9 +65,11 @@ def _late_acks(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _frozen_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Virtual machines that are moved: each stands still until others have elected, and is back for its
-    clients before it is for its peers. These are few and patient, so what it finds waiting may be a read
-    alone, for which it needs only its lease."""
+    """Freeze leaders until they are replaced, then resume them for clients before their peers.
+
+    This resembles a VM migration. There are few clients, with long timeouts, so the resumed leader may find
+    only a read waiting, which depends on its lease alone.
+    """
     faults = []
     for at_us in range(200_000, config.duration_us, 1_800_000):
         leader = rng.uniform(0.5, 0.75)
@@ -76,7 +80,7 @@ def _frozen_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _deaf_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
-    """A quiet run. At its end leaders can send but not receive, some of them permanently."""
+    """Inject no faults until the end, when leaders can send but not receive, some of them permanently."""
     begins = sorted(rng.randrange(config.duration_us - 200_000, config.duration_us) for _ in range(9))
     faults = tuple(
         PlannedFault(at_us, "isolate", rng.uniform(0.5, 0.75), 1_000_000, DEAF) for at_us in begins
@@ -85,7 +89,7 @@ def _deaf_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _maintenance(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Nothing fails; primaries are moved again and again, under load."""
+    """Transfer leadership repeatedly under load, with no failures."""
     moves = tuple(
         PlannedFault(at_us, "transfer", rng.random(), 0)
         for at_us in range(200_000, config.duration_us, rng.choice((150_000, 500_000)))
@@ -104,8 +108,7 @@ def _maintenance(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _dying_engines(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Engines run out of memory one after the other and have to be filled again, while clients read from
-    replicas."""
+    """Kill engines repeatedly, so that they must be reloaded while clients read from replicas."""
     deaths = [
         PlannedFault(at_us, "engine_kill", rng.uniform(0.3, 1.0), 0)
         for at_us in range(400_000, config.duration_us, 300_000)
@@ -114,22 +117,25 @@ def _dying_engines(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _slow_disks(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Volumes whose credit is used up: a sync takes up to half a second, longer than an election waits."""
+    """Make syncs take up to half a second, longer than an election timeout, as on a throttled volume."""
     return replace(config, sync_max_us=rng.choice((100_000, 300_000, 500_000)))
 
 
 def _tear_batches(rng: random.Random, config: SimConfig) -> SimConfig:
-    """The power of one zone flickers while its disks write: batches tear, often the first of a segment."""
+    """Cut one zone's power repeatedly during writes, to tear batches, often the first of a segment."""
     return _flicker(rng, replace(config, snapshot_bytes=1_500, segment_bytes=6 << 10), least=0.3)
 
 
 def _lose_names(rng: random.Random, config: SimConfig) -> SimConfig:
-    """It flickers while files come and go: each snapshot lets several segments of the log go at once."""
+    """Cut one zone's power repeatedly during directory changes. Each snapshot deletes several segments."""
     return _flicker(rng, replace(config, snapshot_bytes=4_000, segment_bytes=4 << 10), most=0.3)
 
 
 def _flicker(rng: random.Random, config: SimConfig, *, least: float = 0.0, most: float = 1.0) -> SimConfig:
-    """`least`, `most`: of a `tear`'s amount, which says at what moment the power fails."""
+    """Replace the faults with frequent `tear` faults in one zone.
+
+    `least` and `most` bound their `amount`, which selects the disk activity that triggers the power cut.
+    """
     flickers = []
     at_us, zone = 200_000, rng.random()
     while at_us < 6_000_000:
@@ -156,18 +162,18 @@ def _flicker(rng: random.Random, config: SimConfig, *, least: float = 0.0, most:
 
 
 def _rot_disks(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Whatever else happens, in one zone logs rot, and then all the snapshots of a node whose engine dies."""
+    """Add corruption in one zone: of WAL segments, and of all snapshots of a node whose engine then dies."""
     config = replace(config, snapshot_bytes=400, segment_bytes=16 << 10, duration_us=4_000_000)
     return _add(rng, _add(rng, config, "rot_log", 2), "lose_snapshots", 2)
 
 
 def _crowd_disks(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Disks that are nearly full, again and again."""
+    """Add faults that repeatedly leave a leader's disk nearly full."""
     return _add(rng, replace(config, snapshot_bytes=400), "crowd", 6)
 
 
 def _forget(rng: random.Random, config: SimConfig) -> SimConfig:
-    """In a shard of three one disk is lost, and of the two others one does not have everything."""
+    """Lose one disk in a shard of three while one of the other two members lacks committed entries."""
     config = replace(
         config,
         shards=1,
@@ -185,7 +191,7 @@ def _forget(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _add(rng: random.Random, config: SimConfig, kind: str, count: int) -> SimConfig:
-    """So many faults of that kind, spread over the run."""
+    """Return `config` with `count` faults of `kind` added, spread over the run."""
     part_us = config.duration_us // count
     added = [
         PlannedFault(
@@ -197,8 +203,10 @@ def _add(rng: random.Random, config: SimConfig, kind: str, count: int) -> SimCon
 
 
 def _broken_feeds(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Engines lose their feed again and again, also in the middle of an entry; commits are slow, so that
-    entries have many commands. And one node is told of effects that do not fit."""
+    """Break engine feeds repeatedly, also in the middle of an entry, and flip a bit in one node's memory.
+
+    Commits are slow, so that entries hold many commands.
+    """
     faults = [PlannedFault(rng.randrange(config.duration_us // 2), "flip", rng.random(), 0)]
     for at_us in range(0, config.duration_us, 50_000):
         kind = rng.choice(("break_feed", "break_feed", "break_feed", "engine_kill"))
@@ -208,8 +216,7 @@ def _broken_feeds(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _left_behind(rng: random.Random, config: SimConfig) -> SimConfig:
-    """A node is away until the log has gone on without it; when it is back it needs a snapshot, and its links
-    are slow, and damage some of it."""
+    """Keep a node down until it needs a snapshot, then transfer it over slow links that corrupt chunks."""
     faults = []
     at_us = rng.randrange(300_000)
     while at_us < config.duration_us:
@@ -228,7 +235,7 @@ def _left_behind(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _overtaken(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Snapshots that come when the log has been faster: disks take their time to check them."""
+    """Make log replication overtake snapshot transfers, by using disks that verify snapshots slowly."""
     config = replace(
         config, shards=1, replicas=2, azs=config.azs[:3], duration_us=6_000_000, faults=(),
         snapshot_bytes=400, segment_bytes=64 << 10, engine_boot_us=1_000,
@@ -238,8 +245,10 @@ def _overtaken(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _deposed(rng: random.Random, config: SimConfig) -> SimConfig:
-    """A leader that is cut off goes on taking writes. Its successor takes no more than that, but makes
-    snapshots of them: so one ends where the old leader has other entries."""
+    """Make a new leader's snapshot end at an index where the deposed leader has conflicting entries.
+
+    The isolated leader keeps accepting writes. Its successor accepts no more than that, and snapshots them.
+    """
     faults = []
     for began_us in range(rng.randrange(300_000), config.duration_us, 2_000_000):
         burst_us, pause_us = began_us + 1_000_000, rng.randint(20_000, 150_000)
@@ -258,8 +267,7 @@ def _deposed(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _load_files(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Whatever else happens, an operator gives shards a data file again and again. Clients pause for some of
-    that, and snapshots are made and lost meanwhile."""
+    """Add repeated bulk loads of a data file, with pauses of the clients, snapshots and lost snapshots."""
     faults = []
     for at_us in range(rng.randrange(300_000), config.duration_us, 700_000):
         faults.append(PlannedFault(at_us, "lull", 0, rng.choice((21_000, 41_000, 200_000))))
@@ -270,10 +278,11 @@ def _load_files(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def add_pipelines(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Adds pipelines, users and a small limit for commands, and makes engines slow and restart often.
+    """Add pipelines, users and a small command size limit, and make engines slow and restart often.
 
     Commands then time out one by one while they wait for an engine, so a node recovers in the middle of a
-    pipeline. Some of these runs have a plain cluster, whose clients also connect to followers."""
+    pipeline. Some of these runs have a plain cluster, whose clients also connect to followers.
+    """
     faults = [
         PlannedFault(
             at_us + rng.randrange(200_000),

@@ -1,12 +1,11 @@
-"""An operator who replaces nodes while everything else goes wrong.
+"""A simulated operator that replaces nodes while other faults are active.
 
-A machine of its own stands ready for each node that may come. It is started, its shard's leader is asked to
-take it in place of another one in the same AZ (`Node.change_members`), and asked again until that is so, as
-the command line does. Then the cluster's description is written anew; some machines keep the old one, and
-start with it again.
+Each possible new member has a spare machine. The operator starts it and, like the command line, calls
+`Node.change_members` on the shard's leader until it has replaced a member in the same AZ. Then the operator
+updates the cluster's configuration. Some machines keep the old configuration and restart with it.
 
-The leaving node may be lost for good before, with its disk: only in the AZ whose disks may be lost. Otherwise
-it is stopped afterwards, or left running, or comes back later as if nothing had happened (regression 17).
+In the victim AZ, the old member may be lost permanently beforehand, with its disk. Otherwise it is stopped
+afterwards, left running, or restarted later as if it were still a member (regression 17).
 """
 
 import random
@@ -25,22 +24,25 @@ BACK_AFTER_US = 700_000
 
 
 def can_serve(machine: Machine) -> bool:
-    """As the command line asks it. To wait until it is `settled` would be too much: only a primary ends a
-    move of slots, and the newcomer may be the only one that can become it."""
+    """Return whether a new member is ready to serve, by the same test as the command line.
+
+    Waiting for `settled` could deadlock: only a primary finishes a slot move, and the new member may be the
+    only node that can become primary.
+    """
     if machine.history_store is not None and machine.recovering:
         return False
     node = machine.node
     roles = (Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL)
-    return node is not None and node.replica.serving in roles  # type: ignore[attr-defined]  # an Azimuth node's
+    return node is not None and node.replica.serving in roles  # type: ignore[attr-defined]  # Azimuth only
 
 
 def as_described(newcomer: Machine) -> NodeSpec:
-    """Return a new member's entry in its own description. With a first start it joins as a real node does."""
+    """Return a new member's entry in its own configuration, marked as joining in runs with a first start."""
     return replace(newcomer.spec, joining=newcomer.history_store is not None)
 
 
 class Replacement:
-    """One node for another."""
+    """The replacement of the member `goes` by the spare machine `comes`."""
 
     def __init__(self, sim: SimCluster, comes: Machine, goes: Machine, rng: random.Random) -> None:
         self._sim = sim
@@ -59,7 +61,7 @@ class Replacement:
         shard = sim.topology.shard(comes.shard)
         joining = [*shard.nodes, as_described(comes)]
         comes.description = sim.topology.with_nodes(shard.id, joining)
-        sim.enlist(comes)
+        sim.add_member(comes)
         comes.engine_version = goes.engine_version
         comes.wanted = True
         comes.boot()
@@ -78,7 +80,7 @@ class Replacement:
         if self.over or machine.node is None:
             return
         try:
-            change = machine.node.inner.change_members  # type: ignore[attr-defined]  # an Azimuth node's
+            change = machine.node.inner.change_members  # type: ignore[attr-defined]  # Azimuth nodes only
             waits_for = change([self._comes.spec], [self.goes.id], can_serve=can_serve(self._comes))
         except (NotLeader, ValueError):
             return
@@ -99,7 +101,7 @@ class Replacement:
             if machine.description is None and self._rng.random() < 0.3:
                 machine.description = old if machine is not self._comes else None
         goes.description = old
-        sim.discharge(goes)
+        sim.remove_member(goes)
         fate = self._rng.choice(("stopped", "runs", "returns"))
         if goes.gone or fate == "runs":
             return
@@ -113,8 +115,10 @@ class Replacement:
 
 
 def replace_one(sim: SimCluster, shard: ShardId, az: Az, rng: random.Random) -> Replacement | None:
-    """Begin to replace the shard's node in that AZ, if a machine stands ready and nothing else is under
-    way."""
+    """Start replacing the shard's node in `az`.
+
+    Returns None if the shard has no spare or no member there, or is already replacing a node.
+    """
     if any(comes.shard == shard for comes in sim.replacing):
         return None
     spares = [machine for machine in sim.spares if machine.shard == shard and machine.az == az]
@@ -127,6 +131,6 @@ def replace_one(sim: SimCluster, shard: ShardId, az: Az, rng: random.Random) -> 
         replacement = Replacement(sim, comes, goes, rng)
         victim = az == sim.config.azs[sim.config.victim]
         replacement.begin(lost=victim and goes.keeps_snapshots and rng.random() < 0.5)
-    except ConfigError as error:  # our plan is wrong
+    except ConfigError as error:  # a bug in the simulator
         raise AssertionError(str(error)) from error
     return replacement

@@ -1,7 +1,7 @@
 """A simulated operator that moves slots while clients work, and retries until the move is done.
 
-Each workload's keys of a shard are in one slot, that of its tag. Those slots are what matters; the others
-hold nothing, and go with them where a whole shard is emptied.
+All workload keys of a shard hash to the slot of the shard's tag. The other slots are empty, and move along
+when a whole shard is emptied.
 """
 
 from collections import deque
@@ -21,7 +21,7 @@ POLL_US = 20_000
 
 
 def move_some(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """The slot of a tag, and a few beside it, are to be this leader's shard's, wherever they are."""
+    """Move the slot of one hash tag, and the next two, to the shard of `machines[0]`."""
     if len(sim.shards) == 1 or not sim.is_azimuth:
         return nothing
     first = tag_slot(sim, sim.shards[int(fault.amount * len(sim.shards))])
@@ -34,8 +34,10 @@ def empty_shard(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFaul
 
 
 def empty(sim: SimCluster, shard: ShardId, first: int = 0) -> Undo:
-    """Scaled in: all slots of the shard go to the others, beginning with one of them. Undone: they come
-    back."""
+    """Distribute all slots of `shard` over the other shards, starting with the one at index `first`.
+
+    Undoing moves the slots back.
+    """
     if len(sim.shards) == 1 or not sim.is_azimuth:
         return nothing
     others = [other for other in sim.shards if other != shard]
@@ -55,7 +57,7 @@ def empty(sim: SimCluster, shard: ShardId, first: int = 0) -> Undo:
 
 
 class Resharding:
-    """`slots` are to be `to`'s. It goes on until they are, or `stop`."""
+    """A move of `slots` to the shard `to`, retried until it is complete or `stop` is called."""
 
     def __init__(self, sim: SimCluster, slots: Iterable[Slot], to: ShardId) -> None:
         self._sim = sim
@@ -69,7 +71,7 @@ class Resharding:
 
     def _work(self) -> None:
         sim, left = self._sim, self._left
-        if self._over or sim.hostile_for_good:
+        if self._over or sim.faults_are_permanent:
             return
         while left and sim.owner(left[0]) == self._to:
             left.popleft()

@@ -1,7 +1,7 @@
-"""A simulated operator that gives a running shard a data file (cluster/shard/snapshot/bulk_load.py).
+"""A simulated operator that loads a data file into a running shard (cluster/shard/snapshot/bulk_load.py).
 
-A real restore fills an empty shard. Here the file has what the shard held, and one key more: so it fits into
-any run, and the checkers notice a write that it takes away.
+A real restore fills an empty shard. Here the file holds the shard's current data plus one key, so the load
+fits into any run, and the checkers notice if it discards a write.
 """
 
 import hashlib
@@ -23,7 +23,7 @@ from azimuth.cluster.sim.model.keyspace import Keyspace
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 
 STEP_US_MAX = 30_000
-DATABASE = 0  # of the key: that of all clients, or a move of slots would leave it behind
+DATABASE = 0  # the clients' database; a slot move would leave a key in another one behind
 
 
 def load(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
@@ -40,7 +40,10 @@ def _with_key(file: bytes, key: bytes) -> bytes:
 
 
 class Loading:
-    """It looks at the data now. `steps` are what is left to do; none once the node has refused one."""
+    """A bulk load of the primary's current data plus one key.
+
+    `steps` holds the remaining steps, and is emptied when the node rejects one.
+    """
 
     def __init__(self, sim: SimCluster, primary: Machine) -> None:
         self.steps: list[Callable[[], None]] = []
@@ -64,12 +67,13 @@ class Loading:
         self.steps = [partial(self._begin, node, manifest), *pieces, self._finish]
 
     def go_on(self, step_us: int) -> None:
-        if self.steps and not self._sim.hostile_for_good:
+        if self.steps and not self._sim.faults_are_permanent:
             self.step()
             self._sim.world.after(step_us, partial(self.go_on, step_us))
 
     def step(self) -> None:
-        """As a call would, it waits while the process is paused, and ends with it."""
+        """Run the next step in the node's process. Like an RPC, it waits during a pause and dies with the
+        process."""
         assert self._process is not None
         self._process.guarded(partial(self._try, self.steps.pop(0)))
 

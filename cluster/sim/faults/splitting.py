@@ -1,4 +1,4 @@
-"""Splits what a client sends into the pieces in which a node reads it."""
+"""Split a client's request into the pieces in which a node reads it."""
 
 import random
 from itertools import pairwise
@@ -7,9 +7,10 @@ CUTS_MAX = 6
 
 
 def split_at_random(data: bytes, percent: float, rng: random.Random) -> list[bytes]:
-    """Splits `data` at a few places in `percent` of all calls. Draws no random number if `percent` is 0.
+    """Split `data` at a few places in `percent` of all calls. Draws no random number if `percent` is 0.
 
-    Half of the cuts are at or inside the end of a line, where a parser changes its state."""
+    Half of the cuts are at or inside a line ending, where a parser changes state.
+    """
     if not percent or rng.random() * 100 >= percent:
         return [data]
     cuts = {0, len(data)}

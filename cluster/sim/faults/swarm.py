@@ -1,8 +1,8 @@
-"""Draws a whole run from a seed: cluster, limits, machine room, workloads, faults.
+"""Draw a whole run from a seed: cluster, limits, network, disks, workloads and faults.
 
-Swarm testing (Groce and others, 2012): a run that has every fault all the time tries few combinations; one
-in which half the kinds are absent tries others. So each kind is in or out, each rate is drawn, and many runs
-make up the whole. What needs three rare things at once has a plot (profiles.py).
+This is swarm testing (Groce and others, 2012). Runs that enable every fault explore few combinations, and
+runs that omit some kinds explore others. So each run enables a random subset of the kinds, at random rates.
+Fault profiles (profiles.py) cover cases that need several rare conditions at once.
 """
 
 import random
@@ -21,13 +21,13 @@ from azimuth.cluster.types import Az
 
 AZ_NAMES = ("az-a", "az-b", "az-c", "az-d", "az-e")
 OPS_PER_SECOND = 100.0
-ERRANDS = ("queue", "script", "message")
+EXTRA_KINDS = ("queue", "script", "message")
 REPLACING_SHARE = 0.2
 KINDS = ("register", "list", "counter", "chain", "set", "transaction", "small", "effects")
 
 
 def draw_config(seed: int) -> SimConfig:
-    """The run of this seed."""
+    """Return the run configuration that `seed` generates."""
     return draw_first_start(profiles.apply_profile(_draw_mix(seed)))
 
 
@@ -44,7 +44,9 @@ def _draw_mix(seed: int) -> SimConfig:
     disk_rng = random.Random(f"disks {seed}")
     snapshot_bytes = snapshot_rng.choice((0, 400, 1_000, 4_000))
     if snapshot_bytes and random.Random(f"lonely {seed}").random() < 0.06:
-        replicas = 0  # one engine, and journals; without snapshots a rotten disk would take it away for good
+        # One engine plus journal-only nodes. Without snapshots, a corrupt disk would lose that engine
+        # permanently.
+        replicas = 0
     return SimConfig(
         seed=seed,
         native=is_native(seed),
@@ -54,7 +56,7 @@ def _draw_mix(seed: int) -> SimConfig:
         read_mode=rng.choice(("lease", "lease", "lease", "quorum")),
         raft=_draw_raft(rng, wide=wide),
         unavailable_wait_us=rng.choice((100_000, 1_000_000)),
-        workloads=_draw_workloads(rng) + _draw_errands(random.Random(f"errands {seed}")),
+        workloads=_draw_workloads(rng) + _draw_extra_workloads(random.Random(f"errands {seed}")),
         duration_us=duration_us,
         faults=_draw_faults(rng, duration_us)
         + _draw_upgrades(random.Random(f"upgrades {seed}"), duration_us)
@@ -122,11 +124,11 @@ def _draw_workloads(rng: random.Random) -> tuple[WorkloadConfig, ...]:
     )
 
 
-def _draw_errands(rng: random.Random) -> tuple[WorkloadConfig, ...]:
-    """What needs a connection of its own, or a script: in a third of all runs, besides the rest."""
+def _draw_extra_workloads(rng: random.Random) -> tuple[WorkloadConfig, ...]:
+    """Return extra workloads that use scripts or dedicated connections, in about a third of all runs."""
     if rng.random() < 0.65:
         return ()
-    kinds = [kind for kind in ERRANDS if rng.random() < 0.6]
+    kinds = [kind for kind in EXTRA_KINDS if rng.random() < 0.6]
     return tuple(WorkloadConfig(kind, rng.choice((1, 3)), 20.0, keys=rng.choice((1, 2))) for kind in kinds)
 
 
@@ -138,7 +140,7 @@ def _draw_faults(rng: random.Random, duration_us: int) -> tuple[PlannedFault, ..
     if not kinds:
         return ()
     mean_us = rng.choice((100_000, 300_000, 700_000, 1_500_000))
-    calm_us = rng.choice((0, 200_000))
+    gap_us = rng.choice((0, 200_000))
     found = []
     at_us = int(rng.expovariate(1.0) * mean_us)
     while at_us < duration_us:
@@ -151,12 +153,12 @@ def _draw_faults(rng: random.Random, duration_us: int) -> tuple[PlannedFault, ..
                 amount=rng.random(),
             )
         )
-        at_us += calm_us + int(rng.expovariate(1.0) * mean_us)
+        at_us += gap_us + int(rng.expovariate(1.0) * mean_us)
     return tuple(found)
 
 
 def _draw_upgrades(rng: random.Random, duration_us: int) -> tuple[PlannedFault, ...]:
-    """In a sixth of all runs nodes get a newer engine, one or one zone after the other. Some go back."""
+    """Return engine upgrades of single nodes or zones, in a sixth of all runs. Some are rolled back."""
     if rng.random() < 5 / 6:
         return ()
     return tuple(
@@ -168,7 +170,7 @@ def _draw_upgrades(rng: random.Random, duration_us: int) -> tuple[PlannedFault, 
 
 
 def _draw_spares(rng: random.Random, azs: Sequence[str]) -> tuple[Az, ...]:
-    """In a fifth of all runs nodes are replaced, some of them twice."""
+    """Return the AZs that get spare machines, in a fifth of all runs. An AZ may appear more than once."""
     if rng.random() >= REPLACING_SHARE:
         return ()
     return tuple(Az(rng.choice(azs)) for _ in range(rng.randint(1, 4)))
@@ -183,7 +185,7 @@ def _draw_replacements(rng: random.Random, duration_us: int) -> tuple[PlannedFau
 
 
 def _draw_moves(rng: random.Random, shards: int, duration_us: int) -> tuple[PlannedFault, ...]:
-    """In half of the runs that have several shards slots move, and some shards are emptied for a while."""
+    """Return faults that move slots or temporarily empty a shard, in half of the runs with several shards."""
     if shards == 1 or rng.random() < 0.5:
         return ()
     kinds = rng.choice((("move_slots",), ("move_slots", "move_slots", "empty_shard")))
@@ -197,7 +199,7 @@ def _draw_moves(rng: random.Random, shards: int, duration_us: int) -> tuple[Plan
 
 
 def apply(sim: SimCluster, fault: PlannedFault) -> Undo:
-    """Begin a planned fault; what ends it."""
+    """Start a planned fault and return the function that ends it."""
     targets, act = FAULTS[fault.kind]
     machines = targets(sim, fault.pick)
     if not machines:
@@ -215,7 +217,7 @@ def _leaders(sim: SimCluster) -> list[Machine]:
 
 
 def _one(sim: SimCluster, pick: float) -> Sequence[Machine]:
-    """Half of the time a leader, else any node."""
+    """Select one node: a leader half of the time, otherwise any node."""
     leaders = _leaders(sim)
     pool = leaders if leaders and pick < 0.5 else sim.machines_in_order
     return (pool[int(pick * 1_000_003) % len(pool)],)
@@ -236,20 +238,20 @@ def _all(sim: SimCluster, pick: float) -> Sequence[Machine]:
 
 
 def _some(sim: SimCluster, pick: float) -> Sequence[Machine]:
-    """Any subset."""
+    """Select an arbitrary subset of the machines."""
     bits = int(pick * 1_000_003) % (1 << min(16, len(sim.machines_in_order)))
     return [machine for place, machine in enumerate(sim.machines_in_order) if bits >> place & 1]
 
 
 def _victims(sim: SimCluster, pick: float) -> Sequence[Machine]:
-    """All in the AZ whose disks may rot, in an order of their own."""
+    """Select all machines in the AZ whose disks may be corrupted, in an order that depends on `pick`."""
     pool = [machine for machine in sim.machines_in_order if machine.az == sim.config.azs[sim.config.victim]]
     first = int(pick * len(pool))
     return pool[first:] + pool[:first]
 
 
 def _victim(sim: SimCluster, pick: float) -> Sequence[Machine]:
-    """A node in the one AZ whose disks may rot."""
+    """Select one machine in the AZ whose disks may be corrupted."""
     return _victims(sim, pick)[:1]  # none if there are fewer nodes than AZs
 
 
@@ -259,7 +261,7 @@ def _leader(sim: SimCluster, pick: float) -> Sequence[Machine]:
 
 
 def _pair(sim: SimCluster, pick: float) -> Sequence[Machine]:
-    """A leader and another member of its shard: a bridge remains between them."""
+    """Select a leader and another member of its shard."""
     leader = _leader(sim, pick)
     others = [machine for machine in sim.machines_in_order if leader and machine.shard == leader[0].shard]
     others = [machine for machine in others if machine is not leader[0]]
@@ -267,16 +269,16 @@ def _pair(sim: SimCluster, pick: float) -> Sequence[Machine]:
 
 
 def _cut_pair(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Both ways, or one: then only one of them is deaf."""
+    """Cut the link between two machines in one or both directions, depending on the fault's `amount`."""
     first, second = machines[:1], machines[1:]
     undo = [sim.faults.cut(first, second)] if fault.amount < 0.75 else []
     undo += [sim.faults.cut(second, first)] if fault.amount > 0.25 else []
 
-    def mend() -> None:
+    def repair() -> None:
         for each in undo:
             each()
 
-    return mend
+    return repair
 
 
 def _isolate(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
@@ -290,7 +292,7 @@ def _suspend(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) 
 
 
 def _replace(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """One node of each shard, in an AZ where a machine stands ready. What began goes on until it is done."""
+    """Start replacing one node in each shard that has a spare. A replacement cannot be undone."""
     rng = random.Random(f"replace {sim.config.seed} {fault.amount}")
     for shard in sim.shards:
         azs = [machine.az for machine in sim.spares if machine.shard == shard]
@@ -361,7 +363,7 @@ FAULTS: dict[str, tuple[Targets, Act]] = {
     "transfer": (_leader, lambda sim, machines, fault: sim.faults.transfer(machines[0])),
 }
 DRAWN = tuple(sorted(FAULTS))
-# Drawn apart, or planned by plots only.
+# These faults are drawn separately, or only added by fault profiles.
 FAULTS |= {
     "upgrade": (_az_or_one, _upgrade),
     "replace": (_all, _replace),

@@ -1,9 +1,8 @@
-"""Faults that wait for the worst moment: power that fails while a batch is being written, a leader that dies
-while a new disk is filled.
+"""Triggered faults, which wait for the worst moment, such as a power cut while a batch is being written.
 
-At random times such things happen once in thousands of runs. So these faults check, a few times a
-millisecond, whether their moment has come, and do nothing if it does not come before their time is over. The
-target is as random as in any other fault. Only plots plan them (profiles.py).
+With random timing such cases occur once in thousands of runs. These faults poll their condition a few times
+per millisecond, and do nothing if their duration ends first. Their targets are as random as those of other
+faults. Only fault profiles use them (profiles.py).
 """
 
 from collections.abc import Callable, Sequence
@@ -19,28 +18,31 @@ from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.machine.process_files import BESIDE
 from azimuth.cluster.sim.workloads.history import Violation
 
-LOOK_US = 300
+POLL_US = 300
 OFF_US = 10_000  # how long a machine stays off after a power cut
 
 
 def when(sim: SimCluster, fault: PlannedFault, holds: Callable[[], bool], act: Callable[[], object]) -> None:
-    """Runs `act` as soon as `holds` is true, unless the fault or the phase of faults ends before that."""
+    """Run `act` as soon as `holds()` is true, unless the fault or the fault phase ends first."""
     until = sim.world.now + fault.duration_us
 
-    def look() -> None:
-        if not sim.accepting or sim.hostile_for_good or sim.world.now >= until:
+    def poll() -> None:
+        if not sim.accepting or sim.faults_are_permanent or sim.world.now >= until:
             return
         if holds():
             act()
         else:
-            sim.world.after(LOOK_US, look)
+            sim.world.after(POLL_US, poll)
 
-    look()
+    poll()
 
 
 def tear(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """The power fails while the disk of one of these is in the middle of something: a batch of the log, the
-    first one of a segment, or several changes of names."""
+    """Cut the power of `machines` while one of their disks is busy.
+
+    The fault's `amount` selects the trigger: several directory changes, the first batch of a segment, or any
+    WAL batch.
+    """
 
     def is_busy(machine: Machine) -> bool:
         if fault.amount < 0.3:
@@ -56,8 +58,10 @@ def tear(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> U
 
 
 def rot_log(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """A bit flips in the segment in use, with more than one batch behind it; then the process is killed, and
-    has to notice."""
+    """Flip a bit in an active WAL segment that holds several batches, then kill the process.
+
+    Recovery must detect the corruption.
+    """
 
     def segment(machine: Machine) -> str:
         names = [name for name, file in machine.disk.names.items() if name.endswith(".wal") and _holds(file)]
@@ -81,7 +85,7 @@ def _holds(file: SimFile) -> bool:
 
 
 def lose_snapshots(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Bits flip in all the snapshots that a node keeps; then its engine dies, and needs one."""
+    """Flip a bit in every snapshot of one node, then kill its engine so that it needs a snapshot."""
 
     def data_files(machine: Machine) -> list[str]:
         return [name for name in sorted(machine.disk.names) if name.endswith(DATA_SUFFIX)]
@@ -100,8 +104,10 @@ def lose_snapshots(sim: SimCluster, machines: Sequence[Machine], fault: PlannedF
 
 
 def crowd(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """A foreign file leaves a leader's disk room for one more segment of the log, and hardly anything
-    besides. Until the log has taken that, no other file may."""
+    """Shrink a leader's free disk space to just over one WAL segment.
+
+    Reports a violation if another file takes that space before the WAL does.
+    """
     if not machines or not machines[0].keeps_snapshots:
         return nothing
     machine, segment_bytes = machines[0], sim.config.segment_bytes
@@ -111,7 +117,7 @@ def crowd(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> 
         return sum(file.size() for name, file in disk.names.items() if not name.startswith(BESIDE))
 
     def is_quiet() -> bool:
-        """A snapshot under way gives back what it takes, but a moment later."""
+        """Return whether the disk is unrestricted and no snapshot in progress is using temporary space."""
         snapshots = None if machine.node is None else machine.node.inner.snapshots  # type: ignore[attr-defined]
         quiet = snapshots is not None and snapshots.job is None and snapshots.receiver.snapshot is None
         return quiet and disk.capacity_bytes == PLENTY_BYTES
@@ -122,27 +128,30 @@ def crowd(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> 
 
         def is_over() -> bool:
             leads = machine.process is process and machine.node is not None and machine.node.leads
-            loads = leads and machine.node is not None and machine.node.installing  # that may take it
+            loads = leads and machine.node is not None and machine.node.installing  # may use the space
             return not leads or loads or disk.full or log_bytes() != before
 
-        def look() -> None:
+        def poll() -> None:
             if is_over() or not sim.accepting:
                 disk.capacity_bytes = PLENTY_BYTES
             elif disk.free_bytes < segment_bytes:
                 text = f"{machine.id}: a snapshot took the room that the log needs next"
                 sim.violate(Violation(INVARIANT, machine.id, text))
             else:
-                sim.world.after(LOOK_US, look)
+                sim.world.after(POLL_US, poll)
 
-        look()
+        poll()
 
     when(sim, fault, is_quiet, begin)
     return nothing
 
 
 def overtake(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """While a follower that was away gets a snapshot, another leads, whose disk had no room for snapshots of
-    its own. So its log still has everything the follower lacks, and may be faster."""
+    """Transfer leadership while a returning follower receives a snapshot.
+
+    The other members have had no space for snapshots, so the new leader's log still holds everything the
+    follower lacks and may overtake the snapshot.
+    """
     if not machines or not machines[0].keeps_snapshots:
         return nothing
     leader, late = machines
@@ -167,8 +176,11 @@ def overtake(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) 
 
 
 def forget(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """One of these loses its disk just when what it knew matters most: the others are a leader and a member
-    that lacks what the leader has committed, or a member that was replaced and does not know it."""
+    """Wipe the disk of one of `machines` when its state matters most.
+
+    The other members are either a leader and a follower that lacks committed entries, or include a deposed
+    leader that does not know it was deposed.
+    """
     for lost in machines:
         others = [one for one in sim.machines_in_order if one.shard == lost.shard and one is not lost]
         leaders = [one for one in others if one.node is not None and one.node.leads]
@@ -187,8 +199,8 @@ def _lose_disk(sim: SimCluster, machine: Machine) -> None:
 def _lacking(
     sim: SimCluster, fault: PlannedFault, lost: Machine, leader: Machine, others: Sequence[Machine]
 ) -> Undo:
-    """The others hear nothing of the leader for a while; the disk is lost, and while it is filled again the
-    leader dies."""
+    """Cut `others` off from the leader, wipe the disk of `lost`, and kill the leader while `lost`
+    recovers."""
     undo = [sim.faults.cut([leader], others), sim.faults.cut(others, [leader])]
 
     def follows() -> bool:
@@ -209,8 +221,10 @@ def _lacking(
 def _replaced(
     sim: SimCluster, fault: PlannedFault, lost: Machine, leader: Machine, others: Sequence[Machine]
 ) -> Undo:
-    """A leader is cut off, and others commit without it. Before it knows, it is back, and of those others one
-    has lost its disk and the rest are down."""
+    """Isolate the leader until one of `others` has committed as its successor.
+
+    Then reconnect the old leader, kill `others` and wipe the disk of `lost`.
+    """
     undo = [sim.faults.isolate([leader])]
 
     def strike() -> None:

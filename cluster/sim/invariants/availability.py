@@ -1,4 +1,4 @@
-"""When each shard of a simulated cluster was served, and when its clients waited."""
+"""Measure when each shard of a simulated cluster served requests, and when its clients waited."""
 
 from collections.abc import Callable
 
@@ -9,7 +9,7 @@ from azimuth.cluster.types import ShardId
 
 BUCKET_US = 100_000
 OUTAGE_POLL_US = 20_000
-PATIENT = (LISTEN, "TAKE")  # they wait for what another client does
+BLOCKING = (LISTEN, "TAKE")  # these commands block until another client acts
 
 
 class Availability:
@@ -19,20 +19,21 @@ class Availability:
         self._served: dict[ShardId, set[int]] = {shard.id: set() for shard in sim.topology.shards}
         self._waited: dict[ShardId, set[int]] = {shard.id: set() for shard in sim.topology.shards}
         self._outage_began: dict[ShardId, int] = {}
-        self._outages: dict[tuple[ShardId, int], int] = {}  # shard and when it began -> how long
+        self._outages: dict[tuple[ShardId, int], int] = {}  # (shard, start time) -> duration
 
     def on_acknowledged(self, shard: ShardId) -> None:
         self._served[shard].add(self._sim.world.now // BUCKET_US)
 
     def on_finished(self, op: Op, shard: ShardId) -> None:
-        """Notes when its client waited for the shard, unless it was served at once or waited for others."""
+        """Record the time the client waited for the shard, unless `op` succeeded promptly or blocks by
+        design."""
         now = self._sim.world.now
-        served = op.result is Result.OK and (now - op.began_us < BUCKET_US or op.command in PATIENT)
+        served = op.result is Result.OK and (now - op.began_us < BUCKET_US or op.command in BLOCKING)
         if not served and op.workload != "broadcast":
             self._waited[shard].update(range(op.began_us // BUCKET_US, now // BUCKET_US + 1))
 
     def watch(self) -> None:
-        """Note again and again how long each shard is without a node that may serve it."""
+        """Poll the shards while clients run, and record each period in which a shard has no primary."""
         sim = self._sim
         now = sim.world.now
         for shard in sim.topology.shards:
@@ -49,7 +50,8 @@ class Availability:
         return [length // 1000 for length in self._outages.values()]
 
     def unavailable_ms(self, began_us: int, ended_us: int) -> int:
-        """Tenths of a second in which a shard was asked and acknowledged nothing."""
+        """Return the total length of the 100 ms intervals in which a shard had requests but acknowledged
+        none."""
         first, last = began_us // BUCKET_US + 1, ended_us // BUCKET_US
         total = 0
         for shard in sorted(self._served):

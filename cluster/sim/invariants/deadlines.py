@@ -8,21 +8,25 @@ from azimuth.cluster.sim.kernel.config import SimConfig
 
 SERVE_TIMEOUTS = 3
 SLOW_SYNC_US = 50_000
-SNAPSHOT_BYTES_MAX = 4_000  # of the few keys that the workloads have
+SNAPSHOT_BYTES_MAX = 4_000  # enough for the few keys of the workloads
 PROBE_TIMEOUT_US = 5_000_000
 
 
 def serve_deadline_us(config: SimConfig) -> int:
-    """Three election timeouts, and a dozen syncs and round trips, more where a disk is as slow as an
-    election."""
+    """Return the time that a healed shard may take to get a primary.
+
+    This is three election timeouts plus 12 syncs and round trips, or 30 on very slow disks.
+    """
     syncs = 30 if config.sync_max_us > SLOW_SYNC_US else 12
     slow_us = syncs * (config.sync_max_us + 2 * config.delay_max_us + 2 * config.turn_us)
     return SERVE_TIMEOUTS * config.raft.election_timeout_max_ms * 1000 + slow_us
 
 
 def install_deadline_us(config: SimConfig) -> int:
-    """A leader needs a follower's acknowledgement, and that one needs a snapshot first: some kB in small
-    pieces, each of which is written, and asked for again after a while if it was lost."""
+    """Return the extra time allowed when the leader's quorum needs a follower that must install a snapshot.
+
+    The snapshot is a few kB in small chunks. Each chunk is written to disk, and lost chunks are retried.
+    """
     pieces = SNAPSHOT_BYTES_MAX // config.chunk_bytes + 10
     piece_us = config.sync_max_us + 2 * config.delay_max_us + 2 * config.turn_us
     lost = math.ceil(pieces * 2 * (config.drop_percent + config.damage_percent) / 100)
@@ -31,6 +35,6 @@ def install_deadline_us(config: SimConfig) -> int:
 
 
 def find_deadline_us(config: SimConfig) -> int:
-    """The client's extra time after that: it drops an old connection, and finds the primary."""
-    patience_us = max(config.op_timeout_us, PROBE_TIMEOUT_US)
-    return patience_us + config.unavailable_wait_us + serve_deadline_us(config)
+    """Return the extra time that a client may take to abandon an old connection and find the primary."""
+    timeout_us = max(config.op_timeout_us, PROBE_TIMEOUT_US)
+    return timeout_us + config.unavailable_wait_us + serve_deadline_us(config)

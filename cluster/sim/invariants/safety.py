@@ -1,37 +1,37 @@
 """The safety invariants. `Safety` checks them from outside the nodes, and remembers more than any node does.
 
-Checked after every event of a node, in the order of the Raft paper's figure 3.2 and then ours:
+They are checked after every event of a node. The first four are from figure 3.2 of the Raft thesis.
 
-1. **Election safety**: a term has one leader, and a quorum voted for it; a vote is durable before it leaves,
+1. **Election safety**: a term has one leader, and a quorum voted for it. A vote is durable before it is sent,
    and never changes.
-2. **Log matching**: entries of equal index and term are equal, and so are their predecessors.
-3. **Leader completeness**: a new leader has everything that was committed in earlier terms. Hence what is
-   committed is on so many disks that no member without it could win a vote held now (figure 8 of the paper).
-4. **State-machine safety**: what is committed at an index is committed there for ever, on every node.
-5. **Durability**: what is committed is on the disks of a quorum from then on; what a leader believes to be on
-   a member's disk is there; what a node was told is durable is there after any crash (`on_recovered`), and
-   what recovery cut off is gone, so that no later one can take it for the log.
-6. **Commit is monotone**: in one life commit_index never falls and never passes the end of the log.
-7. **Leases are disjoint**: no lease is valid beside a newer leader, nor before its holder knows what is
-   committed, nor once it has told another to campaign. A member that has promised to wait for a leader
-   supports no other candidate.
-8. **No reply before commit, no read of uncommitted data**: when a reply leaves a node, every value it shows
-   or acknowledges is in an entry that is committed (values are unique, so they can be looked up).
+2. **Log matching**: entries with the same index and term are equal, and so are their predecessors.
+3. **Leader completeness**: a new leader has every entry committed in earlier terms. So a committed entry must
+   be on enough disks that no member without it could win an election now (figure 8 of the paper).
+4. **State machine safety**: the entry committed at an index never changes, on any node.
+5. **Durability**: a committed entry stays on the disks of a quorum. A member has on disk what its leader
+   believes it has. Data reported as durable survives any crash (`on_recovered`). Data truncated by recovery
+   is erased, so that no later recovery mistakes it for the log.
+6. **Monotonic commit**: within one incarnation, commit_index never decreases or passes the end of the log.
+7. **Disjoint leases**: a lease is not valid once a newer leader exists, before its holder knows the commit
+   index, or after its holder has sent TimeoutNow. A member that has recently heard from a leader supports no
+   other candidate (leader stickiness).
+8. **No reply before commit**: every value that a reply returns or acknowledges is in a committed entry when
+   the reply is sent. Values are unique, so they can be looked up.
 9. **A demoted engine serves nothing**: a node that is neither primary nor replica has no lane to its engine.
-10. **One primary that can answer**: two nodes of a shard never both serve with a valid lease. No node answers
-    a command that came when a newer leader had been elected.
-11. **A replica is not behind its own start**: when it begins to serve, it has been told what is committed by
-    a leader no older than the newest that it knew of when its engine began to be filled.
-12. **A snapshot in reserve**: the log that is kept continues two snapshots, since one of them may rot; or
-    one, where the disk has no room for another.
-13. **All or nothing**: a committed entry holds whole commands and whole transactions.
-14. **Once**: an engine that is fed never holds more than was committed.
-15. to 17. are about slots that move: slot_owners.py.
-18. **A definite error is definite**: no committed entry holds a value of an operation that failed. This is
-    checked at the end, and also finds a write that was overwritten before any client read it.
+10. **One answering primary**: two nodes of a shard never both serve with a valid lease. No node answers a
+    command that arrived after a newer leader was elected.
+11. **A rebuilt replica is not stale**: before it serves, it has learned the commit index from a leader at
+    least as new as the term in which its rebuild began.
+12. **A spare snapshot**: the retained log continues two snapshots, because one may be corrupted. One is
+    enough if the disk has no space for another.
+13. **Atomic entries**: a committed entry holds whole commands and whole transactions.
+14. **Applied once**: a replica's engine never applies more than was committed.
+15. Invariants 15 to 17 concern slot moves and are in slot_owners.py.
+18. **Definite errors**: no committed entry holds a value of an operation that failed. This is checked at the
+    end, and also finds a write that was overwritten before any client read it.
 
-The raft core's own invariants are checked whenever an index, the term or the role has moved, and now and then
-otherwise; its window of entries now and then.
+The Raft core's own invariants are checked whenever an index, the term or the role changes, and periodically
+otherwise. Its window of entries is only checked periodically.
 """
 
 import re
@@ -64,34 +64,34 @@ UNCOMMITTED_REPLY = "uncommitted_reply"
 UNPROVEN_REPLY = "unproven_reply"
 EXECUTED_FAILURE = "executed_failure"
 TWO_OWNERS = "two_owners"
-ROLES_CHECK_EVERY = 16  # events in which no index moved
+ROLES_CHECK_EVERY = 16  # interval in events while no index changes
 WINDOW_CHECK_EVERY = 512
 
 
 @dataclass(slots=True)
 class _View:
-    """What was last seen of one life of one node."""
+    """The last observed state of one incarnation of a node."""
 
     term: Term = NO_TERM
     role: Role = Role.FOLLOWER
     commit_index: Index = NO_INDEX
     serving: Serving | None = None
-    filled_since: Term = NO_TERM  # its term when its engine began to be filled
+    filled_since: Term = NO_TERM  # the node's term when its engine rebuild began
 
 
 @dataclass(slots=True)
 class _Disk:
-    """What a node was told is durable: the term of each entry, and term and vote."""
+    """The state that was reported to a node as durable: the term of each entry, and the hard state."""
 
-    terms: list[int] = field(default_factory=list)  # of entry i at i - 1
+    terms: list[int] = field(default_factory=list)  # entry i is at index i - 1
     hard_state: HardState = NO_STATE
-    before_last: int = 0  # as many entries are there, surely, without the last batch
-    writing_from: int = 1 << 62  # a batch under way may replace entries from here on
+    before_last: int = 0  # number of entries certainly present without the last batch
+    writing_from: int = 1 << 62  # a batch in progress may replace entries from this index on
 
 
 @dataclass(slots=True)
 class _Shard:
-    quorum: Quorum  # by which the newest entry was committed
+    quorum: Quorum  # the quorum that committed the newest entry
     nodes: list[NodeId]  # past, present and future voters
     leaders: dict[int, NodeId] = field(default_factory=dict)
     loads: set[int] = field(default_factory=set)  # indexes of committed LOAD entries
@@ -99,19 +99,22 @@ class _Shard:
     elected_us: dict[int, int] = field(
         default_factory=dict
     )  # term -> true time at which its leader was elected
-    handed_over: set[int] = field(default_factory=set)  # terms whose leader told another to campaign
-    entries: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)  # (term before, crc)
+    handed_over: set[int] = field(default_factory=set)  # terms whose leader sent TimeoutNow
+    # (index, term) -> (previous term, checksum)
+    entries: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
     committed: list[int] = field(default_factory=list)  # term of entry i at i - 1
-    committed_in: list[int] = field(default_factory=list)  # the term in which it was
-    votes: dict[tuple[NodeId, int], NodeId] = field(default_factory=dict)  # (voter, term)
+    committed_in: list[int] = field(default_factory=list)  # term in which each entry was committed
+    votes: dict[tuple[NodeId, int], NodeId] = field(default_factory=dict)  # (voter, term) -> candidate
     effects_bytes: int = 0  # of all committed entries
     values: set[bytes] = field(default_factory=set)  # all unique values in committed entries
     arguments: set[bytes] = field(default_factory=set)  # of committed commands, each up to its first colon
 
 
 class Safety(Watcher):
-    """For the `azimuth` subject. AssertionError if anything is broken; the simulation makes a violation of
-    it."""
+    """The invariant checker for the `azimuth` subject.
+
+    A broken invariant raises AssertionError, which the simulation records as a violation.
+    """
 
     def __init__(self, sim: Environment, machines: dict[NodeId, Machine], owners: SlotOwners) -> None:
         self._machines = machines
@@ -129,19 +132,21 @@ class Safety(Watcher):
     # -- disks -----------------------------------------------------------------------------------------
 
     def on_recovered(self, process: SimProcess) -> None:
-        """A life began: its log must hold what earlier lives were told is durable (5)."""
+        """Check that a restarted node's log holds everything that was reported as durable (invariant 5)."""
         self._views[process.id] = _View()
         wal = process.wal
         assert wal is not None
         disk = self._disks[process.id]
-        told = disk.hard_state
+        expected = disk.hard_state
         now = wal.hard_state
         kept = min(len(disk.terms), disk.writing_from - 1)
-        forgotten = now.term < told.term or (now.term == told.term and told.vote not in (None, now.vote))
+        forgotten = now.term < expected.term or (
+            now.term == expected.term and expected.vote not in (None, now.vote)
+        )
         if process.machine.disk.damaged and (wal.last_index < kept or forgotten):
-            # Rot in the last batch that nothing follows looks like a torn tail: one log cannot tell (see the
-            # journal's chapter). Within the budget: such a node is taken out for good. But one bit, anywhere
-            # before the last batch, is to be noticed by the log itself.
+            # Corruption in the last batch is indistinguishable from a torn tail. That is within the fault
+            # budget, and the log is treated as corrupt. But the WAL itself must detect a single flipped bit
+            # anywhere before the last batch.
             one_bit = process.machine.disk.flips == process.machine.disk.damages == 1
             is_reset = wal.last_index == wal.first_index - 1
             assert not one_bit or is_reset or wal.last_index >= disk.before_last, (
@@ -149,10 +154,10 @@ class Safety(Watcher):
             )
             raise WalCorrupt("the last batch was destroyed after it had been synced")
         covered = 0 if wal.snapshot is None else wal.snapshot.index
-        assert not forgotten, f"durable term and vote were {told}, after recovery they are {now}"
+        assert not forgotten, f"durable term and vote were {expected}, after recovery they are {now}"
         shard = self.shards[process.spec.shard]
         if wal.last_index < kept:
-            # A snapshot was installed, but not yet acknowledged. What it took away was never committed.
+            # A snapshot was installed but not yet acknowledged. The entries it discarded must be uncommitted.
             assert wal.last_index == covered == wal.first_index - 1, (
                 f"{kept} entries were durable, {wal.last_index} are left"
             )
@@ -167,7 +172,7 @@ class Safety(Watcher):
         )
 
     def on_opened(self, process: SimProcess) -> None:
-        """Recovery has synced what it found: that is durable now, whether or not it was acknowledged."""
+        """Record the recovered log as durable, acknowledged or not, because recovery has synced it."""
         disk, wal = self._disks[process.id], process.wal
         assert wal is not None
         base = wal.first_index - 1
@@ -180,7 +185,7 @@ class Safety(Watcher):
         disk.writing_from = 1 << 62
 
     def _covered(self, process: SimProcess, mark: SnapshotMark) -> list[int]:
-        """What a snapshot stands for: only what was committed is ever in one (4)."""
+        """Return the terms of the entries that a snapshot covers, and check that they are committed."""
         committed = self.shards[process.spec.shard].committed
         assert mark.index <= len(committed), f"{process.id}: a snapshot of entry {mark.index}, not committed"
         assert mark.index == 0 or committed[mark.index - 1] == mark.term, (
@@ -189,24 +194,25 @@ class Safety(Watcher):
         return committed[: mark.index]
 
     def on_mark(self, process: SimProcess, mark: SnapshotMark) -> None:
-        """The log is told that a snapshot covers everything up to there."""
+        """Check that a snapshot being marked in the WAL covers only committed entries."""
         self._covered(process, mark)
 
     def on_compact(self, process: SimProcess, up_to: Index) -> None:
-        """The log is to forget everything up to there (12)."""
+        """Check that the log compacted up to `up_to` still continues enough snapshots (invariant 12)."""
         snapshots = process.node.inner.snapshots  # type: ignore[union-attr]
         continued = [one.index for one in snapshots.kept if one.index >= up_to]
-        # Short of room one is enough, and what was just removed is free by now.
+        # One snapshot is enough if space is short. A snapshot that was just deleted already counts as free
+        # space.
         needs = 4 * snapshots.kept[-1].size + 3 * self._sim.config.segment_bytes
         least = KEPT if process.free_bytes() >= needs else 1
         assert len(continued) >= least, f"{process.id}: a log cut at {up_to} continues snapshots {continued}"
 
     def on_lost(self, node: NodeId) -> None:
-        """Its log is gone, with what it was told is durable; not what it voted."""
+        """Forget the durable state of a node whose log is lost. Its past votes still count."""
         self._disks[node] = _Disk()
 
     def on_persist(self, process: SimProcess, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """The core hands entries out to be written (2)."""
+        """Check log matching for entries that are about to be written (invariant 2)."""
         if not entries:
             return
         node = self._raft(process)
@@ -222,12 +228,13 @@ class Safety(Watcher):
         disk.writing_from = min(disk.writing_from, entries[0].index)
 
     def on_written(self, process: SimProcess, written: Written) -> None:
-        """A node is told that a batch is durable (1, 5)."""
+        """Record a batch as durable, and check votes and the durability of committed entries (invariants 1,
+        5)."""
         disk = self._disks[process.id]
         if written.hard_state is not None:
             old, new = disk.hard_state, written.hard_state
             if old.term == new.term:
-                # One that lost its memory counts its vote as the leader's.
+                # A node that recovers from disk loss records a vote for the current leader.
                 assert old.vote in (None, new.vote) or process.machine.recovering, (
                     f"{process.id}: two votes in term {new.term}"
                 )
@@ -260,7 +267,8 @@ class Safety(Watcher):
                 disk.writing_from = pending
 
     def _check_vote(self, process: SimProcess, state: HardState) -> None:
-        """A vote is for ever (1), whatever becomes of the disk that held it."""
+        """Check that a node never changes its vote within a term, even after losing its disk (invariant
+        1)."""
         if state.vote is None:
             return
         shard = self.shards[process.spec.shard]
@@ -271,7 +279,7 @@ class Safety(Watcher):
         )
 
     def on_vote_sent(self, process: SimProcess, to: NodeId, message: VoteResponse) -> None:
-        """The candidate counts this vote, whatever happens to the voter (1)."""
+        """Check that a granted vote is durable before it is sent, and that a pre-vote respects stickiness."""
         if message.granted and message.pre_vote:
             self._check_leader_stickiness(process, to)
         elif message.granted:
@@ -282,7 +290,10 @@ class Safety(Watcher):
             self.shards[process.spec.shard].votes.setdefault((process.id, message.term), to)
 
     def _check_leader_stickiness(self, process: SimProcess, to: NodeId) -> None:
-        """A pre-vote was given a turn ago. A promise to a leader that is older than that is broken (7)."""
+        """Check that a node granting a pre-vote has not recently heard from a leader (invariant 7).
+
+        The pre-vote was decided a turn ago, so leader contact within the last two ticks is ignored.
+        """
         raft = self._raft(process)
         clock = raft.clock
         kept_us = clock.stickiness_us - (clock.stickiness_ticked_us - clock.ticked_us)
@@ -291,7 +302,8 @@ class Safety(Watcher):
         )
 
     def on_handed_over(self, process: SimProcess, message: TimeoutNow) -> None:
-        """An election past all promises may follow at any time: this term has no lease any more (7)."""
+        """Record that the term's lease is void, because TimeoutNow bypasses leader stickiness (invariant
+        7)."""
         self.shards[process.spec.shard].handed_over.add(message.term)
 
     def _check_durable(self, shard: _Shard, index: int) -> None:
@@ -299,7 +311,7 @@ class Safety(Watcher):
         has = {}
         for voter in shard.nodes:
             terms = self._disks[voter].terms
-            # What a lost disk had still counts: its member does not vote before it has it again.
+            # A lost disk still counts, because its member does not vote until it has recovered the entries.
             lost = self._machines[voter].recovering
             has[voter] = int(
                 lost or self._machines[voter].gone or (len(terms) >= index and terms[index - 1] == term)
@@ -307,7 +319,7 @@ class Safety(Watcher):
         assert shard.quorum.value(has) == 1, f"entry {index} is committed but not durable on a quorum"
 
     def _check_outlives(self, shard: _Shard, index: int) -> None:
-        """A member that lacks a committed entry must have an older log than all members that have it (3)."""
+        """Check that no member lacking the committed entry `index` could win an election (invariant 3)."""
         term = shard.committed[index - 1]
         newest = {}
         for voter in shard.nodes:
@@ -325,19 +337,22 @@ class Safety(Watcher):
     # -- nodes -----------------------------------------------------------------------------------------
 
     def _raft(self, process: SimProcess) -> RaftNode:
-        node: RaftNode = process.node.raft  # type: ignore[union-attr]  # only azimuth nodes are watched
+        node: RaftNode = process.node.raft  # type: ignore[union-attr]  # only Azimuth nodes are watched
         return node
 
     def observer(self, process: SimProcess) -> Callable[[], None]:
-        """What looks at this process after every event. Cheap when nothing has changed: it is the hottest
-        function of a run."""
+        """Return the function that checks this process after every event.
+
+        It is the hottest function of a run, so it does little when nothing has changed.
+        """
         raft = self._raft(process)
         log = raft.log
         replica = process.node.replica  # type: ignore[union-attr]
         view = self._views[process.id]
         view.term = self._disks[process.id].hard_state.term  # a restart forgets what was not durable
         shard = self.shards[process.spec.shard]
-        if raft.commit_index in shard.loads:  # it began anew there, and is handed what follows again
+        # It installed a snapshot there, and later entries are applied again
+        if raft.commit_index in shard.loads:
             view.commit_index = min(view.commit_index, raft.commit_index)
         last_index, stable_index, commit_index = NO_INDEX, NO_INDEX, NO_INDEX
         events = 0
@@ -393,7 +408,7 @@ class Safety(Watcher):
             if shard.committed_in[index - 1] < raft.term:
                 assert index <= raft.last_index, f"{process.id} leads without committed entry {index} (3)"
                 if index < raft.first_index - 1:
-                    break  # in a snapshot: `_covered` has seen to that
+                    break  # in a snapshot, which `_covered` has checked
                 assert raft.term_at(Index(index)) == shard.committed[index - 1], (
                     f"{process.id} leads with another entry {index} than was committed (3)"
                 )
@@ -408,12 +423,13 @@ class Safety(Watcher):
                     )
 
     def _check_leader(self, process: SimProcess, raft: RaftNode, shard: _Shard) -> None:
-        """What it believes of the others is true (5), and while its lease must not count it does not (7)."""
+        """Check the leader's match indexes against the disks, and that it holds no void lease (invariants 5,
+        7)."""
         leadership = raft._leadership
         assert leadership is not None, "it leads"
         for peer, progress in leadership.progress.items():
             index, disk = progress.match_index, self._disks[peer]
-            # One that follows a newer leader may have cut its log since.
+            # A peer that follows a newer leader may have truncated its log since.
             if index >= raft.first_index and disk.hard_state.term <= raft.term:
                 assert self._machines[peer].recovering or (
                     index <= len(disk.terms) and disk.terms[index - 1] == raft.term_at(index)
@@ -429,11 +445,11 @@ class Safety(Watcher):
         committed = shard.committed
         first = max(view.commit_index + 1, raft.first_index)
         assert first <= len(committed) + 1, f"{process.id}: a snapshot of what was not committed (4)"
-        newest = 0  # of those not known to be committed
+        newest = 0  # highest index that is newly known to be committed
         for index in range(first, commit_index + 1):
             term = raft.term_at(Index(index))
             if index > len(committed):
-                entry = raft.entries(Index(index), Index(index), 1)[0]  # may find that the disk is rotten
+                entry = raft.entries(Index(index), Index(index), 1)[0]  # may detect a corrupt disk
                 committed.append(term)
                 shard.committed_in.append(raft.term)
                 if raft.is_leader:
@@ -475,7 +491,7 @@ class Safety(Watcher):
             assert Route.PRIMARY not in lanes, f"{process.id}: {serving.value} with a primary's lanes (9)"
         if serving not in (Serving.PRIMARY, Serving.REPLICA, Serving.PROMOTING):
             assert not lanes, f"{process.id}: {serving.value} with lanes to its engine (9)"
-        # One that wakes up may believe to be primary for a moment: without a lease it says nothing.
+        # A resumed node may briefly believe it is primary. Without a lease it cannot reply.
         if serving is Serving.PRIMARY and raft.lease_valid(process.now_us()):
             for voter in self.shards[process.spec.shard].nodes:
                 other = self._machines[voter].process
@@ -487,7 +503,7 @@ class Safety(Watcher):
                     )
 
     def on_applied(self, process: SimProcess, offset: Offset) -> None:
-        """An engine has applied some of what it was fed (14)."""
+        """Check that an engine has not applied more than was committed (invariant 14)."""
         committed = self.shards[process.spec.shard].effects_bytes
         assert offset <= committed, (
             f"{process.id}: an engine stands at {offset}, {committed} are committed (14)"
@@ -498,8 +514,11 @@ class Safety(Watcher):
     def on_reply(
         self, process: SimProcess, came_us: int, values: Sequence[str], number: int, key: str = ""
     ) -> Violation | None:
-        """A primary's reply that shows or acknowledges these values leaves now; the command came at `came_us`
-        (8, 10), and was about `key`, if it was about one (15)."""
+        """Check a reply that a primary is sending, and return the violation, if any (invariants 8, 10, 15).
+
+        The reply returns or acknowledges `values`. The command, operation `number`, arrived at `came_us`.
+        `key` is empty if slot ownership does not apply.
+        """
         node, shard = process.id, self.shards[process.spec.shard]
         if key and not self._owners.may_answer(process.spec.shard, key, came_us):
             return Violation(
@@ -519,7 +538,7 @@ class Safety(Watcher):
     def on_shown(
         self, shard: ShardId, node: NodeId, values: Sequence[str], ops: tuple[int, ...]
     ) -> Violation | None:
-        """A reply of a primary or a replica shows these values (8)."""
+        """Return a violation if a reply of any node reveals a value that is not committed (invariant 8)."""
         known = self.shards[shard].values
         for value in values:
             if value.encode() not in known:
@@ -527,10 +546,10 @@ class Safety(Watcher):
                 return Violation(UNCOMMITTED_REPLY, value, text, ops)
         return None
 
-    # -- in the end ------------------------------------------------------------------------------------
+    # -- at the end of a run --
 
     def check_not_executed(self, op: Op, values: Sequence[str]) -> list[Violation]:
-        """Returns a violation for each value of a failed operation that was committed (18)."""
+        """Return a violation for each committed value of a failed operation (invariant 18)."""
         return [
             Violation(
                 EXECUTED_FAILURE, op.key, f"{op.command} failed, and {value} is committed", (op.number,)
@@ -540,8 +559,11 @@ class Safety(Watcher):
         ]
 
     def needless_transfers(self, machines: Sequence[Machine]) -> str | None:
-        """A follower leaves a snapshot that it is fetching for another leader's, or after a long silence. If
-        it did so for each newer one, no transfer over a slow link would ever end."""
+        """Return an error text if more snapshot transfers were abandoned than can be justified, else None.
+
+        A follower may abandon a transfer only for a new leader's, or after a long silence. If it did so for
+        every newer snapshot, no transfer over a slow link would ever finish.
+        """
         reasons = sum((each.clock.now_us() - each.clock.start_us) // GIVE_UP_US for each in machines)
         for shard in self.shards.values():
             reasons += (len(shard.leaders) - 1) * (len(shard.nodes) - 1)
@@ -552,7 +574,7 @@ class Safety(Watcher):
 
 
 def _is_whole(effects: bytes) -> bool:
-    commands = cut_whole(effects)  # which the replicas' engines will want to know as well
+    commands = cut_whole(effects)  # cached, and reused by the replicas' engines
     if commands is None:
         return False
     names = [argv[0] for argv, _ in commands]

@@ -1,10 +1,10 @@
-"""Tracks the true owner of each slot, and checks that nodes respect it. Part of `Safety`, for Azimuth only.
+"""Track the true owner of each slot and check that nodes respect it. Part of `Safety`, for Azimuth only.
 
 15. **One owner per slot**: only a slot's owner gives it away, and an epoch names one shard. A shard that
-    answers a command owned its slot at some moment between the command's arrival and the reply.
-16. **Nothing is left behind**: in the end an engine holds keys of its own shard's slots only, and every node
+    answers a command owned its slot at some time between the command's arrival and the reply.
+16. **Nothing is left behind**: at the end an engine holds only keys of its own shard's slots, and every node
     knows the owner of every slot.
-17. **No keys come to a slot that is being emptied**: they would be deleted with its leftovers.
+17. **No keys move into a slot that is being emptied**: they would be deleted with its leftovers.
 """
 
 from azimuth.cluster.shard.routing.slot_ownership import Change, MoveId, Ownership, decode_record
@@ -19,16 +19,17 @@ class SlotOwners:
         self._sim = sim
         self._truth = Ownership()
         self._moves: set[MoveId] = set()
-        self._changes: list[tuple[int, Change]] = []  # and when, ascending
+        self._changes: list[tuple[int, Change]] = []  # with their times, ascending
 
     def owner(self, slot: Slot) -> ShardId:
         since = self._truth.since(slot)
         return self._sim.topology.shard_of_slot(slot).id if since is None else since.shard
 
     def on_committed(self, shard: ShardId, payload: bytes) -> None:
-        """This shard's log has a new record of slots."""
+        """Check a slot record that `shard` has committed, and update the true ownership."""
         record = decode_record(payload)
-        # While a move lasts, slots that it has brought may be given away again.
+        # Check only a move's first record: slots that it has delivered may be given away again before it
+        # ends.
         if record.incoming is not None and record.incoming.move not in self._moves:
             self._moves.add(record.incoming.move)
             both = record.incoming.slots & record.leftovers
@@ -43,7 +44,7 @@ class SlotOwners:
         self._truth = self._truth.merged(ownership)
 
     def may_answer(self, shard: ShardId, key: str, came_us: int) -> bool:
-        """What came then, and is answered now."""
+        """Return whether `shard` owned the key's slot at some time between `came_us` and now."""
         slot = key_slot(key.encode())
         owner = self._sim.topology.shard_of_slot(slot).id
         later = []
@@ -55,12 +56,12 @@ class SlotOwners:
         return shard == owner or shard in later
 
     def left_behind(self, members: list[Machine]) -> list[str]:
-        """What is not as it should be when everything has come to rest (16)."""
+        """Describe each node that has a wrong slot map or holds another shard's keys (invariant 16)."""
         found = []
         for machine in members:
             if machine.node is None:
                 continue
-            known = machine.node.inner.shard_map  # type: ignore[attr-defined]  # Azimuth's
+            known = machine.node.inner.shard_map  # type: ignore[attr-defined]  # Azimuth only
             if known.ownership != self._truth:
                 found.append(f"{machine.id} has a wrong map of slot owners")
             engine = machine.node.engine

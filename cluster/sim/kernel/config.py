@@ -1,8 +1,8 @@
 """The configuration of a simulated run. Together with the seed it determines the run completely.
 
-A sweep draws all of it from the seed (swarm testing: each run has its own mix of faults and limits, so that
-rare combinations are tried at all). Limits are drawn tiny now and then: a log segment of a few kB, a cache
-that holds two entries, so that the rare paths behind them are common.
+A sweep draws the whole configuration from the seed (swarm testing: each run has its own mix of faults and
+limits, so that rare combinations occur). Limits are sometimes tiny, such as a log segment of a few kB or a
+cache of two entries, so that rarely used code paths run often.
 """
 
 from dataclasses import dataclass, field
@@ -15,30 +15,31 @@ from azimuth.cluster.types import Az
 
 @dataclass(frozen=True, slots=True)
 class PlannedFault:
-    """One fault of a swarm, drawn before the run, so that leaving one out changes no other.
+    """A fault that is drawn before the run, so that removing it changes no other fault.
 
-    `pick` chooses the target when it begins; it is a number, not a name, since "the primary" is known only
-    then."""
+    `pick` selects the target when the fault begins. It is a number instead of a name, because the primary is
+    known only then.
+    """
 
     at_us: int  # since the workloads began
     kind: str
     pick: float  # 0 … 1
     duration_us: int
-    amount: float = 0.0  # 0 … 1, what it means depends on the kind
+    amount: float = 0.0  # 0 … 1; the meaning depends on the kind
 
 
 @dataclass(frozen=True, slots=True)
 class WorkloadConfig:
     kind: str
     clients: int
-    ops_per_second: float  # of all its clients together
-    keys: int  # a shard
-    depth: int = 1  # operations that a client has under way at most
+    ops_per_second: float  # total over all clients
+    keys: int  # per shard
+    depth: int = 1  # maximum outstanding operations per client
 
 
 @dataclass(frozen=True, slots=True)
 class SimConfig:
-    """One run. Times in microseconds."""
+    """All parameters of one run. Times are in microseconds."""
 
     seed: int
     shards: int = 3
@@ -48,52 +49,50 @@ class SimConfig:
     native: bool = False  # nodes take the native path where they can
     raft: RaftConfig = field(default_factory=RaftConfig)
     unavailable_wait_us: int = 1_000_000
-    primaries_return_after_us: int = 1_000_000  # short, so that it happens among faults
+    primaries_return_after_us: int = 1_000_000  # short, so that it overlaps with faults
     auto_replace_after_us: int = 0
     workloads: tuple[WorkloadConfig, ...] = ()
-    duration_us: int = 10_000_000  # of the phase in which faults happen
+    duration_us: int = 10_000_000  # length of the phase with faults
     faults: tuple[PlannedFault, ...] = ()
-    ops_max: int | None = None  # stop beginning operations after so many
+    ops_max: int | None = None  # clients stop after this number of operations
     users: bool = False  # the cluster has users, and clients log in
-    plain: bool = False  # a plain cluster: one shard, and followers pass commands on to the leader
+    plain: bool = False  # a plain cluster: one shard, and followers forward commands to the leader
     command_bytes_max: int = 0  # the limit for one command; 0: the product's default
-    # the machine room
-    split_percent: float = 0.0  # of the requests, which a node then reads in several pieces
-    turn_us: int = 60  # a turn of an event loop takes up to this
+    # Network, disks and clocks
+    split_percent: float = 0.0  # share of requests that a node reads in several pieces
+    turn_us: int = 60  # maximum duration of an event loop turn
     delay_min_us: int = 100
     delay_max_us: int = 1_000
     drop_percent: float = 0.0
     duplicate_percent: float = 0.0
     reorder_percent: float = 0.0
-    damage_percent: float = 0.0  # of the pieces of snapshots, which have a checksum of their own
+    damage_percent: float = 0.0  # share of snapshot chunks that are corrupted; they have their own checksum
     client_delay_us: int = 500
     op_timeout_us: int = 1_500_000
-    restless: float = (
-        0.0  # how often a client asks just any node next, and so finds a new primary before others
-    )
-    replica_readers: int = 0  # clients beside the workloads' own
+    restless: float = 0.0  # chance of asking a random node next, which finds a new primary early
+    replica_readers: int = 0  # clients in addition to those of the workloads
     sync_min_us: int = 60
     sync_max_us: int = 400
     drift_percent: float = 0.0  # clocks run up to this much fast or slow
-    silence_us: int = 0  # at the end, without client traffic: what still expires must reach the replicas
-    # limits
-    sector_bytes: int = 512  # what a disk writes whole or not at all
-    names_in_any_order: bool = False  # a power cut may lose a change of a name and keep a later one
-    encrypted: bool = False  # what is on the disks
+    silence_us: int = 0  # idle time at the end, in which expirations must still reach the replicas
+    # Limits
+    sector_bytes: int = 512  # unit of atomic disk writes
+    names_in_any_order: bool = False  # a power cut may lose a directory change and keep a later one
+    encrypted: bool = False  # encryption at rest
     segment_bytes: int = 256 << 10
     wal_cache_bytes: int = 1 << 20
-    gather_bytes: int = 32 << 10  # effects that make an entry although others are on their way
+    gather_bytes: int = 32 << 10  # size at which effects become an entry even while others are in flight
     engine_boot_us: int = 30_000
-    engine_lag_us: int = 0  # after which a replica's engine applies what it is fed
-    engine_read_us: int = 0  # its feed and its tap are read in pieces, up to so long apart; 0: whole, at once
-    snapshot_bytes: int = 0  # of effects behind the last snapshot before the next is due; 0: none are made
-    chunk_bytes: int = 500  # pieces in which a snapshot goes to a follower
-    restart_us: int = 200_000  # after which a supervisor starts a process again that ended by itself
+    engine_lag_us: int = 0  # delay before a replica's engine applies its feed
+    engine_read_us: int = 0  # maximum delay between partial reads of feed and tap; 0: read whole at once
+    snapshot_bytes: int = 0  # bytes of effects between snapshots; 0: no snapshots
+    chunk_bytes: int = 500  # chunk size of snapshot transfers
+    restart_us: int = 200_000  # delay before the supervisor restarts a process that exited
     first_start: bool = False  # nodes form their shards themselves, under faults (sim/faults/first_start.py)
-    spare_azs: tuple[Az, ...] = ()  # where a machine stands ready to replace a node of each shard
-    victim: int = 0  # which AZ's disks may rot: the others keep every datum intact
-    leaves_no_doubt: bool = False  # nothing fails in this run, so every operation has a definite end
-    plot: str = ""  # what this run plays on (cluster/sim/faults/profiles.py), for people
+    spare_azs: tuple[Az, ...] = ()  # AZs in which each shard has a spare machine for replacements
+    victim: int = 0  # index of the only AZ whose disks may be corrupted or lost
+    leaves_no_doubt: bool = False  # nothing fails in this run, so no operation may end in doubt
+    plot: str = ""  # name of the fault profile (sim/faults/profiles.py), for display only
 
     @property
     def uses_native_path(self) -> bool:
@@ -101,7 +100,7 @@ class SimConfig:
         return self.native and native.core is not None
 
     def summary(self) -> dict[str, object]:
-        """For people: what was drawn."""
+        """Return the main parameters of the run, for display."""
         kinds: dict[str, int] = {}
         for fault in self.faults:
             kinds[fault.kind] = kinds.get(fault.kind, 0) + 1
@@ -131,5 +130,8 @@ class SimConfig:
 
 
 def is_native(seed: int) -> bool:
-    """Every fourth seed: the Python path has far more rules, and the native one costs more time here."""
+    """Return whether `seed` uses the native path.
+
+    Only every fourth seed does, because the Python path has far more logic and is faster to simulate.
+    """
     return seed % 4 == 3

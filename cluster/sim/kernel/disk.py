@@ -1,23 +1,21 @@
-"""A disk whose power can be cut: what was not synced vanishes, tears, or stays, sector by sector.
+"""A simulated disk. After a power cut, each unsynced sector is either lost or kept.
 
-It is a `Directory` for the *real* journal (`cluster/wal/writer.py`). The journal's calls return at once,
-but each takes virtual time: `cursor` is when the call under way ends. So the world knows what the disk held
-at any instant in the middle of a batch, and a power cut or a SIGKILL there finds exactly that.
+`SimDisk` is a `Directory` for the real WAL writer (`cluster/wal/writer.py`). Calls return at once but take
+virtual time: `cursor` is the time at which the current call ends. So the disk's contents are known at every
+instant in the middle of a batch, and a power cut or SIGKILL finds exactly that state.
 
-* **SIGKILL at T**: what was written before T is in the page cache and survives; what the process would have
-  written after T never was.
-* **Power cut at T**: of what was written before T, the synced part survives; the rest survives by sectors, in
-  any combination (so records tear, and later ones may be there without earlier ones). A sector has 512 bytes,
-  or 64 as the cache lines of persistent memory: then the smallest batch can tear. Of
-  directory changes that were not synced, a prefix survives, as on journaling file systems; or, with
-  `names_in_any_order`, any of them.
-* **A sync that fails once** (`fail_syncs`): EIO; the pages count as clean from then on though they never
-  reached the disk, so the next sync succeeds falsely. That is what Linux does.
-* `full`: no new file (the journal reserves a segment's blocks when it makes it). `capacity_bytes`: none that
-  does not fit. `stall_until`: syncs take until then. `rot`: a flipped bit in synced bytes. `misdirect_next`:
-  a write lands elsewhere.
+* **SIGKILL at T**: data written before T is in the page cache and survives. Later writes never happen.
+* **Power cut at T**: synced data survives. Any combination of unsynced sectors survives, so records can tear
+  and later records can exist without earlier ones. A sector has 512 bytes, or 64 like a cache line of
+  persistent memory, in which case even the smallest batch can tear. A prefix of the unsynced directory
+  changes survives, as on journaling file systems, or any subset with `names_in_any_order`.
+* **A sync that fails once** (`fail_syncs`) raises EIO. As on Linux, the pages then count as clean although
+  they never reached the disk, so the next sync falsely succeeds.
+* `full`: no file can be created (the WAL reserves a segment's blocks when it creates it). `capacity_bytes`:
+  only files that fit can be created. `stall_until`: syncs block until that time. `rot`: a bit flips in synced
+  data. `misdirect_next`: the next write lands at a wrong position.
 
-Kept over the lives of a node's processes; `cluster/sim/kernel/wal.py` opens it anew in each.
+The disk outlives a node's processes. `cluster/sim/kernel/wal.py` reopens it in each.
 """
 
 import errno
@@ -40,7 +38,7 @@ class _Write:
     durable_at: int = _NEVER
 
     def without(self, low: int, high: int) -> "list[_Write]":
-        """What is left of it when [low, high) is written anew."""
+        """Return the parts of this write that remain after [low, high) is overwritten."""
         end = self.position + len(self.data)
         if high <= self.position or low >= end:
             return [self]
@@ -53,7 +51,7 @@ class _Write:
 
 
 class SimFile:
-    """`File`. `current` is what a process reads; `durable` is what surely survives."""
+    """A simulated `File`. A process reads `current`; `durable` is certain to survive a power cut."""
 
     __slots__ = ("_disk", "current", "durable", "lost", "pending")
 
@@ -68,7 +66,10 @@ class SimFile:
         return len(self.current)
 
     def data_end(self) -> int:
-        """As in a real file system, a block that the medium has is no hole, whatever the cache says."""
+        """Return the end of the nonzero data in the cache or on the medium, whichever is later.
+
+        As in a real file system, a block on the medium is not a hole, whatever the cache holds.
+        """
         return max(len(self.current.rstrip(b"\0")), len(self.durable.rstrip(b"\0")))
 
     def read(self, position: int, size: int) -> bytes:
@@ -118,15 +119,17 @@ class SimFile:
     def close(self) -> None: ...
 
     def write_back(self, before: int, now: int) -> None:
-        """The kernel wrote back what was written before that time."""
+        """Make the writes up to the time `before` durable, as the kernel's background writeback does."""
         for write in self.pending:
             if write.when <= before:
                 write.durable_at = min(write.durable_at, now)
         self._settle()
 
     def _settle(self) -> None:
-        """What is durable by now needs no memory of how it came to be. Order of writes matters: only a
-        prefix can be folded."""
+        """Merge pending writes that are durable by now into `durable`.
+
+        Only a prefix is merged, because the order of writes matters.
+        """
         now, count = self._disk.now(), 0
         for write in self.pending:
             if write.durable_at > now:
@@ -136,7 +139,7 @@ class SimFile:
         del self.pending[:count]
 
     def on_kill(self, now: int) -> None:
-        """The process is gone at `now`: what it had not written yet, it never will."""
+        """Discard the writes that a process killed at `now` had not issued yet."""
         self._settle()
         self.pending = [write for write in self.pending if write.when <= now]
         for write in self.pending:
@@ -149,7 +152,7 @@ class SimFile:
     def on_power_cut(self, now: int) -> None:
         self.on_kill(now)
         rng = self._disk.rng
-        # How much of the page cache the kernel had written back by itself: often nothing, sometimes all.
+        # The share of dirty pages that the kernel had already written back: often none, sometimes all.
         odds = rng.choice((0.0, 0.0, 0.5, 0.5, 1.0))
         for write in self.pending:
             if write.durable_at <= now:
@@ -169,7 +172,7 @@ class SimFile:
                 self.durable[low:high] = write.data[low - write.position : high - write.position]
 
     def rot(self, position: int, bit: int) -> None:
-        """A bit flips on the medium, and no cache keeps the old contents."""
+        """Flip a bit both on the medium and in the page cache."""
         self._settle()
         for content in (self.durable, self.current):
             content[position] ^= 1 << bit
@@ -186,7 +189,7 @@ class _NameChange:
 
 
 class SimDisk:
-    """`Directory` of one node."""
+    """A node's simulated disk. Implements `Directory`."""
 
     def __init__(
         self,
@@ -213,9 +216,9 @@ class SimDisk:
         self.fail_syncs = 0
         self.stall_until = 0
         self.misdirect_next = False
-        self.misread_next = False  # the next piece of a snapshot is not what the disk holds
-        self.damages = 0  # how often synced bytes were destroyed here, since the disk was last known as sound
-        self.flips = 0  # how many of these were single bits
+        self.misread_next = False  # corrupt the next snapshot chunk that is read
+        self.damages = 0  # times synced data was corrupted since the disk was last known to be intact
+        self.flips = 0  # how many of those were single bit flips
 
     @property
     def damaged(self) -> bool:
@@ -225,8 +228,8 @@ class SimDisk:
         return self._world.now
 
     def begin(self) -> None:
-        """The caller starts a piece of disk work now; when it has called all it wants, `cursor` is when it is
-        done."""
+        """Start a sequence of disk calls at the current time. Afterwards `cursor` is their completion
+        time."""
         self.cursor = max(self.cursor, self._world.now)
 
     def failed(self) -> bool:
@@ -242,7 +245,7 @@ class SimDisk:
             self.cursor = self.stall_until
 
     def free(self) -> None:
-        """A stall is over: what was under way is done a moment from now."""
+        """End a stall. Operations in progress complete within one sync time."""
         self.stall_until = 0
         now = self.now()
         if self.cursor > now + self.sync_max_us:
@@ -270,7 +273,7 @@ class SimDisk:
         return file
 
     def add(self, name: str, file: SimFile) -> None:
-        """A new file, of whatever kind it is."""
+        """Add `file` to the directory as `name`. Raises OSError if the disk is full."""
         if self.full:
             raise OSError(errno.ENOSPC, "No space left on device")
         assert name not in self.names
@@ -305,10 +308,10 @@ class SimDisk:
         while self._changes and self._changes[0].durable_at <= now:
             _apply(self._durable_names, self._changes.pop(0))
 
-    # -- what happens to it ----------------------------------------------------------------------------
+    # -- writeback and faults --
 
     def write_back(self, data_before: int, names_before: int) -> None:
-        """What a kernel does by itself in time: what was written before these times is on the disk now."""
+        """Make data and directory changes up to the given times durable, as background writeback does."""
         now = self.now()
         for change in self._changes:
             if change.when <= names_before:
@@ -350,11 +353,12 @@ class SimDisk:
         return self._changes[:kept]
 
     def unsynced_names(self) -> int:
-        """How many changes of names a power cut may take back now."""
+        """Return the number of directory changes that a power cut could undo now."""
         return sum(change.when <= self.now() < change.durable_at for change in self._changes)
 
     def is_writing(self, suffix: str, below: int) -> bool:
-        """Is a write under way to a file whose name ends so, and does it begin below that position?"""
+        """Return whether a write at a position before `below` is being synced to a file ending in
+        `suffix`."""
         now = self.now()
         return any(
             write.when <= now < write.durable_at < _NEVER and write.position < below
@@ -367,21 +371,21 @@ class SimDisk:
         return [self.names[name] for name in sorted(self.names)]
 
     def lose(self, suffix: str = "") -> None:
-        """Destroy the files whose names end with this. They must not be open."""
+        """Delete the files whose names end with `suffix`. They must not be open."""
         for names in (self.names, self._durable_names):
             for name in [name for name in names if name.endswith(suffix)]:
                 del names[name]
         self._changes = [change for change in self._changes if not change.name.endswith(suffix)]
 
     def rot(self) -> str:
-        """Flip a bit somewhere in what is written. Says where, for the trace; "" if there is nothing."""
+        """Flip a random bit in a random file. Returns the location, or "" if no file has data."""
         files = [(name, self.names[name]) for name in sorted(self.names) if self.names[name].data_end() > 0]
         if not files:
             return ""
         return self.rot_file(self.rng.choice(files)[0])
 
     def rot_file(self, name: str) -> str:
-        """It must hold something."""
+        """Flip a random bit in the file `name`, which must have data, and return the location."""
         file = self.names[name]
         position = self.rng.randrange(file.data_end())
         self.damages += 1

@@ -1,6 +1,6 @@
-"""What all parts of one simulated run share: settings, time, network, trace, and the violations found.
+"""The state that all parts of a run share: configuration, time, network, trace and violations.
 
-It knows no machine. `SimCluster` (sim/cluster.py) adds those.
+`SimCluster` (sim/cluster.py) adds the machines.
 """
 
 import random
@@ -33,7 +33,7 @@ class Environment:
         sink: Sink | None,
     ) -> None:
         self.config = config
-        # Of Azimuth a violation is a bug and ends the run. Of other subjects it is the result: it is counted.
+        # For Azimuth a violation is a bug and ends the run. For other subjects violations are only counted.
         self.is_azimuth = is_azimuth
         self.world: World = World(f"world {config.seed}")
         self.trace: Trace = Trace(self.world, sink)
@@ -62,12 +62,12 @@ class Environment:
         }
         self._raft_configs = {node.id: self._make_raft_config(node) for node in all_nodes}
         self.client_cut: set[NodeId] = set()
-        self.newest_engine = MODEL_VERSION  # that any machine ever had
+        self.newest_engine = MODEL_VERSION  # newest engine version that any machine has had
         self.violations: list[Violation] = []
         self.accepting = False
-        self.lulls = 0  # reasons for which clients begin nothing now
-        # From the liveness phase on no fault ends by itself: the healed part was healed, the rest stays.
-        self.hostile_for_good = False
+        self.lulls = 0  # number of active faults that keep clients from starting operations
+        # Set when the liveness phase begins. From then on, faults no longer end by themselves.
+        self.faults_are_permanent = False
 
     def _make_raft_config(self, spec: NodeSpec) -> RaftConfig:
         preferred = spec.id == self.topology.shard(spec.shard).nodes[0].id
@@ -90,14 +90,14 @@ class Environment:
         self.violate(Violation(kind, node, text))
 
     def violate(self, violation: Violation) -> None:
-        """Something is wrong; if it is fatal the run ends at the next event."""
+        """Record a violation. If the subject is Azimuth, the run ends after the current event."""
         self.violations.append(violation)
         self.world.broken = self.world.broken or self.is_azimuth
         self.trace.event("checker", violation.kind, {"text": violation.text})
 
 
 def plan_spares(topology: Topology, azs: tuple[Az, ...]) -> list[NodeSpec]:
-    """One for each shard and each of these AZs, where it has a node."""
+    """Return a spare node for each shard in each of `azs` in which the shard has a node."""
     port = max(node.port for node in topology.nodes)
     spares: list[NodeSpec] = []
     for shard in topology.shards:

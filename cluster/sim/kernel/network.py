@@ -1,13 +1,12 @@
-"""The links between nodes, one for each direction of each pair: late, lost, doubled, reordered, cut, clogged.
+"""The simulated network: one link for each direction of each pair of nodes.
 
-What a link does to messages is its `LinkFaults`; a cut link swallows everything, also what is under way. A
-clogged link keeps messages and lets them go, in order, when it is unclogged: so an old message can arrive
-very late. Links keep the order of messages (the product's are streams) unless `reorder_percent` lets one be
-overtaken; the Raft core promises to cope with all of that (`Ready`, step 2).
+`LinkFaults` sets how links delay, drop, duplicate and reorder messages. A cut link drops everything,
+including messages in flight. A clogged link holds messages and releases them in order when it is unclogged,
+so an old message can arrive very late. Links preserve order, like the product's streams, unless
+`reorder_percent` is set. The Raft core must tolerate all of this (`Ready`, step 2).
 
-Also a half-dead link, which is one that is cut in one direction, and messages to a process that was killed
-and restarted meanwhile, which arrive at the new one: the real transport's session id would drop them, so
-this asks more of the core than the product does.
+A link can be cut in one direction only. Messages to a process that has restarted meanwhile reach the new
+process. The real transport's session id would drop them, so this is harder on the core than production.
 """
 
 import random
@@ -23,26 +22,26 @@ Deliver = Callable[[NodeId, NodeId, object], None]
 
 @dataclass(slots=True)
 class LinkFaults:
-    """What the links of a run do when nothing is broken. Times in microseconds."""
+    """The background delays and fault rates of all links. Times are in microseconds."""
 
     delay_min_us: int = 100
     delay_max_us: int = 1_000
     drop_percent: float = 0.0
     duplicate_percent: float = 0.0
     reorder_percent: float = 0.0
-    damage_percent: float = 0.0  # of pieces of snapshots
+    damage_percent: float = 0.0  # share of snapshot chunks that are corrupted
 
 
 @dataclass(slots=True)
 class Link:
-    """One direction. `cuts` counts the reasons for which it is cut: each fault mends only its own."""
+    """One direction between two nodes. Cuts and clogs are counted, so each fault undoes only its own."""
 
     cuts: int = 0
     clogs: int = 0
     slow_us: int = 0
     drop_percent: float = 0.0
     duplicate_percent: float = 0.0
-    busy_until: int = 0  # keeps order
+    busy_until: int = 0  # arrival time of the last message; keeps order
     clogged: list[object] = field(default_factory=list)
 
 
@@ -87,7 +86,7 @@ class Network:
         if faults.damage_percent and type(message) is SnapshotChunk:
             message = self._maybe_damage(message)
         spread = faults.delay_max_us - faults.delay_min_us
-        # A square makes short delays common and long ones rare, as they are.
+        # Squaring makes short delays common and long ones rare, as in real networks.
         delay_us = faults.delay_min_us + int(spread * self._random() ** 2) + link.slow_us
         when = world.now + delay_us
         if faults.reorder_percent and self._random() * 100 < faults.reorder_percent:
@@ -108,7 +107,7 @@ class Network:
         world.at(when, arrive)
 
     def _maybe_damage(self, chunk: SnapshotChunk) -> SnapshotChunk:
-        """A bit flips that TCP's sixteen bits of checksum did not notice."""
+        """Return `chunk`, sometimes with a flipped bit that TCP's 16-bit checksum would have missed."""
         if not chunk.data or self._random() * 100 >= self.faults.damage_percent:
             return chunk
         data = bytearray(chunk.data)
@@ -120,7 +119,7 @@ class Network:
     def cut(self, sender: NodeId, to: NodeId) -> None:
         self.links[sender, to].cuts += 1
 
-    def mend(self, sender: NodeId, to: NodeId) -> None:
+    def repair(self, sender: NodeId, to: NodeId) -> None:
         link = self.links[sender, to]
         link.cuts = max(0, link.cuts - 1)
 
@@ -128,7 +127,7 @@ class Network:
         self.links[sender, to].clogs += 1
 
     def unclog(self, sender: NodeId, to: NodeId) -> None:
-        """What was held goes out, in order."""
+        """Remove one clog from a link. After the last, deliver the held messages in order."""
         link = self.links[sender, to]
         link.clogs = max(0, link.clogs - 1)
         if not link.clogs:
@@ -137,7 +136,7 @@ class Network:
                 self._carry(sender, to, link, message)
 
     def heal(self, nodes: set[NodeId] | None = None) -> None:
-        """Every link between these nodes (None: all) works again."""
+        """Repair every link between two of `nodes`, or all links if `nodes` is None."""
         for a, b in self.links:
             if nodes is None or (a in nodes and b in nodes):
                 self._restore(a, b)
@@ -152,13 +151,15 @@ class Network:
             self.unclog(sender, to)
 
     def backlog_us(self, nodes: set[NodeId]) -> int:
-        """How long what was sent between these nodes on slow links is still under way. A link keeps order, so
-        until then nothing else arrives on it."""
+        """Return the time until all messages in flight between `nodes` have arrived.
+
+        Links preserve order, so a backlog on a formerly slow link also delays new messages.
+        """
         ends = [link.busy_until for (a, b), link in self.links.items() if a in nodes and b in nodes]
         return max(0, max(ends, default=0) - self._world.now)
 
     def heal_links_of(self, nodes: set[NodeId]) -> None:
-        """Every link that begins or ends at one of these works again."""
+        """Repair every link that begins or ends at one of `nodes`."""
         for a, b in self.links:
             if a in nodes or b in nodes:
                 self._restore(a, b)

@@ -1,12 +1,12 @@
-"""One clock, one queue, one seed: everything that happens in a simulated run happens here, in one order.
+"""The event queue and virtual clock that order everything in a simulated run.
 
-Time is integer microseconds of *true* time; what a node believes is in `clock.py`. Events of one instant run
-in the order in which they were asked for. Nothing runs beside the queue: no thread, no wall clock, no
-order of a set or of `id()`.
+Time is *true* time in integer microseconds; `clock.py` has the nodes' own clocks. Events of the same instant
+run in the order in which they were scheduled. Nothing may depend on threads, real clocks, set order or
+`id()`.
 
-Two runs of one seed are the same run. `trace_hash` proves it: every event's time and whatever is noted goes
-into one running checksum. `unseed` is one more number drawn at the end (an idea of FoundationDB's): if two
-runs agree in it, they have drawn equally often.
+Two runs of one seed are identical. `trace_hash` verifies that with a checksum over the time of every event
+and all noted values. `unseed` is one more random number drawn at the end (an idea from FoundationDB): two
+runs that agree on it have drawn equally many numbers.
 """
 
 import random
@@ -20,15 +20,15 @@ Callback = Callable[[], object]
 
 class World:
     def __init__(self, seed: int | str) -> None:
-        self.rng = random.Random(seed)  # the network's and the disks' chance; what else is drawn has its own
+        self.rng = random.Random(seed)  # other components have their own generators
         self.now = 1_000_000  # so that a clock may lag
         self._queue: list[tuple[int, int, Callback]] = []
         self._sequence = 0
         self._noted = array("q")  # eight bytes an event: a minute of a busy cluster takes about a megabyte
-        self.broken = False  # something is wrong: `run_until` returns after the event under way
+        self.broken = False  # set by a fatal violation: `run_until` returns after the current event
 
     def at(self, when: int, callback: Callback) -> None:
-        """Run `callback` at the true time `when`, not before now."""
+        """Schedule `callback` at the true time `when`, or now if that time has passed."""
         self._sequence += 1
         heappush(self._queue, (when if when > self.now else self.now, self._sequence, callback))
 
@@ -37,7 +37,10 @@ class World:
         heappush(self._queue, (self.now + delay_us, self._sequence, callback))
 
     def run_until(self, end: int, stop: Callable[[], bool] | None = None) -> bool:
-        """Run events up to the true time `end`, or until `stop()` is true after one. True if it stopped."""
+        """Run events up to the true time `end`.
+
+        Returns True if the run stopped early, because `stop()` or `broken` was true after an event.
+        """
         queue, note = self._queue, self._noted.append
         while queue and queue[0][0] <= end:
             self.now, _, callback = heappop(queue)
@@ -50,20 +53,20 @@ class World:
 
     @property
     def events(self) -> int:
-        """How many have run."""
+        """The number of events that have run."""
         return self._sequence - len(self._queue)
 
     def note(self, value: int) -> None:
-        """Something that two equal runs must have in common."""
+        """Add `value` to the trace hash."""
         self._noted.append(value)
 
     def note_bytes(self, data: bytes) -> None:
         self._noted.append(zlib.crc32(data))
 
     def trace_hash(self) -> str:
-        """Eight hex digits over all events so far and all notes."""
+        """Return a checksum of all event times and noted values so far, as eight hex digits."""
         return f"{zlib.crc32(self._noted.tobytes()):08x}"
 
     def unseed(self) -> int:
-        """The next random number. Call it once, at the end."""
+        """Return the next random number, as a determinism check. Call it once, at the end of the run."""
         return self.rng.getrandbits(32)

@@ -1,7 +1,7 @@
-"""What happened, as events: constant names with fields, the same that a node logs in production.
+"""The trace of a run: events with constant names and fields, as a node logs them in production.
 
-Every event goes into the world's trace hash. With a `sink` each is also a line for a person; without one
-nothing is formatted, since a sweep runs millions of them.
+Every event enters the trace hash. Events are formatted as text only if there is a `sink`, because a sweep
+produces millions of them.
 """
 
 import zlib
@@ -11,14 +11,14 @@ from collections.abc import Callable
 from azimuth.cluster.sim.kernel.scheduler import World
 from azimuth.cluster.types import NodeId
 
-Sink = Callable[[int, str, str], None]  # true time, actor, what
+Sink = Callable[[int, str, str], None]  # true time, actor, text
 
 
 class Trace:
     def __init__(self, world: World, sink: Sink | None = None) -> None:
         self._world = world
         self.sink = sink
-        self.marks: Counter[str] = Counter()  # how often each event happened; tests look for rare branches
+        self.marks: Counter[str] = Counter()  # count of each event; tests use it to detect rare branches
         self.faults: list[tuple[int, str]] = []
 
     def of(self, node: NodeId) -> "NodeLog":
@@ -27,16 +27,16 @@ class Trace:
     def event(self, actor: str, name: str, fields: dict[str, object]) -> None:
         self.marks[name] += 1
         self._world.note(zlib.crc32(f"{actor} {name}".encode()))
-        self.tell(actor, name, fields)
+        self.write_to_sink(actor, name, fields)
 
-    def tell(self, actor: str, name: str, fields: dict[str, object]) -> None:
-        """A line for a person and nothing else: a traced run is the same run."""
+    def write_to_sink(self, actor: str, name: str, fields: dict[str, object]) -> None:
+        """Write an event to the sink only, without changing the trace hash or the counts."""
         if self.sink is not None:
-            told = " ".join(f"{key}={value}" for key, value in fields.items())
-            self.sink(self._world.now, actor, f"{name} {told}".rstrip())
+            details = " ".join(f"{key}={value}" for key, value in fields.items())
+            self.sink(self._world.now, actor, f"{name} {details}".rstrip())
 
     def fault(self, text: str) -> None:
-        """Something that the simulator did to the cluster."""
+        """Record a fault that the simulator injected."""
         self.faults.append((self._world.now, text))
         self.event("fault", text, {})
 
@@ -45,7 +45,7 @@ class Trace:
 
 
 class NodeLog:
-    """A `azimuth.cluster.types.Log`."""
+    """A node's `azimuth.cluster.types.Log`, which writes to the trace."""
 
     __slots__ = ("_node", "_trace")
 
@@ -54,7 +54,7 @@ class NodeLog:
         self._node = node
 
     def debug(self, event: str, **fields: object) -> None:
-        self._trace.tell(self._node, event, fields)
+        self._trace.write_to_sink(self._node, event, fields)
 
     def info(self, event: str, **fields: object) -> None:
         self._trace.event(self._node, event, fields)

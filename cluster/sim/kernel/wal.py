@@ -1,8 +1,7 @@
-"""The durable log of a simulated node: the real journal on the simulated disk, written in groups as the
-runtime's thread does.
+"""The WAL of a simulated node: the real WAL writer on the simulated disk, with group commit.
 
-While one group is under way what is appended gathers for the next. A disk that refuses is final: nothing is
-called any more, and the process ends (`on_failed`), as in production.
+As in the runtime's WAL thread, appends that arrive during a write form the next group. A disk error is fatal,
+as in production: no more callbacks run, and the process ends (`on_failed`).
 """
 
 from collections.abc import Callable, Sequence
@@ -33,7 +32,7 @@ class _Compact:
 
 
 class SimWal(DurableLog):
-    """A `LogStorage` and what the runtime's `Wal` is: `append`, then `on_durable`, in order."""
+    """A `LogStorage` that behaves like the runtime's `Wal`: `on_durable` callbacks run in append order."""
 
     def __init__(
         self,
@@ -48,7 +47,10 @@ class SimWal(DurableLog):
         on_opened: Callable[[], None],
         keys: FileKeys | None = None,
     ) -> None:
-        """`at` runs a callback of this process at a true time. Recovers: WalCorrupt, WalFailed."""
+        """Open and recover the WAL. Raises WalCorrupt or WalFailed if that fails.
+
+        `at` schedules a callback of the owning process at a true time.
+        """
         self._disk = disk
         self._at = at
         self._on_failed = on_failed
@@ -56,13 +58,13 @@ class SimWal(DurableLog):
         self._queue: list[Append | _Mark | _Compact | partial[None]] = []
         self._busy = True
         self._failed = False
-        self.reclaim: Callable[[], None] | None = None  # while the borrower writes
+        self.reclaim: Callable[[], None] | None = None  # set while the log is handed off to the C core
         disk.begin()
         try:
             super().__init__(disk, identity, segment_bytes, cache_bytes, keys)
         except OSError as error:
             raise WalFailed(f"the log cannot be opened: {error}") from error
-        self._waits_for: Callable[[], None] | None = None  # what follows the disk work under way
+        self._waits_for: Callable[[], None] | None = None  # callback for the disk work in progress
         self._turn = 0
         self._on_opened = on_opened
         self._when_done(self._opened)
@@ -77,11 +79,11 @@ class SimWal(DurableLog):
         self._put((hard_state, entries, on_durable))
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
-        """As `Wal.mark_snapshot`."""
+        """Queue a snapshot mark and call `on_durable` once it is on disk, like `Wal.mark_snapshot`."""
         self._put(_Mark(mark, on_durable))
 
     def compact(self, up_to: Index) -> None:
-        """As `Wal.compact`: from now on nothing up to `up_to` is read; the files go in the disk's time."""
+        """Drop the entries up to `up_to`, like `Wal.compact`. The files are deleted in the background."""
         if not self._failed:
             super().compact(up_to)
             self._put(_Compact(up_to))
@@ -95,7 +97,7 @@ class SimWal(DurableLog):
                 self._next()
 
     def idle_work(self) -> None:
-        """What the runtime's thread does when nothing waits: a seal, zeroing ahead, the next segment."""
+        """Do one step of idle work: zero space ahead, prepare the next segment, or write a sync marker."""
         if not self._busy and not self._failed and self.reclaim is None:
             self._use_disk(self._idle_step, self._next)
 
@@ -103,8 +105,7 @@ class SimWal(DurableLog):
         if not self.journal.idle():
             self.journal.seal()
 
-    # -- as `HandoffLog` of cluster/node/native_handoff.py
-    # ---------------------------------------------------------
+    # -- `HandoffLog` (cluster/node/native_handoff.py) --
 
     def hand_off(self, reclaim: Callable[[], None]) -> Place | None:
         place = None if self._busy or self._failed or self.reclaim is not None else self.journal.hand_off()
@@ -123,7 +124,7 @@ class SimWal(DurableLog):
             self._next()
 
     def write_native(self, position: int, records: bytes, on_durable: Callable[[], None]) -> None:
-        """Write for the borrower of the log. The write finishes even if the log is returned first."""
+        """Write a batch for the C core. The write completes even if the log is reclaimed first."""
 
         def done() -> None:
             self._busy = False
@@ -135,7 +136,8 @@ class SimWal(DurableLog):
         self._use_disk(partial(self.journal.file.write_durable, position, batch), done)
 
     def _use_disk(self, work: Callable[[], None], then: Callable[[], None]) -> None:
-        """`then` follows when the disk has done it, and never if the disk refuses."""
+        """Run `work` on the disk and call `then` when it completes. After a disk error `then` is not
+        called."""
         self._busy = True
         self._disk.begin()
         try:
@@ -146,7 +148,7 @@ class SimWal(DurableLog):
         self._when_done(then)
 
     def _when_done(self, callback: Callable[[], None]) -> None:
-        """When the disk has done what it was told so far."""
+        """Call `callback` when the disk has completed all operations issued so far."""
         self._turn += 1
         turn = self._turn
         self._waits_for = callback
@@ -159,17 +161,17 @@ class SimWal(DurableLog):
         self._at(self._disk.cursor, done)
 
     def on_disk_freed(self) -> None:
-        """The disk was stalled and is not any more: what is under way ends now."""
+        """Reschedule the pending completion after a disk stall has ended early."""
         if self._waits_for is not None:
             self._when_done(self._waits_for)
 
     def pending_from(self) -> int | None:
-        """The lowest index in what is queued or being written; None if nothing is."""
+        """Return the lowest entry index in the queued appends, or None if there is none."""
         appends = [item for item in self._queue if isinstance(item, tuple)]
         return min((append[1][0].index for append in appends if append[1]), default=None)
 
     def _write_group(self) -> None:
-        """What is appended before a mark or a compaction is one group."""
+        """Write the queued appends, up to the next item of another kind, as one group."""
         group: list[Append] = []
         for item in self._queue:
             if not isinstance(item, tuple):
@@ -201,7 +203,7 @@ class SimWal(DurableLog):
 
     def _compact_step(self, item: _Compact) -> None:
         if self.journal.compact_step(item.up_to):
-            self._queue.append(item)  # what waits comes first
+            self._queue.append(item)  # requeue at the end, so that waiting appends go first
 
     def _next(self) -> None:
         self._busy = False
@@ -224,5 +226,5 @@ class SimWal(DurableLog):
         self._failed = True
         failure = WalFailed(f"writing the log failed: {error}")
         failure.__cause__ = error
-        # When the call would have returned, as in production: until then the node does not know.
+        # Report the error at the time the call would have returned, as in production.
         self._when_done(lambda: self._on_failed(failure))

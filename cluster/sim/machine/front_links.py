@@ -100,7 +100,7 @@ class _LeaderEnd:
         self._run(self._close_session)
 
     def _run(self, action: Callable[[SimProcess], object]) -> None:
-        """Runs an action in the leader's process, or resets the connection if that process has ended."""
+        """Run an action in the leader's process, or reset the connection if that process has ended."""
         if self._process is not None and self._process.alive:
             self._process.guarded(partial(action, self._process))
         else:

@@ -1,12 +1,11 @@
 """A simulated machine, and the successive node processes on it.
 
-The **machine** keeps what survives a process: the disk and the clocks. A **process** is one life: it is the
-`Host` of one node (the shell that `cluster/runtime/node_process.py` is in production), holds the engine, and
-ends by SIGKILL, a power cut, or its own error. Whatever was asked for by an ended life never runs.
+A **machine** holds what survives a process: the disk and the clocks. A **process** is one incarnation of a
+node. It is the node's `Host` (in production, `cluster/runtime/node_process.py`), owns the engine, and ends by
+a signal, a power cut or its own error. Callbacks of an ended process never run.
 
-A turn of a real event loop takes time and gathers what has arrived. So `call_soon` runs a little later, a
-time drawn anew each turn, and everything asked for meanwhile runs then, in order. The engine has its own
-turns: it is another process.
+A turn of a real event loop takes time and batches what has arrived. So `call_soon` runs its callbacks in
+order after a short random delay. The engine is a separate process and has its own turns.
 """
 
 import random
@@ -41,15 +40,15 @@ from azimuth.cluster.wal.writer import Written
 
 Callback = Callable[[], object]
 
-# Where a process can be made to die: each is a place between two promises.
+# Kill points: places between two steps of a protocol at which a process can be made to die.
 SNAPSHOT_POINTS = ("snapshot", "mark", "compact")  # reached only where snapshots are made
 KILL_POINTS = ("send", "persist", "durable", "reply", "promote", "demote", "feed", *SNAPSHOT_POINTS)
 SLOW_TIMER_US = 100_000
-ENGINE_HUNG_AFTER_US = 10_000_000  # as the runtime's `hung_after_s`
+ENGINE_HUNG_AFTER_US = 10_000_000  # matches the runtime's `hung_after_s`
 
 
 class ProcessKilled(BaseException):
-    """SIGKILL in the middle of a turn. Not an Exception: nothing in a node may handle it."""
+    """A SIGKILL in the middle of a turn. It is a BaseException so that no code in the node catches it."""
 
 
 class Ending(Enum):
@@ -57,13 +56,13 @@ class Ending(Enum):
     KILLED = "killed"
     POWER = "power"
     DISK = "disk"  # exit code 74
-    CORRUPT = "corrupt"  # exit code 65: it must not come back with this disk
+    CORRUPT = "corrupt"  # exit code 65: the node must not restart with this disk
     BUG = "bug"  # exit code 70
-    MEMORY = "memory"  # the same, and no bug: a bit had flipped
+    MEMORY = "memory"  # exit code 70, but caused by an injected bit flip
 
 
 class Machine:
-    """A node's place: its disk, its clocks, and the process on it now, if any."""
+    """The machine of one node: its disk, its clocks and its current process, if any."""
 
     def __init__(
         self,
@@ -91,19 +90,19 @@ class Machine:
             self.keys = FileKeys(chance(KEY_BYTES), chance)
         self.process: SimProcess | None = None
         self.incarnations = 0
-        self.wanted = True  # a supervisor starts it again when it ends by itself
-        self.gone = False  # for good, disk and all
-        self.description: Topology | None = None  # what its processes start with, if not the present one
-        self.corrupt = False  # its disk is rotten, and it refuses to start: only where no snapshots are kept
+        self.wanted = True  # whether the supervisor restarts a process that exits
+        self.gone = False  # permanently lost, including the disk
+        self.description: Topology | None = None  # topology to start with, if not the current one
+        self.corrupt = False  # refuses to start because of a corrupt disk; only without snapshots
         self.new = True  # no log was ever opened here
-        self.recovering = False  # a durable mark: log and vote were lost, see cluster/raft/recovery.py
+        self.recovering = False  # durable flag: log and vote were lost (cluster/raft/recovery.py)
         self.history_store: HistoryStore | None = None  # see sim/faults/first_start.py
         voters = len(sim.topology.shard(spec.shard).nodes)
         self.keeps_snapshots = bool(sim.config.snapshot_bytes) and sim.is_azimuth and voters >= VOTERS_MIN
         self.kill_at: str | None = None  # a kill point at which its process will die
         self.kill_loses = False
         self.engine_version = MODEL_VERSION
-        self.engine_slow_us = 0  # each turn of its engines is delayed by up to so much
+        self.engine_slow_us = 0  # maximum extra delay of each engine turn
 
     @property
     def alive(self) -> bool:
@@ -120,21 +119,24 @@ class Machine:
             self.process.boot()
 
     def free_disk(self) -> None:
-        """Its disk works again."""
+        """Clear the full and stalled states of the disk."""
         self.disk.full = False
         self.disk.free()
         if self.process is not None:
             self.process.on_disk_freed()
 
     def wipe(self) -> None:
-        """An empty disk in place of its own. It is off."""
+        """Replace the disk with an empty one. The process must have ended."""
         assert self.process is None
         self.recovering = True
         self.disk.lose()
         self._lost_log()
 
     def _lost_log(self) -> None:
-        """What was damaged is gone, or can be told (a snapshot). What is damaged from now on counts."""
+        """Reset the damage counters and notify the watcher after the log was discarded.
+
+        Earlier damage is gone with the log, or is in a snapshot, where it can be detected.
+        """
         self.disk.damages = self.disk.flips = 0
         self.watcher.on_lost(self.id)
 
@@ -156,8 +158,8 @@ class Machine:
         else:
             self.corrupt = self.corrupt or ending is Ending.CORRUPT
         self.sim.trace.event(self.id, "process_ended", {"how": ending.value})
-        is_heard = ending is not Ending.POWER and process.rng.random() < 0.8
-        reset = is_heard or ending is Ending.STOPPED
+        reset_arrives = ending is not Ending.POWER and process.rng.random() < 0.8
+        reset = reset_arrives or ending is Ending.STOPPED
         for transport, _ in process.sessions:
             transport.on_process_ended(reset=reset)  # type: ignore[attr-defined]  # all are client.Connection
         if self.wanted and (ending is not Ending.BUG or not self.sim.is_azimuth):
@@ -165,7 +167,7 @@ class Machine:
 
 
 class SimProcess:
-    """One life of a node. The `Host` of `azimuth.cluster.node.Node`."""
+    """One incarnation of a node's process. Implements the `Host` of `azimuth.cluster.node.Node`."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
@@ -182,9 +184,7 @@ class SimProcess:
         self.wal: SimWal | None = None
         self.alive = True
         self.paused = False
-        self.flipped = (
-            False  # a bit in its memory: the node may find that it is given another stream, and stop
-        )
+        self.flipped = False  # a bit flipped in memory, so stopping with StreamDiverged is not a bug
         self.sessions: list[tuple[ClientTransport, ClientSession]] = []
         self._held: list[Callback] = []
         self._awaits_disk: dict[Callback, None] = {}
@@ -199,17 +199,17 @@ class SimProcess:
             machine.disk, machine.keys, self.sim.config.chunk_bytes, self.point, self.when_disk_done
         )
         self.snapshot_setup: SnapshotSetup | None = None
-        self._observe: Callback | None = None  # looks at the node after every event
-        # Asked for so often that they are made once.
+        self._observe: Callback | None = None  # checks the node after every event
+        # Created once, because they are scheduled very often.
         self._next_tick = partial(self.guarded, self._tick)
         self._next_engine_turn = partial(self.guarded, self._run_engine)
         self.now_us = machine.clock.now_us
         self._turn_us = self.sim.config.turn_us
 
-    # -- life ------------------------------------------------------------------------------------------
+    # -- lifecycle --
 
     def boot(self) -> None:
-        """Open the log; when that is done, start the node."""
+        """Open the WAL, then start the node."""
         self.guarded(self._open_log)
 
     def _open_log(self) -> None:
@@ -277,7 +277,7 @@ class SimProcess:
         self.world.after(self.clock.true_delay(self._tick_us), self._next_tick)
 
     def _periodic_work(self, node: SubjectNode) -> None:
-        """Ten times a second: the engine's own timer (Valkey's `hz`), and sometimes the log's idle work."""
+        """Run the engine's timer (Valkey's `hz`) and sometimes the WAL's idle work. Called every 100 ms."""
         self._ticks_left = SLOW_TIMER_US // self._tick_us
         engine = node.engine
         if engine is not None:
@@ -293,7 +293,7 @@ class SimProcess:
         self.paused = True
 
     def resume(self) -> None:
-        """What waited runs now, in order: timers that are due and messages in the sockets."""
+        """Resume a paused process and run the timers and messages that were held back, in order."""
         if self.paused:
             self.paused = False
             held, self._held = self._held, []
@@ -303,7 +303,10 @@ class SimProcess:
     # -- running callbacks -----------------------------------------------------------------------------
 
     def guarded(self, callback: Callback) -> None:
-        """Run something of this process, if it still lives and is not stopped; what it raises ends it."""
+        """Run `callback` in this process, and end the process if it raises.
+
+        The callback is dropped if the process has ended, and deferred if it is paused.
+        """
         if not self.alive:
             return
         if self.paused:
@@ -332,11 +335,12 @@ class SimProcess:
             self.machine.end(Ending.BUG)
 
     def at(self, when: int, callback: Callback) -> None:
-        """At a true time."""
+        """Schedule `callback` in this process at the true time `when`."""
         self.world.at(when, partial(self.guarded, callback))
 
     def when_disk_done(self, callback: Callback) -> None:
-        """When the disk has done what it was told so far; earlier if it stands and is freed."""
+        """Call `callback` when the disk has completed all operations issued so far, even if a stall ends
+        early."""
         self._awaits_disk[callback] = None
         self.at(self.machine.disk.cursor, partial(self._on_disk_done, callback))
 
@@ -352,7 +356,7 @@ class SimProcess:
             self.wal.on_disk_freed()
 
     def after(self, delay_us: int, callback: Callback) -> None:
-        """After a delay on this machine's clock."""
+        """Schedule `callback` in this process after a delay on the machine's own clock."""
         self.world.after(self.clock.true_delay(delay_us), partial(self.guarded, callback))
 
     def _on_disk_failed(self, error: BaseException) -> None:
@@ -363,7 +367,7 @@ class SimProcess:
         self.watcher.on_written(self, written)
 
     def point(self, name: str) -> None:
-        """A kill point: if this is where the process is to die, it dies."""
+        """Raise ProcessKilled if the machine is set to die at the kill point `name`."""
         if self.machine.kill_at == name:
             self.machine.kill_at = None
             self.sim.trace.fault(f"{self.id} killed at {name}")
@@ -380,7 +384,7 @@ class SimProcess:
         self.sim.network.send(self.id, to, message)
 
     def on_topology(self, topology: Topology) -> None:
-        """All simulated nodes can already reach each other."""
+        """Do nothing, because all simulated nodes can already reach each other."""
 
     def persist(self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callback) -> None:
         self.before_persist()
@@ -390,12 +394,12 @@ class SimProcess:
         self.wal.append(hard_state, entries, partial(self._durable, on_durable))
 
     def on_native_write(self, entries: Sequence[Entry]) -> None:
-        """They are written while the log is lent (sim/native/handoff.py) …"""
+        """Report entries that the C core is about to write (sim/native/handoff.py) to the watcher."""
         self.point("persist")
         self.watcher.on_persist(self, None, entries)
 
     def on_native_written(self, written: Written) -> None:
-        """… and durable."""
+        """Report to the watcher that a batch written by the C core is durable."""
         self._on_written(written)
         self.point("durable")
 
@@ -441,7 +445,7 @@ class SimProcess:
 
     def on_snapshot_installed(self) -> None:
         assert self.node is not None
-        self.node.refresh()  # type: ignore[attr-defined]  # only nodes of Azimuth begin anew
+        self.node.refresh()  # type: ignore[attr-defined]  # only Azimuth nodes install snapshots
         self._observe = self.watcher.observer(self)
 
     def on_recovery_finished(self) -> None:
@@ -456,8 +460,11 @@ class SimProcess:
         self.watcher.on_applied(self, offset)
 
     def engine_defer(self, callback: Callback) -> None:
-        """The engine's turns: a process of its own, so it goes on while the node is stopped, but what it
-        tells the node waits in the node's sockets."""
+        """Schedule `callback` in the engine's next turn.
+
+        The engine is a separate process. While the node is paused, the engine's output waits in the node's
+        sockets.
+        """
         if not self._engine_queue:
             delay_us = self._engine_delay_us + int(self._turn_us * self.rng.random())
             if self.machine.engine_slow_us:
@@ -477,12 +484,12 @@ class SimProcess:
             callback()
 
     def boot_engine(self, delay_us: int) -> None:
-        """A new engine process: its first turn comes that much later, and it does not hang."""
+        """Delay the first turn of a new engine process by `delay_us`, and clear any hang."""
         self.wake_engine()
         self._engine_delay_us = delay_us
 
     def hang_engine(self, duration_us: int) -> None:
-        """It answers nothing for so long; declared dead when that is too long."""
+        """Make the engine unresponsive for `duration_us`. It is killed after `ENGINE_HUNG_AFTER_US`."""
         engine = self.node.engine if self.node is not None else None
         if engine is None or not engine.is_running:
             return
@@ -497,7 +504,7 @@ class SimProcess:
             self.at(until, give_up)
 
     def wake_engine(self) -> None:
-        """It hangs no longer."""
+        """End a hang of the engine."""
         if self._engine_hung_until > self.world.now:
             self._engine_hung_until = 0
             self.at(self.world.now, self._run_engine)
@@ -505,7 +512,7 @@ class SimProcess:
     # -- clients ---------------------------------------------------------------------------------------
 
     def connect(self, transport: ClientTransport, address: str) -> ClientSession | None:
-        """None: connection refused."""
+        """Open a client session on the node. Returns None if the connection is refused."""
         if self.node is None or not self.alive:
             return None
         try:
@@ -516,7 +523,7 @@ class SimProcess:
         return session
 
     def disconnect(self, session: ClientSession) -> None:
-        """Tells the node that a client's connection has ended."""
+        """Notify the node that a client's connection has ended."""
         assert self.node is not None
         self.sessions = [pair for pair in self.sessions if pair[1] is not session]
         self.node.close_session(session)
@@ -529,7 +536,7 @@ class Subject(Protocol):
 
 
 class Watcher:
-    """Is told what a process does. `Safety` checks it; this base serves subjects that promise nothing."""
+    """An observer of process events. This base class ignores them; `Safety` checks them for Azimuth."""
 
     def on_recovered(self, process: SimProcess) -> None: ...
     def on_opened(self, process: SimProcess) -> None: ...

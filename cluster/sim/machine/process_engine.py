@@ -1,4 +1,4 @@
-"""The model engine as a process of its own: bytes between it and its node come late and in pieces."""
+"""The model engine as a separate simulated process, whose streams are delayed and split."""
 
 import random
 from collections import deque
@@ -28,8 +28,7 @@ class Parent(Protocol):
 
 
 class Pipe:
-    """Bytes between a node and its engine. The reader takes as many as it happens to find, so they are cut
-    anywhere, and the last ones come a little later."""
+    """A byte stream between a node and its engine that delivers data in random pieces with random delays."""
 
     def __init__(self, process: Parent, deliver: Callable[[bytes], None]) -> None:
         self._process = process
@@ -55,7 +54,7 @@ class Pipe:
 
 
 class SimEngine(ModelEngine):
-    """The model engine in its own simulated process, with kill points where the node orders it about."""
+    """The model engine in its own simulated process, with kill points at promote, demote and feed."""
 
     def __init__(
         self, process: Parent, events: EngineEvents, clock: WallClock, files: ProcessFiles, version: str
@@ -69,11 +68,11 @@ class SimEngine(ModelEngine):
             version=version,
         )
         self._process = process
-        self._late: deque[tuple[object, bytes]] = deque()  # which feed, and what came on it
-        # The other subjects know of whole commands only.
+        self._late: deque[tuple[object, bytes]] = deque()  # delayed data, each with its feed connection
+        # The other subjects can only handle whole commands.
         self._in_pieces = process.sim.config.engine_read_us > 0 and process.sim.is_azimuth
-        self._feed_pipe: tuple[object, Pipe] | None = None  # of which connection
-        self._tap_pipe: tuple[int, Pipe] | None = None  # of which term of service
+        self._feed_pipe: tuple[object, Pipe] | None = None  # with the feed connection it belongs to
+        self._tap_pipe: tuple[int, Pipe] | None = None  # with the value of `_role_changes` it belongs to
 
     def boot(self) -> None:
         self._process.boot_engine(self._process.sim.config.engine_boot_us)
@@ -123,10 +122,10 @@ class SimEngine(ModelEngine):
         if self._tap_pipe is None or self._tap_pipe[0] != service:
             self._tap_pipe = (
                 service,
-                Pipe(self._process, partial(self._tell_effects, self._incarnation, service)),
+                Pipe(self._process, partial(self._deliver_effects, self._incarnation, service)),
             )
         self._tap_pipe[1].write(stream)
 
-    def _tell_effects(self, incarnation: int, service: int, piece: bytes) -> None:
+    def _deliver_effects(self, incarnation: int, service: int, piece: bytes) -> None:
         if (incarnation, service) == (self._incarnation, self._role_changes):
             self.events.on_effects(piece)

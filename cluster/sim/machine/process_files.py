@@ -15,7 +15,7 @@ BESIDE = "snapshots/"
 
 
 class Subdirectory:
-    """A `Directory` within another one: the snapshots, on the disk on which the log is."""
+    """The snapshot `Directory`, stored under a name prefix on the same disk as the WAL."""
 
     def __init__(self, disk: SimDisk) -> None:
         self._disk = disk
@@ -44,7 +44,7 @@ class Subdirectory:
 
 
 class ProcessFiles:
-    """`SnapshotFiles` of the node, and those of the model engine: the same files."""
+    """The snapshot files that a node (as `SnapshotFiles`) and its model engine share."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class ProcessFiles:
         self._when_disk_done = when_disk_done
         self.directory: Directory = Subdirectory(disk)
         if keys is not None:
-            # Pieces of a transfer are whole blocks, as in production.
+            # Transfer chunks are whole encryption blocks, as in production.
             self.directory = EncryptedDirectory(self.directory, keys, block_bytes)
 
     def run(self, work: Callable[[Directory], Any], on_done: Callable[[Any], None]) -> None:

@@ -1,7 +1,6 @@
-"""`ModelEngine`: an engine in memory for the simulator and for tests. Pure.
+"""`ModelEngine`: an in-memory engine without I/O, for the simulator and for tests.
 
-A few dozen commands with Valkey's replies and Valkey's effects. It is held to the same contract tests as the
-real thing (tests/engine/test_contract.py) and compared with it command by command
-(tests/sim/model/test_differential.py). `commands` is the COMMAND table of what it understands, word for word
-Valkey's.
+It implements a few dozen commands with Valkey's replies and effects. It passes the same contract tests as
+Valkey (tests/engine/test_contract.py) and is compared with it command by command
+(tests/sim/model/test_differential.py). `commands` holds Valkey's exact COMMAND entries for those commands.
 """

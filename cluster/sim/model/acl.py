@@ -14,7 +14,7 @@ _WITHOUT_EFFECT = (b"on", b"nopass", b"~*", b"&*")
 
 
 def _categories(rows: Iterable[object]) -> Iterator[tuple[bytes, frozenset[bytes]]]:
-    """Yields each command and subcommand with the names by which a rule can refer to it."""
+    """Yield each command and subcommand with the names by which a rule can refer to it."""
     for row in rows:
         match row:
             case [bytes(name), _, _, _, _, _, list(categories), _, _, list(subcommands)]:
@@ -35,7 +35,7 @@ class Users:
         return user in self._allowed
 
     def set(self, user: bytes, rules: Sequence[bytes]) -> None:
-        """Applies the rules of ACL SETUSER in order. Raises Refused for a rule that is not modelled."""
+        """Apply the rules of ACL SETUSER in order. Raises Refused for a rule that is not modelled."""
         allowed = self._allowed.get(user, frozenset())
         for rule in map(bytes.lower, rules):
             named = {command for command, names in _NAMES.items() if rule[1:] in names}
@@ -50,11 +50,11 @@ class Users:
         self._allowed[user] = allowed
 
     def delete(self, user: bytes) -> bool:
-        """Deletes a user, and returns whether it existed."""
+        """Delete a user and return whether it existed."""
         return self._allowed.pop(user, None) is not None
 
     def denial(self, user: bytes, command: bytes) -> str:
-        """Returns why the user may not run the command, or "" if it may."""
+        """Return why the user may not run the command, or "" if it may."""
         if command in self._allowed.get(user, ()) or command in (b"auth", b"hello") or user == DEFAULT:
             return ""
         return f"User {user.decode()} has no permissions to run the '{command.decode()}' command"

@@ -1,10 +1,11 @@
-"""The COMMAND table of what the model engine understands: Valkey 9.1's own, in short form.
+"""Valkey 9.1's COMMAND table, in short form, for the commands that the model engine supports.
 
-One line a command: `name; arity; flags; first last step; ACL categories; tips; flags of its key spec`.
-Every command here has at most one key spec, and it can be told from first, last and step. `COMMAND_TABLE`
-is the long form, as hiredis parses the real reply (lists, bytes, ints); tests/sim/model/test_engine.py
-compares it with the real one, entry by entry. `req:` and `resp:` are short for `request_policy:` and
-`response_policy:`. Subcommands stand under their full name (`client|id`).
+Each line is one command: `name; arity; flags; first last step; ACL categories; tips; flags of its key spec`.
+Every command here has at most one key spec, which follows from first, last and step. `req:` and `resp:`
+abbreviate `request_policy:` and `response_policy:`. Subcommands have their full name (`client|id`).
+
+`COMMAND_TABLE` is the long form, as hiredis parses the real reply (lists, bytes, ints).
+tests/sim/model/test_engine.py compares it with Valkey's, entry by entry.
 """
 
 _ROWS = """
@@ -115,7 +116,7 @@ zrem; -3; write fast; 1 1 1; @write @sortedset @fast; ; RW delete
 zscore; 3; readonly fast; 1 1 1; @read @sortedset @fast; ; RO access
 """
 
-# The key specs that carry a remark.
+# The key specs that have notes.
 _NOTES = {
     b"eval": b"We cannot tell how the keys will be used so we assume the worst, RW and UPDATE",
     b"set": b"RW and ACCESS due to the optional `GET` argument",
@@ -130,7 +131,7 @@ def _key_specs(name: bytes, first: int, last: int, step: int, flags: str) -> lis
     find = [b"lastkey", last - first if last >= 0 else last, b"keystep", step, b"limit", 0]
     spec += [b"flags", flags.encode().split()]
     kind = b"range"
-    if name == b"eval":  # the number of keys stands before them
+    if name == b"eval":  # the number of keys precedes them
         first, kind, find = 2, b"keynum", [b"keynumidx", 0, b"firstkey", 1, b"keystep", 1]
     spec += [b"begin_search", [b"type", b"index", b"spec", [b"index", first]]]
     spec += [b"find_keys", [b"type", kind, b"spec", find]]
@@ -165,7 +166,7 @@ def _entry(row: str) -> list[object]:
 
 
 def _table() -> list[list[object]]:
-    """Subcommands are put into the entry of their command, which stands before them."""
+    """Build the COMMAND table from `_ROWS`, nesting each subcommand in its parent, which must come first."""
     table: dict[bytes, list[object]] = {}
     for row in _ROWS.strip().splitlines():
         entry = _entry(row)

@@ -1,4 +1,4 @@
-"""The commands of the model engine that are about a connection, and not only about data."""
+"""The model engine's commands that use connection or server state, not only the keyspace."""
 
 from collections.abc import Callable, Sequence
 
@@ -27,7 +27,7 @@ def _select(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
 
 
 def _auth(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
-    """Logs a connection in. No user of the model has a password."""
+    """Log a connection in. The password is ignored, because the model's users have none."""
     if len(argv) != 3 or argv[1] not in engine.users:
         raise Refused("WRONGPASS invalid username-password pair or user is disabled.")
     lane.user = argv[1]
@@ -78,7 +78,7 @@ def _command(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
 
 
 def _as_reply(entry: Sequence[object]) -> Reply:
-    """The parsed table as reply values. hiredis reads status and bulk alike, so plain strings do."""
+    """Convert a command table entry to a reply. Bulk strings suffice, since hiredis parses statuses alike."""
     return [_as_reply(part) if isinstance(part, list) else part for part in entry]  # type: ignore[misc]  # leaves are bytes and ints
 
 
@@ -121,7 +121,7 @@ def _client(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
 
 
 def _config(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
-    """It takes any parameter, and knows those that it was told."""
+    """Handle CONFIG SET and GET. Any parameter can be set, and GET returns only those that were set."""
     if argv[1].lower() == b"set":
         engine.parameters.update(zip(argv[2::2], argv[3::2], strict=True))
         return OK
@@ -147,12 +147,12 @@ def _eval(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
         raise Refused("ERR Number of keys can't be negative")
     if count > len(argv) - 3:
         raise Refused("ERR Number of keys can't be greater than number of args")
-    twin = SCRIPTS.get(argv[1])
-    if twin is None:
+    implementation = SCRIPTS.get(argv[1])
+    if implementation is None:
         raise Refused("ERR the model has no twin of this script")
     if not engine.is_primary:
         raise Refused("READONLY You can't write against a read only replica.")
-    return twin(engine.call, argv[3 : 3 + count], argv[3 + count :])
+    return implementation(engine.call, argv[3 : 3 + count], argv[3 + count :])
 
 
 def _subscribe(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
@@ -175,7 +175,7 @@ def _unsubscribe(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     return Push([name, channels[0] if channels else None, left])
 
 
-# How subscribers are told of a message that was published so.
+# The message type that subscribers receive for each publish command.
 MESSAGES = {b"publish": b"message", b"spublish": b"smessage"}
 _Handler = Callable[[LaneHost, ModelLane, list[bytes]], Reply]
 HANDLERS: dict[bytes, _Handler] = {
@@ -197,7 +197,7 @@ HANDLERS: dict[bytes, _Handler] = {
     b"command": _command,
     b"client": _client,
     b"config": _config,
-    b"monitor": lambda engine, lane, argv: OK,  # no script here calls anything
+    b"monitor": lambda engine, lane, argv: OK,  # accepted, but reports no commands
     b"multi": _multi,
     b"exec": lambda engine, lane, argv: engine.exec(lane),
     b"discard": _discard,

@@ -1,23 +1,21 @@
-"""The model engine's keyspace and data commands: Valkey 9.1's replies and Valkey's effects, as far as they
-go.
+"""The model engine's data commands, with the replies and effects of Valkey 9.1.
 
-A handler takes the keyspace and the words of a command, changes data, and returns a reply value. What goes
-into the effect stream follows three rules, the same as in the real engine:
+A handler takes the keyspace and a command's arguments, changes data, and returns a reply value. As in Valkey,
+three rules decide what enters the effect stream:
 
-1. A command that changed something is propagated as the client sent it, unless its handler put something
-   else in `Keyspace.rewrite` (`EX` becomes `PXAT`, `SPOP` becomes `SREM`, a past expiry becomes `UNLINK`).
-2. A command that changed nothing leaves nothing.
-3. A key found expired is deleted on the spot, by an `UNLINK` of its own before the command's effect. On a
-   replica it is only hidden: deleting is the primary's business, and commands from the feed see it as if
-   alive.
+1. A command that changed something is propagated as the client sent it, unless its handler sets
+   `Keyspace.rewrite` (`EX` becomes `PXAT`, `SPOP` becomes `SREM`, a past expiry becomes `UNLINK`).
+2. A command that changed nothing is not propagated.
+3. A primary deletes an expired key on access, with a separate `UNLINK` before the command's effect. A replica
+   only hides the key from clients, and commands from the feed still see it.
 
-Reply values: `Status`, int, bytes, None (null), NULL_ARRAY, list, dict (a map in RESP3), `SetReply`,
-float, and `Refused` (an error, raised). `encode` writes them as RESP2 or RESP3.
+Reply values: `Status`, int, bytes, None (null), NULL_ARRAY, list, dict (a map in RESP3), `SetReply`, float,
+and `Refused` (an error, raised). `encode` writes them as RESP2 or RESP3.
 
-Left out: every command that is not in `HANDLERS`, stream trimming, ZRANGE by score or name, key eviction,
-all of GEOSEARCH but a circle around a point. Sets, hashes and KEYS come in insertion order, which is Valkey's
-only for small ones; places without ASC or DESC in the order of their scores. Scores print as Valkey prints
-them between 1e-4 and 1e16.
+Not modelled: commands missing from `HANDLERS`, stream trimming, ZRANGE by score or name, key eviction, and
+GEOSEARCH other than by radius around a point. Sets, hashes and KEYS are returned in insertion order, which
+matches Valkey only for small ones. GEOSEARCH without ASC or DESC returns members in score order. Scores
+between 1e-4 and 1e16 are formatted as in Valkey.
 """
 
 import re
@@ -67,7 +65,7 @@ def _get(db: Keyspace, argv: Sequence[bytes]) -> Reply:
 
 
 def _set_options(words: Sequence[bytes]) -> tuple[frozenset[bytes], bytes, bytes]:
-    """(flags among NX XX GET KEEPTTL, unit of the expiry or b"", its raw value)."""
+    """Parse SET's options into (flags among NX XX GET KEEPTTL, expiry unit or b"", raw expiry value)."""
     flags: set[bytes] = set()
     unit = raw = b""
     rest = iter(words)
@@ -194,7 +192,7 @@ def _expiry_options(words: Sequence[bytes]) -> frozenset[bytes]:
 
 
 def _expiry_applies(options: frozenset[bytes], current: int | None, when: int) -> bool:
-    """Without an expiry a key counts as living for ever."""
+    """Return whether NX, XX, GT and LT allow the new expiry `when`. No expiry counts as infinite."""
     if current is None:
         return not options & {b"XX", b"GT"}
     if b"NX" in options or (b"GT" in options and when <= current):
@@ -203,7 +201,7 @@ def _expiry_applies(options: frozenset[bytes], current: int | None, when: int) -
 
 
 def _expire(db: Keyspace, argv: Sequence[bytes]) -> Reply:
-    """EXPIRE, PEXPIRE, EXPIREAT, PEXPIREAT."""
+    """Handle EXPIRE, PEXPIRE, EXPIREAT and PEXPIREAT."""
     name, key = argv[0].lower(), argv[1]
     options = _expiry_options(argv[3:])
     when = integer(argv[2]) * (1 if name.startswith(b"p") else 1000)
@@ -247,7 +245,7 @@ def _type(db: Keyspace, argv: Sequence[bytes]) -> Reply:
 
 
 def _glob(pattern: bytes) -> "re.Pattern[bytes]":
-    """Redis's: `*`, `?`, `[a-c]`, `[^a]`, and a backslash before anything."""
+    """Compile a Redis glob pattern: `*`, `?`, `[a-c]`, `[^a]` and backslash escapes."""
     out = b""
     for token in re.findall(rb"\\.|\[[^\]]*\]|.", pattern, re.DOTALL):
         if token in (b"*", b"?"):
@@ -265,7 +263,7 @@ def _keys(db: Keyspace, argv: Sequence[bytes]) -> Reply:
 
 
 def _flush(db: Keyspace, argv: Sequence[bytes]) -> Reply:
-    """Propagated even when there was nothing to flush."""
+    """Handle FLUSHALL and FLUSHDB, which are propagated even if there was nothing to flush."""
     if len(argv) > 2 or (len(argv) == 2 and argv[1].upper() not in (b"SYNC", b"ASYNC")):
         raise SYNTAX
     here = db.database
@@ -335,7 +333,7 @@ def _sadd(db: Keyspace, argv: Sequence[bytes]) -> Reply:
 
 
 def _remove_members(db: Keyspace, key: bytes, members: dict[bytes, T] | None, gone: Iterable[bytes]) -> int:
-    """SREM, HDEL, ZREM; how many there were."""
+    """Remove members for SREM, HDEL or ZREM and return how many existed."""
     if members is None:
         return 0
     before = len(members)

@@ -1,4 +1,4 @@
-"""What a unit of the model engine's work propagates, as replicas get it (rules 2, 3 and 6 in engine.py)."""
+"""The encoding of the model engine's effects as a replication stream (see the rules in engine.py)."""
 
 from collections.abc import Sequence
 
@@ -8,8 +8,11 @@ from azimuth.cluster.sim.model.parser import pack
 def as_stream(
     effects: Sequence[tuple[int, Sequence[bytes]]], database: int | None, *, newer: bool
 ) -> tuple[bytes, int]:
-    """`effects` with their databases; `database` is where the stream stands, None: that must be said. Returns
-    the bytes, and where it stands then."""
+    """Encode one execution unit's (database, command) effects as replication stream bytes.
+
+    `database` is the stream's selected database, or None to force a SELECT. Returns the bytes and the
+    database that is selected afterwards.
+    """
     commands: list[Sequence[bytes]] = []
     for wanted, effect in effects:
         if wanted != database:

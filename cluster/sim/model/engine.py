@@ -1,32 +1,31 @@
-"""`ModelEngine`: an `Engine` in memory. Pure: time and chance come in, events go out through the caller's
-`defer`.
+"""`ModelEngine`: an in-memory `Engine`. The caller supplies time, randomness and `defer`, which runs events.
 
-What it owns: the states of the Protocol, lanes with their MULTI and WATCH, and the two ends of the effect
-stream: as a replica it applies bytes cut anywhere, as a primary it writes them in Valkey's format. The
-commands themselves are in `data`.
+This module owns the engine's states, the lanes with their MULTI and WATCH, and both ends of the effect
+stream: a replica applies bytes that may be split anywhere, and a primary writes them in Valkey's format. The
+data commands are in data.py.
 
-Rules, each one seen in Valkey
-1. Offsets count bytes of the effect stream. A command moves a replica's offset when it is applied; a MULTI
-   without its EXEC does not move it, and is forgotten when the feed breaks or the engine is promoted.
-2. An effect in another database than the one before, and the first one after a promotion, is preceded by
-   SELECT, inside the MULTI if it begins with one. A replica stays in the database that was last selected:
-   also when its feed breaks, and in the snapshots that it writes.
-3. What one execution unit (a command, an EXEC, one expired key) propagates is wrapped in MULTI … EXEC if
-   it is more than one command.
-4. A replica never expires anything. A primary does so in `tick`, which the caller calls as often as it
-   likes, and whenever a command meets an expired key.
-5. There is one connection to the feed at most, and none while the engine is primary. A request is made on
-   it; answers and bytes that it has not delivered when it breaks are lost, and the next request says so.
-6. A newer version may propagate a command that those before it do not know; and a replica leaves out what it
-   does not know. Here that is MSETEX in place of a plain SET, from `NEWER_VERSION` on.
+Rules, each observed in Valkey:
+1. Offsets count bytes of the effect stream. A command advances a replica's offset when it is applied. A MULTI
+   without its EXEC does not, and is discarded when the feed breaks or the engine is promoted.
+2. SELECT precedes an effect in a different database than the previous one, and the first effect after a
+   promotion. In a transaction it comes after the MULTI. A replica keeps the last selected database, even when
+   its feed breaks, and records it in its snapshots.
+3. The effects of one execution unit (a command, an EXEC, one expired key) are wrapped in MULTI … EXEC if
+   there is more than one.
+4. A replica never expires keys. A primary does so in `tick`, which the caller may call at any rate, and
+   whenever a command accesses an expired key.
+5. There is at most one feed connection, and none while the engine is primary. The engine sends one request on
+   it. Undelivered answers and bytes are lost when it breaks, and the next request reflects that.
+6. A newer version may propagate a command that older versions do not know, and a replica skips unknown
+   commands. Here `NEWER_VERSION` propagates MSETEX in place of a simple SET.
 
-Every method only notes what to do and lets `defer` run it: so no event is ever called from inside a
-method, and a simulator decides how long an engine takes. Deferred work of a killed engine does nothing.
-`crash` and `break_feed` are for simulators and tests.
+Methods only schedule their work through `defer`. So no event fires from inside a method, and a simulator
+decides how long the engine takes. Deferred work of a killed engine is dropped. `crash` and `break_feed` are
+for simulators and tests.
 
-Of commands that block there is BLPOP, of scripts those with a twin (scripts.py), of pub/sub one channel
-a command and no patterns. Left out: inline commands. Time is read as microseconds since 1970, since expiries
-are absolute.
+The only blocking command is BLPOP, the only scripts are those in scripts.py, and pub/sub supports one channel
+per command and no patterns. Inline commands are not supported. The clock must return microseconds since 1970,
+because expiries are absolute.
 """
 
 import hashlib
@@ -57,7 +56,7 @@ MODEL_VERSION, NEWER_VERSION = "model 9.1", "model 9.2"
 FEED_BYTES_MAX = 4 * 1024 * 1024
 
 data.HANDLERS.update(model_move.HANDLERS)
-NOT_QUEUED = (b"multi", b"exec", b"discard", b"watch")  # inside MULTI these act at once
+NOT_QUEUED = (b"multi", b"exec", b"discard", b"watch")  # executed immediately inside MULTI
 
 
 class _State(Enum):
@@ -70,17 +69,20 @@ class _State(Enum):
 
 @dataclass(slots=True, eq=False)
 class Feed:
-    """A connection to the feed."""
+    """The state of one feed connection."""
 
-    asked: bool = False  # the node knows of it
-    answered: bool = False  # bytes may follow
-    loading: bool = False  # the answer is a snapshot, and the engine does not have it yet
-    taken: bool = False  # the engine has the answer
+    asked: bool = False  # the node has received the engine's request
+    answered: bool = False  # the node has answered, so stream bytes may follow
+    loading: bool = False  # the answer is a snapshot that is not loaded yet
+    taken: bool = False  # the engine has processed the answer
 
 
 class ModelEngine:
-    """`defer` runs a callable later, in the order given; `rng` chooses SPOP's members (without it: the
-    smallest); `files` is where snapshots are (without it: there are none)."""
+    """An in-memory model of Valkey that implements `Engine`.
+
+    `defer` runs callables later, in order. `rng` chooses SPOP's members; without it the smallest are taken.
+    `files` stores snapshots; without it snapshots are unavailable.
+    """
 
     def __init__(
         self,
@@ -94,7 +96,7 @@ class ModelEngine:
     ) -> None:
         self.events = events
         self.run_id = "0" * 40  # all model engines scan in the same order
-        self.busy_reply = b""  # it runs no long scripts, but a test may say that it does
+        self.busy_reply = b""  # the model runs no long scripts, but a test can set a BUSY reply
         self.parameters: dict[bytes, bytes] = {}
         self._version = version
         self._is_newer = version == NEWER_VERSION
@@ -102,9 +104,9 @@ class ModelEngine:
         self._defer = defer
         self._rng = rng
         self._files = files
-        self._incarnation = 0  # boots so far; deferred work of an earlier life does nothing
+        self._incarnation = 0  # changes at boot and kill, which invalidates earlier deferred work
         self._state = _State.STOPPED
-        self._role_changes = 0  # tells a promotion from one that a demotion overtook
+        self._role_changes = 0  # detects a promotion that a demotion has overtaken
         self._lanes: dict[int, ModelLane] = {}  # by client id
         self._blocked: list[ModelLane] = []  # the longest waiter is served first
         self._in_exec = False
@@ -112,36 +114,36 @@ class ModelEngine:
         self._start_over()
 
     def _start_over(self) -> None:
-        """A new process."""
+        """Reset all state, as for a new process."""
         self.users = Users()
         self._feed: Feed | None = None  # the newest connection to the feed
         self._feed_waiting = 0  # bytes handed to `feed` and not applied
         self._feed_was_full = False
-        self._waiting: list[Callable[[], None]] = []  # answers that must wait until we stand in the stream
+        self._waiting: list[Callable[[], None]] = []  # answers deferred until the engine has a stream offset
         self._reset()
 
     def _reset(self) -> None:
-        """An engine that holds nothing."""
+        """Discard all data and the stream position."""
         self._db = Keyspace(self._choose)
         self._db.on_touched = self._on_touched
         self._db.newer = self._is_newer
         self._offset = EMPTY_STREAM
-        self._fed = False  # holds some of the stream
-        self._disowned = False  # told to throw everything away, and has not done so yet
+        self._fed = False  # has a position in the stream
+        self._resync_pending = False  # a full resync is pending, so the current data is obsolete
         self._reader = CommandReader()
-        self._transaction: list[Sequence[bytes]] | None = None  # a MULTI from the feed, still open
-        self._unit_bytes = 0  # of that transaction, so far
-        self._stream_database: int | None = 0  # that was last selected there; None: say it in any case
+        self._transaction: list[Sequence[bytes]] | None = None  # an open MULTI from the feed
+        self._unit_bytes = 0  # bytes of that transaction so far
+        self._stream_database: int | None = 0  # database selected in the stream; None forces a SELECT
 
     def later(self, act: Callable[[], None]) -> None:
-        """`act` later, unless the engine was killed or died by then."""
+        """Defer `act`. It is dropped if the engine stops or restarts first."""
         self._defer(partial(self._unless_ended, self._incarnation, act))
 
     def _unless_ended(self, incarnation: int, act: Callable[[], None]) -> None:
         if self._incarnation == incarnation and self._state is not _State.STOPPED:
             act()
 
-    # -- life and death
+    # -- lifecycle
 
     def boot(self) -> None:
         assert self._state is _State.STOPPED, f"boot in state {self._state.value}"
@@ -162,7 +164,7 @@ class ModelEngine:
             lane.close()
 
     def crash(self, reason: str) -> None:
-        """The process ends by itself."""
+        """Simulate an unexpected exit of the engine process, and report it through `on_died`."""
         self.kill()
         incarnation = self._incarnation
         self._defer(lambda: self.events.on_died(reason) if self._incarnation == incarnation else None)
@@ -170,20 +172,20 @@ class ModelEngine:
     # -- replica
 
     def _connect_feed(self) -> None:
-        """A new connection takes the place of the old one, and asks."""
+        """Replace the feed connection with a new one and request the stream."""
         feed = self._feed = Feed()
 
         def request() -> None:
             if self._feed is feed:
                 feed.asked = True
-                known = self._fed and not self._disowned
+                known = self._fed and not self._resync_pending
                 self.events.on_feed_requested(self._offset if known else None)
 
         self.later(request)
 
     def feed_full(self, offset: Offset, snapshot: str | None) -> None:
         name = None if snapshot is None else self._checked(snapshot)
-        self._disowned = True
+        self._resync_pending = True
         self._answer(lambda: self._start_from(offset, name))
         if name is not None and self._feed is not None and self._feed.answered:
             self._feed.loading = self._feed_was_full = True
@@ -211,8 +213,7 @@ class ModelEngine:
         self._answer(proceed)
 
     def _answer(self, act: Callable[[], None]) -> None:
-        """Answer on the connection that asked. Do nothing if it is gone, or the next one has not asked
-        yet."""
+        """Run `act` as the answer to the current feed request. Does nothing if no request has been made."""
         feed = self._feed
         if feed is None or not feed.asked:
             return
@@ -232,7 +233,7 @@ class ModelEngine:
     def feed(self, data: bytes) -> None:
         feed = self._feed
         if feed is None or not feed.answered:
-            return  # for a connection before this one
+            return  # data for an earlier connection
         self._feed_waiting += len(data)
         if self._feed_waiting > FEED_BYTES_MAX:
             self._feed_was_full = True
@@ -269,7 +270,7 @@ class ModelEngine:
             before = reader.consumed
 
     def _apply_command(self, argv: Sequence[bytes], size: int) -> None:
-        """The offset moves at the end of whole units only (rule 1)."""
+        """Apply one command from the feed. The offset advances only at the end of a whole unit."""
         self._unit_bytes += size
         name = argv[0].lower()
         if name == b"multi":
@@ -304,7 +305,7 @@ class ModelEngine:
         self._transaction = None
 
     def break_feed(self) -> None:
-        """The feed connection breaks, if there is one; the engine reconnects."""
+        """Break the feed connection, if there is one. The engine reconnects."""
         feed = self._feed
         if feed is not None:
             self.later(lambda: self._on_feed_broken(feed))
@@ -317,14 +318,15 @@ class ModelEngine:
                 self.events.on_feed_lost()
 
     def ask_offset(self) -> None:
-        self._when_standing(lambda: self.events.on_offset(self._offset))
+        self._when_offset_known(lambda: self.events.on_offset(self._offset))
 
-    def _when_standing(self, answer: Callable[[], None]) -> None:
-        self.later(lambda: answer() if self._is_standing else self._waiting.append(answer))
+    def _when_offset_known(self, answer: Callable[[], None]) -> None:
+        self.later(lambda: answer() if self._has_offset else self._waiting.append(answer))
 
     @property
-    def _is_standing(self) -> bool:
-        """In the stream: as primary, or as replica that took our answer."""
+    def _has_offset(self) -> bool:
+        """Whether the engine has a stream offset: it is primary, or has processed the answer to its feed
+        request."""
         return self.is_primary or (self._feed is not None and self._feed.taken)
 
     def _answer_waiting(self) -> None:
@@ -336,7 +338,7 @@ class ModelEngine:
 
     def promote(self) -> None:
         if self._state is _State.STOPPED:
-            return  # it has died, and on_died is on its way
+            return  # the engine has died, and on_died is pending
         assert self._state is _State.REPLICA, f"promote in state {self._state.value}"
         self._state = _State.PROMOTING
         self._role_changes += 1
@@ -344,7 +346,7 @@ class ModelEngine:
         self.later(lambda: self._promote() if change == self._role_changes else None)
 
     def _promote(self) -> None:
-        if not self._fed or self._disowned:
+        if not self._fed or self._resync_pending:
             self.crash("promoted before it was fed")
             return
         self._forget_partial()
@@ -359,14 +361,14 @@ class ModelEngine:
             return  # as in promote
         assert self.is_primary or self._state is _State.PROMOTING, f"demote in state {self._state.value}"
         self._state = _State.REPLICA
-        self._stream_database = 0  # as Valkey, which relies on the next primary to select one
+        self._stream_database = 0  # like Valkey, rely on the next primary to send SELECT
         self._role_changes += 1
         for lane in list(self._lanes.values()):
             lane.end()
         self._connect_feed()
 
     def tick(self) -> None:
-        """Delete what has expired, as Valkey's timer does."""
+        """Delete expired keys and time out blocked clients, as Valkey's timer does. Replicas do nothing."""
         if self._state is _State.PRIMARY:
             self.later(self._expire)
             if self._blocked:
@@ -387,7 +389,7 @@ class ModelEngine:
         self._db.primary = self._state is _State.PRIMARY
 
     def _end_unit(self) -> None:
-        """Propagate what the unit did (rules 2 and 3)."""
+        """Write the current execution unit's effects to the tap and advance the offset."""
         effects, self._db.effects = self._db.effects, []
         if not effects:
             return
@@ -423,7 +425,7 @@ class ModelEngine:
             lane.on_touched(self._db.database, key, gone)
 
     def execute(self, lane: ModelLane, argv: list[bytes]) -> Reply:
-        """One command of a client, with its effects."""
+        """Execute one client command, propagate its effects and return its reply."""
         self._begin_unit(lane.database)
         reply = self._execute(lane, argv)
         self._end_unit()
@@ -447,7 +449,7 @@ class ModelEngine:
                 lane.unblock(found)
 
     def unblock(self, client_id: int, reply: Reply) -> int:
-        """1 if that client was waiting."""
+        """Unblock a client with `reply`. Returns 1 if the client was blocked, otherwise 0."""
         for lane in [lane for lane in self._blocked if lane.client_id == client_id]:
             self._blocked.remove(lane)
             lane.unblock(reply)
@@ -461,14 +463,14 @@ class ModelEngine:
             lane.unblock(NULL_ARRAY)
 
     def pop_first(self, keys: Sequence[bytes]) -> Reply:
-        """The first element of the first of these lists that has one, with the list's name; or None."""
+        """Pop from the first non-empty list among `keys` and return [key, element], or None."""
         for key in keys:
             if self._db.typed(key, list):
                 return [key, self.call([b"LPOP", key])]
         return None
 
     def call(self, argv: list[bytes]) -> Reply:
-        """A data command within the unit under way."""
+        """Run a data command as part of the current execution unit."""
         return self._db.run(argv, lambda: data.HANDLERS[argv[0].lower()](self._db, argv))
 
     @property
@@ -476,16 +478,16 @@ class ModelEngine:
         return not self._in_exec
 
     def publish(self, kind: bytes, argv: list[bytes]) -> int:
-        """A message always gets into the stream."""
+        """Deliver a message to local subscribers and return their number. A primary always propagates it."""
         if self._db.primary:
             self._db.propagate(argv)
         return self.spread(kind, argv[1], argv[2])
 
     def spread(self, kind: bytes, channel: bytes, message: bytes) -> int:
-        heard = [lane for lane in self._lanes.values() if (kind, channel) in lane.channels]
-        for lane in heard:
+        subscribers = [lane for lane in self._lanes.values() if (kind, channel) in lane.channels]
+        for lane in subscribers:
             self.later(partial(lane.say, encode(Push([kind, channel, message]), lane.resp3)))
-        return len(heard)
+        return len(subscribers)
 
     def _execute(self, lane: ModelLane, argv: list[bytes]) -> Reply:
         name = argv[0].lower()
@@ -514,7 +516,7 @@ class ModelEngine:
             return refused
 
     def exec(self, lane: ModelLane) -> Reply:
-        """EXEC: all queued commands in one unit."""
+        """Handle EXEC: run all queued commands as one execution unit."""
         queued = lane.queued
         if queued is None:
             raise Refused("ERR EXEC without MULTI")
@@ -530,7 +532,7 @@ class ModelEngine:
         return replies
 
     def _watch_broken(self, lane: ModelLane) -> bool:
-        """Also by a watched key that has expired since."""
+        """Return whether a key watched by `lane` has changed or expired since WATCH."""
         return lane.watch_broken or any(
             self._db.is_expired(key, database)
             for (database, key), was_expired in lane.watched.items()
@@ -545,10 +547,10 @@ class ModelEngine:
     def role(self) -> Reply:
         if self._db.primary:
             return [b"master", self._offset, []]
-        return [b"slave", b"127.0.0.1", 0, b"connected" if self._is_standing else b"connect", self._offset]
+        return [b"slave", b"127.0.0.1", 0, b"connected" if self._has_offset else b"connect", self._offset]
 
     def keys(self) -> list[bytes]:
-        """All that database 0 holds, for simulators."""
+        """Return all keys of database 0, for the simulator's checks."""
         self._db.select(0)
         return list(self._db.data)
 
@@ -563,13 +565,13 @@ class ModelEngine:
     # -- digest
 
     def ask_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        self._when_standing(lambda: on_digest(self._offset, self.digest()))
+        self._when_offset_known(lambda: on_digest(self._offset, self.digest()))
 
     def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        self.ask_digest(on_digest)  # which leaves nothing out
+        self.ask_digest(on_digest)  # the model's digest is always complete
 
     def digest(self) -> str:
-        """Over all keys in sorted order, with their expiries."""
+        """Return a SHA-1 digest of all keys, values and expiries, in sorted order."""
         hashed = hashlib.sha1(usedforsecurity=False)
         for row in model_snapshot.rows(self._db):
             hashed.update(msgpack.packb(row))
@@ -584,13 +586,13 @@ class ModelEngine:
 
     def dump(self, name: str, on_dumped: Callable[[str], None]) -> None:
         self._checked(name)
-        self._when_standing(lambda: on_dumped(self._dump(name)))
+        self._when_offset_known(lambda: on_dumped(self._dump(name)))
 
     def snapshot(self) -> bytes:
         return model_snapshot.dump(self._db, stream_database=self._stream_database or 0, newer=self._is_newer)
 
     def _dump(self, name: str) -> str:
-        """Why it could not be written, or ""."""
+        """Write a snapshot to the file `name`. Returns an error text, or "" on success."""
         assert self._files is not None
         try:
             self._files.write(name, self.snapshot())

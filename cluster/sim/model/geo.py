@@ -1,8 +1,9 @@
-"""Places on the earth as the model engine keeps them: a 52-bit number that is a score of a sorted set.
+"""The model engine's geohashes: a position encoded as a 52-bit sorted set score.
 
-The number interleaves 26 bits of latitude (even) and 26 of longitude (odd), each a fraction of its range, so
-a place is known to half a cell: 1.3 millionths of a degree north, 2.7 millionths east. Distances are great
-circles on a sphere. Constants and the order of the arithmetic are Valkey's, because replies show all digits.
+The score interleaves 26 bits of latitude (even bits) and 26 of longitude (odd bits), each a fraction of its
+range. A position is accurate to half a cell: 1.3 millionths of a degree in latitude and 2.7 in longitude.
+Distances are great circles on a sphere. The constants and the order of operations match Valkey's, because
+replies include all digits.
 """
 
 from math import asin, cos, radians, sin, sqrt
@@ -20,7 +21,7 @@ def on_the_map(lon: float, lat: float) -> bool:
 
 
 def encode_place(lon: float, lat: float) -> int:
-    """The score of a place."""
+    """Return the geohash score of a position."""
     east = int((lon + LON_MAX) / (2 * LON_MAX) * (1 << BITS))
     north = int((lat + LAT_MAX) / (2 * LAT_MAX) * (1 << BITS))
     bits = 0
@@ -30,15 +31,15 @@ def encode_place(lon: float, lat: float) -> int:
 
 
 def is_place(score: float) -> bool:
-    """Whether a search can find it."""
+    """Return whether `score` is a valid 52-bit geohash, which a search can find."""
     return 0 <= score < 1 << 2 * BITS
 
 
 def decode_place(score: float) -> tuple[float, float]:
-    """(longitude, latitude) of the middle of the score's cell."""
+    """Return the (longitude, latitude) of the centre of the score's cell."""
     if -(1 << 63) <= score < 1 << 64:
         cell = int(score) % (1 << 64)
-    else:  # infinite, say: what x86 makes of it as an unsigned number
+    else:  # out of range, such as infinity: mimic x86's conversion to unsigned
         cell = 0 if score > 0 else 1 << 63
     east = north = 0
     for at in range(32):

@@ -1,4 +1,4 @@
-"""The keys of the model engine, the kinds of value, and the effects of the execution unit under way."""
+"""The model engine's keyspace, its value types, and the effects of the current execution unit."""
 
 import re
 from collections.abc import Callable, Sequence
@@ -49,21 +49,21 @@ UINT64_MAX = 2**64 - 1
 
 
 class Keyspace:
-    """The data of all databases, of which one is selected, and the effects of the unit under way."""
+    """The data of all databases, one of which is selected, and the effects of the current execution unit."""
 
     def __init__(self, choose: Callable[[list[bytes], int], list[bytes]]) -> None:
-        self.database = 0  # whose these are:
+        self.database = 0  # the selected database, to which `data` and `expires` belong
         self.data: dict[bytes, Value] = {}
         self.expires: dict[bytes, int] = {}  # unix time, ms
         self._databases = {0: (self.data, self.expires)}
-        self.now_ms = 0  # stands still during a unit
+        self.now_ms = 0  # constant during a unit
         self.primary = False
-        self.newer = False  # what it dumps is for engines of the newer version only
+        self.newer = False  # dumps use the newer format, which older engines reject
         self.fed = False  # the unit comes from the feed
         self.effects: list[tuple[int, Sequence[bytes]]] = []  # of the unit so far, with their databases
         self.changes = 0
         self.rewrite: Sequence[bytes] | None = None
-        self.choose = choose  # (members, how many) -> the ones that SPOP takes
+        self.choose = choose  # (members, count) -> the members that SPOP removes
         self.on_touched: Callable[[bytes], None] = lambda key: None  # for WATCH
 
     def select(self, database: int) -> None:
@@ -73,14 +73,15 @@ class Keyspace:
 
     @property
     def databases(self) -> list[int]:
-        """Those that may hold something."""
+        """The numbers of the databases that may hold keys."""
         return sorted(self._databases)
 
     def propagate(self, effect: Sequence[bytes]) -> None:
         self.effects.append((self.database, effect))
 
     def run(self, argv: Sequence[bytes], work: Callable[[], Reply]) -> Reply:
-        """One command: `work` does it; its effect, if it has one, joins the unit's."""
+        """Run one command through `work` and return its reply. On a primary, propagate it if it changed
+        data."""
         before, self.rewrite = self.changes, None
         reply = work()
         if self.changes != before and self.primary:
@@ -88,7 +89,8 @@ class Keyspace:
         return reply
 
     def is_expired(self, key: bytes, database: int | None = None) -> bool:
-        """`database`: None for the selected one."""
+        """Return whether `key` has expired in `database` (default: the selected one). Always False for the
+        feed."""
         expires = self.expires if database is None else self._databases.get(database, ({}, {}))[1]
         return key in expires and self.now_ms > expires[key] and not self.fed
 
@@ -110,7 +112,7 @@ class Keyspace:
         return value
 
     def put(self, key: bytes, value: Value, keep_ttl: bool = False) -> None:
-        """Set a whole value."""
+        """Replace the value of `key`, and clear its expiry unless `keep_ttl` is set."""
         self.find(key)
         self.data[key] = value
         if not keep_ttl:
@@ -130,7 +132,7 @@ class Keyspace:
             self.expires.pop(key, None)
 
     def touch(self, key: bytes) -> None:
-        """The key was changed."""
+        """Record that `key` has changed, for propagation and WATCH."""
         self.changes += 1
         self.on_touched(key)
 
@@ -177,7 +179,7 @@ def read_score(raw: bytes) -> float:
 
 
 def as_slice(start: int, stop: int, size: int) -> slice:
-    """Redis's inclusive, negative-from-the-end range."""
+    """Convert a Redis range (inclusive, with negative indexes from the end) to a slice."""
     start = max(0, start + size if start < 0 else start)
     stop = stop + size if stop < 0 else stop
     return slice(start, max(start, stop + 1))

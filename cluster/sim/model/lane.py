@@ -1,4 +1,4 @@
-"""A connection of the model engine: what Valkey keeps for each client."""
+"""A client connection of the model engine, with the state that Valkey keeps for each client."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -12,7 +12,7 @@ from azimuth.cluster.sim.model.replies import Refused, Reply, encode, wrong_arit
 
 
 class LaneHost(Protocol):
-    """What a connection and its commands need of the model engine."""
+    """The part of the model engine that a connection and its commands use."""
 
     busy_reply: bytes
     parameters: dict[bytes, bytes]
@@ -47,7 +47,7 @@ class ModelLane:
         self._reader = CommandReader()
         self.on_data = on_data
         self.on_closed: Callable[[], None] | None = on_closed  # None once closed
-        self._says_closed: Callable[[], None] | None = None
+        self._pending_on_closed: Callable[[], None] | None = None
         self.client_id = client_id
         self.name = b""
         self.user = DEFAULT
@@ -55,45 +55,43 @@ class ModelLane:
         self.resp3 = False
         self.queued: list[list[bytes]] | None = None  # inside MULTI
         self.abort = False  # a command was refused while queueing
-        # (database, key) -> was it expired already, and still there, when watched
+        # (database, key) -> whether the key was expired but not yet deleted at WATCH
         self.watched: dict[tuple[int, bytes], bool] = {}
         self.watch_broken = False
-        self.blocks_on: Sequence[bytes] = ()  # lists of which it awaits an element
-        self.blocks_until_us = 0  # 0: for ever
-        self._answering = False  # the reply to what it waited for is on its way
-        self.channels: dict[
-            tuple[bytes, bytes], None
-        ] = {}  # (kind of message, name) that it has subscribed to
+        self.blocks_on: Sequence[bytes] = ()  # the lists that BLPOP is waiting on
+        self.blocks_until_us = 0  # 0: no timeout
+        self._answering = False  # the reply to a blocking command is pending
+        self.channels: dict[tuple[bytes, bytes], None] = {}  # subscriptions, as (message type, channel)
 
     def write(self, data: bytes) -> None:
         if self.on_closed is not None:
             self._engine.later(partial(self._work, data))
 
     def close(self) -> None:
-        self.on_closed = self._says_closed = None
+        self.on_closed = self._pending_on_closed = None
         self._engine.forget_lane(self)
 
     def end(self) -> None:
         self.end_by(self._engine.later)
 
     def end_by(self, defer: Callable[[Callable[[], None]], object]) -> None:
-        """Close at once, say so later, unless the other side has closed it by then."""
+        """Close the connection now, and notify the client through `defer` unless it closes first."""
         on_closed = self.on_closed
         self.close()
         if on_closed is not None:
-            self._says_closed = on_closed
-            defer(self._say_closed)
+            self._pending_on_closed = on_closed
+            defer(self._notify_closed)
 
-    def _say_closed(self) -> None:
-        if self._says_closed is not None:
-            self._says_closed()
+    def _notify_closed(self) -> None:
+        if self._pending_on_closed is not None:
+            self._pending_on_closed()
 
     def _work(self, data: bytes) -> None:
         self._reader.feed(data)
         self._go_on()
 
     def _go_on(self) -> None:
-        """Whatever follows a command that blocks waits for it."""
+        """Execute buffered commands until one blocks, and send their replies."""
         out = b""
         try:
             while (
@@ -125,7 +123,8 @@ class ModelLane:
         self._go_on()
 
     def on_touched(self, database: int, key: bytes, gone: bool) -> None:
-        """A key changed. Deleting one that was expired when it was watched breaks nothing."""
+        """Invalidate WATCH if the changed key is watched, unless it was already expired at WATCH and is now
+        gone."""
         if self.watched.get((database, key)) and gone:
             self.watched[database, key] = False
         elif (database, key) in self.watched:
@@ -141,7 +140,7 @@ class ModelLane:
         self.unwatch()
 
     def check(self, name: bytes, argv: list[bytes], *, leads: bool) -> None:
-        """What Valkey refuses before it executes or queues."""
+        """Raise Refused if Valkey would reject the command before executing or queueing it."""
         if name not in data.ARITIES or b"|" in name:
             raise _unknown_command(argv)
         full = full_name(argv)
@@ -161,7 +160,7 @@ class ModelLane:
 
 
 def full_name(argv: Sequence[bytes]) -> bytes:
-    """Returns the name of a command as the command table has it, such as `client|id`."""
+    """Return the name of a command as it appears in the command table, such as `client|id`."""
     name = argv[0].lower()
     has_subcommand = name in (b"acl", b"client", b"command") and len(argv) > 1
     return name + b"|" + argv[1].lower() if has_subcommand else name

@@ -1,9 +1,8 @@
 """The commands that move a key between model engines: SCAN, DUMP, RESTORE and PEXPIRETIME.
 
-A dumped value is what its row in a snapshot holds (snapshot.py) behind a mark of the version that wrote
-it: an older engine refuses what a newer one wrote, as Valkey does. SCAN goes through the keys in the order of
-a checksum, so that it names every key that is there from its beginning to its end, whatever else comes and
-goes. Left out: its options MATCH and TYPE.
+A dumped value is a version marker followed by the value in snapshot format (snapshot.py). Like Valkey, an
+older engine rejects a newer engine's dump. SCAN visits keys in checksum order, so it returns every key that
+exists throughout the scan, regardless of other changes. Its MATCH and TYPE options are not supported.
 """
 
 import zlib
@@ -40,7 +39,7 @@ def _scan(db: Keyspace, argv: Sequence[bytes]) -> Reply:
     left = [place for place in places if place[0] >= int(argv[1])]
     end = left[count][0] if len(left) > count else 0
     named: list[Reply] = [key for place, key in left if not end or place < end]
-    if end and not named:  # keys of one place are named together
+    if end and not named:  # keys with the same checksum are returned together
         return [b"%d" % (end + 1), [key for place, key in left if place == end]]
     return [b"%d" % end, named]
 

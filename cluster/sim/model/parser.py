@@ -1,4 +1,4 @@
-"""Parses commands from the bytes of a lane or the feed."""
+"""Parse commands from the bytes of a lane or the feed."""
 
 from collections.abc import Sequence
 from functools import lru_cache
@@ -9,18 +9,20 @@ from azimuth.cluster.errors import EngineError
 
 
 def pack(argv: Sequence[bytes]) -> bytes:
-    """One command as RESP."""
+    """Encode one command as RESP."""
     return b"*%d\r\n" % len(argv) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in argv)
 
 
 class CommandReader:
-    """Cuts a byte stream into commands: `feed` pieces, then `next` until None. EngineError if it is not
-    RESP."""
+    """An incremental RESP command parser: call `feed`, then `next` until it returns None.
+
+    `next` raises EngineError if the input is not RESP.
+    """
 
     def __init__(self) -> None:
         self._buffer = b""
         self._at = 0
-        self.consumed = 0  # bytes of all commands given out
+        self.consumed = 0  # total size of the commands returned so far
 
     def feed(self, piece: bytes) -> None:
         self._buffer = self._buffer[self._at :] + piece
@@ -28,7 +30,7 @@ class CommandReader:
 
     @property
     def is_empty(self) -> bool:
-        """All that was fed has been given out."""
+        """Whether all input has been returned as commands."""
         return self._at == len(self._buffer)
 
     def next(self) -> list[bytes] | None:
@@ -55,8 +57,10 @@ class CommandReader:
 
 @lru_cache(maxsize=8192)
 def cut_whole(piece: bytes) -> tuple[tuple[tuple[bytes, ...], int], ...] | None:
-    """The commands in a piece that holds whole ones only, each with its size in bytes; None of any other
-    piece. Remembered, because all replicas of a shard are fed the same bytes."""
+    """Return the commands in `piece` with their sizes in bytes, or None unless it holds only whole commands.
+
+    Results are cached, because all replicas of a shard are fed the same bytes.
+    """
     reader = CommandReader()
     reader.feed(piece)
     found = []
@@ -66,12 +70,12 @@ def cut_whole(piece: bytes) -> tuple[tuple[tuple[bytes, ...], int], ...] | None:
             found.append((tuple(argv), reader.consumed - before))
             before = reader.consumed
     except EngineError:
-        return None  # the incremental parser will find the same
+        return None  # the incremental parser will raise the same error
     return tuple(found) if before == len(piece) else None
 
 
 def _number(buffer: bytes, at: int, end: int, mark: bytes) -> int:
-    """The number in the line at [at, end)."""
+    """Parse the length in the header line at [at, end). Raises EngineError unless it starts with `mark`."""
     digits = buffer[at + 1 : end]
     if buffer[at : at + 1] != mark or not digits.isdigit():
         raise EngineError(f"expected {mark!r} and a length, got {buffer[at : min(end, at + 40)]!r}")

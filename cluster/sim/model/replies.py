@@ -22,7 +22,7 @@ class ScoredReply(list["Reply"]):
 
 
 class Push(list["Reply"]):
-    """What comes unasked: a push in RESP3, an array in RESP2."""
+    """An unsolicited message: a push in RESP3, an array in RESP2."""
 
 
 class Coordinate(float):
@@ -55,8 +55,11 @@ OK = Status(b"OK")
 
 
 def _number(score: float) -> bytes:
-    """As Valkey prints a score: whole numbers up to 2^62 whole, everything else by the shortest digits that
-    give the same number back, in the layout of its fpconv (zeros up to seven places, then an exponent)."""
+    """Format a score as Valkey does.
+
+    Integers up to 2^62 are printed in full. Other numbers use the shortest digits that round-trip, in the
+    layout of Valkey's fpconv (up to seven zeros, then an exponent).
+    """
     if math.isinf(score) or math.isnan(score):
         return repr(score).encode()
     if score.is_integer() and abs(score) <= 2**62:
@@ -96,7 +99,7 @@ def encode(reply: Reply, resp3: bool = False) -> bytes:
         case float():
             return b"," + _number(reply) + b"\r\n" if resp3 else encode(_number(reply))
         case Refused():
-            # A client's word in the text must not begin a reply of its own.
+            # Client input quoted in the text must not be able to inject another reply.
             return b"-" + str(reply).encode().replace(b"\r", b" ").replace(b"\n", b" ") + b"\r\n"
         case _NullArray():
             return b"_\r\n" if resp3 else b"*-1\r\n"

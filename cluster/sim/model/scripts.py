@@ -1,7 +1,7 @@
-"""Lua scripts that the model engine can run: each has a twin in Python, which must do the same.
+"""The Lua scripts that the model engine supports, each with an equivalent Python implementation.
 
-Valkey runs the text, the model the twin; tests/engine/test_contract.py holds both to the same replies and
-effects. A script that is not here is refused.
+Valkey runs the Lua text and the model runs the Python function. tests/engine/test_contract.py checks that
+both give the same replies and effects. Any other script is rejected.
 """
 
 from collections.abc import Callable, Sequence
@@ -11,7 +11,7 @@ from azimuth.cluster.sim.model.replies import Reply
 
 Call = Callable[[list[bytes]], Reply]  # redis.call
 
-# Takes the next number and puts an entry that names it into a ledger: both or neither.
+# Atomically increments a counter and appends an entry with that number to a list.
 NUMBERED: Final = (
     "local n = redis.call('INCR', KEYS[1]) redis.call('RPUSH', KEYS[2], ARGV[1] .. ':' .. n) return n"
 )

@@ -1,13 +1,13 @@
-"""The model engine's snapshots: a data set as bytes, and where the files are.
+"""The snapshot format of the model engine.
 
     b"AZMODEL1" (2 if a newer engine wrote it, which older ones refuse) + msgpack [CRC-32 of body, body]
     body = msgpack [[key, expiry in ms since 1970 or nil, type, content], …], sorted by key
 
-A row is exactly what the digest hashes, so equal digests mean equal files, whatever order a value was built
-in. The row [n] says that what follows is of database n, and at the end that the stream stands there; without
-one it is database 0. Loaded sets, hashes and sorted sets stand in the order of their members.
+The digest hashes exactly these rows, so equal digests mean equal files, regardless of the order in which a
+value was built. A row [n] selects database n for the following rows; as the last row it gives the stream's
+selected database. The default is database 0. Loaded sets, hashes and sorted sets are ordered by member.
 
-Left out: reading in pieces. A simulated data set is small.
+Snapshots are read whole, because simulated data sets are small.
 """
 
 import zlib
@@ -23,16 +23,17 @@ MAGIC, NEWER_MAGIC = b"AZMODEL1", b"AZMODEL2"
 
 
 class SnapshotFiles(Protocol):
-    """Where a model engine's snapshots are. OSError when a file cannot be read or written."""
+    """The storage for a model engine's snapshots. Its methods raise OSError on failure."""
 
     def read(self, name: str) -> bytes: ...
     def write(self, name: str, data: bytes) -> None:
-        """In place of what is there. Not synced."""
+        """Create or replace the file `name`, without syncing it."""
         ...
 
 
 def rows(db: keyspace.Keyspace) -> Iterator[list[object]]:
-    """The data set, key by key in sorted order: [key, expiry, type, content]."""
+    """Yield a [key, expiry, type, content] row for each key in sorted order, and [n] before database n >
+    0."""
     here = db.database
     for database in db.databases:
         db.select(database)
@@ -44,7 +45,7 @@ def rows(db: keyspace.Keyspace) -> Iterator[list[object]]:
 
 
 def canonical(value: keyspace.Value) -> list[object]:
-    """Type and content, so that equal values give equal lists whatever order they were built in."""
+    """Return a value's type and content in a form that does not depend on insertion order."""
     name = keyspace.TYPE_NAMES[type(value)]
     match value:
         case keyspace.HashValue() | keyspace.SetValue() | keyspace.SortedSet():
@@ -64,8 +65,10 @@ def dump(db: keyspace.Keyspace, *, stream_database: int = 0, newer: bool = False
 
 
 def load(db: keyspace.Keyspace, raw: bytes, *, newer: bool = False) -> None:
-    """Fill an empty keyspace, and select the database of the stream. EngineError if this engine can make
-    nothing of these bytes."""
+    """Load a snapshot into an empty keyspace, and select the stream's database.
+
+    Raises EngineError if the snapshot is damaged or in an unsupported format.
+    """
     if not raw.startswith((MAGIC, NEWER_MAGIC) if newer else MAGIC):
         raise EngineError("not a snapshot of a model engine")
     try:

@@ -1,4 +1,4 @@
-"""Sorted sets, and places on the map, which are sorted sets."""
+"""The model engine's sorted set commands, and the geo commands that build on them."""
 
 from collections.abc import Sequence
 
@@ -44,7 +44,7 @@ def _zadd_words(argv: Sequence[bytes]) -> tuple[frozenset[bytes], list[tuple[flo
 
 
 def _zadd_score(options: frozenset[bytes], old: float | None, score: float) -> float | None:
-    """The member's new score, or None: leave it as it is."""
+    """Return the member's new score under ZADD's options, or None to leave it unchanged."""
     if b"INCR" in options and old is not None:
         score += old
         if score != score:
@@ -104,7 +104,7 @@ def zincrby(db: Keyspace, argv: Sequence[bytes]) -> Reply:
     return zadd(db, [b"ZADD", argv[1], b"INCR", *argv[2:]])
 
 
-# ---------------------------------------------------------------- places, in a sorted set
+# -- geo commands
 
 
 def _place(lon_raw: bytes, lat_raw: bytes) -> tuple[float, float]:
@@ -115,7 +115,7 @@ def _place(lon_raw: bytes, lat_raw: bytes) -> tuple[float, float]:
 
 
 def geoadd(db: Keyspace, argv: Sequence[bytes]) -> Reply:
-    """It becomes a ZADD."""
+    """Handle GEOADD, which is executed and propagated as ZADD."""
     at = 2
     while at < len(argv) and argv[at].upper() in (b"NX", b"XX", b"CH"):
         at += 1
@@ -140,7 +140,7 @@ def geopos(db: Keyspace, argv: Sequence[bytes]) -> Reply:
 
 
 def geosearch(db: Keyspace, argv: Sequence[bytes]) -> Reply:
-    """GEOSEARCH key FROMLONLAT lon lat BYRADIUS radius unit [ASC | DESC] [WITHCOORD]."""
+    """Handle GEOSEARCH key FROMLONLAT lon lat BYRADIUS radius unit [ASC | DESC] [WITHCOORD]."""
     scores = db.typed(argv[1], SortedSet) or SortedSet()
     options = [word.upper() for word in argv[8:]]
     if argv[2].upper() != b"FROMLONLAT" or len(argv) < 8 or argv[5].upper() != b"BYRADIUS":

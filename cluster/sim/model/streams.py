@@ -1,4 +1,4 @@
-"""XADD and XRANGE."""
+"""The model engine's stream commands: XADD, XRANGE and XREVRANGE."""
 
 import re
 from collections.abc import Sequence
@@ -29,7 +29,7 @@ def _after(last: StreamId) -> StreamId:
 
 
 def _new_stream_id(raw: bytes, asked: StreamId, last: StreamId) -> StreamId:
-    """The id for XADD's `raw` (`asked` for what its digits say) after `last`."""
+    """Return the id of a new entry after `last`. `raw` is XADD's id argument and `asked` its parsed value."""
     if last == _LAST_ID:
         raise Refused("ERR The stream has exhausted the last possible ID, unable to add more items")
     if raw == b"*":
@@ -66,14 +66,14 @@ def xadd(db: Keyspace, argv: Sequence[bytes]) -> Reply:
 
 
 def _bound(raw: bytes, missing_sequence: int) -> tuple[StreamId, bool]:
-    """(id, whether it is itself left out)."""
+    """Parse a range bound into (id, whether the bound is exclusive)."""
     if raw in (b"-", b"+"):
         return ((0, 0) if raw == b"-" else _LAST_ID), False
     return _stream_id(raw.removeprefix(b"("), missing_sequence), raw.startswith(b"(")
 
 
 def xrange(db: Keyspace, argv: Sequence[bytes]) -> Reply:
-    """XRANGE, and XREVRANGE with its bounds the other way round."""
+    """Handle XRANGE, and XREVRANGE, whose bounds are in reverse order."""
     backwards = argv[0].lower() == b"xrevrange"
     low, high = (argv[3], argv[2]) if backwards else (argv[2], argv[3])
     (start, start_out), (end, end_out) = _bound(low, 0), _bound(high, UINT64_MAX)

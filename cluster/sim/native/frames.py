@@ -1,12 +1,12 @@
-"""Messages between nodes as gRPC's bytes, which the native path speaks and the simulated network does not."""
+"""Conversion between the simulated network's message objects and the gRPC frames of the native path."""
 
 from collections.abc import Iterator
 
 from azimuth.cluster.runtime.net.codec import decode_frame, encode_frame, encode_message
 from azimuth.cluster.shard.messages import PeerMessage
 
-HEAD_BYTES = 9  # of a frame of HTTP/2, whose first three are its length …
-PREFIX_BYTES = 5  # … and of a message of gRPC
+HEAD_BYTES = 9  # HTTP/2 frame header; the first three bytes are the length
+PREFIX_BYTES = 5  # gRPC message prefix
 
 
 def frame(number: int, message: PeerMessage) -> bytes:

@@ -1,8 +1,8 @@
-"""Connects the log's C path to a simulated node. It replaces the sockets and the disk thread of production.
+"""Connect the C core's log path to a simulated node, replacing production's sockets and disk thread.
 
-The core speaks gRPC's bytes. Here they are made of the messages that the network carries, and messages again
-of what it says; so all faults of the network meet it. It writes to the simulated disk, whose power can be cut
-in the middle, and the checkers see each batch when it is handed out and when it is durable.
+The core reads and writes gRPC frames. They are converted from and to the messages of the simulated network,
+so all network faults apply. The core writes to the simulated disk, which can lose power mid-write. The
+checkers see each batch when it is issued and when it is durable.
 """
 
 from collections.abc import Callable
@@ -22,20 +22,20 @@ from azimuth.cluster.wal.format import ENTRY_KINDS
 from azimuth.cluster.wal.writer import Place, Written
 
 WINDOW_BYTES = 1 << 40
-TURN_US = 500  # at least, from one turn to the next that comes by itself
+TURN_US = 500  # minimum interval between timer-driven turns
 
 
 class SimLink:
-    """To a peer. There are no connections here: it lives as long as the peer's process."""
+    """The C core's link to one incarnation of a peer's process."""
 
     def __init__(self, process: SimProcess, peer: NodeId, incarnation: int) -> None:
         self._process = process
         self.peer = peer
         self.incarnation = incarnation
-        self.heard = 0  # frames, since it was lent
+        self.frames_received = 0  # frames received since the handoff
 
     def hand_off(self, reclaim: Callable[[], None], say: Callable[[bytes], None]) -> HandedOffLink | None:
-        self.heard = 0
+        self.frames_received = 0
         return HandedOffLink(0, None, 1, 0, 0, 0, WINDOW_BYTES, WINDOW_BYTES)
 
     def resume(self, handed_off: HandedOffLink, unread: bytes, unsent: bytes) -> None:
@@ -47,8 +47,8 @@ class SimLink:
         assert self._process.node is not None
         self._process.node.on_message(self.peer, message)
 
-    def send(self, said: bytes) -> None:
-        for message in messages(said):
+    def send(self, output: bytes) -> None:
+        for message in messages(output):
             self._process.send(self.peer, message)
 
 
@@ -67,7 +67,11 @@ class SimTap:
 
 
 class SimLogHandoff(LogHandoff):
-    """`on_message` and `on_effects` have to be asked first: what they take is not the node's."""
+    """A `LogHandoff` for the simulator.
+
+    Offer input to `takes_message` and `takes_effects` first, and pass it to the node only if they return
+    False.
+    """
 
     def __init__(self, node: Node, process: SimProcess, native_path: NativePath) -> None:
         assert process.wal is not None
@@ -76,14 +80,14 @@ class SimLogHandoff(LogHandoff):
         self._on_peer_messages = node.on_peer_messages
         self._wal: SimWal = process.wal
         self._sim_links: dict[NodeId, SimLink] = {}
-        self._due_us = 0  # when the next turn comes by itself; 0: none does
+        self._due_us = 0  # time of the next timer-driven turn; 0: none
         self._tap = SimTap(lambda: Offset(0))
         super().__init__(node, native_path.core, process.wal, self, lambda: self._tap)
 
     # -- LinksOf ---------------------------------------------------------------------------------------
 
     def link(self, peer: NodeId) -> SimLink | None:
-        """A new one for each life of the peer."""
+        """Return the link to the peer's current incarnation, or None if the peer is down or is this node."""
         machine = self._process.machine.peers[peer]
         if machine.process is None or peer == self._process.id:
             return None
@@ -97,18 +101,18 @@ class SimLogHandoff(LogHandoff):
     def deliver(self, peer: NodeId, message: bytes) -> None:
         self._on_peer_messages(peer, [decode_message(message)])
 
-    # -- what comes ------------------------------------------------------------------------------------
+    # -- input --
 
     def takes_message(self, sender: NodeId, message: object) -> bool:
         handed_off = self._handoff
-        if handed_off is None or handed_off.links.get(sender) is None:  # the node handles a peer that returns
+        if handed_off is None or handed_off.links.get(sender) is None:  # Python handles a returning peer
             return False
         if not isinstance(message, (AppendEntries, AppendResponse)):
             return False
         link = self._sim_links[sender]
-        link.heard += 1
+        link.frames_received += 1
         self._core.hear_for_log(
-            list(handed_off.links).index(sender), frame(link.heard, message), self._now_us()
+            list(handed_off.links).index(sender), frame(link.frames_received, message), self._now_us()
         )
         self._turn()
         return True
@@ -130,18 +134,18 @@ class SimLogHandoff(LogHandoff):
         super().on_boundary(offset)
         self._turn()
 
-    # -- what the thread does in production --------------------------------------------------------------
+    # -- the work of production's native thread --
 
     def _turn(self, *, written: bool = False) -> None:
         handed_off = self._handoff
         if handed_off is None:
             return
-        position, batch, said, due_us = self._core.turn_log(written, self._now_us())
-        for link, data in zip(handed_off.links.values(), said, strict=True):
+        position, batch, output, due_us = self._core.turn_log(written, self._now_us())
+        for link, data in zip(handed_off.links.values(), output, strict=True):
             if link is not None:
                 assert isinstance(link[0], SimLink)
                 link[0].send(data)
-        self._fetch(handed_off)  # the checkers have to know of a commit before a reply shows it
+        self._fetch(handed_off)  # the checkers must see a commit before a reply reveals it
         if self._handoff is not handed_off:
             return
         if batch:
@@ -166,6 +170,6 @@ class SimLogHandoff(LogHandoff):
         self._wal.write_native(position, batch, partial(self._on_written, self._handoff, written))
 
     def _on_written(self, handed_off: object, written: Written) -> None:
-        if handed_off is self._handoff:  # else it is written again
+        if handed_off is self._handoff:  # otherwise the batch is written again
             self._process.on_native_written(written)
             self._turn(written=True)

@@ -1,4 +1,4 @@
-"""Compares the expectations of a scenario file with the result of a simulated or live run."""
+"""Compare the expectations of a scenario file with the result of a simulated or live run."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -18,16 +18,16 @@ from azimuth.cluster.sim.workloads.history import (
     Violation,
 )
 
-EXPECTATION = "expectation"  # the kind of a violation of the file's own words
-LIVENESS = "liveness"  # of one that says that the cluster did not serve
-# What shows that no order of the operations explains what clients saw. Lost writes and stale reads have
-# figures of their own.
+EXPECTATION = "expectation"  # violation kind: an expectation of the file was not met
+LIVENESS = "liveness"  # violation kind: the cluster did not serve
+# Violation kinds that mean the history is not linearizable. Lost writes and stale reads have their own
+# limits.
 UNORDERED = frozenset({DOUBLE_APPLY, ABORTED_READ, ORDER, CYCLE, NOT_LINEARIZABLE, EXPIRED, TORN})
 
 
 @dataclass(frozen=True, slots=True)
 class Shown:
-    """The figures that files speak of."""
+    """The measurements of a run that a scenario's expectations refer to."""
 
     acked: int
     lost: int
@@ -39,14 +39,14 @@ class Shown:
 
 
 def unmet(scenario: Scenario, subject: Subject, shown: Shown) -> list[Violation]:
-    """Each expectation that did not come true. What checkers find is none of these: see `allowed`."""
+    """Return a violation for each unmet expectation. `allowed` handles the checkers' findings."""
     texts = _of_azimuth(scenario, shown) if subject == "azimuth" else _of_other(scenario, subject, shown)
     texts += [f"the step in line {step.line} ({step.action}) never began" for step in shown.missing]
     return [Violation(EXPECTATION, "", text) for text in texts]
 
 
 def allowed(scenario: Scenario, shown: Shown) -> set[str]:
-    """Kinds of violations that the file lets Azimuth have, as many as there were."""
+    """Return the violation kinds that the scenario tolerates in this run of Azimuth."""
     expect = scenario.expect
     kinds: set[str] = set()
     if shown.lost <= expect.lost and expect.lost:
@@ -79,7 +79,7 @@ def _of_azimuth(scenario: Scenario, shown: Shown) -> list[str]:
 
 
 def _of_other(scenario: Scenario, subject: Subject, shown: Shown) -> list[str]:
-    """A subject that is known to be unsafe must show it."""
+    """Return a message for each way in which a subject known to be unsafe failed less than expected."""
     expect = scenario.expect.of(subject)
     if expect is None:
         return []

@@ -1,11 +1,11 @@
-"""Scenario files read strictly: `parse_scenario` gives a whole, consistent `Scenario` or one clear line.
+"""The strict parser for scenario files. It returns a consistent `Scenario` or raises a one-line error.
 
-Everything that can be known before a run is checked here: a name that does not exist in this cluster, an
-option that the action has no use for, a trigger that cannot come true, a step that would begin after the end,
-clocks further apart than a lease allows for. So the runners need no checks of their own.
+Everything that can be known before a run is checked here, so the runners need no checks of their own: unknown
+names, options that an action does not take, triggers that cannot fire, steps that would begin after the end,
+and more clock drift than leases tolerate.
 
-What a key may be stands in the tables of `scenario`; here are the rules between them. Pure: text in, data
-out. Files are for the caller to find.
+The tables in schema.py define the values of each key. This module checks the rules between keys. It does no
+I/O: the caller reads the file.
 """
 
 from collections.abc import Sequence
@@ -54,9 +54,9 @@ from azimuth.cluster.types import Az, ShardId
 
 
 def parse_scenario(text: str, file: str) -> Scenario:
-    """What a scenario file says. `file` is how messages call it; its last part names the scenario.
+    """Parse the text of a scenario file. `file` appears in errors, and its base name names the scenario.
 
-    ConfigError if it is none: one line, `FILE:LINE: what is wrong and what is allowed`.
+    Raises ConfigError with one line, `FILE:LINE: what is wrong and what is allowed`, if the text is invalid.
     """
     root = read_toml(text, file)
     root.only("title", "story", "duration_ms", "subjects", "cluster", "raft", "workloads", "steps", "expect")
@@ -87,7 +87,7 @@ def _prose(root: Table, key: str) -> str:
         root.fail("must not be empty", key)
     if key == "title" and "\n" in text:
         root.fail("must be one line", key)
-    if not all(char.isprintable() or char in "\n\u200d" for char in text):  # the last one joins emoji
+    if not all(char.isprintable() or char in "\n\u200d" for char in text):  # U+200D joins emoji
         root.fail("must be plain text, without tabs and control characters", key)
     return text
 
@@ -117,7 +117,7 @@ def _read_cluster(table: Table) -> tuple[ClusterPart, Topology]:
     )
     try:
         return part, part.topology()
-    except ConfigError as error:  # of the AZs: the numbers are within bounds
+    except ConfigError as error:  # caused by the AZs, because the numbers are already checked
         table.fail(str(error).removeprefix("azs: "), "azs")
 
 
@@ -180,7 +180,7 @@ def _check_small(table: Table, part: WorkloadPart, duration_ms: int) -> None:
 
 
 class _StepReader:
-    """Reads steps in order and remembers what those above allow to the next."""
+    """A reader that parses steps in order and validates each against the earlier ones."""
 
     def __init__(self, cluster: ClusterPart, topology: Topology, duration_ms: int) -> None:
         self._cluster = cluster
@@ -188,8 +188,8 @@ class _StepReader:
         self._duration_ms = duration_ms
         self._previous: Step | None = None
         self._latest_ms = 0  # at_ms of the last step that has one
-        self._finder: Step | None = None  # the last one that had to find its target
-        self._drifts = {0}  # percent; the nodes that no step names run true
+        self._finder: Step | None = None  # the last step whose target is chosen at run time
+        self._drifts = {0}  # percent; 0 stands for the nodes that no step affects
 
     def read(self, table: Table) -> Step:
         action = table.word("action", tuple(ACTIONS))
@@ -261,7 +261,7 @@ class _StepReader:
             table.fail(f"each lasts {step.lasts_ms} ms, longer than every_ms, {step.every_ms}", key)
 
     def _check_end(self, table: Table, step: Step) -> None:
-        """The last repetition begins, and is over, before the run is."""
+        """Check that the step's last repetition begins and ends within the scenario's duration."""
         times = times_of(step, self._cluster)
         begin = (step.trigger.at_ms or 0) + step.trigger.after_ms + (times - 1) * step.every_ms
         last = "the step" if times == 1 else "its last repetition"
@@ -272,7 +272,7 @@ class _StepReader:
                 f"{last} is over at {begin + step.lasts_ms} ms, and duration_ms is {self._duration_ms}"
             )
 
-    # -- targets-------------------------------------------------------------------------------------------
+    # -- targets --
 
     def _target(self, table: Table, spec: ActionSpec) -> Target | None:
         if not spec.targets or ("target" not in table and not spec.target_required):
@@ -288,13 +288,14 @@ class _StepReader:
         return target
 
     def _forms(self, kinds: frozenset[TargetKind]) -> list[str]:
-        """How these kinds of targets are written, with the AZs of this cluster."""
+        """Return the spellings of the given target kinds, including this cluster's AZ names."""
         azs = list(self._topology.azs)
         forms = [[spec.form] if kind != "az" else azs for kind, spec in TARGETS.items() if kind in kinds]
         return [form for each in forms for form in each]
 
     def _find(self, table: Table, key: str, text: str) -> Target | None:
-        """What the text means; None if nothing. Names must exist."""
+        """Parse `text` as a target, or return None if it is not one. Fails if it names an unknown node or
+        shard."""
         topology = self._topology
         head, colon, name = text.partition(":")
         if text in topology.azs:
@@ -315,7 +316,7 @@ class _StepReader:
             table.fail(f"there is no {what} {shown(name)}; there are {names[0]} to {names[-1]}", key)
 
     def _check_kind(self, table: Table, key: str, kind: TargetKind, name: str) -> None:
-        """That the cluster has such a thing."""
+        """Check that a target of the given kind can exist in this cluster at this step."""
         if kind == "minority" and len(self._topology.azs) < 3:
             table.fail(f"a cluster with {len(self._topology.azs)} AZs has no minority", key)
         if kind == "replica" and sum(_has_engine(n) for n in self._topology.shard(ShardId(name)).nodes) < 2:
@@ -325,7 +326,10 @@ class _StepReader:
             table.fail(f"no earlier step chooses its target at run time ({kinds})", key)
 
     def _check_same(self, table: Table, step: Step) -> None:
-        """`same` is known when the step begins: one that waits for nothing may not rely on one that waits."""
+        """Reject a timed step that uses `same` if the step it refers to waits for a condition.
+
+        That step may not have chosen its target yet.
+        """
         targets = (step.target, step.options.link_from, step.options.link_to)
         if all(target is None or target.kind != "same" for target in targets):
             return
@@ -336,7 +340,7 @@ class _StepReader:
                 "at_ms",
             )
 
-    # -- how -----------------------------------------------------------------------------------------------
+    # -- options --
 
     def _options(self, table: Table, action: Action) -> Options:
         values: dict[str, object] = {
@@ -345,7 +349,7 @@ class _StepReader:
         }
         if action == "power_cut":
             values["lose_unsynced"] = True
-        options = Options(**values)  # type: ignore[arg-type]  # a test holds the table against the fields
+        options = Options(**values)  # type: ignore[arg-type]  # a test checks the table against the fields
         if action == "lossy" and not options.drop_percent and not options.duplicate_percent:
             table.fail("lossy needs drop_percent or duplicate_percent")
         if options.link_from is not None and options.link_from == options.link_to:
@@ -364,7 +368,7 @@ class _StepReader:
         return table.number(key, option.least, option.most, option.default)
 
     def _refuse_others(self, table: Table, action: Action) -> None:
-        """A key that another action takes deserves a better hint than an unknown one."""
+        """Reject unknown keys, with a more specific message for a key that belongs to another action."""
         spec = ACTIONS[action]
         own = [*(["target"] if spec.targets else []), *spec.options]
         others = ["target", *(key for other in ACTIONS.values() for key in other.options)]
@@ -374,7 +378,8 @@ class _StepReader:
         table.only("at_ms", "when", "after_ms", "action", *own, "for_ms", "repeat", "every_ms")
 
     def _check_drift(self, table: Table, step: Step) -> None:
-        """Beyond DRIFT_PERCENT_MAX a lease proves nothing: a stale read would be no bug."""
+        """Reject clock drift beyond DRIFT_PERCENT_MAX, where leases are unsafe and a stale read is not a
+        bug."""
         if step.action != "clock_drift":
             return
         self._drifts.add(step.options.percent)

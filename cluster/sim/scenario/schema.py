@@ -1,28 +1,27 @@
-"""Scenarios: a cluster, workloads, faults and expectations as data, and the words that they may use.
+"""The schema of scenarios: a cluster, workloads, faults and expectations as data.
 
-One TOML file, one `Scenario`. It runs in the simulator and on real processes. It computes nothing: the tables
-below are its whole language, they are what `scenario_reader` checks a file against, and the reference in
-docs/scenarios.md is printed from them.
+One TOML file describes one `Scenario`, which runs both in the simulator and on real processes. The tables
+below define the whole language. parser.py checks files against them, and the scenario reference in the docs
+is generated from them.
 
 Every runner of a scenario guarantees:
 
-1. Time counts from the moment when every shard serves for the first time and the workloads begin.
-2. A step with `at_ms` begins then. A step with `when` is looked at from the moment when the step above it in
-   the file has begun its last repetition, and begins `after_ms` after its condition first holds.
-3. A target that has to be found (`primary:0001`, `random_az`) is found when the step begins, and again for
-   each repetition; of a shard without a primary, the node that leads it is taken, or else its first one.
-   `same` is what was found last by a step that had to find its target.
-4. What `for_ms` undoes is what its own step did: a link that two steps have cut is whole when both are over.
-5. A fault that has nothing to do (`kill` what is dead, `resume` what runs) does nothing. A process that ends
-   by itself, because its disk failed, is started again; one that a step has killed is not.
-6. At `duration_ms` the workloads end and so do all faults: what is dead starts, links and disks are whole,
-   clocks run evenly. Then the cluster must serve, everything is read back, and the history is judged. A step
-   that has not begun by then makes the run red: it has not tested what it says.
+1. Time starts when every shard serves for the first time and the workloads begin.
+2. A step with `at_ms` begins at that time. A step with `when` is polled once the preceding step has begun its
+   last repetition, and begins `after_ms` after its condition first holds.
+3. A dynamic target (`primary:0001`, `random_az`) is resolved when the step begins, and again for each
+   repetition. For a shard without a primary, its leader is used, or else its first node. `same` is the most
+   recently resolved dynamic target.
+4. `for_ms` undoes only its own step: a link that two steps have cut works again when both are over.
+5. A fault that does not apply (`kill` of a dead node, `resume` of a running one) does nothing. A process that
+   exits because its disk failed is restarted; a process that a step killed is not.
+6. At `duration_ms` the workloads and all faults end: dead nodes start, links and disks are repaired, and
+   clock drift stops. Then the cluster must serve, everything is read back, and the history is checked. A step
+   that has not begun by then fails the run, because the scenario was not tested as written.
 
-Everything random (`random_az`, `minority`) is drawn from the run's seed.
+All random choices (`random_az`, `minority`) come from the run's seed.
 
-Left out: expressions, variables, including other files. Twenty files that say everything are easier to
-believe than five that refer to each other.
+There are deliberately no expressions, variables or includes: self-contained files are easier to verify.
 """
 
 from collections.abc import Mapping
@@ -102,32 +101,32 @@ Action = Literal[
 ]
 
 DURATION_MS_MAX: Final = 600_000
-SHARDS_MAX: Final = 16  # more tell nothing that these do not
+SHARDS_MAX: Final = 16  # more shards would test nothing new
 REPLICAS_MAX: Final = 5
 AZS_MAX: Final = 7
-CLIENTS_MAX: Final = 64  # of one workload
+CLIENTS_MAX: Final = 64  # per workload
 OPS_PER_SECOND_MAX: Final = 10_000
 KEYS_MAX: Final = 10_000
 REPEAT_MAX: Final = 1_000
-SMALL_CLIENTS_MAX: Final = 8  # its checker searches: these bound how long
+SMALL_CLIENTS_MAX: Final = 8  # these two bound the search time of the `small` checker
 SMALL_OPS_PER_KEY_MAX: Final = 100
 _BASE_PORT: Final = 7001
 
 
-# -- what a file says --------------------------------------------------------------------------------------
+# -- the contents of a file --
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterPart:
-    """`[cluster]`: what runs."""
+    """The `[cluster]` table: the shape of the cluster."""
 
     shards: int = 3
-    replicas: int = 2  # full nodes a shard besides the primary; journal-only ones make the voters odd
+    replicas: int = 2  # per shard, besides the primary; journal-only nodes make the voter count odd
     azs: tuple[Az, ...] = (Az("az-a"), Az("az-b"), Az("az-c"))
     read_mode: ReadMode = "lease"
 
     def topology(self) -> Topology:
-        """The layout, as `azimuth up` would make it. ConfigError if there is none."""
+        """Return the layout that `azimuth up` would create. Raises ConfigError if none is possible."""
         return plan_topology(
             name="scenario",
             cluster_id="scenario",
@@ -141,17 +140,17 @@ class ClusterPart:
 
 @dataclass(frozen=True, slots=True)
 class WorkloadPart:
-    """One of `[[workloads]]`."""
+    """One `[[workloads]]` table."""
 
     kind: WorkloadKind
     clients: int
-    ops_per_second: int  # of all its clients together
+    ops_per_second: int  # total over all clients
     keys: int
 
 
 @dataclass(frozen=True, slots=True)
 class Trigger:
-    """When a step begins: at a time, or on a condition. Exactly one of the two is not None."""
+    """The start of a step: a time or a condition. Exactly one of the two is not None."""
 
     at_ms: int | None = None
     when: Condition | None = None
@@ -171,7 +170,7 @@ class Target:
     name: str = ""
 
     def __str__(self) -> str:
-        """As it stands in the file."""
+        """Return the target as it is written in a file."""
         if self.kind in ("az", "node"):
             return self.name
         return f"{self.kind}:{self.name}" if self.name else self.kind
@@ -179,17 +178,17 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What an action needs besides its target. One that the action does not take has its default here."""
+    """The options of an action. Options that the action does not take keep their defaults."""
 
     lose_unsynced: bool = False  # kill; always True for power_cut
-    direction: Direction = "both"  # isolate, seen from the target: "in" = it hears nothing
-    clients: bool = False  # isolate: clients do not reach it either
-    link_from: Target | None = None  # cut: messages from these … (key `from`); never None there
-    link_to: Target | None = None  # cut: … to these are lost (key `to`); never None there
-    delay_ms: int = 0  # slow: one way, on top of what the link takes; engine_slow: of one stall
+    direction: Direction = "both"  # isolate: "in" means that the target receives nothing
+    clients: bool = False  # isolate: also cut off from clients
+    link_from: Target | None = None  # cut: the senders (key `from`); required
+    link_to: Target | None = None  # cut: the receivers (key `to`); required
+    delay_ms: int = 0  # slow: extra one-way delay; engine_slow: length of one stall
     drop_percent: int = 0  # lossy
     duplicate_percent: int = 0  # lossy
-    stall_ms: int = 0  # disk_stall: how long no fsync ends
+    stall_ms: int = 0  # disk_stall: how long fsync blocks
     jump_ms: int = 0  # clock_jump: ahead, always positive
     percent: int = 0  # clock_drift: how much faster than true time; negative: slower
     down_ms: int = 0  # restart: from kill to start
@@ -198,26 +197,26 @@ class Options:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One of `[[steps]]`, in the order of the file."""
+    """One `[[steps]]` table."""
 
-    line: int  # of its [[steps]] in the file
+    line: int  # line of its [[steps]] header
     trigger: Trigger
     action: Action
-    target: Target | None  # None: of cut (see its options), and of a heal of every link
+    target: Target | None  # None for cut (see its options) and for healing every link
     options: Options = Options()
-    for_ms: int | None = None  # each repetition undoes itself so long after it began; None: it stays
-    repeat: int = 1  # how often it is done in all; for each_az 1: it is done once for each AZ
-    every_ms: int = 0  # from one repetition to the next, from one AZ to the next; else 0
+    for_ms: int | None = None  # each repetition is undone after this time; None: never
+    repeat: int = 1  # total repetitions; 1 for each_az, which runs once per AZ
+    every_ms: int = 0  # interval between repetitions or AZs; otherwise 0
 
     @property
     def lasts_ms(self) -> int:
-        """From the beginning of one repetition until it is over by itself; 0 if it never is."""
+        """The duration of one repetition, or 0 if it does not end by itself."""
         return self.options.down_ms or self.options.stall_ms or self.for_ms or 0
 
 
 @dataclass(frozen=True, slots=True)
 class SubjectExpect:
-    """`[expect.async]`, `[expect.pysyncobj]`: what that subject must get wrong, or the scenario is weak."""
+    """`[expect.async]` or `[expect.pysyncobj]`: the failures that subject must show to prove the scenario."""
 
     subject: Subject
     lost_min: int = 0
@@ -226,32 +225,32 @@ class SubjectExpect:
 
 @dataclass(frozen=True, slots=True)
 class Expect:
-    """`[expect]`: what must hold for Azimuth at the end."""
+    """The `[expect]` table: the conditions that Azimuth must meet at the end."""
 
-    lost: int = 0  # acknowledged writes that are missing, at most
+    lost: int = 0  # maximum number of missing acknowledged writes
     stale_reads: int = 0  # at most
     linearizable: bool = True  # no checker finds anything
     replicas_agree: bool = True  # equal digests at equal offsets
-    acked_min: int = 1  # operations acknowledged during the faults, or the run proves nothing
+    acked_min: int = 1  # minimum operations acknowledged during the faults
     serves: bool = True  # after the faults every shard serves
     unavailable_ms_max: int | None = None  # longest time that a shard had no serving primary; simulator only
-    in_doubt_max: int | None = None  # operations of unknown fate
-    minority_acked_max: int | None = None  # answers of an isolated minority whose leases are over
+    in_doubt_max: int | None = None  # operations with an unknown outcome
+    minority_acked_max: int | None = None  # replies of an isolated minority after its leases expired
     subjects: tuple[SubjectExpect, ...] = ()
 
     def of(self, subject: Subject) -> SubjectExpect | None:
-        """What another subject must get wrong; None if the file does not say."""
+        """Return the failures expected of another subject, or None if the file specifies none."""
         return next((each for each in self.subjects if each.subject == subject), None)
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A whole file, checked: every name in it exists and nothing in it contradicts the rest."""
+    """A validated scenario file: every name in it exists, and its parts are consistent."""
 
-    name: str  # the file's, without .toml
+    name: str  # file name without .toml
     title: str
     story: str
-    duration_ms: int  # of workloads and faults; then everything heals and is judged
+    duration_ms: int  # of workloads and faults; then everything is healed and checked
     cluster: ClusterPart = ClusterPart()
     raft: RaftConfig = field(default_factory=RaftConfig)
     workloads: tuple[WorkloadPart, ...] = ()
@@ -261,14 +260,14 @@ class Scenario:
     setup: Setup = field(default_factory=Setup)  # drawn by `azimuth chaos`; not in files
 
 
-# -- the words it may use ----------------------------------------------------------------------------------
+# -- targets, conditions, actions and workloads --
 
 
 @dataclass(frozen=True, slots=True)
 class TargetSpec:
-    form: str  # as it is written
+    form: str  # spelling in a file
     text: str
-    found: bool = False  # found or drawn when the step begins; `same` means it
+    found: bool = False  # resolved when the step begins; `same` can refer to it
 
 
 TARGETS: Final[Mapping[TargetKind, TargetSpec]] = {
@@ -295,7 +294,7 @@ TARGETS: Final[Mapping[TargetKind, TargetSpec]] = {
     "same": TargetSpec("same", "the last target that was chosen at run time"),
 }
 NODES: Final[frozenset[TargetKind]] = frozenset(TARGETS) - {"shard"}
-ENDS: Final = NODES - {"all", "each_az"}  # of a one-way cut
+ENDS: Final = NODES - {"all", "each_az"}  # valid ends of a one-way cut
 
 CONDITIONS: Final[Mapping[Condition, str]] = {
     "serving": "every shard has a primary that serves",
@@ -307,23 +306,23 @@ CONDITIONS: Final[Mapping[Condition, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class OptionSpec:
-    """A key that an action takes. `default` None: it must be given."""
+    """An option of an action. It is required if `default` is None."""
 
     kind: type[int] | type[bool] | type[str] | type[Target]
     text: str
     default: int | bool | str | None = None
-    least: int = 0  # of an int
+    least: int = 0  # bounds of an int
     most: int = 0
-    words: tuple[str, ...] = ()  # of a str
-    needs_netns: bool = False  # on real processes, unless it has its default
-    attribute: str = ""  # of Options, if it is not the key
+    words: tuple[str, ...] = ()  # allowed values of a str
+    needs_netns: bool = False  # on real processes, a non-default value needs network namespaces
+    attribute: str = ""  # field of `Options`, if it differs from the key
 
 
 @dataclass(frozen=True, slots=True)
 class ActionSpec:
     text: str
     targets: frozenset[TargetKind]
-    undo: str | None = None  # what for_ms does in the end; None: it is not allowed
+    undo: str | None = None  # what happens when for_ms ends; None: for_ms is not allowed
     options: Mapping[str, OptionSpec] = field(default_factory=dict)
     target_required: bool = True
 
@@ -332,8 +331,8 @@ def _ms(text: str, default: int | None = None, most: int = 60_000) -> OptionSpec
     return OptionSpec(int, text, default, least=1, most=most)
 
 
-# On real processes (cluster/live): signals, the admin service, links through a TCP hop, file and clock calls
-# through a shim in the node's process.
+# On real processes (cluster/live), actions use signals, the admin service, a TCP proxy for links, and a shim
+# in the node's process for file and clock calls.
 ACTIONS: Final[Mapping[Action, ActionSpec]] = {
     "kill": ActionSpec(
         "SIGKILL nodes with their engines, all at once",
@@ -485,6 +484,6 @@ WORKLOADS: Final[Mapping[WorkloadKind, str]] = {
 
 
 def times_of(step: Step, cluster: ClusterPart) -> int:
-    """How often it is done in all."""
+    """Return how many times a step runs in total."""
     each_az = step.target is not None and step.target.kind == "each_az"
     return len(cluster.azs) if each_az else step.repeat

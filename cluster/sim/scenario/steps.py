@@ -1,8 +1,7 @@
-"""Schedules the steps of a scenario file: when each begins, what its target is, and when it is undone.
+"""Schedule the steps of a scenario file: when each begins, what its target is, and when it is undone.
 
-What the words of a file mean (`cluster/sim/scenario/schema.py` says it) stands here once. The simulator and
-the live runner give a `Scene`: a clock, what can be seen of the cluster, and a way to do each action. Neither
-decides anything about steps.
+This is the only implementation of the step semantics defined in schema.py. The simulator and the live runner
+each provide a `Scene` with a clock, a view of the cluster and the actions, and make no decisions about steps.
 """
 
 import random
@@ -23,7 +22,7 @@ from azimuth.cluster.types import NodeId, ShardId
 
 Undo = Callable[[], None]
 
-# After one of these a shard whose primary is among the targets has lost it, as `primary_moved` counts.
+# For `primary_moved`, a shard has lost its primary if one of these actions targets it.
 DISTURBING: frozenset[Action] = frozenset(
     {
         "kill",
@@ -41,41 +40,42 @@ DISTURBING: frozenset[Action] = frozenset(
 
 
 class Scene(Protocol):
-    """Where steps happen."""
+    """The simulated or live cluster on which steps act."""
 
-    chance: random.Random  # draws what a file leaves open
+    chance: random.Random  # for the random choices that a file leaves open
 
     @property
     def topology(self) -> Topology: ...
     @property
     def is_open(self) -> bool:
-        """Whether the time for faults goes on; afterwards no step begins, and nothing is undone."""
+        """Whether the fault phase is still running. Afterwards no step begins or is undone."""
 
     def now_us(self) -> int: ...
     def after(self, delay_us: int, callback: Callable[[], None]) -> None: ...
     def watch(self, look: Callable[[], None]) -> None:
-        """Call `look` once, soon: as often as a condition is worth looking at here."""
+        """Call the callback once, after this scene's polling interval."""
 
     def serving(self) -> bool: ...
     def caught_up(self) -> bool: ...
     def primaries_of(self, shard: ShardId) -> Sequence[NodeId]:
-        """The nodes that consider themselves the shard's primary."""
+        """Return the nodes that consider themselves the shard's primary."""
 
     def primary_of(self, shard: ShardId) -> NodeId | None:
-        """The most advanced of these nodes."""
+        """Return the most advanced node that considers itself the shard's primary, or None."""
 
     def leader_of(self, shard: ShardId) -> NodeId | None: ...
     def act(self, step: Step, nodes: Sequence[NodeId]) -> Undo:
-        """Do it now. Every action but `cut` and `transfer`."""
+        """Apply the step's action to `nodes` and return its undo function. Not used for `cut` and
+        `transfer`."""
 
     def cut(self, step: Step, senders: Sequence[NodeId], receivers: Sequence[NodeId]) -> Undo: ...
     def transfer(self, step: Step, primary: NodeId) -> Undo: ...
     def note(self, step: Step, nodes: Sequence[NodeId]) -> None:
-        """A repetition begins, with these as its targets."""
+        """Record that a repetition of `step` begins on `nodes`."""
 
 
 class StepRunner:
-    """Begins each step when its trigger says so, and undoes what undoes itself."""
+    """A scheduler that starts each step when its trigger fires and undoes it after its `for_ms`."""
 
     def __init__(self, scene: Scene, steps: Sequence[Step], cluster: ClusterPart) -> None:
         self._scene = scene
@@ -84,15 +84,15 @@ class StepRunner:
         self._began = 0
         self._last_begun: dict[int, int] = {}  # step -> when its last repetition began
         self._over: set[int] = set()
-        self._found: list[NodeId] = []  # what the last step that had to find its target has found
+        self._found: list[NodeId] = []  # the most recently resolved dynamic target
         self._lost_primaries: dict[ShardId, NodeId] = {}
 
     def missing(self) -> list[Step]:
-        """Steps that have not begun: their condition never came true, or too late."""
+        """Return the steps that have not begun, because their condition came true too late or never."""
         return [step for number, step in enumerate(self._steps) if number not in self._last_begun]
 
     def start(self) -> None:
-        """The workloads begin now."""
+        """Schedule the steps, counting time from now. Call it when the workloads begin."""
         self._began = self._scene.now_us()
         for number, step in enumerate(self._steps):
             if step.trigger.at_ms is not None:
@@ -104,18 +104,18 @@ class StepRunner:
         self._scene.after(max(0, delay_us), lambda: self._begin(number, 0))
 
     def _watch_next(self, number: int) -> None:
-        """If this step waits for a condition, look at it from now on."""
+        """Start polling the condition of step `number`, if that step exists and has one."""
         if number < len(self._steps) and self._steps[number].trigger.when is not None:
-            self._look(number)
+            self._poll(number)
 
-    def _look(self, number: int) -> None:
+    def _poll(self, number: int) -> None:
         if not self._scene.is_open:
             return
         trigger = self._steps[number].trigger
         if self._holds(trigger.when, number):
             self._scene.after(trigger.after_ms * 1000, lambda: self._begin(number, 0))
         else:
-            self._scene.watch(lambda: self._look(number))
+            self._scene.watch(lambda: self._poll(number))
 
     def _holds(self, condition: Condition | None, number: int) -> bool:
         scene = self._scene
@@ -132,7 +132,7 @@ class StepRunner:
             case _:
                 return number == 0 or number - 1 in self._over
 
-    # -- doing it --------------------------------------------------------------------------------------
+    # -- running steps --
 
     def _begin(self, number: int, repetition: int) -> None:
         scene, step = self._scene, self._steps[number]
@@ -154,7 +154,7 @@ class StepRunner:
             return self._transfer(step, ShardId(step.target.name))
         if step.action == "cut":
             assert step.options.link_from is not None and step.options.link_to is not None
-            # The two ends of a link are not what `same` means.
+            # The ends of a cut do not change the target of `same`.
             senders = self._resolve(step.options.link_from, 0)
             receivers = self._resolve(step.options.link_to, 0)
             self._note(step, [*senders, *receivers])

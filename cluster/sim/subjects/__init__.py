@@ -1,13 +1,13 @@
 """The interface of a subject: a system of node processes that speak RESP and can run in the simulator.
 
-A `Subject` (sim/machine/process.py) makes one life of one node. Everything else (world, network, disks,
-clients, workloads, faults, checkers) is the same for all, so their rows in one table can be compared.
+A `Subject` (sim/machine/process.py) creates one incarnation of a node. Everything else (scheduler, network,
+disks, clients, workloads, faults, checkers) is the same for all subjects, so their results are comparable.
 
-* **azimuth**: `cluster/node/` as it is. Loses nothing.
-* **async**: a primary, asynchronous replicas, failover to the most advanced one, as in ElastiCache without
-  durability. Loses acknowledged writes when a primary's AZ dies.
-* **pysyncobj**: the PyPI library on the simulated network, its journal and dump on the simulated disk. What
-  was found is in tests/sim/subjects/test_syncobj_findings.py.
+* **azimuth**: `cluster/node/`, unchanged. It loses nothing.
+* **async**: a primary with asynchronous replicas and failover to the most advanced one, like ElastiCache
+  without durability. It loses acknowledged writes when a primary's AZ fails.
+* **pysyncobj**: the PyPI library on the simulated network, with its journal and dump on the simulated disk.
+  The findings are in tests/sim/subjects/test_syncobj_findings.py.
 """
 
 from typing import Protocol
@@ -31,7 +31,7 @@ class ClientSession(Protocol):
 
 
 class SubjectNode(Protocol):
-    """One life of one node. Every method returns at once; a raised exception is the end of the process."""
+    """One incarnation of a node. No method blocks, and an exception ends the process."""
 
     def start(self) -> None: ...
     def on_tick(self) -> None: ...
@@ -41,39 +41,39 @@ class SubjectNode(Protocol):
 
     @property
     def serves(self) -> bool:
-        """It takes writes now, as far as it knows."""
+        """Whether the node believes that it can accept writes."""
         ...
 
     @property
     def settled(self) -> bool:
-        """It is up to date as far as it knows: a replica or a primary."""
+        """Whether the node believes that it is an up-to-date primary or replica."""
         ...
 
     @property
     def leads(self) -> bool:
-        """It is, or believes to be, its shard's leader."""
+        """Whether the node believes that it is its shard's leader."""
         ...
 
     @property
     def established(self) -> bool:
-        """It leads, and a majority has agreed to something of its own: it can make progress."""
+        """Whether the node is a leader that a majority has confirmed, so that it can make progress."""
         ...
 
     @property
     def installing(self) -> bool:
-        """It is being sent the data that it lacks, and can agree to nothing before it has them."""
+        """Whether the node is receiving a snapshot, and cannot acknowledge entries until it has it."""
         ...
 
     @property
     def position(self) -> tuple[int, ...]:
-        """How far it is; equal on all nodes of a shard when nothing happens any more."""
+        """The node's replication progress. It is equal on all nodes of an idle shard."""
         ...
 
     @property
     def engine(self) -> ModelEngine | None:
-        """Its engine, if it has one."""
+        """The node's engine, or None if it has none."""
         ...
 
     def transfer(self) -> bool:
-        """A planned failover. False if it is not possible now."""
+        """Start a planned failover. Returns False if that is not possible now."""
         ...

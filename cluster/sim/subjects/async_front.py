@@ -1,8 +1,8 @@
 """The client side of the `async` subject: the product's sessions and lanes, without the gate.
 
-What the engine answers leaves at once. Where a command goes is decided as in Redis Cluster: first whether the
-cluster is up, then whose slot it is. Nothing waits for a primary, except between its election and its
-promotion, and during a planned failover.
+The engine's replies are sent immediately. Routing follows Redis Cluster: it first checks that the cluster is
+up, then which shard owns the slot. Commands wait for a primary only between its election and its promotion,
+and during a planned failover.
 """
 
 from collections import Counter
@@ -34,7 +34,7 @@ from azimuth.cluster.types import NodeId, Slot
 
 
 class NodeState(Protocol):
-    """What the front reads of its node."""
+    """The node state that the front reads."""
 
     node_id: NodeId
     topology: Topology
@@ -51,7 +51,7 @@ class NodeState(Protocol):
 
 
 class AsyncFront:
-    """A `SessionHost` and a `NodeView`."""
+    """The front of an `async` node. Implements `SessionHost` and `NodeView`."""
 
     def __init__(self, node: NodeState, process: SimProcess) -> None:
         self.native_path: NativePath | None = None
@@ -60,7 +60,7 @@ class AsyncFront:
         self.holds_whole = False  # slots never move
         self.passes_on, self.cluster_enabled = False, True  # no plain cluster
         self.engine_mark = 0  # its clients get Valkey's own cursors
-        self.engine_version, self.may_be_busy = "", False  # nor long scripts
+        self.engine_version, self.may_be_busy = "", False  # no long-running scripts
         self.parameters = Parameters()
         self.errors = Counter[str]()
         self.sessions: dict[int, Session] = {}
@@ -115,7 +115,7 @@ class AsyncFront:
         if self._waiting:
             waiting, self._waiting = self._waiting, []
             for session in waiting:
-                session.retry()  # one that must wait on adds itself again
+                session.retry()  # a session that must keep waiting adds itself again
 
     def answer(self, session: Session, spec: CommandSpec, args: list[bytes]) -> bytes:
         return ANSWERS[spec.name](session, args, self)
@@ -125,7 +125,7 @@ class AsyncFront:
         return self._node.role is Role.PRIMARY
 
     def route(self, slot: Slot | None, *, write: bool, readonly: bool) -> Route:
-        """Raises ReplyError."""
+        """Return the route for a command on `slot`. Raises ReplyError to redirect or reject it."""
         node = self._node
         if slot is not None and node.down:
             raise ClusterDown("The cluster is down")
@@ -148,7 +148,7 @@ class AsyncFront:
     databases = 1
 
     def engine_user(self, user: str) -> None:
-        """No client needs a name."""
+        """Return None, because this subject's lanes do not log in to the engine."""
 
     def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane:
         lane = self._lanes.get((route, protocol))
@@ -239,7 +239,8 @@ class AsyncFront:
         return any(lane.busy for lane in self._lanes.values())
 
     def lose_lanes(self) -> None:
-        """What Redis says by closing connections, in the front's words: `INDOUBT` and `TRYAGAIN`."""
+        """Close all lanes. Pending commands get `INDOUBT` or `TRYAGAIN` where Redis would close the
+        connection."""
         lanes = [self._lanes[key] for key in sorted(self._lanes, key=lambda key: (key[0].value, key[1]))]
         self._lanes.clear()
         for lane in lanes:

@@ -10,15 +10,16 @@ from azimuth.cluster.types import ShardId
 
 @dataclass(frozen=True, slots=True)
 class AsyncConfig:
-    """Redis Cluster's knobs, shorter than its defaults (15 s): a run of ten seconds shall see failovers."""
+    """Redis Cluster's timing settings, far below its default of 15 s so that a ten-second run has
+    failovers."""
 
     node_timeout_us: int = 500_000
     ping_us: int = 100_000
     election_delay_us: int = 50_000  # so that the others suspect the primary as well
     election_spread_us: int = 100_000
-    rank_delay_us: int = 250_000  # for each replica that is further
-    resync_us: int = 200_000  # unanswered, or without news though behind, a replica asks again
-    empty_wait_us: int = 2_000_000  # then service is worth more than data that may be somewhere
+    rank_delay_us: int = 250_000  # extra delay for each replica that is further ahead
+    resync_us: int = 200_000  # a replica retries a sync that is unanswered or stalled for this long
+    empty_wait_us: int = 2_000_000  # after this, an empty node may lead although data may exist elsewhere
 
 
 # -- messages ----------------------------------------------------------------------------------------------
@@ -26,9 +27,9 @@ class AsyncConfig:
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    epoch: int  # the highest that the sender knows
+    epoch: int  # the highest epoch that the sender knows
     claims: tuple[KnownLeader, ...]  # (shard, config epoch, primary), as far as the sender knows
-    primary: bool  # the sender is one
+    primary: bool  # whether the sender is a primary
     standing: Standing
 
 
@@ -47,26 +48,28 @@ class Vote:
 
 @dataclass(frozen=True, slots=True)
 class Sync:
-    """Replica to primary: I stand here, go on from there."""
+    """A replica's request to its primary to continue the stream from `standing`."""
 
-    number: int  # echoed, so that an old answer is known as such
+    number: int  # echoed in the answer, so that stale answers can be ignored
     standing: Standing
 
 
 @dataclass(frozen=True, slots=True)
 class Effects:
-    """Primary to replica: an answer to Sync, or (number 0) what has just been executed."""
+    """Effects from a primary to a replica: the answer to a `Sync`, or newly executed ones if `number` is
+    0."""
 
     number: int
     epoch: int  # config epoch of the sender
-    full: bool  # throw away what you have
+    full: bool  # full resync: the replica must discard its data
     start: int
     units: tuple[bytes, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class HandOver:
-    """CLUSTER FAILOVER: clients wait, this is all there is; take over once you have it."""
+    """A CLUSTER FAILOVER request: clients are paused, and the replica should take over once it reaches
+    `end`."""
 
     epoch: int
     end: int

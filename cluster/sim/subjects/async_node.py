@@ -1,41 +1,38 @@
 """`async`: one node of a cluster with the guarantees of Redis Cluster and of ElastiCache without durability.
 
-The primary answers at once, replicas follow asynchronously, and a failover promotes the most advanced one.
-The file is long because replication, failure detection and elections all change the same role and epoch.
+The primary replies immediately, replicas follow asynchronously, and a failover promotes the most advanced
+replica. The front is the product's, with the same `Session` and lanes but without a gate. The differences are
+when a reply is sent and which replica may take over:
 
-The front is the product's: the same `Session`, the same lanes, without a gate. What differs is when a reply
-leaves and which replica may take over:
+1. **A reply is sent as soon as the engine has answered.** The effects go to the replicas at the end of the
+   same turn, and no reply waits for them.
+2. **Failure detection.** Every node pings every other one, and suspects a peer that is silent for
+   `node_timeout_us`. A ping is sent only after the node's own engine has answered, because Redis is
+   single-threaded and sends none while it hangs. A primary that restarted empty reports that in its pings and
+   immediately counts as failed.
+3. **Failover.** A replica that suspects its primary and can reach a majority waits briefly, longer for each
+   replica ahead of it, then asks *all* nodes for a vote in a new epoch. A node votes once per epoch, durably
+   (in Redis: nodes.conf), only if it also suspects that primary, and not twice for one shard within a node
+   timeout. A majority elects a primary with that config epoch, and the highest epoch wins. Each epoch number
+   belongs to one shard, so elections in different shards do not compete for votes.
+4. **A primary that cannot reach a majority** for a node timeout replies CLUSTERDOWN until it has reached one
+   for another node timeout. Until it notices, it keeps acknowledging writes.
+5. **An old primary** that learns of a higher epoch becomes a replica and resyncs, in full if it has anything
+   that its successor lacks.
+6. **Only votes are on disk.** As in ElastiCache, a node has no append-only file. It starts empty and resyncs
+   in full, so a power cut of all nodes loses everything. `appendfsync everysec` would keep all but the last
+   second; it is not modelled, because the loss would be of the same kind.
+7. **Empty nodes** lead only if all members of the shard are reachable and empty, or if no member with data
+   has been reachable for `empty_wait_us`. A restarted primary never reclaims its shard by itself. Redis
+   without persistence does, which is a known way to empty all replicas. Both choices favour this subject.
 
-1. **A reply leaves when the engine has answered.** The effects go to the replicas at the end of the same
-   turn; no reply waits for them.
-2. **Failure detection.** Every node pings every other one; a peer that is silent for `node_timeout_us` is
-   suspected. A ping leaves when the own engine has answered: Redis is one thread, so one whose engine hangs
-   sends none. A primary that came back empty says so in its pings and counts as failed at once.
-3. **Failover.** A replica that suspects its primary and hears a majority waits a moment, longer the more
-   replicas are further than it, then asks *all* nodes for a vote in a new epoch. A node votes once an epoch,
-   durably (Redis: nodes.conf), only if it suspects that primary too, and not twice for one shard within a
-   node timeout. The majority makes a primary; its config epoch is that epoch, and the highest epoch wins.
-   Each epoch number belongs to one shard, so elections of two shards do not take each other's votes.
-4. **A primary that hears no majority** for a node timeout answers CLUSTERDOWN, until it has heard one for
-   another node timeout. Until it notices it goes on acknowledging writes.
-5. **An old primary** that hears of a higher epoch becomes a replica, and resyncs: in full if it has anything
-   that its successor has not.
-6. **Nothing but votes is on disk.** As in ElastiCache, a node has no append-only file: it starts
-   empty and resyncs in full, so a power cut of all loses everything. `appendfsync everysec` would keep all
-   but the last second of it; left out, since the loss would be of the same kind.
-7. **Empty nodes** lead only if all members of the shard are there and empty, or if no member that holds data
-   was heard of for `empty_wait_us`. A restarted primary never claims its shard again by itself, which Redis
-   without persistence does, a known way to empty all replicas. Both favour this subject.
+In Redis only masters vote, each for the others' shards, and a failure is first agreed on by gossip. Here
+every node votes and the vote is that agreement, so a single shard of three nodes can also fail over (in
+ElastiCache an external control plane does that). Journal-only members act as that control plane's witnesses:
+they vote and hold no data. `transfer` is CLUSTER FAILOVER.
 
-In Redis masters alone vote, each for the others' shards, and a failure is first agreed on by gossip; here
-every node votes and the vote is that agreement, so one shard with three nodes can fail over as well (in
-ElastiCache a control plane outside does that). Journal-only members are such a control plane's witnesses:
-they vote and hold nothing. `transfer` is CLUSTER FAILOVER.
-
-Left out: PONG (any message shows that a peer is alive), link bandwidth, replica-validity-factor,
+Not modelled: PONG (any message shows that a peer is alive), link bandwidth, replica-validity-factor,
 min-replicas-to-write, WAIT.
-
-The file is long because it is a whole node of another product.
 """
 
 from collections.abc import Callable
@@ -68,7 +65,7 @@ REBOOT_US = 500_000
 
 
 class AsyncNode:
-    """A `SubjectNode`; for its engine the `EngineEvents`."""
+    """A node of the `async` subject. Implements `SubjectNode` and `EngineEvents`."""
 
     def __init__(self, process: SimProcess, config: AsyncConfig) -> None:
         self.node_id = process.id
@@ -83,7 +80,7 @@ class AsyncNode:
         self._config = config
         self._log = process.log
         self._engine = None if self.spec.journal_only else process.make_engine(self)
-        self._up = self._engine is None  # Redis is one process: with its engine a node is down, and silent
+        self._up = self._engine is None  # Redis is one process, so a node is down whenever its engine is
         self._peers = sorted(node.id for node in self.topology.nodes if node.id != self.node_id)
         self._mates = [
             node.id for node in self.shard.nodes if node.id != self.node_id and not node.journal_only
@@ -94,51 +91,52 @@ class AsyncNode:
         assert process.wal is not None
         shards = [shard.id for shard in self.topology.shards]
         self._ordinal = shards.index(self.shard.id)
-        self._hard_state = process.wal.hard_state  # the vote in the highest epoch, of any life
-        self._voted = dict.fromkeys(shards, self._hard_state.term)  # no vote up to this epoch any more
+        self._hard_state = process.wal.hard_state  # the vote in the highest epoch, across restarts
+        self._voted = dict.fromkeys(shards, self._hard_state.term)  # no more votes up to this epoch
         self._voted_at: dict[ShardId, int] = {}
-        self.epoch = max(self._hard_state.term, len(shards))  # the highest that it knows
-        self._heard = dict.fromkeys(self._peers, self._started_at)
+        self.epoch = max(self._hard_state.term, len(shards))  # the highest epoch that this node knows
+        self._last_contact = dict.fromkeys(self._peers, self._started_at)
         self._standings: dict[NodeId, Standing] = {}
-        self._is_primary: dict[NodeId, bool] = {}  # what it said of itself
+        self._is_primary: dict[NodeId, bool] = {}  # as each peer last reported
         self.down = False
-        self._majority_since: int | None = None  # while down: since when it hears one again
+        self._majority_since: int | None = None  # while down: since when a majority is reachable again
         self._next_ping = 0
-        self._ping_asked = False  # it leaves when the engine answers
-        # an election
-        self._election: int | None = None  # the epoch in which it stands
+        self._ping_asked = False  # a ping is waiting for the engine's answer
+        # election state
+        self._election: int | None = None  # the epoch in which this node is a candidate
         self._votes: set[NodeId] = set()
         self._election_ends = 0
-        self._stand_at: int | None = None  # if no other replica is further
+        self._campaign_at: int | None = None  # when to campaign if no other replica is ahead
         self._handed: HandOver | None = None
         self._handed_until = 0
-        # a primary
+        # primary state
         self._claim = 0  # its config epoch
         self._promote_sent = False
         self._pushed = Offset(0)
         self._push_scheduled = False
-        self._successor: NodeId | None = None  # clients wait for it
+        self._successor: NodeId | None = None  # target of a planned failover; clients wait meanwhile
         self._successor_until = 0
-        # a replica
+        # replica state
         self._sync_number = 0
         self._syncing = False
-        self._sync_sent_at = self._news_at = 0
+        self._sync_sent_at = self._effects_at = 0
         self._followed = 0  # the epoch of the primary that answered our Sync
-        # the engine
+        # engine state
         self._feeding = False
-        self._wipe = False  # it holds what was thrown away: empty it when it asks for the stream
+        self._wipe = False  # the engine's data is obsolete: empty it at its next feed request
         self._fed = Offset(0)
         self._applied = Offset(0)
-        self._asked = 0  # offsets asked for and not told yet
-        self._stale_answers = 0  # so many of the next ones say nothing
+        self._asked = 0  # unanswered offset requests
+        self._stale_answers = 0  # how many of the next answers must be ignored
 
-    # -- life ------------------------------------------------------------------------------------------
+    # -- lifecycle --
 
     def start(self) -> None:
         if self._engine is not None:
             self._engine.boot()
         if self._hard_state.term == 0 and self.node_id == self.shard.nodes[0].id:
-            # The very first life of the cluster: as in `--cluster create`, first members are primaries.
+            # On the cluster's very first start, each shard's first member is primary, as in `--cluster
+            # create`.
             epoch = self._ordinal + 1
             self._vote(epoch, self.shard.id, self.node_id, lambda: self._win(epoch))
 
@@ -166,7 +164,7 @@ class AsyncNode:
     def on_message(self, sender: NodeId, message: object) -> None:
         if not self._up:
             return
-        self._heard[sender] = self.now_us()
+        self._last_contact[sender] = self.now_us()
         match message:
             case Ping():
                 self._on_ping(sender, message)
@@ -183,17 +181,18 @@ class AsyncNode:
             case _:
                 raise AssertionError(f"{message!r} is no message of this subject")
 
-    # -- failure detection-----------------------------------------------------------------------------
+    # -- failure detection --
 
     def _suspects(self, node: NodeId) -> bool:
-        return self.now_us() - self._heard[node] > self._config.node_timeout_us
+        return self.now_us() - self._last_contact[node] > self._config.node_timeout_us
 
-    def _hears_majority(self) -> bool:
+    def _reaches_majority(self) -> bool:
         return 1 + sum(not self._suspects(peer) for peer in self._peers) >= self._majority
 
     def _watch_majority(self, now: int) -> None:
-        """Rule 4."""
-        if not self._hears_majority():
+        """Mark the cluster as down while no majority is reachable. A primary waits a node timeout to
+        recover."""
+        if not self._reaches_majority():
             if not self.down:
                 self._log.info("cluster_down")
             self.down, self._majority_since = True, None
@@ -208,7 +207,7 @@ class AsyncNode:
         if leader is None:
             return self.now_us() - self._started_at > self._config.node_timeout_us
         if leader.id == self.node_id:
-            return self.role is Role.REPLICA  # it was us, before we lost everything
+            return self.role is Role.REPLICA  # this node was primary before it lost its data
         return self._suspects(leader.id) or not self._is_primary.get(leader.id, True)
 
     def _ping_through_engine(self) -> None:
@@ -236,7 +235,7 @@ class AsyncNode:
             behind = (
                 self._followed != self.shard_map.term(self.shard.id) or ping.standing != self.stream.standing
             )
-            if behind and not self._syncing and self.now_us() - self._news_at > self._config.resync_us:
+            if behind and not self._syncing and self.now_us() - self._effects_at > self._config.resync_us:
                 self._ask_sync()
 
     def _learn(self, shard: ShardId, epoch: Term, leader: NodeId) -> None:
@@ -252,22 +251,23 @@ class AsyncNode:
         if self._election is not None:
             if now < self._election_ends:
                 return
-            self._election = self._stand_at = None
-        if self._stands_on_request():
+            self._election = self._campaign_at = None
+        if self._maybe_campaign_on_request():
             return
-        wanted = self._primary_gone(self.shard.id) and self._hears_majority()
+        wanted = self._primary_gone(self.shard.id) and self._reaches_majority()
         if not (wanted and self._feeding and self._may_lead(now)):
-            self._stand_at = None
+            self._campaign_at = None
             return
         config = self._config
-        if self._stand_at is None:
+        if self._campaign_at is None:
             spread = int(self._process.rng.random() * config.election_spread_us)
-            self._stand_at = now + config.election_delay_us + spread
-        if now >= self._stand_at + self._rank() * config.rank_delay_us:
-            self._stand(forced=False)
+            self._campaign_at = now + config.election_delay_us + spread
+        if now >= self._campaign_at + self._rank() * config.rank_delay_us:
+            self._campaign(forced=False)
 
     def _may_lead(self, now: int) -> bool:
-        """Rule 7."""
+        """Return whether this node may become primary. An empty node first waits for members that hold
+        data."""
         if self.stream.standing != NOTHING:
             return True
         there = [mate for mate in self._mates if not self._suspects(mate)]
@@ -280,7 +280,7 @@ class AsyncNode:
         return now - self._empty_since >= wait
 
     def _rank(self) -> int:
-        """How many replicas would be better, as far as is known."""
+        """Return the number of reachable replicas that are known to be better candidates than this node."""
         mine = self.stream.standing
         rank = 0
         for mate in self._mates:
@@ -289,9 +289,9 @@ class AsyncNode:
                 rank += 1
         return rank
 
-    def _stand(self, *, forced: bool) -> None:
+    def _campaign(self, *, forced: bool) -> None:
         shards = len(self.topology.shards)
-        self.epoch += 1 + (self._ordinal - self.epoch) % shards  # the next one that is this shard's
+        self.epoch += 1 + (self._ordinal - self.epoch) % shards  # the next epoch that belongs to this shard
         self._election, self._votes = self.epoch, {self.node_id}
         self._election_ends = self.now_us() + (1 if forced else 2) * self._config.node_timeout_us
         self._log.info("election_begun", epoch=self.epoch, forced=forced)
@@ -305,7 +305,10 @@ class AsyncNode:
             self._count_votes()
 
     def _vote(self, epoch: int, shard: ShardId, candidate: NodeId, then: Callable[[], None]) -> None:
-        """Once an epoch, and durably. The highest vote is enough: after a restart it rules out all below."""
+        """Persist a vote for `epoch`, then call `then`.
+
+        Only the highest vote is stored, because after a restart it rules out all lower epochs.
+        """
         assert epoch > self._voted[shard]
         self._voted[shard] = Term(epoch)
         self._voted_at[shard] = self.now_us()
@@ -336,7 +339,7 @@ class AsyncNode:
             self._win(self._election)
 
     def _win(self, epoch: int) -> None:
-        self._election = self._stand_at = self._handed = None
+        self._election = self._campaign_at = self._handed = None
         if self.shard_map.learn(self.shard.id, Term(epoch), self.node_id):
             self._log.info("elected", epoch=epoch, history=self.stream.history, offset=self.stream.end)
             self.role, self._claim = Role.PROMOTING, epoch
@@ -372,13 +375,13 @@ class AsyncNode:
                 self._process.call_soon(self._push)
 
     def _push(self) -> None:
-        """Rule 1: at the end of the turn, when the replies are already on their way."""
+        """Send new effects to the replicas. Runs at the end of the turn, after the replies were sent."""
         self._push_scheduled = False
         if self.role is Role.PRIMARY:
-            news = Effects(0, self._claim, False, self._pushed, self.stream.since(self._pushed))
+            effects = Effects(0, self._claim, False, self._pushed, self.stream.since(self._pushed))
             self._pushed = self.stream.end
             for mate in self._mates:
-                self._process.send(mate, news)
+                self._process.send(mate, effects)
 
     def _on_sync(self, sender: NodeId, sync: Sync) -> None:
         if self.role is Role.PRIMARY:
@@ -388,8 +391,8 @@ class AsyncNode:
             self._process.send(sender, answer)
 
     def _follow(self, leader: NodeId, epoch: int) -> None:
-        """Rule 5. A peer is our shard's primary, in a higher epoch than any before."""
-        self._election = self._stand_at = self._handed = None
+        """Become a replica of `leader`, the shard's primary in a new highest epoch, and resync from it."""
+        self._election = self._campaign_at = self._handed = None
         if self.role is not Role.REPLICA:
             self._log.info("demoted", epoch=epoch, offset=self.stream.end)
             self.role, self._claim, self._successor = Role.REPLICA, 0, None
@@ -410,24 +413,24 @@ class AsyncNode:
             self._sync_number += 1
             self._process.send(primary.id, Sync(self._sync_number, self.stream.standing))
 
-    def _on_effects_of(self, sender: NodeId, news: Effects) -> None:
+    def _on_effects_of(self, sender: NodeId, effects: Effects) -> None:
         primary = self.shard_map.last_leader(self.shard.id)
         if self.role is not Role.REPLICA or primary is None or sender != primary.id:
             return
-        if news.epoch != self.shard_map.term(self.shard.id):
+        if effects.epoch != self.shard_map.term(self.shard.id):
             return
-        if news.number:
-            if not self._syncing or news.number != self._sync_number:
+        if effects.number:
+            if not self._syncing or effects.number != self._sync_number:
                 return
             self._syncing = False
-            if news.full:
+            if effects.full:
                 self._throw_away()
-            self.stream.begin(news.epoch)
-            self._followed = news.epoch
-        elif self._followed != news.epoch:
-            return  # not before it has answered where we stand
-        self._news_at = self.now_us()
-        if self.stream.extend(news.start, news.units):
+            self.stream.begin(effects.epoch)
+            self._followed = effects.epoch
+        elif self._followed != effects.epoch:
+            return  # the primary has not answered this node's Sync yet
+        self._effects_at = self.now_us()
+        if self.stream.extend(effects.start, effects.units):
             self._pump_feed()
         elif not self._syncing:
             self._ask_sync()
@@ -448,8 +451,11 @@ class AsyncNode:
         return self._successor is not None
 
     def transfer(self) -> bool:
-        """Clients wait while the replica that is furthest gets the rest and is elected; not for longer than
-        four node timeouts. As in Redis, a replica that hears of it late may still take over after that."""
+        """Start a planned failover to the most advanced replica. Returns False if that is not possible now.
+
+        Clients wait for at most four node timeouts while the replica catches up and is elected. As in Redis,
+        a replica that receives the request late may still take over after that.
+        """
         there = [mate for mate in self._mates if not self._suspects(mate) and mate in self._standings]
         if self.role is not Role.PRIMARY or self._successor is not None or not there:
             return False
@@ -471,7 +477,7 @@ class AsyncNode:
             self._handed = message
             self._handed_until = self.now_us() + self._config.node_timeout_us
 
-    def _stands_on_request(self) -> bool:
+    def _maybe_campaign_on_request(self) -> bool:
         handed = self._handed
         if handed is None or not self._feeding:
             return False
@@ -480,10 +486,10 @@ class AsyncNode:
             or self.now_us() > self._handed_until
             or self.stream.end > handed.end
         ):
-            self._handed = None  # its clients wait no longer
+            self._handed = None  # the primary's clients are no longer paused
         elif self.stream.end == handed.end:
             self._handed = None
-            self._stand(forced=True)
+            self._campaign(forced=True)
             return True
         return False
 
@@ -494,14 +500,14 @@ class AsyncNode:
         self.front.table = CommandTable.from_engine(command_table)
         self._up = True
         self._started_at = self._empty_since = self.now_us()
-        self._heard = dict.fromkeys(self._peers, self._started_at)
+        self._last_contact = dict.fromkeys(self._peers, self._started_at)
         self._standings.clear()
         self._is_primary.clear()
 
     def on_feed_requested(self, offset: Offset | None) -> None:
         assert self._engine is not None
         if self._promote_sent:
-            return  # the feed broke on the way to primary; it needs none any more
+            return  # the feed broke during promotion and is no longer needed
         self._feeding = True
         self._stale_answers = self._asked
         if self._wipe or offset is None:
@@ -521,7 +527,7 @@ class AsyncNode:
         self._stale_answers = self._asked
 
     def _pump_feed(self) -> None:
-        """All at once: `feed_full_up` asks for patience that a simulated engine does not need."""
+        """Feed all new effects to the engine at once. A simulated engine needs no backpressure."""
         if self._feeding and self._fed < self.stream.end:
             assert self._engine is not None
             self._engine.feed(b"".join(self.stream.since(self._fed)))
@@ -545,7 +551,7 @@ class AsyncNode:
             self._ping_asked = False
             self._ping_all()
         if self._stale_answers:
-            self._stale_answers -= 1  # asked before the engine was told to stand elsewhere
+            self._stale_answers -= 1  # requested before the engine was moved to another offset
         else:
             self._applied = offset
             self._maybe_promote()
@@ -554,11 +560,12 @@ class AsyncNode:
         raise AssertionError("the model engine's tap does not break")
 
     def on_died(self, reason: str) -> None:
-        """With it everything is gone but the votes and the shard map, which Redis keeps in nodes.conf."""
+        """Drop all state except the votes and the shard map, as Redis keeps nodes.conf, and schedule a
+        restart."""
         self._log.info("engine_died", reason=reason)
         self._up = False
         self.role, self._claim, self._successor = Role.REPLICA, 0, None
-        self._election = self._stand_at = self._handed = None
+        self._election = self._campaign_at = self._handed = None
         self._feeding = self._promote_sent = self._ping_asked = self._wipe = self._syncing = False
         self._followed = self._asked = self._stale_answers = 0
         self._applied = self._fed = Offset(0)
@@ -613,7 +620,7 @@ class AsyncNode:
 
     @property
     def position(self) -> tuple[int, ...]:
-        """A witness stands where it heard that the primary does."""
+        """The node's replication position. A witness reports the position last received from the primary."""
         if self._engine is not None:
             return self.stream.standing
         primary = self.shard_map.last_leader(self.shard.id)

@@ -1,16 +1,16 @@
 """The replication state of a node of the `async` subject: its shard's effect stream, and that stream's id.
 
-As in Redis, two numbers say where a replica stands: the *history* (Redis: replication id) and the offset in
-it. A new primary begins a new history; what it had until then it shares with the history before (`previous`,
-`previous_end`), so replicas that followed the old primary no further than it did need only the rest (PSYNC).
-All other replicas start over: a full resync, which throws away what only they had.
+As in Redis, a replica's position is a *history* (Redis: replication id) and an offset in it. A new primary
+starts a new history, which shares a prefix with the previous one (`_previous`, `_previous_end`). Replicas
+within that prefix need only the rest (PSYNC). All others need a full resync, which discards data that only
+they had.
 
-A history is named by the config epoch of the primary that writes it, 0 is none: such a node holds nothing
-that counts. Effects are kept in whole units (a command, or MULTI … EXEC), so nothing is ever cut inside one.
+A history is identified by the config epoch of its primary; 0 means that the node has no valid data. Effects
+are stored in whole units (a command, or MULTI … EXEC), so the stream is never cut inside one.
 
-Unlike Redis the whole stream is kept, not a backlog of a megabyte: the model engine loads no snapshot, so a
-full resync is the stream from its beginning. That costs the simulated cluster no time that a real one would
-not need, and can only make this subject look better.
+Unlike Redis's one-megabyte backlog, the whole stream is kept, because this subject loads no snapshots and a
+full resync replays the stream from its start. That takes no longer than in a real cluster, and can only
+favour this subject.
 """
 
 from bisect import bisect_left
@@ -19,7 +19,7 @@ from itertools import pairwise
 
 from azimuth.cluster.types import Offset
 
-Standing = tuple[int, int]  # history and offset: of two replicas of a shard the greater one is further
+Standing = tuple[int, int]  # (history, offset); the greater tuple is further ahead
 NOTHING: Standing = (0, 0)
 
 
@@ -29,7 +29,7 @@ class EffectStream:
         self._previous = 0
         self._previous_end = Offset(0)
         self._units: list[bytes] = []
-        self._ends: list[int] = [0]  # of unit i: _ends[i + 1]; strictly rising
+        self._ends: list[int] = [0]  # unit i ends at _ends[i + 1]; strictly increasing
 
     @property
     def end(self) -> Offset:
@@ -47,7 +47,7 @@ class EffectStream:
         self._ends = [0]
 
     def begin(self, history: int) -> None:
-        """From here on the stream is written, or followed, in another history."""
+        """Switch to a new history at the current end, and remember the previous one for partial resyncs."""
         if history != self.history:
             self._previous, self._previous_end = self.history, self.end
             self.history = history
@@ -58,7 +58,8 @@ class EffectStream:
         self._ends.append(self._ends[-1] + len(unit))
 
     def extend(self, start: int, units: Sequence[bytes]) -> bool:
-        """Take over units that begin at `start`, except those that are here. False if that leaves a gap."""
+        """Append the units starting at offset `start`, skipping known ones. Returns False if there is a
+        gap."""
         if start > self.end:
             return False
         for unit in units:
@@ -68,13 +69,14 @@ class EffectStream:
         return True
 
     def since(self, offset: int) -> tuple[bytes, ...]:
-        """All units from `offset` on, where one must begin."""
+        """Return all units from `offset` on, which must be a unit boundary."""
         first = bisect_left(self._ends, offset)
         assert first < len(self._ends) and self._ends[first] == offset, f"{offset} is inside a unit"
         return tuple(self._units[first:])
 
     def continues(self, standing: Standing) -> bool:
-        """Whether a replica at this position holds a prefix of this stream, and needs only the rest."""
+        """Return whether a replica at `standing` holds a prefix of this stream, and so needs only the
+        rest."""
         history, offset = standing
         if history == 0:
             return False

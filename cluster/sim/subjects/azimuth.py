@@ -37,7 +37,7 @@ class _Timer:
 
 
 class AzimuthNode:
-    """A `SubjectNode`."""
+    """An adapter that runs the product's `Node` as a `SubjectNode`."""
 
     def __init__(self, process: SimProcess) -> None:
         config, spec = process.sim.config, process.spec
@@ -81,7 +81,10 @@ class AzimuthNode:
         self._on_peer_messages = self.inner.on_peer_messages
 
     def _quiesce_between_ticks(self, process: SimProcess) -> None:
-        """As real nodes do. Of the process's own ticks only the first is taken."""
+        """Let `Ticks` drive the node and suspend ticks while it is idle, as in production.
+
+        Only the simulated process's first tick is used, to start it.
+        """
         node, tick_us = self.inner, self.inner.raft.clock.tick_us
         ticks = Ticks(node, tick_us, process.now_us, partial(_Timer, process))
         node.end_quiescence = process.before_persist = ticks.end_quiescence
@@ -91,40 +94,41 @@ class AzimuthNode:
             self.on_tick = lambda: None
             ticks.tick()
 
-        def hear_messages(sender: NodeId, messages: Sequence[PeerMessage]) -> None:
+        def receive_messages(sender: NodeId, messages: Sequence[PeerMessage]) -> None:
             ticks.before_message()
             on_messages(sender, messages)
 
         self.on_tick = begin
-        node.on_peer_messages = hear_messages  # type: ignore[method-assign]
+        node.on_peer_messages = receive_messages  # type: ignore[method-assign]
 
     def _hand_off_log(self, process: SimProcess) -> None:
-        from azimuth.cluster.sim.native.handoff import SimLogHandoff  # no other part here needs gRPC's bytes
+        from azimuth.cluster.sim.native.handoff import SimLogHandoff  # only this path needs the gRPC codec
 
         node, native_path = self.inner, self.inner.clients.native_path
         assert native_path is not None
         log_handoff = node.handoff_manager = SimLogHandoff(node, process, native_path)
         on_messages, on_effects = node.on_peer_messages, node.on_effects
 
-        def hear_messages(sender: NodeId, messages: Sequence[PeerMessage]) -> None:
+        def receive_messages(sender: NodeId, messages: Sequence[PeerMessage]) -> None:
             if not log_handoff.takes_message(sender, messages[0]):
                 on_messages(sender, messages)
 
-        def hear_effects(data: bytes) -> None:
+        def receive_effects(data: bytes) -> None:
             if not log_handoff.takes_effects(data):
                 on_effects(data)
 
-        node.on_peer_messages = hear_messages  # type: ignore[method-assign]  # as sockets that others read
-        node.on_effects = hear_effects  # type: ignore[method-assign]
+        # As if the C core read the sockets
+        node.on_peer_messages = receive_messages  # type: ignore[method-assign]
+        node.on_effects = receive_effects  # type: ignore[method-assign]
 
     def refresh(self) -> None:
-        """It has begun anew."""
+        """Refresh the cached Raft core and replica, which are replaced when a snapshot is installed."""
         self.raft = self.inner.raft
         self.replica = self.inner.replica
         self.replica.batcher.gather_bytes = self._gather_bytes
 
     def on_message(self, sender: NodeId, message: object) -> None:
-        self._on_peer_messages(sender, (message,))  # type: ignore[arg-type]  # only nodes of one kind meet
+        self._on_peer_messages(sender, (message,))  # type: ignore[arg-type]  # all peers are Azimuth nodes
 
     def open_session(self, transport: ClientTransport, address: str) -> ClientSession:
         return self.inner.clients.open_session(transport, address)
@@ -152,7 +156,7 @@ class AzimuthNode:
 
     @property
     def installing(self) -> bool:
-        """Or it waits before it tries again, since what it was sent was damaged."""
+        """Whether the node is receiving a snapshot, or is waiting to retry after a corrupt one."""
         if self.inner.snapshots is None:
             return False
         receiver = self.inner.snapshots.receiver
@@ -160,7 +164,7 @@ class AzimuthNode:
 
     @property
     def outdated(self) -> bool:
-        """Its engine is too old for what others wrote."""
+        """Whether the node's engine is too old for data that other nodes wrote."""
         return bool(self.replica.outdated)
 
     @property
@@ -172,7 +176,7 @@ class AzimuthNode:
         return self._engine
 
     def flip(self) -> None:
-        """A bit of where the next effects begin, on their way from the core to the replica."""
+        """Flip a bit in the start offset of the next effects that the Raft core passes to the replica."""
         stream = self.replica.stream
         extend = stream.extend
 
@@ -183,12 +187,12 @@ class AzimuthNode:
         stream.extend = flipped  # type: ignore[method-assign]
 
     def move_slots(self, slots: Sequence[Slot], to: ShardId) -> None:
-        """Begin to give them to another shard, if that is possible now."""
+        """Start moving `slots` to the shard `to`. Does nothing if that is not possible now."""
         with suppress(ValueError):
             self.inner.moves.start(slots, to)
 
     def propose_access(self, access: Access) -> None:
-        """Proposes a record of users. Does nothing if this node cannot propose at the moment."""
+        """Propose a record of users. Does nothing if this node is not the leader."""
         with suppress(NotLeader):
             self.inner.propose_access(access)
 

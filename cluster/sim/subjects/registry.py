@@ -1,5 +1,4 @@
-"""The subjects by name. Each is imported when it is made: PySyncObj takes a while, and is no dependency of a
-run that does not ask for it."""
+"""The subjects by name. Each is imported on first use, because PySyncObj is optional and slow to import."""
 
 from collections.abc import Callable
 

@@ -1,22 +1,21 @@
-"""The files that PySyncObj sees: its own file code, unchanged, on a `SimDisk`.
+"""A file system for PySyncObj, so that its unchanged file code runs on a `SimDisk`.
 
-The library writes its journal through `mmap`, its term and vote by writing a file beside and moving it over
-the old one, and its full dump in the same way. `Files` stands in for what it asks the system for: `open`,
-`mmap`, `os.path`, `os.rename`, `shutil.move`, `gzip`. A call reaches the page cache at once, as it does in
-production, so a SIGKILL loses nothing of it. It reaches the disk when the library syncs it, which it does in
-one place only (`mmap.flush` when it is shut down in order), or when the kernel writes it back by itself.
+The library writes its journal through `mmap`. It writes its term, vote and full dump to temporary files and
+renames them. `Files` replaces the system interfaces it uses: `open`, `mmap`, `os.path`, `os.rename`,
+`shutil.move` and `gzip`. As in production, a write reaches the page cache at once, so a SIGKILL loses
+nothing. It reaches the disk through kernel writeback or a sync, and the library syncs only on a clean
+shutdown (`mmap.flush`).
 
-What the kernel does is modelled on the kind side, since a finding must not be ours:
+The kernel is modelled leniently, so that findings are not artifacts of the model:
 
-* names are on the disk after 5 seconds (ext4's commit interval), data after 35 (dirty pages expire after 30,
-  and the kernel looks every 5);
-* a rename that *replaces* a file never comes before the new file's data, as with ext4's defaults, though
-  POSIX does not ask for it: so the new content is there or the old one, never a torn one;
-* a sector holds what it held at one instant: of the writes to it that were not synced, the first few are
-  there, never a later one without an earlier one. Between sectors there is no order, as there is none in a
-  page cache.
+* Directory changes are durable after 5 seconds (ext4's commit interval) and data after 35 (dirty pages expire
+  after 30, and the kernel checks every 5).
+* A rename that *replaces* a file never becomes durable before the new file's data, as with ext4's defaults,
+  although POSIX does not require that. So the file has its old or its new content, never a torn one.
+* A sector keeps a prefix of its unsynced writes, never a later write without an earlier one. As in a page
+  cache, there is no ordering between sectors.
 
-Left out: a mapped write beyond a full disk is SIGBUS in production; here the process dies the same way.
+Growing a mapping on a full disk kills the process, as SIGBUS would in production.
 """
 
 import gzip
@@ -43,18 +42,19 @@ class PageFile(SimFile):
         super().write(position, data)
 
     def grow(self, size: int) -> None:
-        """As `ftruncate`: zeros at the end. The new length is durable at once, which is kind."""
+        """Extend the file with zeros, like `ftruncate`. The model leniently makes the new size durable at
+        once."""
         for content in (self.current, self.durable):
             content += bytes(max(0, size - len(content)))
 
     def settle_data(self) -> None:
-        """Its data comes before what happens next to its name."""
+        """Make the file's data durable now, so that it precedes a following rename."""
         self.write_back(self._disk.now(), self._disk.now())
 
     def on_power_cut(self, now: int) -> None:
         self.on_kill(now)
         rng = self._disk.rng
-        # How much of the page cache the kernel had written back by itself: often nothing, sometimes all.
+        # The share of dirty pages that the kernel had already written back: often none, sometimes all.
         odds = rng.choice((0.0, 0.0, 0.5, 0.5, 1.0))
         sectors: dict[int, list[tuple[int, bytes]]] = {}
         for write in self.pending:
@@ -78,32 +78,31 @@ def _by_sector(position: int, data: bytes) -> Iterator[tuple[int, int, bytes]]:
 
 
 class ProcessFaults(Protocol):
-    """What may befall a process in the middle of its code."""
+    """The hooks through which a process can be killed or delayed in the middle of library code."""
 
     def touch_disk(self) -> None:
-        """The disk is about to change: a place where the process can be made to die."""
+        """Signal that the disk is about to change. This is a kill point."""
         ...
 
     def spend(self, us: int) -> None: ...
 
 
 class _Writer:
-    """`open(name, "wb")` and `"ab"`."""
+    """The file object for `open(name, "wb")` and `open(name, "ab")`."""
 
-    def __init__(self, fate: ProcessFaults, file: PageFile, position: int) -> None:
-        self._fate = fate
+    def __init__(self, faults: ProcessFaults, file: PageFile, position: int) -> None:
+        self._faults = faults
         self._file = file
         self._position = position
 
     def write(self, data: bytes) -> int:
-        self._fate.touch_disk()
+        self._faults.touch_disk()
         self._file.write(self._position, bytes(data))
         self._position += len(data)
         return len(data)
 
     def flush(self) -> None:
-        """To the page cache, where it is already. No sync: that would be `os.fsync`, which is never
-        called."""
+        """Do nothing, because the data is already in the page cache. The library never calls `os.fsync`."""
 
     def close(self) -> None: ...
 
@@ -114,7 +113,7 @@ class _Writer:
 
 
 class _Descriptor:
-    """`open(name, "r+b")`, of which only `fileno()` is used: a mapping is made of it."""
+    """The file object for `open(name, "r+b")`. The library only uses its `fileno()`, to map it."""
 
     def __init__(self, file: PageFile) -> None:
         self._file = file
@@ -126,13 +125,13 @@ class _Descriptor:
 
 
 class _Mapping:
-    """`mmap.mmap(fileno, 0)`."""
+    """The replacement for `mmap.mmap(fileno, 0)`."""
 
-    def __init__(self, fate: ProcessFaults, disk: SimDisk, file: PageFile, length: int) -> None:
+    def __init__(self, faults: ProcessFaults, disk: SimDisk, file: PageFile, length: int) -> None:
         assert length == 0
         if not file.size():
             raise ValueError("cannot mmap an empty file")
-        self._fate = fate
+        self._faults = faults
         self._disk = disk
         self._file = file
 
@@ -140,7 +139,7 @@ class _Mapping:
         return self._file.size()
 
     def resize(self, size: int) -> None:
-        self._fate.touch_disk()
+        self._faults.touch_disk()
         if self._disk.full:
             raise BusError
         self._file.grow(size)
@@ -149,29 +148,29 @@ class _Mapping:
         return bytes(self._file.current[where])
 
     def __setitem__(self, where: slice, data: bytes) -> None:
-        self._fate.touch_disk()
+        self._faults.touch_disk()
         self._file.write(where.start, data)
 
     def flush(self) -> None:
-        """`msync`: this does sync."""
+        """Sync the file, like `msync`."""
         self._file.sync()
 
     def close(self) -> None: ...
 
 
 class BusError(BaseException):
-    """A mapped page that the disk has no room for. It ends the process."""
+    """A SIGBUS for a mapped page that does not fit on the disk. It ends the process."""
 
 
 class Files:
-    """One process's view of its disk, and the names that the library's modules find it under."""
+    """One process's view of its disk, with replacements for the modules that the library uses for files."""
 
-    def __init__(self, disk: SimDisk, fate: ProcessFaults) -> None:
+    def __init__(self, disk: SimDisk, faults: ProcessFaults) -> None:
         self._disk = disk
-        self._fate = fate
+        self._faults = faults
         path = SimpleNamespace(exists=self._exists, isfile=self._exists)
         self.os = SimpleNamespace(path=path, rename=self._rename)
-        self.mmap = SimpleNamespace(mmap=partial(_Mapping, fate, disk))
+        self.mmap = SimpleNamespace(mmap=partial(_Mapping, faults, disk))
         self.shutil = SimpleNamespace(move=self._rename)
         self.gzip = SimpleNamespace(GzipFile=_gzip_file)
         self.rename = self._rename
@@ -181,19 +180,19 @@ class Files:
             return io.BytesIO(self._file(name).read(0, 1 << 40))
         if mode == "r+b":
             return _Descriptor(self._file(name))
-        self._fate.touch_disk()
+        self._faults.touch_disk()
         if mode == "ab" and name in self._disk.names:
-            return _Writer(self._fate, self._file(name), self._file(name).size())
+            return _Writer(self._faults, self._file(name), self._file(name).size())
         assert mode in ("wb", "ab"), mode
         with self._now():
             if name in self._disk.names:
                 self._disk.unlink(name)
             file = PageFile(self._disk, b"")
             self._disk.add(name, file)
-        return _Writer(self._fate, file, 0)
+        return _Writer(self._faults, file, 0)
 
     def write_back(self) -> None:
-        """The kernel's part. Call it now and then."""
+        """Simulate kernel writeback of old data and directory changes. Call it periodically."""
         now = self._disk.now()
         self._disk.write_back(now - DATA_DURABLE_AFTER_US, now - NAMES_DURABLE_AFTER_US)
 
@@ -208,7 +207,7 @@ class Files:
         return file
 
     def _rename(self, old: str, new: str) -> None:
-        self._fate.touch_disk()
+        self._faults.touch_disk()
         with self._now():
             if new in self._disk.names:
                 self._file(old).settle_data()
@@ -216,12 +215,12 @@ class Files:
 
     @contextmanager
     def _now(self) -> Iterator[None]:
-        """A system call of the page cache takes no time that matters."""
+        """Run disk operations without spending virtual time, as for calls that only touch the page cache."""
         self._disk.cursor = self._disk.now()
         yield
         self._disk.cursor = self._disk.now()
 
 
 def _gzip_file(fileobj: Any, mode: str = "rb") -> gzip.GzipFile:
-    """As the library calls it, but without the hour in its header: two runs of a seed are equal."""
+    """Open a `GzipFile` without a timestamp in its header, so that runs are deterministic."""
     return gzip.GzipFile(fileobj=fileobj, mode=mode, compresslevel=1, mtime=0)

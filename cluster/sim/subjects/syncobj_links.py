@@ -1,16 +1,17 @@
 """PySyncObj's TCP transport, reimplemented on the simulated network.
 
-`TcpLinks` is the fair one. It behaves as the library's `runtime/net/peer_transport.py` and
-`tcp_connection.py` do on a real kernel: of two nodes the one with the greater address connects, and again
-`connectionRetryTime` after its last attempt; a connection keeps order and repeats what was lost; it ends when
-nothing was read for `connectionTimeout`, which is looked at only when something is sent or comes in, and what
-was under way is lost with it. Both sides are told.
+`TcpLinks` is the fair model. It behaves like the library's `transport.py` and `tcp_connection.py` on a real
+kernel. The node with the greater address connects, and retries `connectionRetryTime` after its last attempt.
+A connection preserves order and retransmits lost data. It closes when nothing was read for
+`connectionTimeout`, which is checked only on send and receive. Data in flight is then lost, and both sides
+are notified.
 
-`RawLinks` hands every message to the network as it is: lost, doubled, overtaken, and delivered to a later
-life of the receiver. The library never claimed to cope with that; what is found this way is labelled so.
+`RawLinks` passes every message directly to the network, which may drop, duplicate or reorder it, or deliver
+it to a restarted receiver. The library does not claim to tolerate that, so findings made this way are
+labelled accordingly.
 
-Left out: encryption, read-only nodes, membership changes, refused connections (a dead process answers
-nothing, so its peers notice when it is back or when the timeout has passed).
+Not modelled: encryption, read-only nodes, membership changes, and refused connections (a dead process does
+not answer, so its peers notice only when it is back or after the timeout).
 """
 
 from collections import deque
@@ -23,18 +24,18 @@ from pysyncobj.transport import Transport
 from azimuth.cluster.types import NodeId
 
 SYN_AGAIN_US = 1_000_000
-RESEND_MIN_US = 200_000  # Linux's smallest
+RESEND_MIN_US = 200_000  # Linux's minimum retransmission timeout
 RESEND_MAX_US = 3_200_000
 RESEND_AT_ONCE = 64
 CHUNKS_AT_ONCE = 16
 SNAPSHOT_SEND_US = 1_000
 
 Wire = tuple[Any, ...]
-Connection = tuple[NodeId, int, int]  # the dialing node, its life, and a counter within that life
+Connection = tuple[NodeId, int, int]  # the dialing node, its incarnation, and its attempt number
 
 
 class Host(Protocol):
-    """What links need of their process."""
+    """The process services that links use."""
 
     id: NodeId
     incarnation: int
@@ -42,12 +43,12 @@ class Host(Protocol):
     def now_us(self) -> int: ...
     def send(self, to: NodeId, message: object) -> None: ...
     def spend(self, us: int) -> None:
-        """Time goes on within this turn."""
+        """Advance the process's clock by `us` within the current turn."""
         ...
 
 
 class Links(Transport):  # type: ignore[misc]  # the library has no types
-    """What both kinds have in common."""
+    """The base class of `TcpLinks` and `RawLinks`."""
 
     def __init__(self, host: Host, sync_obj: Any, self_node: Any, other_nodes: Iterable[Any]) -> None:
         super().__init__(sync_obj, self_node, other_nodes)
@@ -57,24 +58,27 @@ class Links(Transport):  # type: ignore[misc]  # the library has no types
         sync_obj.addOnTickCallback(self.on_library_tick)
 
     def receive(self, sender: NodeId, wire: Any) -> bool:
-        """From the network. True if the library was given something."""
+        """Handle a packet from the network, and return whether a message was delivered to the library."""
         raise NotImplementedError
 
     def on_library_tick(self) -> None: ...
     def on_timer(self) -> None: ...
 
     def flush(self) -> None:
-        """The library's turn is over."""
+        """Send the messages that were buffered during the library's turn."""
 
     def _spend(self, message: Any) -> None:
-        """While it waits for a dump the library sends `serialized` messages for a whole
-        `appendEntriesPeriod` without a pause: time must go on for that to end."""
+        """Advance time for each dump message.
+
+        While it waits for a dump, the library sends `serialized` messages in a tight loop for a whole
+        `appendEntriesPeriod`. That loop ends only if time passes.
+        """
         if "serialized" in message:
             self._host.spend(SNAPSHOT_SEND_US)
 
 
 class RawLinks(Links):
-    """Datagrams. All peers are connected all the time."""
+    """A datagram transport in which all peers always count as connected."""
 
     _begun = False
 
@@ -101,12 +105,12 @@ class State(Enum):
 
 
 class _Peer:
-    """Our end of the connection with one other node, if there is one."""
+    """This node's end of the connection to one peer, open or not."""
 
     def __init__(self, node: Any, *, begins: bool) -> None:
         self.node = node
         self.id: NodeId = node.id
-        self.begins = begins  # we connect, not the other side
+        self.begins = begins  # whether this side connects
         self.last_attempt_us: int | None = None
         self.attempts = 0
         self.connection: Connection | None = None
@@ -116,8 +120,8 @@ class _Peer:
 
     def reset(self) -> None:
         self.next_to_send = 0
-        self.unsent: list[Any] = []  # of this turn; the last ones before `next_to_send`
-        self.chunks = 0  # of a dump, among them
+        self.unsent: list[Any] = []  # buffered in this turn; numbered just below `next_to_send`
+        self.chunks = 0  # number of dump chunks in `unsent`
         self.unacknowledged: deque[tuple[int, Any]] = deque()
         self.resend_at = 0
         self.resend_us = RESEND_MIN_US
@@ -205,7 +209,7 @@ class TcpLinks(Links):
         self._send_data(peer, peer.next_to_send - len(messages), messages)
 
     def _send_data(self, peer: _Peer, number: int, messages: Sequence[Any]) -> None:
-        """Messages `number` … in one piece."""
+        """Send `messages`, numbered from `number`, as one packet that also carries an acknowledgement."""
         peer.owes_ack = False
         self._host.send(peer.id, ("data", peer.connection, number, peer.expected, messages))
 
@@ -240,7 +244,7 @@ class TcpLinks(Links):
         if kind == "end":
             self._closed(peer)
             return False
-        if peer.state is State.CONNECTING:  # whatever comes in on it says that it was accepted
+        if peer.state is State.CONNECTING:  # any packet on the connection shows that it was accepted
             self._opened(peer)
         if kind == "data":
             number, acknowledged, messages = rest
@@ -255,7 +259,7 @@ class TcpLinks(Links):
     def _on_syn(self, peer: _Peer, connection: Connection) -> bool:
         if connection != peer.connection:
             if peer.connection is not None and connection < peer.connection:
-                return False  # one of long ago
+                return False  # a stale connection attempt
             peer.connection = connection
             peer.reset()
             self._opened(peer)

@@ -1,30 +1,29 @@
-"""PySyncObj, the PyPI library, as it is: one `SyncObj` for each member of a shard.
+"""The unmodified PySyncObj library as a subject, with one `SyncObj` for each member of a shard.
 
-No line of the library is changed. What it asks the system for is what differs, and only while its code runs
-(`Inside`): the names `monotonicTime`, `random`, `os`, `open`, `mmap`, `shutil`, `gzip` and `logger` in its
-modules mean this process's clock, chance, disk and trace. Its transport is ours (`syncobj_links.py`), its
-files are its own on a simulated disk (`syncobj_files.py`).
+Only its system interfaces are replaced, and only while its code runs (`_inside`): the names `monotonicTime`,
+`random`, `os`, `open`, `mmap`, `shutil`, `gzip` and `logger` in its modules then refer to this process's
+clock, random generator, disk and trace. The transport is in syncobj_links.py and the file system in
+syncobj_files.py.
 
-How it is used, and why so:
+How the library is used, and why:
 
-* **Settings** are the library's, except: no thread (`autoTick=False`; `_turn` does what its thread does: a
-  tick after whatever came in, at least twice a heartbeat, and an exception is logged and survived); election
-  timeouts and heartbeat are those of the run, as every subject's, since the library's own (0.4 to 1.4 s)
-  would make it wait longer for a leader; `connectionRetryTime` is half a second instead of five, in its
-  favour, too; a journal and a full dump are kept; no fork for the dump (the same bytes at the same instant);
-  the log is compacted after fewer entries (one for each `ENTRY_BYTES` of the run's `segment_bytes`, a limit
-  that swarms draw tiny) and dumps are sent in smaller chunks, so that runs of some seconds with little data
-  see both.
-* **Reads** are replicated commands. The library has no linearizable read: it recommends reading the local
+* **Settings** are the library's defaults, with the following exceptions.
+* There is no thread (`autoTick=False`). Like that thread, `_turn` ticks after any input and at least twice
+  per heartbeat, and logs and survives exceptions.
+* Election timeouts and heartbeat are the run's, as for every subject. The library's own (0.4 to 1.4 s) would
+  make it wait longer for a leader. `connectionRetryTime` is 0.5 s instead of 5 s, also in its favour.
+* A journal and a full dump are kept. The dump is written without a fork, which gives the same bytes.
+* The log is compacted after fewer entries (one per `ENTRY_BYTES` of the run's `segment_bytes`, which swarms
+  draw tiny) and dumps are sent in smaller chunks, so that short runs exercise both.
+* **Reads** are replicated commands. The library has no linearizable read and recommends reading the local
   copy, which may be stale on any node. `reads="local"` does that, on any node that claims to lead.
-* **Two replicated methods**, `execute` and `multi`, instead of one for each command: they differ in nothing.
-* A follower answers MOVED to the leader that it knows of.
-* A journal that the library cannot open (it raises from its constructor) takes the machine out for good, as a
-  corrupt log does with the product.
+* There are **two replicated methods**, `execute` and `multi`, instead of an equivalent one per command.
+* A follower replies MOVED to the leader that it knows of.
+* If the library cannot open its journal (its constructor raises), the machine is out permanently, as with a
+  corrupt log in the product.
 * A member that the topology calls journal-only is a full member here.
 
-The module's name ends in an underscore because the library's is taken. Import it only where it is wanted:
-importing it imports the library.
+Import this module only where it is needed, because it imports the library.
 """
 
 import _socket
@@ -55,16 +54,16 @@ from azimuth.cluster.sim.subjects.syncobj_session import Command, Done, SyncObjS
 from azimuth.cluster.sim.subjects.syncobj_store import READS, Data, run
 from azimuth.cluster.types import NodeId
 
-socket.inet_ntop = _socket.inet_ntop  # the library's import replaces it by Windows', on every system
+socket.inet_ntop = _socket.inet_ntop  # importing the library installs its Windows version on every system
 
 JOURNAL = "pysyncobj.journal"
 DUMP = "pysyncobj.dump"
-TICK_US = 50_000  # the library's autoTickPeriod: it ticks no less often
+TICK_US = 50_000  # the library's autoTickPeriod, the maximum interval between ticks
 ENTRY_BYTES = 256
-CHUNK_BYTES = 256  # of a dump, in one message; see `syncobj_links` for the proportion
+CHUNK_BYTES = 256  # dump bytes per message
 WRITE_BACK_EVERY_US = 500_000
 STATES = ("follower", "candidate", "leader")
-DIE_ODDS = 0.25  # that a process which is to die while it writes does so at this very write
+DIE_ODDS = 0.25  # chance that each write triggers a pending "persist" kill point
 
 _MODULES: tuple[tuple[dict[str, Any], tuple[str, ...]], ...] = (
     (vars(pysyncobj.syncobj), ("monotonicTime", "random", "os", "createPoller", "logger")),
@@ -78,7 +77,7 @@ _ORIGINALS = [
 
 
 class Member(LibraryNode):  # type: ignore[misc]  # the library has no types
-    """A member by its id. The library keeps members in sets: their order must not depend on str's hash."""
+    """A member with a deterministic hash. The library keeps members in sets, whose order must be stable."""
 
     def __hash__(self) -> int:
         return zlib.crc32(str(self.id).encode())
@@ -89,7 +88,7 @@ class Store(SyncObj):  # type: ignore[misc]
 
     def __init__(self, member: Member, others: Sequence[Member], conf: Any, links: Any) -> None:
         super().__init__(member, others, conf, transportClass=links)
-        self.data: Data = {}  # all that is not the library's own is in its dumps
+        self.data: Data = {}  # the library's dumps include every attribute that it did not create
 
     @replicated  # type: ignore[untyped-decorator]
     def execute(self, words: Command) -> object:
@@ -101,13 +100,13 @@ class Store(SyncObj):  # type: ignore[misc]
 
 
 class _NoPoller:
-    """There are no sockets."""
+    """A poller that does nothing, because there are no sockets."""
 
     def poll(self, timeout: float) -> None: ...
 
 
 class _Logger:
-    """The library's log lines as events."""
+    """A logger that turns the library's log lines into trace events."""
 
     def __init__(self, process: SimProcess) -> None:
         self._log = process.log
@@ -124,18 +123,18 @@ class _Logger:
 
 
 class PySyncObjNode:
-    """A `SubjectNode`."""
+    """An adapter that runs one `SyncObj` as a `SubjectNode`."""
 
     engine = None
 
     def __init__(self, process: SimProcess, subject: "PySyncObjSubject") -> None:
-        process.wal = None  # the journal is the library's
+        process.wal = None  # the library keeps its own journal
         self._process = process
         self._subject = subject
         self.id = process.id
         self.incarnation = process.machine.incarnations
         self.files = Files(process.machine.disk, self)
-        self._ahead_us = 0  # how far the library's clock ran ahead within its last turns
+        self._ahead_us = 0  # time that the library has spent within its turns
         self._last_us = 0
         self._dead = False
         self._turn_asked = False
@@ -146,7 +145,7 @@ class PySyncObjNode:
         self._done: list[Callable[[], None]] = []
         self._views = self._make_views(process)
         self.store: Store | None = None
-        # Members that vote without an engine are an idea of the product: here every one may lead.
+        # Only the product has members without an engine. Here every member may lead.
         members = process.sim.topology.shard(process.spec.shard).nodes
         process.sim.serving_nodes[process.spec.shard] = [node.id for node in members]
 
@@ -166,11 +165,12 @@ class PySyncObjNode:
         }
         return [(namespace, {name: names[name] for name in wanted}) for namespace, wanted in _MODULES]
 
-    # -- what the library finds ------------------------------------------------------------------------
+    # -- services for the library --
 
     @contextmanager
     def _inside(self) -> Iterator[None]:
-        """The library's code may run: the names in its modules are this process's."""
+        """Patch the library's modules with this process's clock, disk and logger for the duration of the
+        block."""
         for namespace, view in self._views:
             namespace.update(view)
         try:
@@ -178,11 +178,11 @@ class PySyncObjNode:
         finally:
             for namespace, originals in _ORIGINALS:
                 namespace.update(originals)
-            if self._dead:  # a bare `except:` of the library may have swallowed it
+            if self._dead:  # a bare `except:` in the library may have swallowed ProcessKilled
                 raise ProcessKilled
 
     def now_us(self) -> int:
-        """The process's clock, which went on while this turn was at work."""
+        """Return the process's time, including the time spent within turns. It never decreases."""
         now = max(self._process.now_us() + self._ahead_us, self._last_us)
         self._ahead_us = now - self._process.now_us()
         self._last_us = now
@@ -206,7 +206,7 @@ class PySyncObjNode:
             raise ProcessKilled
         self._process.send(to, message)
 
-    # -- its life --------------------------------------------------------------------------------------
+    # -- lifecycle --
 
     def start(self) -> None:
         process = self._process
@@ -237,7 +237,7 @@ class PySyncObjNode:
             self._turn()
 
     def on_message(self, sender: NodeId, message: object) -> None:
-        """As the library's poller: what is in the sockets is handled, then the next tick comes at once."""
+        """Handle a network message and schedule an immediate tick, as the library's poller does."""
         self._survive(partial(self._links.receive, sender, message))
         if not self._turn_asked:
             self._turn_asked = True
@@ -250,7 +250,7 @@ class PySyncObjNode:
         self._survive(self.store.doTick)
 
     def _survive(self, call: Callable[[], object]) -> None:
-        """As the library's thread: an exception is logged, and it goes on."""
+        """Run library code, and log and ignore its exceptions as the library's thread does."""
         with self._inside():
             try:
                 call()
@@ -260,10 +260,10 @@ class PySyncObjNode:
                 text = f"{type(error).__name__}: {error}"
                 self._process.log.error("library_tick_failed", error=text)
             self._links.flush()
-        self._tell()
+        self._run_callbacks()
 
-    def _tell(self) -> None:
-        """Clients are answered outside the library's code."""
+    def _run_callbacks(self) -> None:
+        """Run the pending result callbacks, so that clients are answered outside the library's code."""
         while self._done:
             done, self._done = self._done, []
             for each in done:
@@ -295,7 +295,7 @@ class PySyncObjNode:
         return f"-MOVED {slot} {target.host}:{target.port}\r\n".encode()
 
     def execute(self, commands: Sequence[Command], done: Done, *, multi: bool) -> None:
-        """Hand it to the library; `done` is called outside its code."""
+        """Submit commands to the library. `done` receives the result, outside the library's code."""
         store = self.store
         assert store is not None
         if self._subject.reads == "local" and all(words[0] in READS for words in commands):
@@ -311,9 +311,9 @@ class PySyncObjNode:
                 store.multi(commands, callback=on_result)
             else:
                 store.execute(commands[0], callback=on_result)
-        self._tell()
+        self._run_callbacks()
 
-    # -- what the simulator asks -----------------------------------------------------------------------
+    # -- state for the simulator --
 
     @property
     def leads(self) -> bool:
@@ -321,7 +321,7 @@ class PySyncObjNode:
 
     @property
     def established(self) -> bool:
-        """It leads, and the NO_OP that it began with is committed."""
+        """Whether the node is leader and its initial NO_OP is committed."""
         store = self.store
         return self.leads and store is not None and store.raftCommitIndex >= store._SyncObj__noopIDx
 
@@ -331,7 +331,7 @@ class PySyncObjNode:
 
     @property
     def settled(self) -> bool:
-        """Everything it knows to be committed is applied, and it knows of a leader."""
+        """Whether the node knows a leader and has applied everything that it knows to be committed."""
         store = self.store
         return (
             store is not None
@@ -354,8 +354,11 @@ class PySyncObjNode:
 
 
 class PySyncObjSubject:
-    """`raw`: without TCP between the nodes. `compact_after`: entries after which the log is compacted, if not
-    as many as the run says."""
+    """The PySyncObj subject.
+
+    `raw` uses datagrams instead of TCP between nodes. `compact_after` overrides the number of entries after
+    which the log is compacted.
+    """
 
     name = "pysyncobj"
 

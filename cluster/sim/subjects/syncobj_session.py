@@ -1,14 +1,14 @@
-"""A client's connection to a PySyncObj node: RESP, MULTI, EXEC, redirects. As small as the workloads allow.
+"""A minimal client connection to a PySyncObj node, with RESP, MULTI, EXEC and redirects.
 
-A command is answered when the library calls back, and in the order in which they came. What the library's
-reasons for a failure mean for a client:
+A command is answered when the library calls back, and replies keep the order of the commands. The library's
+failure reasons map to replies as follows:
 
-| FAIL_REASON | is it certain that it was not executed? | answer |
+| FAIL_REASON | certainly not executed? | reply |
 |---|---|---|
-| QUEUE_FULL, MISSING_LEADER, NOT_LEADER, REQUEST_DENIED | yes, it never got into a log | CLUSTERDOWN |
+| QUEUE_FULL, MISSING_LEADER, NOT_LEADER, REQUEST_DENIED | yes, it never entered a log | CLUSTERDOWN |
 | DISCARDED | yes: another entry was applied at its index | CLUSTERDOWN |
-| LEADER_CHANGED, UNKNOWN_OUTCOME | no: it had been handed to a leader | INDOUBT |
-| no call at all | no | nothing: the client's own timeout |
+| LEADER_CHANGED, UNKNOWN_OUTCOME | no: it had been sent to a leader | INDOUBT |
+| no callback | no | none: the client times out |
 """
 
 from collections import deque
@@ -44,17 +44,18 @@ Done = Callable[[object, int], None]  # result, FAIL_REASON
 
 
 class Executor(Protocol):
-    """The node."""
+    """The node that executes a session's commands."""
 
     def refusal(self, key: str) -> bytes | None:
-        """MOVED or CLUSTERDOWN; None if this node leads the key's shard as far as it knows."""
+        """Return a MOVED or CLUSTERDOWN reply, or None if this node believes that it leads the key's
+        shard."""
         ...
 
     def execute(self, commands: Sequence[Command], done: Done, *, multi: bool) -> None: ...
 
 
 class SyncObjSession:
-    """A `ClientSession`."""
+    """A `ClientSession` on a PySyncObj node."""
 
     def __init__(self, node: Executor, transport: ClientTransport) -> None:
         self._node = node
@@ -75,7 +76,7 @@ class SyncObjSession:
         self._transport = None
 
     def flush(self) -> None:
-        """Write what is answered, in order."""
+        """Write the completed replies, up to the first one that is still pending."""
         found = []
         while self._replies and self._replies[0][0] is not None:
             reply = self._replies.popleft()[0]

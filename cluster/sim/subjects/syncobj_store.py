@@ -1,10 +1,10 @@
-"""A few Redis commands on a dict: the state machine that PySyncObj replicates for us.
+"""The state machine that PySyncObj replicates: a few Redis commands on a dict.
 
-`run` never raises: an exception in a replicated method would stop the library's apply loop at that entry for
-ever (`SyncObj.__applyLogEntries` catches one kind only), which would be our fault, not the library's.
+`run` never raises. An exception in a replicated method would stop the library's apply loop at that entry
+forever (`SyncObj.__applyLogEntries` catches only one kind), which would be this adapter's fault.
 
-Everything is str, list and dict, whose order is the same in every run: what a dump holds must not depend on
-PYTHONHASHSEED. A set is a dict without values.
+All data is str, list or dict, so that dumps do not depend on PYTHONHASHSEED. A set is a dict with empty
+values.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,13 +17,13 @@ READS = frozenset({"GET", "LRANGE", "SMEMBERS"})
 
 
 class Status(str):
-    """A simple string, as `OK`."""
+    """A simple string reply, such as `OK`."""
 
     __slots__ = ()
 
 
 class Refused(str):
-    """An error: code and text."""
+    """An error reply, with its code and text."""
 
     __slots__ = ()
 
@@ -33,7 +33,7 @@ WRONG_TYPE = Refused("WRONGTYPE Operation against a key holding the wrong kind o
 
 
 def run(data: Data, words: Sequence[str]) -> object:
-    """Execute one command: None, int, str, Status, Refused or a list of these."""
+    """Execute one command and return None, an int, a str, a Status, a Refused or a list of these."""
     handler = COMMANDS.get(words[0])
     if handler is None:
         return Refused(f"ERR unknown command '{words[0]}'")

@@ -9,7 +9,7 @@ from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.workloads.history import Op
 from azimuth.cluster.types import ShardId
 
-# How simulated and real clients send a request.
+# Retry policy shared by simulated and real clients.
 REDIRECTS_MAX = 8
 RETRY_US = 30_000
 DEFINITE = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "EXECABORT", "MASTERDOWN")
@@ -17,52 +17,52 @@ DEFINITE = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "EXECABORT", "MAST
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """What clients must know about a cluster besides its shards."""
+    """The cluster settings that clients must know besides the shards."""
 
-    users: bool = False  # it has the users of users.py, and clients must log in
+    users: bool = False  # the cluster has the users of users.py, and clients must log in
     tls: bool = False  # on real processes; the simulator has no TLS
     plain: bool = False  # every node serves every key, and there are several databases
-    command_bytes_max: int = 0  # its limit for one command; 0: the default, which no workload exceeds
-    oversized_share: float = 0.15  # of the writes in pipelines, if there is such a limit
+    command_bytes_max: int = 0  # size limit of a command; 0: the default, which no workload exceeds
+    oversized_share: float = 0.15  # share of pipeline writes that exceed that limit, if it is set
 
 
 class Stage(Protocol):
-    """Where a workload plays: a simulation, or a cluster of processes."""
+    """The cluster on which a workload runs, simulated or real."""
 
     @property
     def shards(self) -> Sequence[ShardId]: ...
 
     @property
     def tags(self) -> Mapping[ShardId, str]:
-        """A hash tag of each shard: what stands between braces in its keys (`find_tags`)."""
+        """For each shard, a hash tag that maps to one of its slots (see `find_tags`)."""
         ...
 
     @property
     def setup(self) -> Setup: ...
 
     def unique(self) -> str:
-        """A value that no other operation in the history writes."""
+        """Return a value that no other operation in the history writes."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """An operation on its way: what to record, what to send."""
+    """An operation to send: its commands, and the fields to record in the history."""
 
     shard: ShardId
     command: str
     key: str
     argument: object
-    commands: tuple[tuple[str, ...], ...]  # sent in one piece; the reply to the last one is the operation's
+    commands: tuple[tuple[str, ...], ...]  # sent together; the last reply is the operation's result
 
     @property
     def data(self) -> bytes:
-        """All commands as RESP."""
+        """All commands, encoded as RESP."""
         return b"".join([pack([word.encode() for word in words]) for words in self.commands])
 
     @property
     def replies(self) -> int:
-        """How many come back."""
+        """The number of replies to expect."""
         return len(self.commands)
 
 
@@ -77,12 +77,12 @@ def as_texts(reply: object) -> list[str]:
 
 
 def as_whole(reply: object) -> object:
-    """A score or a balance: 0 if there is none."""
+    """Convert a score or balance reply to an integer. A null reply becomes 0."""
     return int(reply) if isinstance(reply, bytes) else 0 if reply is None else reply
 
 
 class Workload:
-    """One kind, over `keys` keys a shard."""
+    """A generator of one kind of operation, over `keys` keys per shard."""
 
     kind = ""
     write_percent = 65
@@ -101,29 +101,29 @@ class Workload:
         return self.rng.random() * 100 < self.write_percent
 
     def draw(self) -> Request:
-        raise NotImplementedError  # each kind has its own
+        raise NotImplementedError
 
     def final_reads(self) -> list[Request]:
-        """What to read when all is over: every key once."""
+        """Return the requests that read every key once at the end of the run."""
         return []
 
     def understand(self, op: Op, reply: object) -> object:
-        """The reply as the history records it."""
+        """Convert a reply to the form in which the history records it."""
         return reply
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
-        """Unique values that this reply acknowledges or shows."""
+        """Return the unique values that a reply acknowledges or reveals."""
         return ()
 
 
 class WriteOrRead(Workload):
-    """Each operation writes one key or reads it, and in the end every key is read."""
+    """A workload whose operations each write or read one key. Every key is read at the end."""
 
     def write(self, shard: ShardId, key: str) -> Request:
-        raise NotImplementedError  # each kind has its own
+        raise NotImplementedError
 
     def read(self, shard: ShardId, key: str) -> Request:
-        """All that the key holds."""
+        """Return a request that reads the key's whole value."""
         return command(shard, "GET", key, None, "GET", key)
 
     def draw(self) -> Request:

@@ -1,14 +1,14 @@
-"""What clients saw: one `Op` for each operation, in the order in which they began.
+"""The history of a run: one `Op` for each client operation, in the order in which they began.
 
-The history is all that the checkers get. It is written by the simulator's clients and, in the same shape, by
-real ones, so a checker never knows where a history comes from.
+The history is the checkers' only input. Simulated and real clients record it in the same format, so a checker
+does not depend on its source.
 
-`Result` says what the client may conclude (Jepsen's ok, fail, info):
+`Result` is what the client may conclude (Jepsen's ok, fail, info):
 
-* OK: it was executed, once, and `reply` is what it returned.
-* FAIL: a definite error; it was not executed and never will be.
-* DOUBT: INDOUBT, a lost connection, a timeout, or the run ended first. It may have happened, may happen
-  later, may never. When in doubt, DOUBT is always safe.
+* OK: the operation was executed once and returned `reply`.
+* FAIL: a definite error. The operation was not executed and never will be.
+* DOUBT: INDOUBT, a lost connection, a timeout, or the run ended first. The operation may have happened, may
+  happen later, or may never happen. Recording DOUBT is always safe.
 """
 
 from collections.abc import Sequence
@@ -37,41 +37,41 @@ class Op:
     | set | SADD, SMEMBERS | value; None | 1; list of all members |
     | transaction | TXN | tuple of (command, key, argument), RPUSH and LRANGE only | tuple of their replies |
     | small | SET, GET, SETNX, DEL | value; None; value; None | None; value or None; 1 or 0; 1 or 0 |
-    | effects | any | – | only the replicas' digests judge it |
+    | effects | any | – | checked only through the replicas' digests |
     | session | SET, GET | [value, ttl in ms]; None | None; value or None |
     | leaderboard | ZINCRBY, ZSCORE | player | the score: int, 0 if there is none |
     | leaderboard | ZRANGE | None | list of [player, score], the highest first |
     | stream | XADD | value | its id |
-    | stream | XRANGE, XREVRANGE | None; how many | list of [id, value]; the newest of them, newest first |
+    | stream | XRANGE, XREVRANGE | None; count | list of [id, value]; the newest of them, newest first |
     | geo | GEOADD, GEOPOS | [member, lon, lat]; member | 1; [lon, lat] or None |
     | geo | GEOSEARCH | None | list of all [member, lon, lat] |
     | bank | TRANSFER | "value:from:to:amount" | [balance from, balance to, length of the ledger] |
     | bank | AUDIT | None | [list of all balances, list of all entries of the ledger] |
-    | queue | PUSH, TAKE, REST | value; None; None | length: int; a value or None; list of what is left |
+    | queue | PUSH, TAKE, REST | value; None; None | length: int; a value or None; list of remaining values |
     | script | RPUSH, LRANGE | value; None | its number: int; list of all values |
-    | message, broadcast | PUBLISH, LISTEN | value; None | how many heard it: int; list of what was heard |
-    | pipeline | PIPELINE | list of (command, argument) | list of the replies that came, also if not OK |
+    | message, broadcast | PUBLISH, LISTEN | value; None | number of receivers: int; list of messages |
+    | pipeline | PIPELINE | list of (command, argument) | list of the replies received, even if not OK |
 
-    Values are unique in a history, except those of `small`. All values and keys are str, longitudes
-    and latitudes float; a list may as well be a tuple.
+    Values are unique in a history, except those of `small`. All values and keys are str, and longitudes and
+    latitudes are float. A tuple may replace any list.
     """
 
     number: int  # position in the history, from 0
     client: int
     workload: str
     command: str
-    key: str  # of a transaction: the first of its keys
+    key: str  # for a transaction, its first key
     argument: object
     began_us: int
     ended_us: int = NEVER_US
     result: Result = Result.DOUBT
     reply: object = None
-    final: bool = False  # read when all faults were over: what it does not show is lost
+    final: bool = False  # a read after all faults have ended; a write missing from it is lost
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A promise that was broken. `kind` is one of the constants below; `text` is one line with figures."""
+    """A broken guarantee. `kind` is a constant such as those below, and `text` is a one-line description."""
 
     kind: str
     key: str
@@ -79,15 +79,15 @@ class Violation:
     ops: tuple[int, ...] = ()  # numbers of the operations that prove it
 
 
-LOST_WRITE = "lost_write"  # acknowledged, and a later read does not show it
-STALE_READ = "stale_read"  # it shows an older state than was visible before it began
+LOST_WRITE = "lost_write"  # an acknowledged write is missing from a later read
+STALE_READ = "stale_read"  # a read returns an older state than was visible before it began
 DOUBLE_APPLY = "double_apply"  # one operation took effect twice
-ABORTED_READ = "aborted_read"  # it shows a write that definitely failed, or that was never sent
+ABORTED_READ = "aborted_read"  # a read returns a write that definitely failed or was never sent
 ORDER = "order"  # effects contradict the order in which they were acknowledged
 CYCLE = "cycle"  # transactions, each of which must precede the other
 NOT_LINEARIZABLE = "not_linearizable"  # no order of the operations explains what was seen
-EXPIRED = "expired"  # it shows a value whose time was over
-TORN = "torn"  # one part of a transaction shows without another
+EXPIRED = "expired"  # a read returns a value after its expiry
+TORN = "torn"  # only part of a transaction is visible
 DIVERGED = "diverged"  # replicas differ at one offset
 
 
@@ -96,7 +96,7 @@ def of_workload(history: Sequence[Op], workload: str) -> list[Op]:
 
 
 def by_key(ops: Sequence[Op]) -> dict[str, list[Op]]:
-    """Ops grouped by key, keys in the order of their first use."""
+    """Group operations by key, with the keys in order of first use."""
     found: dict[str, list[Op]] = {}
     for op in ops:
         found.setdefault(op.key, []).append(op)

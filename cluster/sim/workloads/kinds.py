@@ -1,12 +1,11 @@
-"""The workloads. The checker of each kind reads its replies from the history
-(`cluster/sim/workloads/history.py`).
+"""The workloads. Each has a checker that reads its replies from the history (history.py).
 
-A kind draws an operation, says how it is sent, and turns the reply into what the history records. Keys carry
-a hash tag of the shard they are meant for, so every shard gets its part. Values are `v1`, `v2` …, unique in
-the run. `effects` is there for the replicas' digests: commands whose effects differ from what was asked
-(expiry, SPOP, XADD *), whose replies are not checked.
+A workload draws an operation, builds its request, and converts the reply for the history. Keys carry the hash
+tag of their intended shard, so every shard gets load. Values are `v1`, `v2` …, unique within a run. The
+replies of `effects` are not checked: it exercises the replicas' digests with commands whose effects differ
+from the request (expiry, SPOP, XADD *).
 
-They know nothing of the simulator: a `Stage` is all that they ask for, so real clients use them, too.
+Workloads depend only on a `Stage`, not on the simulator, so real clients use them too.
 """
 
 import random
@@ -32,12 +31,12 @@ from azimuth.cluster.types import ShardId, Slot
 SMALL_OPS_PER_KEY = 60
 SMALL_VALUES = ("a", "b", "c")
 SESSION_TTLS_MS = (250, 1_000, 3_000, 1_800_000, 1_800_000, 1_800_000)
-PLAYERS = 5  # on each board
-BLOCKS_S = "0.2"  # for which a worker waits
+PLAYERS = 5  # per leaderboard
+BLOCKS_S = "0.2"  # BLPOP timeout
 LISTEN = "LISTEN"
 LISTEN_S = 0.4
-MESSAGES = (b"message", b"smessage")  # how a push to a subscriber begins
-CITY = (2.35, 48.86)  # longitude and latitude of its middle
+MESSAGES = (b"message", b"smessage")  # first element of a message pushed to a subscriber
+CITY = (2.35, 48.86)  # longitude and latitude of the city centre
 
 
 class Register(WriteOrRead):
@@ -168,7 +167,8 @@ class Small(Workload):
         self._drawn = 0
 
     def pick(self) -> tuple[ShardId, str]:
-        """The search is exponential at worst, so a key is used for a while only."""
+        """Choose a shard and a key. Keys rotate over time, because the checker's search can be
+        exponential."""
         self._drawn += 1
         shard = self.shards[int(self.rng.random() * len(self.shards))]
         era = self._drawn // (SMALL_OPS_PER_KEY * self.keys)
@@ -224,11 +224,11 @@ class Effects(Workload):
         return command(shard, words[0], key, words[1:], *words)
 
 
-# -- as people use it --------------------------------------------------------------------------------------
+# -- application workloads --
 
 
 class Session(Register):
-    """Sessions of web users: half of them outlive every run, the others expire in it."""
+    """Web sessions with a TTL. Half of them outlive any run, and the others expire during it."""
 
     kind = "session"
     write_percent = 35
@@ -306,7 +306,7 @@ class Geo(WriteOrRead):
 
     def __init__(self, stage: Stage, keys: int, rng: random.Random) -> None:
         super().__init__(stage, keys, rng)
-        self._newest: dict[str, str] = {}  # key -> the member that was added last, if it was
+        self._newest: dict[str, str] = {}  # key -> the member of the latest GEOADD, which may have failed
 
     def draw(self) -> Request:
         shard, key = self.pick()
@@ -344,8 +344,7 @@ class Geo(WriteOrRead):
 
 
 class Bank(Workload):
-    """One bank a shard with `keys` accounts, two at least, and a ledger. Accounts start at 0, so their total
-    stays 0."""
+    """One bank per shard, with a ledger and `keys` accounts (at least two) whose total is always 0."""
 
     kind = "bank"
     write_percent = 75
@@ -395,11 +394,11 @@ class Bank(Workload):
         return [entry.partition(":")[0] for entry in entries]
 
 
-# -- what needs a connection of its own, or a script -------------------------------------------------------
+# -- workloads that use scripts or dedicated connections --
 
 
 class Queue(WriteOrRead):
-    """Workers that wait for jobs. As many are taken as are pushed, about."""
+    """A job queue with blocking workers. Jobs are taken about as often as they are pushed."""
 
     kind = "queue"
     write_percent = 50
@@ -426,8 +425,11 @@ class Queue(WriteOrRead):
 
 
 class Script(List):
-    """A script that numbers what it appends. A number that does not fit its place shows as a value that no
-    client wrote: then one half of the script happened without the other."""
+    """A list written by a script that increments a counter and appends the value with that number.
+
+    If only half of the script took effect, a number differs from its position, and the checker sees a value
+    that no client wrote.
+    """
 
     kind = "script"
     write_percent = 50
@@ -449,8 +451,10 @@ class Script(List):
 
 
 class Message(Workload):
-    """Publishers and subscribers of sharded channels. A client listens for `LISTEN_S` on a connection of its
-    own: a LISTEN subscribes and collects the messages."""
+    """Publishers and subscribers of sharded channels.
+
+    A LISTEN operation subscribes on a dedicated connection and collects messages for `LISTEN_S` seconds.
+    """
 
     kind = "message"
     write_percent = 80
@@ -461,9 +465,9 @@ class Message(Workload):
         if self.writes():
             value = self.stage.unique()
             return command(shard, "PUBLISH", key, value, self.publish, key, value)
-        return command(self.heard_at(shard), LISTEN, key, None, self.subscribe, key)
+        return command(self.subscriber_shard(shard), LISTEN, key, None, self.subscribe, key)
 
-    def heard_at(self, shard: ShardId) -> ShardId:
+    def subscriber_shard(self, shard: ShardId) -> ShardId:
         return shard
 
     def understand(self, op: Op, reply: object) -> object:
@@ -471,12 +475,12 @@ class Message(Workload):
 
 
 class Broadcast(Message):
-    """Like `Message`, but subscribers connect to any shard."""
+    """A variant of `Message` with cluster-wide channels, whose subscribers connect to any shard."""
 
     kind = "broadcast"
     publish, subscribe = "PUBLISH", "SUBSCRIBE"
 
-    def heard_at(self, shard: ShardId) -> ShardId:
+    def subscriber_shard(self, shard: ShardId) -> ShardId:
         return self.shards[int(self.rng.random() * len(self.shards))]
 
 
@@ -503,7 +507,7 @@ KINDS: dict[str, Callable[[Stage, int, random.Random], Workload]] = {
 
 
 def find_tags(shards: Sequence[ShardId], shard_of: Callable[[Slot], ShardId]) -> dict[ShardId, str]:
-    """A hash tag for each shard."""
+    """Return a hash tag for each shard that maps to one of its slots."""
     tags: dict[ShardId, str] = {}
     number = 0
     while len(tags) < len(shards):

@@ -1,8 +1,8 @@
 """The `pipeline` workload: several commands that are sent together, where later ones depend on earlier ones.
 
-A pipeline appends unique values to one list: with plain commands, in transactions, after WATCH, in another
+A pipeline appends unique values to one list: with simple commands, in transactions, after WATCH, in another
 database, and as a user that may not write. It may contain a command over the size limit whose data looks like
-commands. The history records the reply to every command, so checkers/pipelines.py can judge each value.
+commands. The history records the reply to every command, so checkers/pipelines.py can check each value.
 
 Every pipeline leaves its connection as it found it: in database 0, logged in as WRITER, outside MULTI.
 """
@@ -21,7 +21,7 @@ from azimuth.cluster.types import ShardId
 
 PIPELINE: Final = "PIPELINE"
 OVERSIZED: Final = "OVERSIZED"  # an RPUSH over the limit, whose data spells an RPUSH of the step's value
-DATABASES: Final = (0, 1)  # that pipelines use in a plain cluster
+DATABASES: Final = (0, 1)  # the databases that pipelines use in a plain cluster
 IN_DOUBT: Final = "-INDOUBT"
 
 Step = tuple[str, str]  # a command, and its value, database or user ("" if it has none)
@@ -56,11 +56,11 @@ class Pipeline(Workload):
         ]
 
     def request(self, shard: ShardId, key: str, steps: Sequence[Step]) -> Request:
-        """Builds the request that applies these steps to the list `key`."""
+        """Build the request that applies `steps` to the list `key`."""
         return Request(shard, PIPELINE, key, tuple(steps), tuple(self._words(key, step) for step in steps))
 
     def understand(self, op: Op, reply: object) -> object:
-        """Converts the list of all replies. An error becomes its code, such as "-MOVED"."""
+        """Convert the list of all replies for the history. An error becomes its code, such as "-MOVED"."""
         assert isinstance(reply, list)
         return [_recorded(each) for each in reply]
 
@@ -73,7 +73,7 @@ class Pipeline(Workload):
         return [("MULTI", ""), *writes, ("EXEC", "")]
 
     def _watched(self) -> list[Step]:
-        """Returns a transaction after WATCH. Half of them change the watched key first, and must abort."""
+        """Return a transaction after WATCH. Half of them change the watched key first, and must abort."""
         conflict = self._write() if self.rng.random() < 0.5 else []
         return [("WATCH", ""), *conflict, *self._transaction()]
 
@@ -104,7 +104,8 @@ class Pipeline(Workload):
         return "RPUSH", key, *self._oversized_arguments(key, argument)
 
     def _oversized_arguments(self, key: str, value: str) -> list[str]:
-        """Returns arguments that exceed the limit together. Read as commands, they would append `value`."""
+        """Return arguments that together exceed the size limit. Parsed as commands, they would append
+        `value`."""
         words = ("RPUSH", key, value)
         decoys = (" ".join(words), pack([word.encode() for word in words]).decode())
         limit = self._setup.command_bytes_max
@@ -122,12 +123,15 @@ def _recorded(reply: object) -> object:
 
 
 def is_error(reply: object) -> bool:
-    """Returns whether a recorded reply is an error."""
+    """Return whether a recorded reply is an error."""
     return isinstance(reply, str) and reply.startswith("-")
 
 
 def result_of(commands: int, replies: Sequence[object]) -> Result:
-    """Summarizes a pipeline from its unconverted replies: OK if all came and one of them shows data."""
+    """Return a pipeline's result from its raw replies.
+
+    It is DOUBT if a reply is missing or in doubt, OK if any reply contains data, and FAIL otherwise.
+    """
     recorded = [_recorded(reply) for reply in replies]
     if len(replies) < commands or IN_DOUBT in recorded:
         return Result.DOUBT
@@ -135,7 +139,7 @@ def result_of(commands: int, replies: Sequence[object]) -> Result:
 
 
 def needs_reconnect(steps: Any, replies: Sequence[object]) -> bool:
-    """Returns whether the connection may be left in another database or with another user."""
+    """Return whether a failed SELECT or AUTH may have left the connection with the wrong database or user."""
     return any(
         name in ("SELECT", "AUTH") and isinstance(reply, hiredis.ReplyError)
         for (name, _), reply in zip(steps, replies, strict=False)

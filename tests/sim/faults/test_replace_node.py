@@ -48,7 +48,7 @@ class Maintained(Simulation):
     def _safety_phase(self) -> None:
         self.world.after(self.config.duration_us // 8, self._operate)
         super()._safety_phase()
-        self.hostile_for_good = False
+        self.faults_are_permanent = False
 
     def _operate(self) -> None:
         third_us, work = self.config.duration_us // 3, self.config.seed % 3

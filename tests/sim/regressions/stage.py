@@ -189,7 +189,7 @@ class Stage:
         sim = self.sim
         client = client or self.client()
         if at is not None:
-            client._believes[request.shard] = at.id
+            client._presumed_primary[request.shard] = at.id
         op = sim.begin(client.number, kind, request, False)
         client.submit(op, request.shard, request.data, request.replies)
         return op

@@ -1,8 +1,8 @@
-"""What the checkers share: collecting violations, and reading a history that may be damaged.
+"""Helpers for the checkers: collecting violations, and reading a history that may be malformed.
 
-A checker never raises on what a client wrote down: a reply that cannot be is a finding like any other, and
-the operation is then treated as one in doubt. Per key and kind only the first hundred findings are kept;
-beyond that they say nothing new.
+A checker never raises because of what a client recorded. An impossible reply is reported like any other
+finding, and its operation is then treated as in doubt. Only the first hundred findings of each kind are kept
+per key.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -11,7 +11,7 @@ from typing import TypeGuard
 from azimuth.cluster.sim.workloads.history import ABORTED_READ, NOT_LINEARIZABLE, Op, Result, Violation
 
 KIND_MAX = 100  # findings kept per key and kind
-BEFORE_ALL_US = -(1 << 62)  # when the first state of every key was written
+BEFORE_ALL_US = -(1 << 62)  # the time of every key's initial state
 
 
 class Findings:
@@ -24,7 +24,8 @@ class Findings:
         self._counts: dict[str, int] = {}
 
     def add(self, kind: str, text: str, *ops: Op | None) -> None:
-        """`ops` in the order in which the text tells the story; None stands for the first state."""
+        """Record a violation. `ops` are in the order in which `text` mentions them; None is the initial
+        state."""
         count = self._counts.get(kind, 0)
         self._counts[kind] = count + 1
         if count < KIND_MAX:
@@ -32,15 +33,16 @@ class Findings:
             self.violations.append(Violation(kind, self.key, text, numbers))
 
     def name(self, value: str, kind: str, text: str, *ops: Op | None) -> None:
-        """A finding about one value, which is then left out of further questions."""
+        """Record a violation about `value`, unless it already has one, and exclude the value from later
+        checks."""
         if value not in self.named:
             self.named.add(value)
             self.add(kind, text, *ops)
 
-    def odd_reply(self, op: Op) -> None:
+    def invalid_reply(self, op: Op) -> None:
         self.add(ABORTED_READ, f"#{op.number} {op.command} returned {shown(op.reply)}, which cannot be", op)
 
-    def odd_command(self, op: Op) -> None:
+    def invalid_command(self, op: Op) -> None:
         text = f"#{op.number} {op.command} {shown(op.argument)} has no meaning in workload {op.workload}"
         self.add(NOT_LINEARIZABLE, text, op)
 
@@ -50,7 +52,7 @@ class Findings:
 
 
 def bounded(violations: Iterable[Violation]) -> list[Violation]:
-    """The first of each kind and key."""
+    """Return the first `KIND_MAX` violations of each kind and key."""
     kept: list[Violation] = []
     counts: dict[tuple[str, str], int] = {}
     for violation in violations:
@@ -62,7 +64,7 @@ def bounded(violations: Iterable[Violation]) -> list[Violation]:
 
 
 def shown(value: object) -> str:
-    """A value as text of bounded length that is the same in every run."""
+    """Format a value as short text that is the same in every run."""
     if value is None:
         return "nothing"
     if isinstance(value, str | bytes | int | float):
@@ -74,13 +76,13 @@ def shown(value: object) -> str:
 
 
 def writes_of(ops: Sequence[Op], command: str, findings: Findings) -> dict[str, Op]:
-    """Every operation that writes, by its value, whatever became of it, in the order of `ops`."""
+    """Return the operations of `command` by written value, whatever their result, in the order of `ops`."""
     writes: dict[str, Op] = {}
     for op in ops:
         if op.command == command:
             value = op.argument
             if not isinstance(value, str):
-                findings.odd_command(op)
+                findings.invalid_command(op)
             elif value in writes:
                 findings.same_value(op, writes[value])
             else:
@@ -89,17 +91,17 @@ def writes_of(ops: Sequence[Op], command: str, findings: Findings) -> dict[str, 
 
 
 def elements(reply: object) -> Sequence[object] | None:
-    """A reply that lists values; None if it does not."""
+    """Return `reply` if it is a list or tuple, otherwise None."""
     return reply if isinstance(reply, list | tuple) else None
 
 
 def is_count(reply: object, least: int) -> TypeGuard[int]:
-    """A whole number that can be one, which True is not."""
+    """Return whether `reply` is an int, not a bool, and at least `least`."""
     return type(reply) is int and reply >= least
 
 
 def malformed(history: Sequence[Op]) -> Iterator[Violation]:
-    """Defects of the history itself. They are bugs of the recorder, not of the system under test."""
+    """Yield defects of the history itself. They are bugs of the recorder, not of the system under test."""
     numbers: set[int] = set()
     for op in history:
         if op.result is Result.OK and op.ended_us < op.began_us:

@@ -1,21 +1,21 @@
-"""Finds cycles, and the shortest cycle, in directed graphs of integers, for the transaction checker.
+"""Find cycles in directed graphs of integer nodes, for the transaction checker.
 
-Everything is iterative: a history of a million operations is a path of a million steps.
+The algorithms are iterative, because a history of a million operations is a path of a million steps.
 """
 
 from collections import deque
 from collections.abc import Sequence
 
-Edges = Sequence[Sequence[tuple[int, str]]]  # for each node: (to, what it means)
+Edges = Sequence[Sequence[tuple[int, str]]]  # for each node: (target, label)
 
 
-STARTS_MAX = 32  # from how many nodes of one component the shortest cycle is looked for
+STARTS_MAX = 32  # nodes per component from which to search for the shortest cycle
 
 
 def components(edges: Edges) -> list[list[int]]:
-    """Strongly connected components of at least two nodes (Tarjan 1972), each sorted, by their first node."""
-    met = [-1] * len(edges)  # when a node was first met
-    low = [0] * len(edges)  # the earliest met that it is known to reach
+    """Return the strongly connected components with at least two nodes (Tarjan 1972), all in sorted order."""
+    met = [-1] * len(edges)  # discovery time of each node
+    low = [0] * len(edges)  # earliest discovery time that a node is known to reach
     unfinished: list[int] = []  # nodes whose component is not known yet
     is_unfinished = bytearray(len(edges))
     found: list[list[int]] = []
@@ -54,10 +54,10 @@ def components(edges: Edges) -> list[list[int]]:
 
 
 def shortest_cycle(edges: Edges, component: Sequence[int], real: int) -> list[tuple[int, str]]:
-    """The fewest nodes below `real` that lie on one cycle, each with the meaning of the edge that leaves it.
+    """Return a cycle with the fewest nodes below `real`, as pairs of node and outgoing edge label.
 
-    Nodes from `real` on only pass an order on; they cost nothing and are left out. Looked for from the first
-    few nodes of the component: a longer one may be found where the shortest passes none of them.
+    Nodes from `real` on are auxiliary: they cost nothing and are omitted. The search starts only from the
+    first few nodes of the component, so it can miss a shorter cycle that passes through none of them.
     """
     inside = set(component)
     best: list[tuple[int, str]] = []
@@ -69,7 +69,7 @@ def shortest_cycle(edges: Edges, component: Sequence[int], real: int) -> list[tu
 
 
 def _cycle_from(edges: Edges, inside: set[int], real: int, start: int) -> list[tuple[int, str]]:
-    """Breadth first with steps of cost 0 and 1, until the start is reached again."""
+    """Return a shortest cycle through `start`, found by breadth-first search with edge costs of 0 and 1."""
     came_from: dict[int, tuple[int, str]] = {}
     cost = {start: 0}
     waiting = deque([start])

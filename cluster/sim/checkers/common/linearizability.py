@@ -1,18 +1,18 @@
-"""Workload small: SET, GET, SETNX, DEL on one key with values that recur, by search (Wing and Gong 1993,
-with the memory of Lowe 2017).
+"""The checker for the `small` workload: SET, GET, SETNX and DEL on one key with recurring values.
 
-The search builds an order from the front. A state is which acknowledged operations were already placed, how
-many of each kind in doubt, and the value then. A state that was once left without success isn't entered
-again, nor one that differs by having used up more in doubt. Next may come any operation that began before
-every unplaced acknowledged one has ended. Two rules make it short; neither can miss an order:
+It searches for a linearization (Wing and Gong 1993, with the memoization of Lowe 2017), building the order
+from the front. A state consists of the acknowledged operations placed so far, the number of in-doubt
+operations of each kind used, and the current value. The search does not revisit a state, or enter one that
+differs only by having used more in-doubt operations. The next operation can be any that began before every
+unplaced acknowledged one ended. Two rules prune the search without missing an order:
 
-* A read, or a write that says it changed nothing, is placed as soon as it may come next and its reply fits:
-  in any order that is found later, it could be moved to here.
-* Of operations in doubt with the same effect, the one that began first is used first; one that would change
-  nothing is not used at all.
+* A read, or a write whose reply shows that it changed nothing, is placed as soon as it may come next and its
+  reply fits. In any valid order it could be moved to that point.
+* Among in-doubt operations with the same effect, the earliest is used first. One that would change nothing is
+  not used.
 
-Every operation that is looked at costs a step, and the steps are bounded: undecided is red. The search stops
-at the first contradiction, and there is at most one violation for it per key.
+Each operation examined costs a step. If the steps run out, the result is undecided and counts as a violation.
+The search reports at most one violation per key.
 """
 
 from collections.abc import Iterator, Sequence
@@ -28,18 +28,18 @@ from azimuth.cluster.sim.workloads.history import (
     Violation,
 )
 
-STEPS_MAX = 4_000_000  # some seconds
+STEPS_MAX = 4_000_000  # a few seconds
 
 Value = str | None
 
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """A beginning of an order."""
+    """A prefix of a linearization."""
 
-    base: int  # all acknowledged operations below it are placed
-    mask: int  # bit i: so is operation base + i
-    doubts: tuple[int, ...]  # how many of each kind in doubt are placed
+    base: int  # all acknowledged operations below this index are placed
+    mask: int  # bit i: operation base + i is placed
+    doubts: tuple[int, ...]  # number of placed in-doubt operations of each kind
     value: Value
 
     def place(self, at: int, value: Value) -> "State":
@@ -54,7 +54,7 @@ class State:
 
 
 def apply(op: Op, value: Value) -> tuple[Value, Value | int]:
-    """The value after it, and what it returns."""
+    """Apply `op` to a register holding `value`, and return the new value and the reply."""
     written = op.argument if isinstance(op.argument, str) else None
     match op.command:
         case "SET":
@@ -68,7 +68,7 @@ def apply(op: Op, value: Value) -> tuple[Value, Value | int]:
 
 
 def check_small(key: str, ops: Sequence[Op], steps_max: int = STEPS_MAX) -> list[Violation]:
-    """All impossible replies, and whether the others can be put in an order."""
+    """Return the violations on one key: impossible replies, and the lack of a linearization for the rest."""
     findings = Findings(key)
     acked, doubts = _sift(ops, findings)
     search = Search(acked, doubts, steps_max)
@@ -85,7 +85,7 @@ def check_small(key: str, ops: Sequence[Op], steps_max: int = STEPS_MAX) -> list
 
 
 def _sift(ops: Sequence[Op], findings: Findings) -> tuple[list[Op], list[Op]]:
-    """Acknowledged operations, and writes that may have happened; impossible replies become findings."""
+    """Return the acknowledged operations and the writes in doubt, and report impossible replies."""
     acked: list[Op] = []
     doubts: list[Op] = []
     writes = [op for op in ops if op.command in ("SET", "SETNX")]
@@ -96,7 +96,7 @@ def _sift(ops: Sequence[Op], findings: Findings) -> tuple[list[Op], list[Op]]:
         if op.command not in ("SET", "SETNX", "GET", "DEL") or (
             is_write and not isinstance(op.argument, str)
         ):
-            findings.odd_command(op)
+            findings.invalid_command(op)
         elif op.result is Result.OK and _may_return(op, findings, written, failed):
             acked.append(op)
         elif op.result is not Result.FAIL and op.command != "GET":
@@ -116,12 +116,12 @@ def _may_return(op: Op, findings: Findings, written: set[str], failed: set[str])
     else:
         fits = type(reply) is int and reply in (0, 1)
     if not fits:
-        findings.odd_reply(op)
+        findings.invalid_reply(op)
     return fits
 
 
 class Search:
-    """Depth first over states, without recursion."""
+    """An iterative depth-first search for a linearization."""
 
     def __init__(self, acked: Sequence[Op], doubts: Sequence[Op], steps_max: int) -> None:
         self.acked = sorted(acked, key=lambda op: (op.began_us, op.number))
@@ -131,13 +131,13 @@ class Search:
         self.kinds = list(kinds.values())
         self.steps_max = steps_max
         self.steps = 0
-        self.deepest = -1  # how many acknowledged operations the longest beginning has
-        self.stuck: list[Op] = []  # those of which one would have to come next there
+        self.deepest = -1  # number of acknowledged operations in the longest prefix found
+        self.stuck: list[Op] = []  # the candidates to follow that prefix
         self.undecided = False
         self._entered: dict[tuple[int, int, Value], list[tuple[int, ...]]] = {}
 
     def run(self) -> bool:
-        """Whether an order was found. If not, `undecided` tells whether there may be one."""
+        """Return whether a linearization was found. `undecided` is set if the steps ran out first."""
         start = self.place_free(State(0, 0, (0,) * len(self.kinds), None))
         self.is_known(start)
         path = [self.successors(start)]
@@ -155,7 +155,8 @@ class Search:
         return start.base == len(self.acked)
 
     def is_known(self, state: State) -> bool:
-        """Whether this state was entered before, or one that had used up less. If not, it is now."""
+        """Return whether `state` was visited, possibly with fewer in-doubt operations used. If not, record
+        it."""
         same = self._entered.setdefault((state.base, state.mask, state.value), [])
         for doubts in same:
             if all(one <= other for one, other in zip(doubts, state.doubts, strict=True)):
@@ -164,7 +165,8 @@ class Search:
         return False
 
     def candidates(self, state: State) -> tuple[list[int], int]:
-        """Which acknowledged operations may come next, and what must have begun by when to do so."""
+        """Return the indexes of the acknowledged operations that may come next, and the latest allowed start
+        time."""
         found: list[int] = []
         limit_us = NEVER_US
         mask = state.mask
@@ -180,7 +182,7 @@ class Search:
         return found, limit_us
 
     def place_free(self, state: State) -> State:
-        """Places all that says it changed nothing, and fits."""
+        """Return `state` after placing every candidate that changes nothing and whose reply fits."""
         while True:
             free = [
                 at

@@ -1,8 +1,8 @@
-"""A state that climbs by one at each write, as a counter or the length of a list does.
+"""Checks for a state that grows by one with each write, such as a counter or the length of a list.
 
-Every reply then tells a height: a write says which rung it took, a read on which rung it saw the state. Such
-a history is linearizable iff heights follow real time, no rung is taken twice, and the rungs that no
-acknowledged write took can be given to writes in doubt.
+Every reply reveals a *height*: a write returns the height it produced, and a read the height it observed.
+Such a history is linearizable iff heights follow real time, no height is produced twice, and the heights that
+no acknowledged write produced can be attributed to writes in doubt.
 """
 
 from collections.abc import Iterator, Sequence
@@ -13,11 +13,11 @@ from azimuth.cluster.sim.workloads.history import NEVER_US, Op, Result
 
 @dataclass(slots=True, eq=False)
 class Rung:
-    """What one operation says about the height."""
+    """The height that one operation produced or observed."""
 
     op: Op
     height: int
-    climbs: bool  # it took the state from height - 1 to height; otherwise it saw it there
+    climbs: bool  # True for a write from height - 1 to height, False for a read
 
     @property
     def ended_us(self) -> int:
@@ -25,9 +25,10 @@ class Rung:
 
 
 def falls(rungs: Sequence[Rung]) -> Iterator[tuple[Rung, Rung]]:
-    """(high, low): high had ended before low began, so low must stand higher, or level if it only looks.
+    """Yield (high, low) pairs in which the height contradicts real time.
 
-    At most one pair for each operation, with the highest that had ended: O(n log n).
+    `high` ended before `low` began, yet `low` is lower, or is a write at the same height. Each operation is
+    paired at most once, with the highest that had ended. Cost: O(n log n).
     """
     ended = sorted(rungs, key=lambda rung: rung.ended_us)
     highest: Rung | None = None
@@ -42,11 +43,11 @@ def falls(rungs: Sequence[Rung]) -> Iterator[tuple[Rung, Rung]]:
 
 
 def unexplained(rungs: Sequence[Rung], taken: set[int], doubts: Sequence[Op]) -> tuple[int, Rung | None]:
-    """How many rungs no write can have taken, and the operation that proves it for the lowest of them.
+    """Return how many heights no write can explain, and the observation that proves the lowest of them.
 
-    `taken` are the heights whose writes are known, `doubts` the writes that may have taken one of the others.
-    Each of those must have begun before any operation that saw the state at least that high had ended. Higher
-    rungs leave more time, so giving the earliest writes to the lowest rungs is best.
+    `taken` are the heights with known writes, and `doubts` the writes that may explain the others. Such a
+    write must have begun before any operation that observed at least that height ended. Greater heights leave
+    more time, so it is optimal to assign the earliest writes to the lowest heights.
     """
     earliest: dict[int, Rung] = {}  # height -> its earliest-ending observer
     for rung in rungs:
