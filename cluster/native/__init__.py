@@ -1,8 +1,8 @@
-"""The common path of clients' commands in C, where it was built; everything else, and elsewhere, is Python.
+"""The native path: simple client commands and the log's steady state in C, if the extension was built.
 
-`core` is `binding.py`, or None: there was no compiler when the package was installed, or AZIMUTH_NATIVE=0
-says that nodes shall run as plain Python. AZIMUTH_NATIVE=1 insists on it. Both ways give the same answers;
-`azimuth status` says which one a node runs.
+`core` is the `binding` module, or None if there was no compiler at installation or AZIMUTH_NATIVE=0 selects
+pure Python. AZIMUTH_NATIVE=1 makes a missing extension an error. Both paths give the same replies, and
+`azimuth status` shows which one a node uses.
 """
 
 import os
@@ -34,7 +34,7 @@ def _load() -> ModuleType | None:
 
 
 core: Final = _load()
-HAS_TLS: Final = bool(core and core.HAS_TLS)  # it can go on where Python has shaken hands
+HAS_TLS: Final = bool(core and core.HAS_TLS)  # C can take over a TLS connection after Python's handshake
 
 
 def make_core(command_bytes_max: int = COMMON_BYTES_MAX) -> ThreadCore:
@@ -44,5 +44,6 @@ def make_core(command_bytes_max: int = COMMON_BYTES_MAX) -> ThreadCore:
 
 
 def native_path(host: NativePathHost) -> NativePath:
-    """For a node in a simulation, or where there is no epoll."""
+    """Create a native path that Python drives without the data thread, for simulated nodes and systems
+    without epoll."""
     return NativePath(make_core(), host)

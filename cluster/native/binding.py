@@ -1,8 +1,8 @@
-"""The core in C as a Python object: `Core` of cluster/front/engine/native_path.py.
+"""The C core as a Python object, implementing `Core` of cluster/front/engine/native_path.py.
 
-C has what the threads do for each command and each entry. What happens once for a process, a connection or a
-loan is done here, on C's fields: the headers say what each is for. The core keeps no object of Python's, and
-no pointer to a buffer's bytes is used outside the data thread's lock.
+C does the work for each command and entry. Work that happens once per process, connection or handoff is done
+here, directly on the C structs, whose fields the headers document. The core holds no Python objects, and
+pointers into its buffers are used only under the data thread's lock.
 """
 
 import errno
@@ -34,32 +34,33 @@ from azimuth.cluster.native.log_binding import LAST_US, HandoffLog
 
 __all__ = ["HAS_OPENSSL", "HAS_TLS", "Front", "create_tls", "ffi", "inject_faults", "lib"]
 
-EVENTS_MAX = 64  # clients at a time: the event loop has others to serve
-PLACE_BITS = 32  # of a client's id
+EVENTS_MAX = 64  # clients per `take_events` call, so the event loop is not starved
+PLACE_BITS = 32  # the low bits of a client id are its index in the client table
 
 
 def _take_unread(client: Pointer) -> bytes | None:
-    """What the core has not read of a client that it has just lent to Python; else None."""
-    if client.holder != lib.HANDED_OFF or client.told:
+    """Remove and return the unprocessed input of a client that was just handed off to Python. Returns None
+    for any other client."""
+    if client.holder != lib.HANDED_OFF or client.python_notified:
         return None
-    client.told = True
+    client.python_notified = True
     return take(client.input)
 
 
 class Front(HandoffLog):
-    _stop_threads = ffi.addressof(lib, "thread_stop")  # through a pointer, as `disk_let_go`
+    _stop_threads = ffi.addressof(lib, "thread_stop")  # called through a pointer, which releases the GIL
 
     def __init__(self, command_bytes_max: int) -> None:
         super().__init__()
         self._replies = self._front.replies
         self._front.command_bytes_max, self._front.slow_us = command_bytes_max, LAST_US
         self._thread.engine = -1
-        self._descriptors: list[int] = []  # of the threads
-        self._hangups = 0  # of which `take_events` has told
-        self._clients: dict[int, Pointer] = {}  # their memory is ours …
-        self._departed: deque[Pointer] = deque()  # … and kept while a reply points to it
+        self._descriptors: list[int] = []  # used by the threads
+        self._hangups = 0  # disconnects of blocked clients that `take_events` has reported
+        self._clients: dict[int, Pointer] = {}  # owns the clients' memory
+        self._departed: deque[Pointer] = deque()  # closed clients, kept while a reply points to them
         self._client_tls: dict[int, object] = {}  # keeps alive what their wires point to
-        self._places: Pointer = ffi.NULL  # `clients` of the front
+        self._places: Pointer = ffi.NULL  # the `clients` array of the C front
         self._free_places: list[int] = []
         self._opened = 0
 
@@ -76,13 +77,13 @@ class Front(HandoffLog):
         for descriptor in self._descriptors:
             lib.close(descriptor)
 
-    # -- terms of service --------------------------------------------------------------------------------
+    # -- configuration and engine state --------------------------------------------------------------------
 
     @locked
     def learn(self, name: bytes, arity: int, first_key: int, last_key: int, step: int, flags: int) -> bool:
-        """False: there are too many commands."""
+        """Add a command to the command table. Returns False if the table is full."""
         if not 1 <= len(name) <= lib.COMMAND_NAME_MAX or step < 1 or first_key < 0:
-            raise ValueError("no such command can be")
+            raise ValueError("invalid command name or key positions")
         table = ffi.addressof(self._front, "table")
         place = lib.table_place(table, name, len(name))
         if not table.places[place].name_size:
@@ -94,7 +95,7 @@ class Front(HandoffLog):
 
     @locked
     def own(self, slots: bytes) -> None:
-        """One bit for each slot."""
+        """Set the slots that this node serves, as a bitmap with one bit per slot."""
         ffi.buffer(self._front.slots)[:] = slots
 
     @locked
@@ -103,11 +104,12 @@ class Front(HandoffLog):
         free(known.unread)
         clear(known)
         known.tapped = known.committed = known.all_until = offset
-        self._front.boundary = self._thread.boundary_told = offset
+        self._front.boundary = self._thread.boundary_reported = offset
 
     @locked
     def serve(self, engine: int = -1) -> None:
-        """`engine`: a socket, which the thread owns from now on."""
+        """Start accepting commands. `engine` is a connected socket that the data thread now owns, or -1
+        without a thread."""
         self._front.serves = True
         self._thread.engine = engine
         lib.thread_wake(self._thread)
@@ -118,20 +120,20 @@ class Front(HandoffLog):
 
     @locked
     def lose(self, in_doubt: bytes, try_again: bytes) -> list[int]:
-        """The connection to the engine is gone, or must not be used any more. All that is in flight is
-        answered: with `in_doubt` what may have written. Returns the clients that waited for a reply."""
+        """Close the engine connection and fail all commands in flight: possible writes get `in_doubt`, the
+        others `try_again`. Return the clients that were waiting for a reply."""
         front, thread = self._front, self._thread
         waited = [number for number, client in self._clients.items() if client.inflight]
         if thread.engine >= 0:
             lib.close(thread.engine)
         thread.engine = -1
         lib.front_lose_replies(front, ffi.NULL, as_slice(in_doubt), as_slice(try_again))
-        free(thread.for_engine, front.gathered, front.greeting, front.said, front.slow, front.heard)
+        free(thread.for_engine, front.gathered, front.greeting, front.last_batch, front.slow, front.received)
         free(self._replies.queue)
         clear(ffi.addressof(self._replies))
         clear(ffi.addressof(front.scan))
         front.commands_gathered = front.bytes_gathered = front.roles_gathered = front.roles_awaited = 0
-        front.batch = front.batch_gathered = front.heard_before = front.proven = front.lease_until_us = 0
+        front.batch = front.batch_gathered = front.received_before = front.proven = front.lease_until_us = 0
         front.serves = front.broken = front.role_refused = False
         lib.thread_wake(thread)
         return waited
@@ -146,7 +148,7 @@ class Front(HandoffLog):
     @locked
     def effects(self, data: bytes) -> None:
         lib.front_effects(self._front, *as_slice(data))
-        if self._replies.looked_at < self._replies.stamped:
+        if self._replies.checked < self._replies.stamped:
             lib.thread_wake(self._thread)
 
     @locked
@@ -157,7 +159,7 @@ class Front(HandoffLog):
     @locked
     def standing(self) -> tuple[int, int, int, int, bool, bool, bool]:
         front, replies = self._front, self._replies
-        self._thread.boundary_told = boundary = front.boundary
+        self._thread.boundary_reported = boundary = front.boundary
         slow = size_of(front.slow) > 0
         return boundary, replies.sent, replies.answered, replies.left, front.role_refused, front.broken, slow
 
@@ -170,8 +172,9 @@ class Front(HandoffLog):
         return take(self._front.slow)
 
     def waiting_bytes(self) -> int:
-        """Without the lock: it is asked often, and a moment too early or too late does not matter."""
-        return max(0, size_of(self._front.heard))
+        """Return the size of the buffered replies. Takes no lock, because it is called often and may be
+        slightly stale."""
+        return max(0, size_of(self._front.received))
 
     def counters(self) -> tuple[int, int, int]:
         return self._front.commands, self._front.waited, self._front.waited_us
@@ -180,17 +183,20 @@ class Front(HandoffLog):
 
     @locked
     def adopt(self, socket: int = -1, tls: object = None) -> int:
-        """A new client, which is lent. The thread owns its socket from now on."""
-        client = ffi.new("Client *", {"wire": as_wire(socket, tls), "holder": lib.HANDED_OFF, "told": True})
+        """Register a new client, initially handed off to Python, and return its id. The data thread now owns
+        `socket`."""
+        client = ffi.new(
+            "Client *", {"wire": as_wire(socket, tls), "holder": lib.HANDED_OFF, "python_notified": True}
+        )
         if not self._free_places:
             self._add_places()
         self._opened = self._opened % (1 << PLACE_BITS - 1) + 1
         client.id = number = self._opened << PLACE_BITS | self._free_places[-1]
         if socket >= 0:
-            client.heard_us = lib.now_us()
-            # The thread cannot help itself when there is no room to tell us of a client.
-            room = lib.buffer_room(ffi.addressof(self._thread.noted), 8 * len(self._places))
-            if not room or not lib.thread_watch(self._thread, client):
+            client.received_us = lib.now_us()
+            # Reserve the event queue now, because the thread could not recover from a failed allocation.
+            space = lib.buffer_reserve(ffi.addressof(self._thread.noted), 8 * len(self._places))
+            if not space or not lib.thread_watch(self._thread, client):
                 raise MemoryError
         if tls is not None:
             self._client_tls[number] = tls
@@ -222,11 +228,11 @@ class Front(HandoffLog):
     def taken(self, number: int) -> tuple[int, bytes, int, int, int]:
         client = self._clients[number]
         last = ffi.string(client.last_command.name) if client.last_command else b""
-        return client.commands, last, client.bytes_in, client.bytes_out, client.heard_us
+        return client.commands, last, client.bytes_in, client.bytes_out, client.received_us
 
     @locked
     def receive(self, number: int, data: bytes) -> None:
-        """The core takes these bytes of a client, and from now on its others."""
+        """Pass `data` from a client to the core, which also takes the client back from Python."""
         client = self._clients[number]
         if client.holder == lib.HANDED_OFF:
             client.holder = lib.HERE
@@ -235,7 +241,7 @@ class Front(HandoffLog):
         self._read_on(client)
 
     def _read_on(self, client: Pointer, may_block: bool = False) -> None:
-        client.told, client.may_block = False, may_block
+        client.python_notified, client.may_block = False, may_block
         lib.client_has_events(self._front, client)
         lib.thread_wake(self._thread)
 
@@ -246,9 +252,9 @@ class Front(HandoffLog):
         append(client.greeting, greeting)
 
     def sweep(self) -> None:
-        """A client that keeps us waiting for the rest of a command is Python's: it knows how long one may."""
+        """Hand idle clients with an incomplete command off to Python, which enforces the timeout for that."""
         for client in self._clients.values():
-            if client.input.end:  # without the lock: there may be thousands
+            if client.input.end:  # checked without the lock: there may be thousands of clients
                 self._hand_off_if_idle(client)
 
     @locked
@@ -261,7 +267,7 @@ class Front(HandoffLog):
     def lose_client(self, number: int, in_doubt: bytes, try_again: bytes) -> None:
         lib.front_lose_replies(self._front, self._clients[number], as_slice(in_doubt), as_slice(try_again))
 
-    # -- without a thread, and so without its lock: bytes in, bytes out ----------------------------------
+    # -- without the data thread, and so without its lock --------------------------------------------------
 
     def set_backpressure(self, number: int, backpressured: bool) -> None:
         client = self._clients[number]
@@ -274,27 +280,29 @@ class Front(HandoffLog):
         lib.front_take_commands(self._front, client)
 
     def hear_engine(self, data: bytes, now_us: int) -> None:
-        if append(self._front.heard, data):
-            lib.front_heard(self._front, now_us)
+        if append(self._front.received, data):
+            lib.front_on_replies(self._front, now_us)
         else:
             self._front.broken = True
 
     def turn(self, now_us: int) -> tuple[bytes, list[tuple[int, bytes, bytes | None]]]:
-        """Bytes for the engine, and for each client its replies and, if it is lent, its unread bytes."""
-        front, for_engine, news = self._front, self._thread.for_engine, []
+        """Run one turn. Return the bytes for the engine, and (id, replies, unread input) for each client with
+        events. The unread input is None unless the client was just handed off."""
+        front, for_engine, events = self._front, self._thread.for_engine, []
         lib.front_release(front, now_us)
         while client := lib.front_next_event(front):
             lib.front_take_commands(front, client)
             replies, unread = take(client.out), _take_unread(client)
             if replies or unread is not None:
-                news.append((client.id, replies, unread))
+                events.append((client.id, replies, unread))
         lib.front_flush(front, ffi.addressof(for_engine), now_us)
-        return take(for_engine), news
+        return take(for_engine), events
 
-    # -- with a thread -----------------------------------------------------------------------------------
+    # -- with the data thread ------------------------------------------------------------------------------
 
     def start(self) -> int:
-        """Returns a descriptor that becomes readable when there is news."""
+        """Start the data and disk threads. Return a descriptor that becomes readable when they have events
+        for Python."""
         if sys.platform != "linux":
             raise OSError(errno.ENOSYS, "this system has no epoll")
         thread, disk, descriptors = self._thread, self._disk, self._descriptors
@@ -303,7 +311,7 @@ class Front(HandoffLog):
         for waits in (os.EFD_NONBLOCK, os.EFD_NONBLOCK, 0):
             descriptors.append(os.eventfd(0, os.EFD_CLOEXEC | waits))
         thread.epoll, thread.wakes_us, thread.wakes_python, disk.wakes = descriptors
-        disk.tells = thread.wakes_us
+        disk.signals_done = thread.wakes_us
         if error := lib.thread_start(thread):
             raise OSError(error, os.strerror(error))
         thread.runs = True
@@ -336,23 +344,24 @@ class Front(HandoffLog):
 
     @locked
     def take_events(self) -> list[tuple[int, bytes | None, bool, bool, bool]]:
-        news: list[tuple[int, bytes | None, bool, bool, bool]] = []
+        events: list[tuple[int, bytes | None, bool, bool, bool]] = []
         noted = ffi.addressof(self._thread.noted)
-        while len(news) < EVENTS_MAX and (client := lib.client_next(self._front, noted)):
+        while len(events) < EVENTS_MAX and (client := lib.client_next(self._front, noted)):
             client.noted = False
-            news.append((client.id, _take_unread(client), client.backpressured, client.ended, client.lost))
-        if not size_of(self._thread.noted):  # else we stay woken
+            events.append((client.id, _take_unread(client), client.backpressured, client.ended, client.lost))
+        if not size_of(self._thread.noted):  # otherwise leave the eventfd signalled
             self._hangups = self._thread.hangups
             if lib.read(self._thread.wakes_python, ffi.new("uint64_t *"), 8) > 0:
                 self._thread.python_is_woken = False
-        return news
+        return events
 
     def end_events(self) -> None:
-        """All that `take_events` gave has been acted on."""
-        if self._thread.hangups_told != self._hangups:  # only we write them
-            self._tell_hangups()
+        """Report that the events from `take_events` were handled, so that commands held back by a disconnect
+        can go to the engine."""
+        if self._thread.hangups_reported != self._hangups:  # no lock needed: only Python writes these
+            self._report_hangups()
 
     @locked
-    def _tell_hangups(self) -> None:
-        self._thread.hangups_told = self._hangups
+    def _report_hangups(self) -> None:
+        self._thread.hangups_reported = self._hangups
         lib.thread_wake(self._thread)

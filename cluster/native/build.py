@@ -1,4 +1,4 @@
-"""Tells cffi how to make the extension `_native`: it offers Python what the headers here declare."""
+"""The cffi build script for the `_native` extension, which exposes the declarations in include/ to Python."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ from cffi import FFI
 # Each header comes after those that it includes.
 HEADERS = ("bytes", "commands", "uncommitted", "openssl", "tls", "encrypt", "messages", "front", "log",
            "disk", "thread", "faults")  # fmt: skip
-# Called under the data thread's lock. Python's own would let go of the interpreter's, and wait for it again.
+# Called under the data thread's lock. Python's own wrappers would release the GIL and then wait for it again.
 SYSTEM = """
 int close(int);
 ssize_t read(int, void *, size_t);
@@ -20,8 +20,8 @@ PREAMBLE = """
 #include "openssl.h"
 #include "system.h"
 #include "thread.h"
-/* Calls are short, and keep the interpreter's lock. The caller holds the data thread's lock, so that thread
-   would have to wait for the interpreter as well. */
+/* Calls are short and keep the GIL. The caller holds the data thread's lock, so releasing the GIL would make
+   that thread wait for the interpreter too. */
 #undef Py_BEGIN_ALLOW_THREADS
 #undef Py_END_ALLOW_THREADS
 #define Py_BEGIN_ALLOW_THREADS
@@ -30,7 +30,8 @@ PREAMBLE = """
 
 
 def declarations(header: Path) -> str:
-    """As cffi reads them: without directives, bodies of functions, and fields of the system's types."""
+    """Return the header's declarations for cffi, without preprocessor directives, function bodies and pthread
+    fields."""
     text = re.sub(r"(?m)^#.*", "", header.read_text(encoding="utf-8"))
     text = re.sub(r"(?m)^static inline (.*?) \{.*", r"\1;", text)
     return re.sub(r"(?m)^ +pthread_.*", "...;", text)

@@ -1,4 +1,5 @@
-"""How Python reaches into the C: its buffers, wires and lock, and what C has to be told once."""
+"""Helpers for calling the C core: buffers, sockets, the lock, and one-time setup of OpenSSL and fault
+hooks."""
 
 import _ssl
 import ctypes
@@ -24,7 +25,8 @@ _faults: list[Pointer] = []  # keeps alive what C points to
 
 
 def _find_openssl() -> bool:
-    """Fills in openssl.h. False: this Python hides its OpenSSL."""
+    """Fill in the function pointers of openssl.h. Returns False if this Python does not export its
+    OpenSSL."""
     try:
         library = ctypes.CDLL(getattr(_ssl, "__file__", None))
         for name, field in ffi.typeof("OpenSsl").fields:
@@ -47,13 +49,14 @@ class TlsConnection(NamedTuple):
 
 
 def create_tls(wrap_bio: Callable[[], ssl.SSLObject]) -> TlsConnection:
-    """Calls `wrap_bio`, and returns its result together with the SSL that OpenSSL created for it."""
+    """Call `wrap_bio`, and return its result together with the SSL that OpenSSL created for it."""
     lib.tls_take_created()
     return TlsConnection(wrap_bio(), lib.tls_take_created())
 
 
 def _can_share_tls() -> bool:
-    """Starts a handshake in memory, and checks that the core sees the same bytes in both directions."""
+    """Return whether C can share Python's TLS connections, by starting a handshake in memory and checking
+    that both see the same buffers."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     connection = create_tls(partial(context.wrap_bio, incoming, outgoing, server_hostname="localhost"))
@@ -78,7 +81,7 @@ lib.crc_of_byte = [google_crc32c.extend(ALL_BITS, bytes([byte])) ^ ALL_BITS for 
 def inject_faults(
     write_at: Callable[[int, bytes, int, bool], int], count: memoryview, ring: memoryview
 ) -> None:
-    """Fills in faults.h, for the rest of this process's life."""
+    """Install the fault hooks of faults.h for the rest of this process."""
 
     def write(file: int, data: Pointer, size: int, position: int, syncs: bool) -> int:
         try:
@@ -93,7 +96,7 @@ def inject_faults(
 
 
 def as_wire(socket: int, tls: object) -> tuple[int, Pointer]:
-    """Returns the fields of a `Wire`. The caller keeps `tls` alive for as long as C uses the wire."""
+    """Return the fields of a `Wire`. The caller must keep `tls` alive for as long as C uses the wire."""
     if tls is None:
         return socket, ffi.NULL
     if not (HAS_TLS and isinstance(tls, TlsConnection) and tls.pointer):
@@ -114,7 +117,7 @@ def append(buffer: Pointer, data: bytes) -> bool:
 
 
 def take(buffer: Pointer, size: int | None = None) -> bytes:
-    """Its first bytes, or all of them."""
+    """Remove and return the first `size` bytes of a C buffer, or all of them by default."""
     if size is None:
         size = buffer.end - buffer.begin
     if not size:
@@ -130,7 +133,7 @@ def free(*buffers: Pointer) -> None:
 
 
 def clear(pointer: Pointer) -> None:
-    """All zeros. Whatever it pointed to has been freed."""
+    """Zero the C struct at `pointer`. The caller must already have freed any memory that it owns."""
     memory = ffi.buffer(pointer)
     memory[:] = bytes(len(memory))
 
@@ -139,11 +142,12 @@ def close_wire(wire: Pointer) -> None:
     lib.wire_end(ffi.addressof(wire))
     wire.tls = ffi.NULL
     if wire.socket >= 0:
-        lib.close(wire.socket)  # epoll forgets it by that
+        lib.close(wire.socket)  # also removes it from epoll
 
 
 def begin_encryption(encryptor: Pointer, key: bytes) -> bool:
-    """With this key from now on, or with an empty one not at all. False: there is no cipher."""
+    """Set the encryptor's key, or disable encryption if `key` is empty. Returns False if the cipher is
+    unavailable."""
     openssl = lib.openssl
     if encryptor.cipher:
         openssl.EVP_CIPHER_CTX_free(encryptor.cipher)
@@ -160,10 +164,11 @@ def begin_encryption(encryptor: Pointer, key: bytes) -> bool:
 
 
 class Guarded:
-    """A `DataThread`, whether or not the thread runs."""
+    """The owner of a C `DataThread` struct and its lock, whether or not the thread is running."""
 
     def __init__(self) -> None:
-        # A second Python thread must wait here: in C it would keep the interpreter's lock from the first.
+        # A second Python thread must wait on this lock. Waiting in C, it would hold the GIL and block the
+        # first.
         self._caller = threading.RLock()
         self._thread = ffi.new("DataThread *")
         lib.thread_init(self._thread)

@@ -1,4 +1,4 @@
-"""The log's part of the core in C (log.h, disk.h) as methods. cluster/node/native_handoff.py calls them."""
+"""Python methods for the log part of the C core (log.h, disk.h), called by cluster/node/native_handoff.py."""
 
 import os
 from typing import Any
@@ -20,8 +20,8 @@ from azimuth.cluster.native.calls import (
 
 NO_OFFSET = (1 << 64) - 1
 LAST_US = (1 << 63) - 1
-# It waits for the disk. Called through a pointer, it lets go of the interpreter's lock.
-_disk_let_go = ffi.addressof(lib, "disk_let_go")
+# This function waits for the disk. Calling it through a pointer releases the GIL.
+_disk_release = ffi.addressof(lib, "disk_release")
 
 
 class HandoffLog(Guarded):
@@ -29,7 +29,7 @@ class HandoffLog(Guarded):
         super().__init__()
         self._log = ffi.addressof(self._thread, "log")
         self._disk = ffi.addressof(self._thread, "disk")
-        self._written = 0, 0  # batches, and the time they took, as of the last `fetch_log`
+        self._written = 0, 0  # the batch count and write time at the last `fetch_log`
         self._end_handoff()
 
     def _end_handoff(self) -> None:
@@ -42,26 +42,27 @@ class HandoffLog(Guarded):
         self._thread.tap, self._thread.wanted = -1, NO_OFFSET
 
     def use_key(self, key: bytes, seed: int) -> bool:
-        """Before `hand_off_log`, with an empty key for a plain log. False: there is no cipher."""
-        self._disk.seed = seed  # it has nothing to write now
+        """Set the WAL encryption key, or an empty one for no encryption. Call this before `hand_off_log`.
+        Returns False if the cipher is unavailable."""
+        self._disk.seed = seed  # safe: the disk thread is idle
         return begin_encryption(self._disk.encryptor, key)
 
     @locked
     def hand_off_log(self, *terms: Any) -> None:
         log, disk = ffi.new("Log *"), self._disk
         log.leads, log.term, log.last, log.committed, log.round = terms[:5]
-        log.heard_us, log.heartbeat_us, log.lease_us = terms[5:8]
+        log.received_us, log.heartbeat_us, log.lease_us = terms[5:8]
         log.seed, log.position, zeroed, log.segment_end, file = terms[8:13]
         peers, tap, log.proposed, log.crc, log.major_minor, effects, boundary = terms[13:]
         for number, (socket, tls, *numbers) in enumerate(peers):
             peer = log.peers[number]
             peer.wire = as_wire(socket, tls)
             self._peer_tls.append(tls)
-            peer.stream, peer.session, peer.frames_said, peer.frames_heard = numbers[:4]
+            peer.stream, peer.session, peer.frames_sent, peer.frames_received = numbers[:4]
             peer.call_window, peer.connection_window, peer.match, peer.round, peer.sent_us = numbers[4:]
-        log.runs, log.has_room, log.peers_count = True, bool(disk.encryptor.cipher), len(peers)
+        log.runs, log.encrypts, log.peers_count = True, bool(disk.encryptor.cipher), len(peers)
         log.stable = log.writing_last = log.last
-        log.fetched = log.told = log.counted = log.committed
+        log.fetched = log.sent_commit = log.counted = log.committed
         log.committed_offset, log.first_round = log.proposed, log.round + 1
         if log.leads:
             lib.log_count_answers(log)
@@ -73,38 +74,46 @@ class HandoffLog(Guarded):
 
     @locked
     def fetch_log(self, is_over: bool, now_us: int) -> tuple[Any, ...]:
-        """What has become durable since the last time. `is_over`: all the rest, too, and then the log is
-        Python's."""
+        """Return the log's progress and the records that became durable since the last call. With `is_over`,
+        also return all unfinished state and end the handoff."""
         log, others = self._log, b""
         if is_over:
-            lib.log_end(log, now_us)  # first: its heartbeat goes back with what is unsent
+            lib.log_end(log, now_us)  # first, so that its heartbeat is returned with the unsent bytes
             unwritten = lib.log_unwritten(log)
             others = ffi.unpack(unwritten.data, unwritten.size)
         before, self._written = self._written, (self._disk.batches, self._disk.write_us)
         written = self._written[0] - before[0], self._written[1] - before[1]
         tapped = log.proposed + size_of(log.effects)
-        told = (
+        report = (
             "a large entry" if log.is_stuck else ffi.string(log.stops).decode() if log.stops else None,
-            *(log.committed, log.round, log.heard_us, log.quiet_us if log.heard_us < log.turned_us else 0),
+            *(
+                log.committed,
+                log.round,
+                log.received_us,
+                log.quiet_us if log.received_us < log.turned_us else 0,
+            ),
             *(log.position, take(log.records, log.durable), others),
             take(log.effects) if is_over else b"",
             *(tapped, log.boundaries[log.boundaries_count - 1] if log.boundaries_count else 0, log.crc),
-            *(take(log.passed), log.bytes_said, log.bytes_heard, *written),
-            [_tell_peer(peer, is_over) for peer in log.peers[0 : log.peers_count]],
+            *(take(log.passed), log.bytes_sent, log.bytes_received, *written),
+            [_peer_state(peer, is_over) for peer in log.peers[0 : log.peers_count]],
         )
         log.position += log.durable
         log.writing -= log.durable
-        log.durable = log.bytes_said = log.bytes_heard = 0
+        log.durable = log.bytes_sent = log.bytes_received = 0
         log.fetched, log.fetched_us = min(log.committed, log.stable), now_us
         if log.committed_offset >= self._thread.wanted:
             self._thread.wanted = NO_OFFSET
         if is_over:
             self._end_handoff()
-        return told
+        return report
 
     def log_calls(self) -> bool:
-        """Without the lock: after a no, Python is woken again. Commits that would wake it later count
-        now, since it may be awake for a client who reads from this replica."""
+        """Return whether Python should call `fetch_log`.
+
+        Takes no lock, because Python is woken again after a stale False. New commits count immediately and
+        not only after FEED_US, since Python may be awake for a client that reads from this replica.
+        """
         return bool(lib.thread_log_calls(self._thread, LAST_US))
 
     def log_lease(self) -> int:
@@ -112,55 +121,68 @@ class HandoffLog(Guarded):
 
     @locked
     def is_clean(self, key: bytes, offset: int) -> bool:
-        """As in shard/uncommitted.py, of the effects that the core reads in its place."""
+        """Return whether the effects up to `offset` have arrived and `key` has no uncommitted change (see
+        shard/uncommitted.py)."""
         known = self._uncommitted
         return bool(offset <= known.tapped and lib.uncommitted_is_clean(known, lib.key_hash(*as_slice(key))))
 
     @locked
     def say_to_peer(self, peer: int, message: bytes) -> None:
         if 0 <= peer < self._log.peers_count:
-            lib.log_say(self._log, self._log.peers + peer, as_slice(message))
+            lib.log_send(self._log, self._log.peers + peer, as_slice(message))
         lib.thread_wake(self._thread)
 
     def hear_for_log(self, peer: int, data: bytes, now_us: int) -> None:
-        """From a peer, or with -1 from the engine."""
+        """Pass bytes to the log when there is no data thread: from peer number `peer`, or the engine's
+        effects if that is -1."""
         log = self._log
         if 0 <= peer < log.peers_count:
             append(log.peers[peer].input, data)
-            lib.log_hear(log, log.peers + peer, now_us)
+            lib.log_receive(log, log.peers + peer, now_us)
         elif log.leads:
             append(log.effects, data)
             lib.front_effects(self._front, *as_slice(data))
 
     def turn_log(self, written: bool, now_us: int) -> tuple[int, bytes, list[bytes], int]:
-        """Where to write, what, bytes for each peer, and when the next turn is due. `written`: the last batch
-        is durable."""
+        """Run one turn of the log without the data thread. `written` reports that the last batch is durable.
+
+        Returns the file position and bytes of the next batch, the bytes for each peer, and when the next turn
+        is due.
+        """
         log, batch, position = self._log, ffi.new("Slice *"), ffi.new("uint64_t *")
         if written:
             lib.log_written(log)
         lib.thread_turn_log(self._thread, now_us)
         writes = not log.stops and lib.log_write(log, batch, position)
-        said = [take(peer.out) for peer in log.peers[0 : log.peers_count]]
-        return position[0], ffi.unpack(batch.data, batch.size) if writes else b"", said, lib.log_due_us(log)
+        outgoing = [take(peer.out) for peer in log.peers[0 : log.peers_count]]
+        return (
+            position[0],
+            ffi.unpack(batch.data, batch.size) if writes else b"",
+            outgoing,
+            lib.log_due_us(log),
+        )
 
     def held_bytes(self) -> int:
-        """Of replies and effects, which may be copied in one piece. Without the lock, as `waiting_bytes`."""
-        return size_of(self._front.heard) + size_of(self._log.effects)
+        """Return the size of the buffered replies and effects, which may have to be copied at once. Takes no
+        lock."""
+        return size_of(self._front.received) + size_of(self._log.effects)
 
     @locked
     def note_boundary(self, boundary: int) -> None:
-        """Commands end there, and Python wants to hear when that is committed."""
+        """Record a command boundary in the effect stream, and ask to be woken when it is committed."""
         lib.log_boundary(self._log, boundary)
         self._thread.wanted = boundary
         lib.thread_wake(self._thread)
 
     def let_disk_go(self) -> int:
-        if error := _disk_let_go(self._disk):
+        """Wait until the disk thread is idle, and return the offset up to which the segment is zero-filled.
+        Raises OSError if a write failed."""
+        if error := _disk_release(self._disk):
             raise OSError(error, os.strerror(error))
         return int(self._disk.zeroed)
 
 
-def _tell_peer(peer: Pointer, is_over: bool) -> tuple[int | bytes, ...]:
-    stream = peer.frames_said, peer.frames_heard, peer.call_window, peer.connection_window, peer.taken
+def _peer_state(peer: Pointer, is_over: bool) -> tuple[int | bytes, ...]:
+    stream = peer.frames_sent, peer.frames_received, peer.call_window, peer.connection_window, peer.taken
     rest = (take(peer.input), take(peer.out)) if is_over else (b"", b"")
     return peer.match, peer.round, peer.sent_us, *stream, *rest

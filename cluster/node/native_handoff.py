@@ -109,8 +109,8 @@ class _Told(NamedTuple):
     boundary: int
     crc: int
     passed: bytes  # messages for us: which peer, size, message
-    bytes_said: int
-    bytes_heard: int
+    bytes_sent: int
+    bytes_received: int
     batches: int  # written to the disk
     write_us: int
     peers: list[tuple[int, int, int, int, int, int, int, int, bytes, bytes]]
@@ -263,7 +263,7 @@ class LogHandoff:
     def _merge_progress(self, handed_off: _Handoff, *, is_over: bool) -> _Told:
         """Bring Raft, and the log's readers, up to date."""
         told = _Told(*self._core.fetch_log(is_over, self._now_us()))
-        self._links.count(told.bytes_said, told.bytes_heard)
+        self._links.count(told.bytes_sent, told.bytes_received)
         peers = {
             peer: native_handoff.PeerProgress(Index(one[0]), one[1], one[2])
             for peer, one in zip(handed_off.links, told.peers, strict=True)

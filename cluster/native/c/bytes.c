@@ -2,11 +2,11 @@
 
 enum { SMALLEST_CAPACITY = 512, LARGEST_CAPACITY_KEPT = 1 << 20, DIGITS_MAX = 9 };
 
-char *buffer_room(Buffer *buffer, size_t size) {
+char *buffer_reserve(Buffer *buffer, size_t size) {
     size_t held = buffer_size(buffer), capacity = buffer->capacity;
     if (buffer->data != NULL && capacity - buffer->end >= size)
         return buffer->data + buffer->end;
-    /* Move down only when at least half is free, or it grows: so each byte is moved a bounded number of times. */
+    /* Grow if more than half is in use, otherwise only compact. So each byte is moved a bounded number of times. */
     capacity = held > capacity / 2 ? capacity * 2 : capacity;
     while (capacity < SMALLEST_CAPACITY || capacity - held < size)
         capacity = capacity < SMALLEST_CAPACITY ? SMALLEST_CAPACITY : capacity * 2;
@@ -15,7 +15,7 @@ char *buffer_room(Buffer *buffer, size_t size) {
     buffer->begin = 0;
     buffer->end = held;
     if (capacity > buffer->capacity) {
-        char *data = realloc(buffer->data, capacity); /* a large one is moved without being copied */
+        char *data = realloc(buffer->data, capacity); /* remaps a large block without copying */
         if (data == NULL) {
             buffer->failed = true;
             return NULL;
@@ -27,12 +27,12 @@ char *buffer_room(Buffer *buffer, size_t size) {
 }
 
 bool buffer_append(Buffer *buffer, const void *data, size_t size) {
-    char *room = size > 0 ? buffer_room(buffer, size) : NULL;
-    if (room != NULL) {
-        memcpy(room, data, size);
+    char *space = size > 0 ? buffer_reserve(buffer, size) : NULL;
+    if (space != NULL) {
+        memcpy(space, data, size);
         buffer->end += size;
     }
-    return room != NULL || size == 0;
+    return space != NULL || size == 0;
 }
 
 void buffer_take(Buffer *buffer, size_t size) {
@@ -55,7 +55,7 @@ void buffer_free(Buffer *buffer) {
 
 enum { NO_NUMBER = -1, HALF_A_NUMBER = -2 };
 
-/* A length as clients write it: `kind`, digits without a leading zero, CRLF. Moves `*line` to the next line. */
+/* Parse a length line: `kind`, digits without a leading zero, CRLF. Advances `*line` to the next line. */
 static inline long read_length(char kind, const char **line, const char *end) {
     if (*line == end || **line != kind)
         return *line == end ? HALF_A_NUMBER : NO_NUMBER;
@@ -92,7 +92,7 @@ long command_length(const char *data, size_t size, Slice *args, int args_max, in
     return at - data;
 }
 
-/* The signed length in an engine's header line, which ends at `line`. */
+/* Parse the signed length in a reply's header line, which ends at `line`. */
 static long header_length(const char *data, const char *line) {
     bool negative = data < line && *data == '-';
     long value = 0;
@@ -131,7 +131,8 @@ long reply_length(ReplyScan *scan, const char *data, size_t size) {
 
 /* -- slots ----------------------------------------------------------------------------------------------- */
 
-/* CRC16/XMODEM of one byte more. Its polynomial, x^16 + x^12 + x^5 + 1, has so few terms that it needs no table. */
+/* Extend a CRC16/XMODEM by one byte. The polynomial, x^16 + x^12 + x^5 + 1, has so few terms that no table is
+   needed. */
 static uint16_t crc16(uint16_t crc, uint8_t byte) {
     unsigned quotient = crc >> 8 ^ byte;
     quotient ^= quotient >> 4;

@@ -2,7 +2,7 @@
 
 static char lower(char letter) { return letter >= 'A' && letter <= 'Z' ? (char)(letter + 32) : letter; }
 
-/* Where the search for a name begins (FNV-1a). */
+/* Return the bucket at which the search for `name` starts (FNV-1a). */
 static uint32_t first_place(const char *name, size_t size) {
     uint32_t hash = 2166136261u;
     for (size_t i = 0; i < size; i++)

@@ -2,13 +2,13 @@
 
 #include "system.h"
 
-/* As in wal/writer.py: a sync of blocks that were never written costs twice as much. The next sync waits for the
-   zeros as well, so steps are short. While batches are large there are none: writing all twice
-   costs more than it saves. */
+/* Zero-fill the segment ahead of the writes, as wal/writer.py does: syncing blocks that were never written costs
+   twice as much. The next sync also waits for the zeros, so the steps are small. Zero-filling is skipped while
+   batches are large, because writing everything twice would cost more than it saves. */
 enum { PAGE_BYTES = 4096, ZERO_STEP_BYTES = 128 << 10, LARGE_BATCH_BYTES = 16 << 10 };
-static char ZEROS[ZERO_STEP_BYTES]; /* not const: then they would take as much of the program's file */
+static char ZEROS[ZERO_STEP_BYTES]; /* not const, which would store the zeros in the binary */
 
-/* Returns an errno, or 0. */
+/* Write all of `data`. Returns an errno, or 0. */
 static int write_whole(int file, const char *data, size_t size, uint64_t position, bool syncs) {
     for (size_t done = 0; done < size;) {
         ssize_t written = write_at(file, data + done, size - done, position + done, syncs);
@@ -20,7 +20,7 @@ static int write_whole(int file, const char *data, size_t size, uint64_t positio
 }
 
 static int write_batch(Disk *disk) {
-    char *batch = buffer_start(&disk->batch); /* a copy: the log keeps it plain */
+    char *batch = buffer_start(&disk->batch); /* a copy: the log keeps the unencrypted records */
     size_t size = buffer_size(&disk->batch);
     if (disk->batch.failed)
         return ENOMEM;
@@ -29,7 +29,7 @@ static int write_batch(Disk *disk) {
     return write_whole(disk->file, batch, size, disk->position, true);
 }
 
-/* Without a sync: what was never written reads as zeros, too. */
+/* Zero-fill the next part of the segment. No sync is needed, because unwritten blocks also read as zeros. */
 static void zero_ahead(Disk *disk, uint64_t position) {
     uint64_t begin = disk->zeroed;
     if (disk->usual_bytes < LARGE_BATCH_BYTES && begin < disk->segment_end && begin < position + ZERO_STEP_BYTES) {
@@ -52,7 +52,7 @@ static void work(Disk *disk) {
     disk->batches++;
     disk->write_us += (uint64_t)(now_us() - begin_us);
     become(disk, BATCH_IS_WRITTEN);
-    signal_event(disk->tells);
+    signal_event(disk->signals_done);
     if (state_of(disk) != BATCH_IS_DUE)
         zero_ahead(disk, position);
 }
@@ -89,10 +89,10 @@ bool disk_is_written(Disk *disk) {
     return is_written;
 }
 
-int disk_let_go(Disk *disk) {
+int disk_release(Disk *disk) {
     pthread_mutex_lock(&disk->working);
-    disk->segment_end = 0; /* no more zeros */
-    work(disk);            /* if the thread has not come to it */
+    disk->segment_end = 0; /* stops zero-filling */
+    work(disk);            /* in case the thread has not started the due batch */
     become(disk, NO_BATCH);
     pthread_mutex_unlock(&disk->working);
     return disk->error;

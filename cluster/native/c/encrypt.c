@@ -9,7 +9,7 @@ static bool encrypt_record(void *cipher, const uint8_t *salt, char *record, size
     uint8_t *text = (uint8_t *)record + RECORD_HEAD_BYTES + ENCRYPTION_SALT_BYTES, nonce[NONCE_BYTES], context[CONTEXT_BYTES];
     int text_size = (int)(size - ENCRYPTION_OVERHEAD_BYTES), done;
     memcpy(text - ENCRYPTION_SALT_BYTES, salt, ENCRYPTION_SALT_BYTES);
-    memcpy(nonce, record + 16, 4); /* its position */
+    memcpy(nonce, record + 16, 4); /* the record's position */
     memcpy(nonce + 4, salt, ENCRYPTION_SALT_BYTES);
     memcpy(context, record + 12, 4);      /* kind */
     memcpy(context + 4, record + 20, 20); /* batch, index, term */
@@ -21,14 +21,14 @@ static bool encrypt_record(void *cipher, const uint8_t *salt, char *record, size
 }
 
 bool encrypt_batch(Encryptor *encryptor, char *records, size_t size, uint32_t seed) {
-    bool is_well = true;
+    bool ok = true;
     encryptor->salt++;
-    for (size_t at = 0; is_well && at < size;) {
+    for (size_t at = 0; ok && at < size;) {
         char *record = records + at;
         size_t payload = (size_t)read_number(record + 8, 4);
-        is_well = payload >= ENCRYPTION_OVERHEAD_BYTES && encrypt_record(encryptor->cipher, (const uint8_t *)&encryptor->salt, record, payload);
+        ok = payload >= ENCRYPTION_OVERHEAD_BYTES && encrypt_record(encryptor->cipher, (const uint8_t *)&encryptor->salt, record, payload);
         write_number(record + 4, 4, crc32c(seed, record + 8, RECORD_HEAD_BYTES - 8 + payload));
         at += RECORD_HEAD_BYTES + payload + (-payload & 7);
     }
-    return is_well;
+    return ok;
 }

@@ -11,12 +11,12 @@ static Reply *reply_at(const Front *front, uint64_t number) {
     return (Reply *)buffer_start(&front->replies.queue) + (number - front->replies.left);
 }
 
-/* False: there is no memory, and the front is broken. */
+/* Queue a placeholder for a reply. Returns false and marks the front as broken if out of memory. */
 static bool expect_reply(Front *front, Reply reply) {
-    bool has_room = buffer_append(&front->replies.queue, &reply, sizeof reply);
-    front->replies.sent += has_room;
-    front->broken = front->broken || !has_room;
-    return has_room;
+    bool added = buffer_append(&front->replies.queue, &reply, sizeof reply);
+    front->replies.sent += added;
+    front->broken = front->broken || !added;
+    return added;
 }
 
 /* -- clients --------------------------------------------------------------------------------------------- */
@@ -28,8 +28,8 @@ Client *client_find(const Front *front, uint64_t id) {
 }
 
 void client_has_events(Front *front, Client *client) {
-    if (!client->has_news && !client->gone)
-        client->has_news = buffer_append(&front->with_events, &client->id, sizeof client->id);
+    if (!client->has_events && !client->gone)
+        client->has_events = buffer_append(&front->with_events, &client->id, sizeof client->id);
 }
 
 Client *client_next(const Front *front, Buffer *ids) {
@@ -42,18 +42,18 @@ Client *client_next(const Front *front, Buffer *ids) {
 Client *front_next_event(Front *front) {
     Client *client = client_next(front, &front->with_events);
     if (client != NULL)
-        client->has_news = false;
+        client->has_events = false;
     return client;
 }
 
 void client_hand_off(Front *front, Client *client) {
-    client->last_command = NULL; /* the next one is the session's */
+    client->last_command = NULL; /* the Python session runs the next command */
     client->holder = client->inflight == 0 ? HANDED_OFF : LEAVING;
     if (client->holder == HANDED_OFF)
         client_has_events(front, client);
 }
 
-/* A reply for a client, its next one in order. */
+/* Queue the client's next reply for sending. */
 static void answer(Front *front, Client *client, const char *data, size_t size) {
     client->inflight--;
     if (client->gone)
@@ -75,7 +75,8 @@ static void add_role(Front *front) {
     front->roles_gathered++;
 }
 
-/* The slot of all keys; -1 if there is none, or several, or we cannot tell. */
+/* Return the slot of the command's keys, or -1 if there are no keys, several slots, or too many arguments to check.
+   */
 static int slot_of(const CommandSpec *spec, const Slice *args, int count) {
     int last = spec->last_key < 0 ? count + spec->last_key : spec->last_key;
     int slot = -1;
@@ -90,7 +91,7 @@ static int slot_of(const CommandSpec *spec, const Slice *args, int count) {
     return slot;
 }
 
-/* What kind of command it is, if it is a common one that we may execute. */
+/* Return the command's spec if the native path may execute it now, otherwise NULL. */
 static const CommandSpec *common_command(const Front *front, const Slice *args, int count) {
     const CommandSpec *spec = table_find(&front->table, args[0].data, args[0].size);
     if (!front->serves || front->held || front->broken || spec == NULL || !(spec->flags & COMMAND_IS_COMMON))
@@ -100,14 +101,14 @@ static const CommandSpec *common_command(const Front *front, const Slice *args, 
     for (int place = 2; spec->flags & COMMAND_UNLESS_KEEPTTL && place < count && place < ARGS_SEEN; place++)
         if (args[place].size == 7 && strncasecmp(args[place].data, "keepttl", 7) == 0)
             return NULL;
-    if (buffer_size(&front->gathered) > GATHERED_BYTES_MAX || buffer_size(&front->heard) > GATHERED_BYTES_MAX)
+    if (buffer_size(&front->gathered) > GATHERED_BYTES_MAX || buffer_size(&front->received) > GATHERED_BYTES_MAX)
         return NULL;
     int slot = slot_of(spec, args, count);
     return slot >= 0 && front->slots[slot / 8] >> (slot % 8) & 1 ? spec : NULL;
 }
 
-/* All clients share a connection. The engine is told when the next command is another client's, so that it applies
-   that user's rules and answers in that client's version of RESP. */
+/* Queue the client's greeting if it differs from the last one. All clients share one engine connection, and the
+   greeting makes the engine apply this client's ACL user and RESP version. */
 static void greet(Front *front, const Client *client) {
     size_t size = buffer_size(&client->greeting);
     const char *greeting = buffer_start(&client->greeting);
@@ -125,10 +126,10 @@ static void execute(Front *front, Client *client, const CommandSpec *spec, const
         .client = client,
         .key = reads_alone ? key_hash(args[spec->first_key].data, args[spec->first_key].size) : 0,
         .writes = spec->flags & COMMAND_MAY_WRITE,
-        .said_size = command.size,
+        .command_size = command.size,
     };
     greet(front, client);
-    reply.said = buffer_size(&front->gathered);
+    reply.command_start = buffer_size(&front->gathered);
     if (!expect_reply(front, reply))
         return;
     if (reply.writes)
@@ -141,14 +142,14 @@ static void execute(Front *front, Client *client, const CommandSpec *spec, const
     front->commands_gathered++;
     front->bytes_gathered += command.size;
     if (front->commands_gathered >= BATCH_COMMANDS_MAX || front->bytes_gathered > BATCH_BYTES_MAX)
-        add_role(front); /* a boundary in the middle: an entry of the log can end only there */
+        add_role(front); /* adds a boundary, because a log entry can end only at one */
 }
 
 void front_take_commands(Front *front, Client *client) {
     Slice args[ARGS_SEEN];
     int count = 0;
     if (client->input.failed)
-        return; /* bytes are missing, so data could be taken for commands */
+        return; /* input was dropped, so data could be mistaken for commands */
     while (client->holder == HERE && client->inflight < INFLIGHT_MAX && !client->backpressured) {
         const char *data = buffer_start(&client->input);
         size_t size = buffer_size(&client->input);
@@ -180,9 +181,9 @@ bool front_flush(Front *front, Buffer *out, int64_t now_us) {
     front->batch_gathered = front->replies.sent;
     buffer_append(out, buffer_start(&front->gathered), buffer_size(&front->gathered));
     front->broken = front->broken || front->gathered.failed || out->failed;
-    Buffer said = front->gathered; /* kept without a copy: the next batch takes the place of the last one */
-    front->gathered = front->said;
-    front->said = said;
+    Buffer last_batch = front->gathered; /* kept without a copy: the next batch takes the place of the last one */
+    front->gathered = front->last_batch;
+    front->last_batch = last_batch;
     buffer_clear(&front->gathered);
     return true;
 }
@@ -196,10 +197,11 @@ void front_ask_role(Front *front) {
 /* -- replies --------------------------------------------------------------------------------------------- */
 
 static const char *text_of(const Front *front, const Reply *reply) {
-    return buffer_start(&front->heard) + (reply->position - front->heard_before);
+    return buffer_start(&front->received) + (reply->position - front->received_before);
 }
 
-/* What the engine says while a script keeps it busy: nothing was executed, so it shows nothing. */
+/* Return whether the reply is the BUSY error of a running script. The command was not executed, so it shows no data.
+   */
 static bool shows_nothing(const Front *front, const Reply *reply) {
     static const char BUSY[] = "-BUSY ", RUNS[] = " is busy running a ";
     const char *text = text_of(front, reply);
@@ -210,7 +212,7 @@ static bool shows_nothing(const Front *front, const Reply *reply) {
            memcmp(after, RUNS, sizeof RUNS - 1) == 0;
 }
 
-/* Clients' commands since the last ROLE. */
+/* Add the client commands since the previous ROLE to `slow`. */
 static void note_slow(Front *front) {
     const Replies *replies = &front->replies;
     uint64_t number = replies->stamped > front->batch ? replies->stamped : front->batch;
@@ -218,25 +220,26 @@ static void note_slow(Front *front) {
         const Reply *reply = reply_at(front, number);
         if (reply->client == NULL || reply->has_left)
             continue;
-        uint64_t head[] = {reply->client->id, reply->said_size};
+        uint64_t head[] = {reply->client->id, reply->command_size};
         buffer_append(&front->slow, head, sizeof head);
-        buffer_append(&front->slow, buffer_start(&front->said) + reply->said, reply->said_size);
+        buffer_append(&front->slow, buffer_start(&front->last_batch) + reply->command_start, reply->command_size);
     }
 }
 
-/* The answer to our ROLE, which is the newest reply. All before it were executed before that offset. */
+/* Handle the reply to ROLE, which is the newest reply. Its offset covers all earlier commands, so stamp their
+   replies. */
 static void on_role(Front *front, Reply *role, int64_t now_us) {
     Replies *replies = &front->replies;
     const char *text = text_of(front, role);
     size_t head = sizeof IS_PRIMARY - 1;
-    bool told = role->size > head && memcmp(text, IS_PRIMARY, head) == 0;
+    bool has_offset = role->size > head && memcmp(text, IS_PRIMARY, head) == 0;
     if (now_us - front->works_since_us >= front->slow_us)
         note_slow(front);
     front->works_since_us = now_us;
     front->roles_awaited--;
     role->has_left = true;
-    if (told) {
-        uint64_t offset = strtoull(text + head, NULL, 10); /* a whole reply: CRLF ends the digits */
+    if (has_offset) {
+        uint64_t offset = strtoull(text + head, NULL, 10); /* the reply is complete, so CRLF ends the digits */
         if (offset > front->boundary)
             front->boundary = offset;
     } else {
@@ -244,35 +247,36 @@ static void on_role(Front *front, Reply *role, int64_t now_us) {
     }
     while (replies->stamped < replies->answered) {
         Reply *reply = reply_at(front, replies->stamped);
-        if (!told && !reply->has_left && !shows_nothing(front, reply))
-            return; /* it waits for the next offset, and what came after it, too */
+        if (!has_offset && !reply->has_left && !shows_nothing(front, reply))
+            return; /* this reply and all later ones wait for the next offset */
         reply->offset = front->boundary;
         reply->answered_us = now_us;
         replies->stamped++;
     }
 }
 
-/* Refused, it would leave the next commands to another user. No user is ever taken from an engine (front/engine/users.py),
-   so that cannot be; if it is, nothing more is said here. */
+/* Handle the reply to a greeting. After a refusal the next commands would run as another user, so mark the
+   connection as broken. This should not happen, because users are never deleted from an engine
+   (front/engine/users.py). */
 static void on_greeted(Front *front, Reply *reply) {
     reply->has_left = true;
     front->broken = front->broken || *text_of(front, reply) == '-';
 }
 
-void front_heard(Front *front, int64_t now_us) {
+void front_on_replies(Front *front, int64_t now_us) {
     Replies *replies = &front->replies;
-    uint64_t end = front->heard_before + buffer_size(&front->heard);
-    uint64_t position = front->heard_before;
+    uint64_t end = front->received_before + buffer_size(&front->received);
+    uint64_t position = front->received_before;
     if (replies->answered > replies->left) {
         const Reply *last = reply_at(front, replies->answered - 1);
         position = last->position + last->size;
     }
     while (position < end) {
-        if (replies->answered == replies->sent) { /* a reply without a command: the order is lost */
+        if (replies->answered == replies->sent) { /* an unexpected reply: the order is lost */
             front->broken = true;
             return;
         }
-        const char *text = buffer_start(&front->heard) + (position - front->heard_before);
+        const char *text = buffer_start(&front->received) + (position - front->received_before);
         long length = reply_length(&front->scan, text, (size_t)(end - position));
         if (length == INCOMPLETE)
             return;
@@ -291,33 +295,34 @@ void front_effects(Front *front, const char *data, size_t size) {
     front->broken = !uncommitted_effects(&front->uncommitted, &front->table, data, size) || front->broken;
 }
 
-static void let_out(Front *front, Reply *reply) {
+static void release_reply(Front *front, Reply *reply) {
     reply->has_left = true;
     answer(front, reply->client, text_of(front, reply), reply->size);
 }
 
-/* The first reply in `heard`, if it is huge: its client gets that buffer, since copying it would take longer than
-   others can wait. */
+/* If the first reply in `received` is huge, move that buffer to the client and return true. Copying it would delay
+   other clients for too long. */
 static bool hand_over(Front *front, Reply *reply) {
-    Buffer *heard = &front->heard, *out = &reply->client->out, rest = {0};
+    Buffer *received = &front->received, *out = &reply->client->out, rest = {0};
     if (reply->size < HUGE_BYTES || reply->client->gone || buffer_size(out) > 0)
         return false;
-    if (!buffer_append(&rest, buffer_start(heard) + reply->size, buffer_size(heard) - reply->size))
+    if (!buffer_append(&rest, buffer_start(received) + reply->size, buffer_size(received) - reply->size))
         return false;
     buffer_free(out);
-    *out = *heard;
+    *out = *received;
     out->end = out->begin + reply->size;
-    *heard = rest;
+    *received = rest;
     answer(front, reply->client, "", 0);
     return true;
 }
 
-/* Replies leave in the order in which they came … */
+/* Release replies in order, while their offset is committed and leadership is proven by the lease or by ReadIndex.
+   */
 static void release_in_order(Front *front, bool leased, int64_t now_us) {
     Replies *replies = &front->replies;
     while (replies->left < replies->stamped) {
         Reply *reply = reply_at(front, replies->left);
-        size_t kept = reply->size; /* in `heard` */
+        size_t kept = reply->size; /* bytes still in `received` */
         if (!reply->has_left) {
             if (reply->offset > front->uncommitted.committed || !(leased || replies->left < front->proven))
                 return;
@@ -328,27 +333,27 @@ static void release_in_order(Front *front, bool leased, int64_t now_us) {
             if (hand_over(front, reply))
                 kept = 0;
             else
-                let_out(front, reply);
+                release_reply(front, reply);
         }
-        front->heard_before += reply->size;
-        buffer_take(&front->heard, kept);
+        front->received_before += reply->size;
+        buffer_take(&front->received, kept);
         buffer_take(&replies->queue, sizeof *reply);
         replies->left++;
     }
 }
 
-/* … except for a read of one key without uncommitted changes. Each is looked at once, as soon as all effects
-   before it are known. */
+/* Release single-key reads out of order if the key has no uncommitted change and the lease is valid. Each reply is
+   checked once, as soon as all effects before it have arrived. */
 static void release_reads(Front *front, bool leased) {
     Replies *replies = &front->replies;
-    if (replies->looked_at < replies->left)
-        replies->looked_at = replies->left;
-    for (; replies->looked_at < replies->stamped; replies->looked_at++) {
-        Reply *reply = reply_at(front, replies->looked_at);
+    if (replies->checked < replies->left)
+        replies->checked = replies->left;
+    for (; replies->checked < replies->stamped; replies->checked++) {
+        Reply *reply = reply_at(front, replies->checked);
         if (reply->offset > front->uncommitted.tapped)
             return;
         if (!reply->has_left && reply->key != 0 && leased && uncommitted_is_clean(&front->uncommitted, reply->key))
-            let_out(front, reply);
+            release_reply(front, reply);
     }
 }
 
@@ -363,8 +368,8 @@ void front_lose_replies(Front *front, const Client *only, Slice in_doubt, Slice 
         Reply *reply = reply_at(front, number);
         if (reply->has_left || reply->client == NULL || (only != NULL && reply->client != only))
             continue;
-        Slice said = reply->writes ? in_doubt : try_again;
+        Slice error = reply->writes ? in_doubt : try_again;
         reply->has_left = true;
-        answer(front, reply->client, said.data, said.size);
+        answer(front, reply->client, error.data, error.size);
     }
 }

@@ -3,14 +3,14 @@
 #include "encrypt.h"
 
 enum { DATA = 0, WINDOW_UPDATE = 8, CREDIT_BYTES = 8 << 20, EFFECTS_HEAD_BYTES = 16, EFFECTS_FORMAT = 1,
-       RECORD_BYTES_MAX = RECORD_HEAD_BYTES + EFFECTS_HEAD_BYTES + ENCRYPTION_OVERHEAD_BYTES + 8 /* besides its effects */ };
+       RECORD_BYTES_MAX = RECORD_HEAD_BYTES + EFFECTS_HEAD_BYTES + ENCRYPTION_OVERHEAD_BYTES + 8 /* without effects */ };
 
 static const char NO_MEMORY[] = "no memory";
 
 static int64_t least(int64_t one, int64_t other) { return one < other ? one : other; }
 static int64_t quiet_step_us(const Log *log) { return log->heartbeat_us * 5 / 4; }
 
-/* -- saying it ------------------------------------------------------------------------------------------------ */
+/* -- sending ------------------------------------------------------------------------------------------------- */
 
 static void put_big_endian(char *data, int size, uint64_t value) {
     while (size-- > 0) {
@@ -33,19 +33,20 @@ static void put_frame_head(char *head, size_t size, int kind, uint32_t stream) {
     put_big_endian(head + 5, 4, stream);
 }
 
-/* One message in one frame. A peer that has no room for it is Python's. */
-static void say(Log *log, Peer *peer, Head *head, Slice payload) {
+/* Queue one message in one frame. If the peer's flow control window is too small, stop and leave the log to Python.
+   */
+static void send_message(Log *log, Peer *peer, Head *head, Slice payload) {
     char heads[FRAME_HEAD_BYTES + PREFIX_BYTES];
     if (peer->wire.socket < 0)
         return;
-    write_frame(head, peer->session, peer->frames_said + 1);
+    write_frame(head, peer->session, peer->frames_sent + 1);
     size_t written = sizeof head->bytes - head->at, size = PREFIX_BYTES + written + payload.size;
     if ((int64_t)size > peer->call_window || (int64_t)size > peer->connection_window) {
-        log->stops = "a peer has no room";
+        log->stops = "a peer's flow control window is full";
         return;
     }
-    peer->frames_said++;
-    log->bytes_said += size;
+    peer->frames_sent++;
+    log->bytes_sent += size;
     peer->call_window -= (int64_t)size;
     peer->connection_window -= (int64_t)size;
     put_frame_head(heads, size, DATA, peer->stream);
@@ -58,11 +59,12 @@ static void say(Log *log, Peer *peer, Head *head, Slice payload) {
         log->stops = NO_MEMORY;
 }
 
-void log_say(Log *log, Peer *peer, Slice message) {
+void log_send(Log *log, Peer *peer, Slice message) {
     Head head = {.at = sizeof head.bytes, .behind = message.size};
-    say(log, peer, &head, message);
+    send_message(log, peer, &head, message);
 }
 
+/* Return flow control credit to the peer once enough has accumulated. */
 static void give_credit(Peer *peer) {
     char update[FRAME_HEAD_BYTES + 4];
     if (peer->taken < CREDIT_BYTES)
@@ -75,12 +77,12 @@ static void give_credit(Peer *peer) {
     peer->taken = 0;
 }
 
-/* -- what is durable, and where --------------------------------------------------------------------------------- */
+/* -- WAL records --------------------------------------------------------------------------------------------- */
 
 static uint64_t end_of_records(const Log *log) { return log->position + buffer_size(&log->records); }
 
 static void record(Log *log, const Entry *entry) {
-    add_record(&log->records, end_of_records(log), entry, log->has_room);
+    add_record(&log->records, end_of_records(log), entry, log->encrypts);
     log->last = entry->index;
     if (log->records.failed)
         log->stops = NO_MEMORY;
@@ -107,7 +109,7 @@ bool log_write(Log *log, Slice *batch, uint64_t *position) {
 
 /* -- leader --------------------------------------------------------------------------------------------------- */
 
-/* What a majority has reached. */
+/* Return the largest value that a majority has reached. Sorts `reached`. */
 static int64_t majority(int64_t *reached, int count) {
     for (int i = 1; i < count; i++)
         for (int j = i; j > 0 && reached[j - 1] > reached[j]; j--) {
@@ -125,7 +127,8 @@ void log_count_answers(Log *log) {
         sent_us[i + 1] = log->peers[i].sent_us;
     }
     log->lease_until_us = majority(sent_us, log->peers_count + 1) + log->lease_us;
-    /* Not beyond our own disk: Python could not follow. If that stays behind it takes the log back. */
+    /* Never commit beyond the local disk, because Python could not merge that. If the disk stays behind, Python
+       reclaims the log. */
     uint64_t index = (uint64_t)least(majority(durable, log->peers_count + 1), (int64_t)log->stable);
     if (index <= log->committed)
         return;
@@ -141,8 +144,8 @@ void log_count_answers(Log *log) {
     log->usual_bytes = tapped - before > log->usual_bytes * 7 / 8 ? tapped - before : log->usual_bytes * 7 / 8;
 }
 
-/* False: it is not what a follower of a stable term says. */
-static bool hear_answer(Log *log, Peer *peer, const AppendResponse *response) {
+/* Handle a follower's response. Returns false unless it is a valid success in the current term. */
+static bool on_response(Log *log, Peer *peer, const AppendResponse *response) {
     if (response->term != log->term || !response->success || response->match_index > log->last ||
         (response->match_index > peer->match && response->match_term != log->term))
         return false;
@@ -163,9 +166,10 @@ void log_boundary(Log *log, uint64_t offset) {
         log->boundaries[log->boundaries_count < BOUNDARIES_MAX ? log->boundaries_count++ : BOUNDARIES_MAX - 1] = offset;
 }
 
-/* Is this the first part of a usual entry, its rest about to come? An entry also waits for the writes that the engine
-   has when it is due: they are a moment away, and would otherwise wait for a whole round of syncs. */
-static bool holds(Log *log, uint64_t gathered, int64_t now_us) {
+/* Return whether to delay the next entry. It waits while it is much smaller than recent entries, since more writes
+   are probably about to arrive. It then waits for the writes that the engine is executing, which would otherwise
+   wait for a whole further round of syncs. */
+static bool should_delay(Log *log, uint64_t gathered, int64_t now_us) {
     if (log->holds_until_us == 0) {
         log->holds_until_us = now_us + HOLD_US;
         log->awaited = 0;
@@ -179,19 +183,20 @@ static bool holds(Log *log, uint64_t gathered, int64_t now_us) {
     return log->executed < log->awaited && now_us < log->holds_until_us;
 }
 
-/* `entry`: NULL for a heartbeat. */
-static void tell_followers(Log *log, AppendEntries append, const Entry *entry, int64_t now_us) {
+/* Send AppendEntries to every follower. `entry` is NULL for a heartbeat. */
+static void send_to_followers(Log *log, AppendEntries append, const Entry *entry, int64_t now_us) {
     for (int i = 0; i < log->peers_count; i++) {
         Head message;
         append.round = ++log->round;
         log->sent_us[log->round % ROUNDS_KEPT] = now_us;
         write_append(&message, &append, entry);
-        say(log, &log->peers[i], &message, entry == NULL ? (Slice){"", 0} : entry->payload);
+        send_message(log, &log->peers[i], &message, entry == NULL ? (Slice){"", 0} : entry->payload);
     }
-    log->said_us = now_us;
-    log->told = log->committed;
+    log->last_sent_us = now_us;
+    log->sent_commit = log->committed;
 }
 
+/* Turn the effects up to offset `end` into an entry, record it and send it to the followers. */
 static void propose(Log *log, uint64_t end, int64_t now_us) {
     size_t size = (size_t)(end - log->proposed);
     char *payload = malloc(EFFECTS_HEAD_BYTES + size);
@@ -211,22 +216,23 @@ static void propose(Log *log, uint64_t end, int64_t now_us) {
     buffer_take(&log->effects, size);
     log->proposed = end;
     log->inflight[log->inflight_count++] = (Proposal){entry.index, end};
-    tell_followers(log, append, &entry, now_us);
+    send_to_followers(log, append, &entry, now_us);
     free(payload);
 }
 
-static void cut(Log *log, int64_t now_us) {
+/* Batch the received effects into entries that end at command boundaries, and propose them. */
+static void batch_effects(Log *log, int64_t now_us) {
     uint64_t tapped = log->proposed + buffer_size(&log->effects);
     while (!log->stops && !log->is_stuck && log->inflight_count < INFLIGHT_MAX_ENTRIES) {
         int whole = 0, fits = 0;
         while (whole < log->boundaries_count && log->boundaries[whole] <= tapped)
             if (log->boundaries[whole++] - log->proposed <= ENTRY_BYTES_MAX)
                 fits = whole;
-        /* Early, so that Python gets a large effect in pieces, and not all of it in one long turn. */
+        /* Give up early, so that Python receives a large effect in pieces and not in one long turn. */
         log->is_stuck = fits == 0 && buffer_size(&log->effects) > 2 * ENTRY_BYTES_MAX;
         uint64_t gathered = whole > 0 ? log->boundaries[whole - 1] - log->proposed : 0;
         bool is_large = gathered >= GATHER_BYTES, waits = gathered == 0 || (log->inflight_count > 0 && !is_large);
-        if (!waits && !is_large && holds(log, gathered, now_us))
+        if (!waits && !is_large && should_delay(log, gathered, now_us))
             return;
         log->holds_until_us = 0;
         if (waits)
@@ -247,10 +253,11 @@ static void cut(Log *log, int64_t now_us) {
 static void acknowledge(Log *log) {
     Head message;
     write_response(&message, &(AppendResponse){log->term, true, log->stable, log->term, log->round});
-    say(log, &log->peers[0], &message, (Slice){"", 0});
+    send_message(log, &log->peers[0], &message, (Slice){"", 0});
 }
 
-/* Only what continues our log in its last term. */
+/* Handle AppendEntries. Returns false, changing nothing, unless it continues the log in the current term with
+   effects that fit into the segment. */
 static bool follow(Log *log, const AppendEntries *append, int64_t now_us) {
     Slice fields = append->fields;
     Entry entry;
@@ -266,7 +273,7 @@ static bool follow(Log *log, const AppendEntries *append, int64_t now_us) {
         return false;
     for (fields = append->fields; next_entry(&fields, &entry);)
         record(log, &entry);
-    log->heard_us = now_us;
+    log->received_us = now_us;
     log->round = append->round;
     uint64_t committed = append->commit_index < last ? append->commit_index : last;
     log->committed = committed > log->committed ? committed : log->committed;
@@ -275,11 +282,12 @@ static bool follow(Log *log, const AppendEntries *append, int64_t now_us) {
     return true;
 }
 
-/* -- both ------------------------------------------------------------------------------------------------------ */
+/* -- leader and follower ------------------------------------------------------------------------------------- */
 
+/* Return when the next heartbeat is due. */
 static int64_t silent_until_us(const Log *log) {
-    bool has_news = log->told < log->committed && log->inflight_count == 0;
-    return log->said_us + (has_news ? NEWS_US : log->heartbeat_us);
+    bool has_new_commit = log->sent_commit < log->committed && log->inflight_count == 0;
+    return log->last_sent_us + (has_new_commit ? COMMIT_NOTICE_US : log->heartbeat_us);
 }
 
 bool log_needs_boundary(Log *log, int64_t now_us) {
@@ -302,27 +310,27 @@ int64_t log_due_us(const Log *log) {
         return log->stray_since_us > 0 ? least(stray_us, silent_us) : silent_us;
     if (log_has_commits(log))
         return log->fetched_us + FEED_US;
-    return least(log->turned_us + quiet_step_us(log), log->heard_us + SILENT_HEARTBEATS * log->heartbeat_us);
+    return least(log->turned_us + quiet_step_us(log), log->received_us + SILENT_HEARTBEATS * log->heartbeat_us);
 }
 
-static void say_heartbeat(Log *log, int64_t now_us) {
-    tell_followers(log, (AppendEntries){log->term, log->last, log->term, log->committed, 0, {0}}, NULL, now_us);
+static void send_heartbeat(Log *log, int64_t now_us) {
+    send_to_followers(log, (AppendEntries){log->term, log->last, log->term, log->committed, 0, {0}}, NULL, now_us);
 }
 
-/* Is there a new commit, and one of few? Followers hear of that at once, for its client may read from a replica next.
-   Many commits travel with the entries that follow them. */
-static bool is_rare(Log *log, int64_t now_us) {
+/* Return whether there is a new commit and commits are infrequent. Followers are then notified immediately, because
+   the client may read from a replica next. Frequent commits travel with the following entries. */
+static bool is_infrequent_commit(Log *log, int64_t now_us) {
     if (log->counted == log->committed)
         return false;
     log->counted = log->committed;
-    int64_t until_us = (log->busy_until_us > now_us ? log->busy_until_us : now_us) + NEWS_US;
+    int64_t until_us = (log->busy_until_us > now_us ? log->busy_until_us : now_us) + COMMIT_NOTICE_US;
     log->busy_until_us = least(until_us, now_us + BUSY_US);
     return until_us <= now_us + BUSY_US;
 }
 
 void log_end(Log *log, int64_t now_us) {
     if (log->leads && log->stops == NULL)
-        say_heartbeat(log, now_us);
+        send_heartbeat(log, now_us);
 }
 
 void log_turn(Log *log, int64_t now_us) {
@@ -331,18 +339,18 @@ void log_turn(Log *log, int64_t now_us) {
     if (now_us > log->disk_idle_us + SLOW_DISK_US)
         log->stops = "a slow disk";
     if (!log->leads) {
-        bool has_heard = log->heard_us >= log->turned_us;
-        int64_t step_us = now_us - (has_heard ? log->heard_us : log->turned_us);
-        log->quiet_us = (has_heard ? 0 : log->quiet_us) + least(step_us, quiet_step_us(log));
+        bool has_received = log->received_us >= log->turned_us;
+        int64_t step_us = now_us - (has_received ? log->received_us : log->turned_us);
+        log->quiet_us = (has_received ? 0 : log->quiet_us) + least(step_us, quiet_step_us(log));
         log->turned_us = now_us;
-        if (now_us > log->heard_us + SILENT_HEARTBEATS * log->heartbeat_us)
+        if (now_us > log->received_us + SILENT_HEARTBEATS * log->heartbeat_us)
             log->stops = "the leader is silent";
         return;
     }
-    cut(log, now_us);
-    bool has_news = is_rare(log, now_us) && log->told < log->committed;
-    if (log->stops == NULL && (has_news || now_us >= silent_until_us(log)))
-        say_heartbeat(log, now_us);
+    batch_effects(log, now_us);
+    bool has_new_commit = is_infrequent_commit(log, now_us) && log->sent_commit < log->committed;
+    if (log->stops == NULL && (has_new_commit || now_us >= silent_until_us(log)))
+        send_heartbeat(log, now_us);
     if (now_us > log->lease_until_us)
         log->stops = "no majority answers";
 }
@@ -364,45 +372,46 @@ static void pass_on(Log *log, const Peer *peer, Slice message) {
     buffer_append(&log->passed, message.data, message.size);
 }
 
-/* All messages of a frame. False: one is Python's, which hears the others a second time; that does no harm. */
-static bool hear_frame(Log *log, Peer *peer, Slice frame, int64_t now_us) {
+/* Handle all messages of a frame. Returns false if Python must handle one. Python then gets the whole frame, and the
+   duplicates are harmless. */
+static bool on_frame(Log *log, Peer *peer, Slice frame, int64_t now_us) {
     AppendEntries append;
     AppendResponse response;
     Slice other;
     int kind;
-    if (!read_frame(frame, peer->session, peer->frames_heard + 1))
+    if (!read_frame(frame, peer->session, peer->frames_received + 1))
         return false;
     while ((kind = next_message(&frame, &append, &response, &other)) != 0) {
         if (kind == OTHER_MESSAGE)
             pass_on(log, peer, other);
-        else if (log->leads ? kind != APPEND_RESPONSE || !hear_answer(log, peer, &response)
+        else if (log->leads ? kind != APPEND_RESPONSE || !on_response(log, peer, &response)
                             : kind != APPEND_ENTRIES || !follow(log, &append, now_us))
             return false;
     }
-    peer->frames_heard++;
+    peer->frames_received++;
     return true;
 }
 
-void log_hear(Log *log, Peer *peer, int64_t now_us) {
+void log_receive(Log *log, Peer *peer, int64_t now_us) {
     while (!log->stops && buffer_size(&peer->input) >= FRAME_HEAD_BYTES) {
         const char *head = buffer_start(&peer->input), *body = head + FRAME_HEAD_BYTES;
         size_t size = (size_t)big_endian(head, 3);
         uint32_t stream = (uint32_t)big_endian(head + 5, 4);
         bool is_message = head[3] == DATA && head[4] == 0 && stream == peer->stream && size >= PREFIX_BYTES;
         if (!is_message && (head[3] != WINDOW_UPDATE || size != 4 || (stream != 0 && stream != peer->stream))) {
-            log->stops = "another frame";
+            log->stops = "an unsupported frame";
             return;
         }
         if (buffer_size(&peer->input) < FRAME_HEAD_BYTES + size)
             return;
         if (is_message) {
             Slice frame = {body + PREFIX_BYTES, size - PREFIX_BYTES};
-            if (big_endian(body, PREFIX_BYTES) != frame.size || !hear_frame(log, peer, frame, now_us)) {
-                log->stops = "another message";
+            if (big_endian(body, PREFIX_BYTES) != frame.size || !on_frame(log, peer, frame, now_us)) {
+                log->stops = "an unsupported message";
                 return;
             }
             peer->taken += size;
-            log->bytes_heard += size;
+            log->bytes_received += size;
             give_credit(peer);
         } else {
             *(stream == 0 ? &peer->connection_window : &peer->call_window) += (int64_t)big_endian(body, 4);

@@ -23,7 +23,7 @@ static bool read_varint(Slice *rest, uint64_t *value) {
     return false;
 }
 
-/* False at the end, and at anything broken: then `rest` is not empty. */
+/* Decode the next field. Returns false at the end and on malformed input; in the latter case `rest` is not empty. */
 static bool next_field(Slice *rest, Field *field) {
     Slice after = *rest;
     uint64_t tag;
@@ -44,8 +44,8 @@ static bool next_field(Slice *rest, Field *field) {
     return true;
 }
 
-/* The numbers of a message by their fields, and the last of its fields of bytes; returns how many of those there are,
-   or BROKEN. */
+/* Decode a message's numeric fields into `numbers`, by field number, and its last bytes field into `bytes`. Returns
+   the number of bytes fields, or BROKEN. */
 static int read_fields(Slice message, uint64_t numbers[FIELDS_MAX], Slice *bytes) {
     Field field;
     int count = 0;
@@ -69,7 +69,7 @@ bool read_frame(Slice frame, uint64_t session, uint64_t sequence) {
 }
 
 int next_message(Slice *frame, AppendEntries *append, AppendResponse *response, Slice *other) {
-    /* Elections, lost memories and snapshots: they decide what becomes of the log. */
+    /* Election, recovery and snapshot messages can affect the log, so Python must reclaim it first. */
     static const uint32_t RAFT = 1 << 1 | 1 << 2 | 1 << 5 | 1 << 9 | 1 << 10 | 1 << 11 | 1 << 12 | 1 << 13;
     uint64_t n[FIELDS_MAX];
     Slice unused;
@@ -125,7 +125,7 @@ static void put_number(Head *head, uint64_t field, uint64_t value) {
     }
 }
 
-/* Everything so far is one field. */
+/* Wrap everything written so far as one length-delimited field. */
 static void wrap(Head *head, uint64_t field) {
     put_varint(head, sizeof head->bytes - head->at + head->behind);
     put_varint(head, field << 3 | 2);
@@ -204,9 +204,9 @@ void write_number(char *data, int size, uint64_t value) {
         data[i] = (char)value;
 }
 
-void add_record(Buffer *records, uint64_t position, const Entry *entry, bool has_room) {
-    size_t size = entry->payload.size + (has_room ? ENCRYPTION_OVERHEAD_BYTES : 0), whole = RECORD_HEAD_BYTES + size + (-size & 7);
-    char *record = buffer_room(records, whole);
+void add_record(Buffer *records, uint64_t position, const Entry *entry, bool encrypts) {
+    size_t size = entry->payload.size + (encrypts ? ENCRYPTION_OVERHEAD_BYTES : 0), whole = RECORD_HEAD_BYTES + size + (-size & 7);
+    char *record = buffer_reserve(records, whole);
     if (record == NULL)
         return;
     memset(record, 0, whole);
@@ -216,7 +216,7 @@ void add_record(Buffer *records, uint64_t position, const Entry *entry, bool has
     write_number(record + 16, 4, position);
     write_number(record + 24, 8, entry->index);
     write_number(record + 32, 8, entry->term);
-    memcpy(record + RECORD_HEAD_BYTES + (has_room ? ENCRYPTION_SALT_BYTES : 0), entry->payload.data, entry->payload.size);
+    memcpy(record + RECORD_HEAD_BYTES + (encrypts ? ENCRYPTION_SALT_BYTES : 0), entry->payload.data, entry->payload.size);
     buffer_added(records, whole);
 }
 

@@ -7,7 +7,7 @@
 Faults faults;
 
 static int64_t faulty_ns(int64_t real_ns) {
-    static _Thread_local int64_t last_ns; /* it never goes back, also when a change comes late */
+    static _Thread_local int64_t last_ns; /* keeps the clock monotonic when a change is seen late */
     int64_t count = __atomic_load_n(faults.clock_changes_count, __ATOMIC_ACQUIRE);
     const ClockChange *change = &faults.clock_changes[count % CLOCK_CHANGES_KEPT];
     int64_t seen_ns = real_ns + change->ahead_ns + (real_ns - change->at_ns) / 1000 * change->faster_ppm / 1000;
@@ -27,7 +27,7 @@ ssize_t write_at(int file, const char *data, size_t size, uint64_t position, boo
         return faults.write_at(file, data, size, position, syncs);
 #ifdef RWF_DSYNC
     ssize_t written = pwritev2(file, &(struct iovec){(void *)data, size}, 1, (off_t)position, syncs ? RWF_DSYNC : 0);
-    if (written > 0 && !syncs) /* let the disk begin, so that the next sync has less to wait for */
+    if (written > 0 && !syncs) /* start writeback now, so that the next sync is shorter */
         sync_file_range(file, (off_t)position, written, SYNC_FILE_RANGE_WRITE);
     return written;
 #else
@@ -39,5 +39,5 @@ ssize_t write_at(int file, const char *data, size_t size, uint64_t position, boo
 void signal_event(int descriptor) {
     uint64_t one = 1;
     ssize_t written = write(descriptor, &one, sizeof one);
-    (void)written; /* it can only fail when it was signalled often enough */
+    (void)written; /* fails only if the counter is full, so already signalled */
 }

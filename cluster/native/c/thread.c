@@ -6,18 +6,18 @@
 #include "system.h"
 
 enum {
-    EVENTS_MAX = 64, /* a turn: others wait for the lock meanwhile */
-    READ_BYTES_MAX = 16 << 10, /* of one client in a turn */
+    EVENTS_MAX = 64, /* per turn, to limit how long the lock is held */
+    READ_BYTES_MAX = 16 << 10, /* per client and turn */
     LOG_READ_BYTES_MAX = 64 << 10,
     ENGINE_READ_BYTES_MAX = 256 << 10,
-    LARGE_BYTES = 2 << 20, /* of replies and effects here: then Python asks for a grace (node/grace.py) */
-    UNTAKEN_BYTES_MAX = 128 << 10, /* of commands that wait: then nothing more of that client is read */
-    BACKPRESSURE_BYTES = 1 << 20,        /* of replies that it does not take: then no more commands of it are taken */
+    LARGE_BYTES = 2 << 20, /* of buffered replies and effects; then Python asks for a grace period (node/grace.py) */
+    UNTAKEN_BYTES_MAX = 128 << 10, /* of a client's waiting input; then reading pauses */
+    BACKPRESSURE_BYTES = 1 << 20,        /* of a client's unsent replies; then no more commands are accepted */
     UNREAD_BYTES_MAX = 256 << 20,  /* beyond it Python checks that the client reads (front/session/unread_replies.py) */
 };
 
 void thread_init(DataThread *thread) {
-    pthread_mutexattr_t recursive; /* Python may collect garbage during a call, and what goes may call us */
+    pthread_mutexattr_t recursive; /* garbage collection during a call may run a finalizer that calls in again */
     pthread_mutexattr_init(&recursive);
     pthread_mutexattr_settype(&recursive, PTHREAD_MUTEX_RECURSIVE);
     pthread_mutex_init(&thread->lock, &recursive);
@@ -48,6 +48,7 @@ static void wake_python(DataThread *thread) {
     }
 }
 
+/* Queue the client for Python's attention, and wake Python. */
 static void note(DataThread *thread, Client *client) {
     if (!client->noted && !client->gone) {
         client->noted = true;
@@ -66,11 +67,12 @@ static void lose_client(DataThread *thread, Client *client) {
     }
 }
 
-/* Does it have the floor? Not while Python works on what it said, or while enough of it waits here. */
+/* Return whether to read from the client. Reading pauses while Python processes its input, or too much input is
+   waiting. */
 static bool may_read(const Client *client) {
     if (client->ended || client->closing)
         return false;
-    return client->holder == HANDED_OFF ? !client->told : buffer_size(&client->input) < UNTAKEN_BYTES_MAX;
+    return client->holder == HANDED_OFF ? !client->python_notified : buffer_size(&client->input) < UNTAKEN_BYTES_MAX;
 }
 
 static bool has_unsent(const Client *client) { return wire_has_unsent(&client->wire, &client->out); }
@@ -84,7 +86,7 @@ static void update_interest(DataThread *thread, Client *client) {
     }
 }
 
-/* Send what there is for it, as far as it takes that. */
+/* Send as much of the client's output as its socket accepts, and update backpressure. */
 static void send_replies(DataThread *thread, Client *client) {
     size_t before = buffer_size(&client->out);
     if (!client->lost && !wire_send(&client->wire, &client->out))
@@ -94,7 +96,7 @@ static void send_replies(DataThread *thread, Client *client) {
     if (client->backpressured != (left > BACKPRESSURE_BYTES)) {
         client->backpressured = left > BACKPRESSURE_BYTES;
         note(thread, client);
-        client_has_events(&thread->front, client); /* its commands may go on */
+        client_has_events(&thread->front, client); /* its commands may resume */
     }
     if (left > UNREAD_BYTES_MAX)
         note(thread, client);
@@ -106,7 +108,7 @@ static void receive(DataThread *thread, Client *client) {
     size_t before = buffer_size(&client->input);
     WireState state = wire_receive(&client->wire, &client->input, READ_BYTES_MAX);
     client->bytes_in += buffer_size(&client->input) - before;
-    client->heard_us = now_us();
+    client->received_us = now_us();
     client->ended = state == WIRE_ENDED;
     if (state == WIRE_BROKEN)
         lose_client(thread, client);
@@ -124,31 +126,31 @@ static void on_client(DataThread *thread, Client *client, uint32_t events) {
         thread->hangups++;
         wake_python(thread);
     }
-    front_take_commands(&thread->front, client); /* before the log's turn: its next entry waits for them */
+    front_take_commands(&thread->front, client); /* before the log's turn, so that the next entry waits for them */
     client_has_events(&thread->front, client);
 }
 
 static void serve_client(DataThread *thread, Client *client) {
     front_take_commands(&thread->front, client);
     send_replies(thread, client);
-    if (client->holder == HANDED_OFF && !client->told && (buffer_size(&client->input) > 0 || client->ended))
+    if (client->holder == HANDED_OFF && !client->python_notified && (buffer_size(&client->input) > 0 || client->ended))
         note(thread, client);
     update_interest(thread, client);
 }
 
 /* -- the engine --------------------------------------------------------------------------------------------- */
 
-static void hear_engine(DataThread *thread) {
-    if (wire_receive(&(Wire){thread->engine, NULL}, &thread->front.heard, ENGINE_READ_BYTES_MAX) == WIRE_OPEN)
-        front_heard(&thread->front, now_us());
+static void read_engine(DataThread *thread) {
+    if (wire_receive(&(Wire){thread->engine, NULL}, &thread->front.received, ENGINE_READ_BYTES_MAX) == WIRE_OPEN)
+        front_on_replies(&thread->front, now_us());
     else
         thread->front.broken = true;
 }
 
-static void tell_engine(DataThread *thread) {
+static void write_engine(DataThread *thread) {
     if (thread->engine < 0)
         return;
-    if (thread->hangups == thread->hangups_told)
+    if (thread->hangups == thread->hangups_reported)
         front_flush(&thread->front, &thread->for_engine, now_us());
     if (!wire_send(&(Wire){thread->engine, NULL}, &thread->for_engine))
         thread->front.broken = true;
@@ -158,7 +160,7 @@ static void tell_engine(DataThread *thread) {
 
 static const char CLOSED[] = "a peer has closed";
 
-static void hear_tap(DataThread *thread) {
+static void read_tap(DataThread *thread) {
     Buffer *effects = &thread->log.effects;
     size_t before = buffer_size(effects);
     if (wire_receive(&(Wire){thread->tap, NULL}, effects, LOG_READ_BYTES_MAX) != WIRE_OPEN)
@@ -166,10 +168,10 @@ static void hear_tap(DataThread *thread) {
     front_effects(&thread->front, buffer_start(effects) + before, buffer_size(effects) - before);
 }
 
-static void hear_peer(Log *log, Peer *peer) {
+static void read_peer(Log *log, Peer *peer) {
     WireState state = wire_receive(&peer->wire, &peer->input, LOG_READ_BYTES_MAX);
-    log->heard_us = now_us(); /* also by a part of something large */
-    log_hear(log, peer, log->heard_us);
+    log->received_us = now_us(); /* part of a large message also counts as contact */
+    log_receive(log, peer, log->received_us);
     if (state != WIRE_OPEN)
         log->stops = CLOSED;
 }
@@ -220,8 +222,8 @@ static void turn_log(DataThread *thread) {
 
 /* -- turns --------------------------------------------------------------------------------------------------- */
 
-/* Until there is something to do. While the engine works on a batch clients can wait: what they send meanwhile is
-   the next one, and costs one awakening instead of one each. But not for longer than a millisecond. */
+/* Indexes into the poll set. While the engine executes a batch, `wait_for_work` ignores clients, for at most a
+   millisecond: their commands go into the next batch anyway, and then cost one wakeup instead of one each. */
 enum { WAKES, ENGINE, TAP, PEERS, CLIENTS = PEERS + PEERS_MAX, WATCHED };
 static void wait_for_work(struct pollfd *watched, bool engine_works, int64_t log_due_us) {
     int64_t until_us = log_due_us - now_us();
@@ -229,11 +231,11 @@ static void wait_for_work(struct pollfd *watched, bool engine_works, int64_t log
     poll(watched, engine_works ? CLIENTS : WATCHED, engine_works ? 1 : timeout);
 }
 
-/* The sockets to wait for. */
+/* Fill in the sockets to poll. */
 static void watch(DataThread *thread, struct pollfd *watched) {
     const Log *log = &thread->log;
-    bool is_well = thread->engine >= 0 && !thread->front.broken, has_log = log->runs && !log->stops;
-    watched[ENGINE].fd = is_well ? thread->engine : -1;
+    bool is_connected = thread->engine >= 0 && !thread->front.broken, has_log = log->runs && !log->stops;
+    watched[ENGINE].fd = is_connected ? thread->engine : -1;
     watched[ENGINE].events = (short)(POLLIN | (buffer_size(&thread->for_engine) > 0 ? POLLOUT : 0));
     watched[TAP] = (struct pollfd){has_log ? thread->tap : -1, POLLIN, 0};
     for (int i = 0; i < PEERS_MAX; i++) {
@@ -250,12 +252,12 @@ static void take_events(DataThread *thread, const struct pollfd *watched) {
     if (watched[WAKES].revents != 0 && read(thread->wakes_us, &times, sizeof times) > 0)
         thread->are_woken = false;
     if (thread->engine >= 0 && thread->engine == watched[ENGINE].fd && watched[ENGINE].revents & ~POLLOUT)
-        hear_engine(thread);
+        read_engine(thread);
     if (log->runs && thread->tap >= 0 && thread->tap == watched[TAP].fd && watched[TAP].revents != 0)
-        hear_tap(thread);
+        read_tap(thread);
     for (int i = 0; log->runs && i < log->peers_count; i++)
         if (log->peers[i].wire.socket == watched[PEERS + i].fd && watched[PEERS + i].revents & ~POLLOUT)
-            hear_peer(log, &log->peers[i]);
+            read_peer(log, &log->peers[i]);
     int count = epoll_wait(thread->epoll, events, EVENTS_MAX, 0);
     for (int i = 0; i < count; i++) {
         Client *client = client_find(&thread->front, events[i].data.u64);
@@ -270,13 +272,13 @@ static void end_turn(DataThread *thread) {
     if (has_log && !thread->log.stops)
         turn_log(thread);
     else if (has_log)
-        wake_python(thread); /* it stopped while it heard: a vote or a takeover may wait for that */
-    front_release(front, now_us()); /* the clock is read after the engine: gate.py, rule 2 */
+        wake_python(thread); /* the log stopped on an incoming message, and a vote or takeover may be waiting */
+    front_release(front, now_us()); /* read the clock after the replies, to prove the lease (gate.py) */
     for (Client *client; (client = front_next_event(front)) != NULL;)
         serve_client(thread, client);
-    tell_engine(thread);
-    if ((front->boundary > thread->boundary_told && !has_log) || front->role_refused || front->broken ||
-        buffer_size(&front->slow) > 0 || buffer_size(&front->heard) + buffer_size(&thread->log.effects) >= LARGE_BYTES)
+    write_engine(thread);
+    if ((front->boundary > thread->boundary_reported && !has_log) || front->role_refused || front->broken ||
+        buffer_size(&front->slow) > 0 || buffer_size(&front->received) + buffer_size(&thread->log.effects) >= LARGE_BYTES)
         wake_python(thread);
 }
 
@@ -284,7 +286,7 @@ static void *run(void *argument) {
     DataThread *thread = argument;
     struct pollfd watched[WATCHED] = {[WAKES] = {thread->wakes_us, POLLIN, 0}, [CLIENTS] = {thread->epoll, POLLIN, 0}};
     bool engine_works = false;
-    int64_t due_us = 0; /* 0: nothing will be by itself */
+    int64_t due_us = 0; /* 0 if no timer is pending */
     thread_lock(thread);
     watch(thread, watched);
     thread_unlock(thread);
@@ -331,13 +333,13 @@ void thread_write(DataThread *thread, Client *client, const char *data, size_t s
 }
 
 void thread_finish(DataThread *thread, Client *client, bool at_once) {
-    client->closing = client->told = true;
-    client->holder = HANDED_OFF; /* no more of its commands is taken */
+    client->closing = client->python_notified = true;
+    client->holder = HANDED_OFF; /* accept no more commands */
     if (at_once) {
         lose_client(thread, client);
     } else {
         send_replies(thread, client);
-        if (client->lost) { /* with its last reply, so that it says nothing more; the socket itself goes later */
+        if (client->lost) { /* shut down right after the last reply; Python closes the socket later */
             wire_end(&client->wire);
             shutdown(client->wire.socket, SHUT_WR);
         }

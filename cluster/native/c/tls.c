@@ -8,7 +8,7 @@ enum {
     MEMORY_INFO = 3, /* BIO_CTRL_… */
     KIND_SSL = 0,    /* CRYPTO_EX_INDEX_… */
     RECORD_BYTES = 16 << 10,
-    SEND_BYTES_MAX = 1 << 20, /* in a turn */
+    SEND_BYTES_MAX = 1 << 20, /* per turn */
 };
 
 OpenSsl openssl;
@@ -35,7 +35,7 @@ static size_t held_in(void *memory, char **data) {
     return size > 0 ? (size_t)size : 0;
 }
 
-/* What it has encrypted and not sent. */
+/* Return the size of the encrypted data that is not sent yet, and point `data` at it. */
 static size_t unsent(const Wire *wire, char **data) { return held_in(openssl.SSL_get_wbio(wire->tls), data); }
 
 bool wire_has_unsent(const Wire *wire, const Buffer *out) {
@@ -43,7 +43,7 @@ bool wire_has_unsent(const Wire *wire, const Buffer *out) {
     return buffer_size(out) > 0 || (wire->tls != NULL && unsent(wire, &data) > 0);
 }
 
-/* False: the socket does not take all of it now; errno says why. */
+/* Send the pending encrypted data. Returns false, with errno set, if the socket does not accept all of it. */
 static bool flush(const Wire *wire) {
     char *data, sent[RECORD_BYTES];
     for (size_t size; (size = unsent(wire, &data)) > 0;) {
@@ -51,7 +51,7 @@ static bool flush(const Wire *wire) {
         if (count < 0 && errno != EINTR)
             return false;
         if (count > 0)
-            openssl.BIO_read(openssl.SSL_get_wbio(wire->tls), sent, (int)count); /* they are not needed any more */
+            openssl.BIO_read(openssl.SSL_get_wbio(wire->tls), sent, (int)count); /* discard the sent bytes */
     }
     return true;
 }
@@ -67,7 +67,7 @@ static ssize_t send_some(const Wire *wire, const char *data, size_t size) {
         errno = EPROTO;
         return -1;
     }
-    flush(wire); /* what is left goes the next time */
+    flush(wire); /* the rest is sent on the next call */
     return taken;
 }
 
@@ -84,17 +84,17 @@ bool wire_send(const Wire *wire, Buffer *out) {
     return true;
 }
 
-static ssize_t receive_plain(const Wire *wire, Buffer *buffer, size_t size) {
-    char *room = buffer_room(buffer, size);
+static ssize_t receive_unencrypted(const Wire *wire, Buffer *buffer, size_t size) {
+    char *space = buffer_reserve(buffer, size);
     errno = ENOMEM;
-    ssize_t count = room == NULL ? -1 : recv(wire->socket, room, size, MSG_DONTWAIT);
+    ssize_t count = space == NULL ? -1 : recv(wire->socket, space, size, MSG_DONTWAIT);
     if (count > 0)
         buffer_added(buffer, (size_t)count);
     return count;
 }
 
 static ssize_t receive_encrypted(const Wire *wire, Buffer *buffer, size_t size) {
-    char encrypted[4 * RECORD_BYTES], *room, *rest;
+    char encrypted[4 * RECORD_BYTES], *space, *rest;
     void *incoming = openssl.SSL_get_rbio(wire->tls);
     size_t before = buffer_size(buffer);
     ssize_t count = recv(wire->socket, encrypted, size < sizeof encrypted ? size : sizeof encrypted, MSG_DONTWAIT);
@@ -102,13 +102,13 @@ static ssize_t receive_encrypted(const Wire *wire, Buffer *buffer, size_t size) 
     if (count > 0)
         openssl.BIO_write(incoming, encrypted, (int)count);
     openssl.ERR_clear_error();
-    do { /* a record at a time */
-        room = buffer_room(buffer, RECORD_BYTES);
-        result = room == NULL ? -1 : openssl.SSL_read(wire->tls, room, RECORD_BYTES);
+    do { /* one TLS record at a time */
+        space = buffer_reserve(buffer, RECORD_BYTES);
+        result = space == NULL ? -1 : openssl.SSL_read(wire->tls, space, RECORD_BYTES);
         buffer_added(buffer, result > 0 ? (size_t)result : 0);
     } while (result > 0 && held_in(incoming, &rest) > 0);
-    bool goes_on = result > 0 || (room != NULL && openssl.SSL_get_error(wire->tls, result) == WANT_READ);
-    flush(wire); /* TLS may have answered something itself */
+    bool goes_on = result > 0 || (space != NULL && openssl.SSL_get_error(wire->tls, result) == WANT_READ);
+    flush(wire); /* TLS may have generated a response of its own */
     if (buffer_size(buffer) > before)
         return (ssize_t)(buffer_size(buffer) - before);
     errno = !goes_on ? EPROTO : count > 0 ? EAGAIN : error;
@@ -116,7 +116,7 @@ static ssize_t receive_encrypted(const Wire *wire, Buffer *buffer, size_t size) 
 }
 
 WireState wire_receive(const Wire *wire, Buffer *buffer, size_t size) {
-    ssize_t count = wire->tls == NULL ? receive_plain(wire, buffer, size) : receive_encrypted(wire, buffer, size);
+    ssize_t count = wire->tls == NULL ? receive_unencrypted(wire, buffer, size) : receive_encrypted(wire, buffer, size);
     return count == 0 ? WIRE_ENDED : count > 0 || may_try_again() ? WIRE_OPEN : WIRE_BROKEN;
 }
 

@@ -2,7 +2,7 @@
 
 enum { PLACES_TRIED = 16 };
 
-/* FNV-1a. */
+/* Hash with FNV-1a. The result is never 0. */
 uint64_t key_hash(const char *key, size_t size) {
     uint64_t hash = 14695981039346656037ull;
     for (size_t i = 0; i < size; i++)
@@ -10,7 +10,7 @@ uint64_t key_hash(const char *key, size_t size) {
     return hash | 1;
 }
 
-/* A place is looked for behind the hash's own; one whose change is committed is free. */
+/* Return the bucket for probe number `tried` (linear probing). A bucket whose change is committed is free. */
 static size_t place_of(uint64_t key, int tried) { return ((key >> 16) + (uint64_t)tried) % CHANGED_KEYS; }
 
 bool uncommitted_is_clean(const Uncommitted *uncommitted, uint64_t key) {
@@ -35,7 +35,7 @@ static void key_changed(Uncommitted *uncommitted, uint64_t key, uint64_t until) 
     uncommitted->all_until = until;
 }
 
-/* What an effect of the engine's changes: the keys that it names, or any if we cannot tell. */
+/* Record the keys that an effect changes: those that it names, or all keys if that is unknown. */
 static void on_effect(Uncommitted *uncommitted, const CommandTable *table, const Slice *args, int count) {
     const CommandSpec *spec = table_find(table, args[0].data, args[0].size);
     int last = spec == NULL ? 0 : spec->last_key < 0 ? count + spec->last_key : spec->last_key;
@@ -52,9 +52,10 @@ bool uncommitted_effects(Uncommitted *uncommitted, const CommandTable *table, co
     long length;
     int count;
     buffer_append(unread, data, size);
-    uncommitted->tapped += size; /* as in Python: a key waits for all that came with it */
+    uncommitted->tapped += size; /* as in Python, a key waits for the whole chunk that changed it */
     while ((length = reply_length(&uncommitted->scan, buffer_start(unread), buffer_size(unread))) != INCOMPLETE) {
-        if (command_length(buffer_start(unread), (size_t)length, args, ARGS_SEEN, &count) > 0) /* else a blank line */
+        /* Otherwise a blank line */
+        if (command_length(buffer_start(unread), (size_t)length, args, ARGS_SEEN, &count) > 0)
             on_effect(uncommitted, table, args, count);
         buffer_take(unread, (size_t)length);
     }

@@ -1,5 +1,4 @@
-/* Encryption of the log's records, as cluster/wal/encryption.py has it, by OpenSSL. Nothing of the cipher is
-   ours. */
+/* Encryption of WAL records in the format of cluster/wal/encryption.py. OpenSSL provides the cipher. */
 
 #pragma once
 
@@ -8,10 +7,11 @@
 enum { ENCRYPTION_KEY_BYTES = 32, ENCRYPTION_SALT_BYTES = 8, ENCRYPTION_TAG_BYTES = 16, ENCRYPTION_OVERHEAD_BYTES = ENCRYPTION_SALT_BYTES + ENCRYPTION_TAG_BYTES };
 
 typedef struct {
-    void *cipher;  /* with its key, for one thread at a time */
-    uint64_t salt; /* the first is random, the next ones count on: chance takes longer than sealing a record */
+    void *cipher;  /* a keyed OpenSSL context, for one thread at a time */
+    uint64_t salt; /* random at first, then incremented: random numbers cost more than encrypting a record */
 } Encryptor;
 
-/* A batch, as `end_batch` leaves it. Each payload has room for a salt before it and for a tag behind it. All have the
-   same salt: a nonce has the record's position, too, and only another batch can come to stand there. */
+/* Encrypt a batch prepared by `end_batch` in place, and update its checksums. Returns false on failure. Each payload
+   must have space for a salt before it and a tag after it. The records share one salt, because the nonce also
+   contains the record's position, which only another batch can reuse. */
 bool encrypt_batch(Encryptor *encryptor, char *records, size_t size, uint32_t seed);

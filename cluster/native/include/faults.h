@@ -1,4 +1,4 @@
-/* Where cluster/live/faults/shim.py puts its faults between the core and the system. All NULL in any other node. */
+/* Hooks with which cluster/live/faults/shim.py injects disk and clock faults. All are NULL in a normal node. */
 
 #pragma once
 
@@ -6,7 +6,7 @@
 
 #include "bytes.h"
 
-/* As in the control file of cluster/live/faults/shim_control.py. */
+/* Must match the control file of cluster/live/faults/shim_control.py. */
 enum { CLOCK_CHANGES_KEPT = 32 };
 typedef struct {
     int64_t at_ns, ahead_ns, faster_ppm, unused;
@@ -14,7 +14,8 @@ typedef struct {
 
 typedef struct {
     ssize_t (*write_at)(int file, const char *data, size_t size, uint64_t position, bool syncs);
-    /* The clock cannot be a function of Python's: it is read under a lock that the interpreter may wait for. */
+    /* The clock cannot be a Python callback, because it is read under a lock that the interpreter may be waiting
+       for. */
     const int64_t *clock_changes_count;
     const ClockChange *clock_changes;
 } Faults;

@@ -1,5 +1,5 @@
-/* Functions of the OpenSSL that Python has loaded, as its headers declare them since 1.1. So those headers are not
-   needed to build this, and what one side has made the other can use. calls.py looks them up by these names. */
+/* Pointers to functions of the OpenSSL that Python has loaded, with their signatures since version 1.1. So the build
+   needs no OpenSSL headers, and C and Python can share objects. calls.py looks the functions up by these names. */
 
 #pragma once
 
@@ -11,8 +11,8 @@ typedef void (*OnCreated)(void *object, void *data, void *all_data, int index, l
 typedef struct {
     int (*CRYPTO_get_ex_new_index)(int kind, long number, void *argument, OnCreated on_created, void *on_copied,
                                    void *on_freed);
-    void *(*SSL_get_rbio)(const void *tls); /* what comes in */
-    void *(*SSL_get_wbio)(const void *tls); /* what goes out */
+    void *(*SSL_get_rbio)(const void *tls); /* incoming bytes */
+    void *(*SSL_get_wbio)(const void *tls); /* outgoing bytes */
     int (*SSL_read)(void *tls, void *data, int size);
     int (*SSL_write)(void *tls, const void *data, int size);
     int (*SSL_get_error)(const void *tls, int result);
@@ -20,7 +20,7 @@ typedef struct {
     int (*BIO_read)(void *memory, void *data, int size);
     int (*BIO_write)(void *memory, const void *data, int size);
     long (*BIO_ctrl)(void *memory, int what, long number, void *answer);
-    void (*ERR_clear_error)(void); /* of this thread */
+    void (*ERR_clear_error)(void); /* clears the calling thread's error queue */
     void *(*EVP_CIPHER_CTX_new)(void);
     void (*EVP_CIPHER_CTX_free)(void *cipher);
     int (*EVP_CIPHER_CTX_ctrl)(void *cipher, int type, int size, void *data);

@@ -1,4 +1,4 @@
-/* What the threads need of the system. Where it has no epoll they are not started; the core works without. */
+/* System calls for the native threads. Without epoll the threads are not started, and Python drives the core. */
 
 #pragma once
 
@@ -33,7 +33,8 @@ static inline int epoll_wait(int epoll, struct epoll_event *events, int count, i
 #define CLOCK_BOOTTIME CLOCK_MONOTONIC
 #endif
 
-int64_t now_us(void); /* as Python's clock in runtime/system/process_setup.py: it goes on while the process is stopped */
-/* As pwrite. With `syncs` the bytes are on the disk when it returns. */
+/* The same clock as runtime/system/process_setup.py; it advances while the process is stopped */
+int64_t now_us(void);
+/* Write like pwrite. With `syncs`, the bytes are durable on return. */
 ssize_t write_at(int file, const char *data, size_t size, uint64_t position, bool syncs);
-void signal_event(int descriptor); /* of an eventfd */
+void signal_event(int descriptor); /* signals an eventfd */

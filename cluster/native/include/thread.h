@@ -1,9 +1,9 @@
-/* The data thread: sockets of clients, and a connection to the engine, around the core of front.h; while Python has
-   lent us the log, also the stream of effects and the sockets of peers, around that of log.h.
+/* The data thread. It does the I/O for front.h (client sockets and one engine connection) and, while the log is
+   handed off, for log.h (the effect stream and peer sockets).
 
-   It never takes the interpreter's lock. Everything in here belongs to `lock`: the thread holds it while it works on
-   what epoll told, never while it waits; Python holds it during a call. So what a call has taken back stays taken
-   back: no reply leaves after it. Either side wakes the other through an eventfd. */
+   The thread never takes the GIL. `lock` protects all state here: the thread holds it while handling events but
+   never while waiting, and Python holds it during a call. So once a call has revoked something, such as the lease,
+   no reply is released under the old state. Each side wakes the other through an eventfd. */
 
 #pragma once
 
@@ -16,35 +16,39 @@
 typedef struct {
     Front front;
     pthread_mutex_t lock;
-    pthread_mutex_t turnstile; /* Python holds it while it waits for `lock`: so the thread lets it go first */
+    pthread_mutex_t turnstile; /* Python holds this while it waits for `lock`, so the thread lets Python go first */
     bool runs, stops;
     pthread_t thread;
-    int epoll; /* of clients' sockets */
-    int wakes_us, wakes_python; /* eventfds … */
-    bool are_woken, python_is_woken; /* … and whether they were used since the other side looked */
-    int engine; /* -1: there is no connection */
+    int epoll; /* for client sockets */
+    int wakes_us, wakes_python; /* eventfds that wake this thread and Python */
+    bool are_woken, python_is_woken; /* whether each eventfd was signalled and not yet read */
+    int engine; /* socket; -1 without a connection */
     Buffer for_engine;
-    uint64_t boundary_told;
+    uint64_t boundary_reported;
     Log log;
     Disk disk;
-    int tap;         /* the engine's effects, if we lead; else -1 */
-    uint64_t wanted; /* Python wants to hear when this offset is committed */
-    Buffer noted; /* clients with news for Python: their ids; some may have gone */
-    /* Blocked clients that have gone, and for how many Python has told the engine. While these differ the engine gets
-       no new command: it might give such a client an element that is pushed now, which would be lost. */
-    uint64_t hangups, hangups_told;
+    int tap;         /* socket with the engine's effects on a leader; otherwise -1 */
+    uint64_t wanted; /* notify Python when this offset is committed */
+    Buffer noted; /* ids of clients with events for Python; some may be closed */
+    /* The number of blocked clients that have disconnected, and how many of those Python has reported to the engine.
+       While these differ, no command is sent to the engine: it might deliver a newly pushed element to such a
+       client, which would lose the element. */
+    uint64_t hangups, hangups_reported;
 } DataThread;
 
-void thread_init(DataThread *thread); /* it is all zeros */
+void thread_init(DataThread *thread); /* `thread` must be zeroed */
 void thread_lock(DataThread *thread);
 void thread_unlock(DataThread *thread);
 
-/* All of these with the lock held, except for `thread_stop`. */
-int thread_start(DataThread *thread); /* and the disk's; returns an errno, or 0 */
+/* Call these with the lock held, except for `thread_stop`. */
+int thread_start(DataThread *thread); /* also starts the disk thread; returns an errno, or 0 */
 void thread_wake(DataThread *thread);
-bool thread_watch(DataThread *thread, const Client *client); /* a new one; false: no room with epoll */
+/* Adds a new client to epoll; returns false on failure */
+bool thread_watch(DataThread *thread, const Client *client);
 void thread_write(DataThread *thread, Client *client, const char *data, size_t size);
+/* Close the client's connection, immediately or after its replies are sent. */
 void thread_finish(DataThread *thread, Client *client, bool at_once);
 void thread_stop(DataThread *thread);
-void thread_turn_log(DataThread *thread, int64_t now_us); /* do what is due, and tell the front what holds */
-bool thread_log_calls(const DataThread *thread, int64_t now_us); /* for Python to fetch what there is */
+/* Runs `log_turn` and passes the commit offset and lease to the front */
+void thread_turn_log(DataThread *thread, int64_t now_us);
+bool thread_log_calls(const DataThread *thread, int64_t now_us); /* whether Python should fetch the log's progress */

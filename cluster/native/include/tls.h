@@ -1,13 +1,13 @@
-/* What goes through a socket, in clear or encrypted by TLS. Python has shaken hands; from then on we use its
-   connection's keys and buffers in its place, and it can go on with them afterwards. */
+/* Socket I/O, unencrypted or with TLS. Python does the handshake. C then uses the same connection's keys and
+   buffers, and Python can continue with them afterwards. */
 
 #pragma once
 
 #include "bytes.h"
 
 typedef struct {
-    int socket; /* -1: there is none */
-    void *tls;  /* an SSL of OpenSSL's that reads and writes in memory; NULL: all is in clear */
+    int socket; /* -1 if there is none */
+    void *tls;  /* an OpenSSL SSL object with memory BIOs; NULL if unencrypted */
 } Wire;
 
 /* Python's `ssl` does not expose its SSL objects, but OpenSSL can report each one that is created. Call
@@ -18,8 +18,9 @@ void *tls_take_created(void);
 
 typedef enum { WIRE_OPEN, WIRE_ENDED, WIRE_BROKEN } WireState;
 
-/* Neither waits. What has come so far is added to `buffer`, up to `size` bytes or somewhat more. */
+/* Append the available data to `buffer`, up to `size` bytes or slightly more. Does not block. */
 WireState wire_receive(const Wire *wire, Buffer *buffer, size_t size);
-bool wire_send(const Wire *wire, Buffer *out); /* takes what the socket takes; false: it is broken */
+/* Sends what the socket accepts without blocking; returns false on error */
+bool wire_send(const Wire *wire, Buffer *out);
 bool wire_has_unsent(const Wire *wire, const Buffer *out);
-void wire_end(const Wire *wire); /* say that no more comes */
+void wire_end(const Wire *wire); /* sends the TLS close notification */

@@ -1,13 +1,13 @@
-/* Which keys have changes that the log has not committed yet: cluster/shard/uncommitted.py in C.
+/* Tracks the keys with uncommitted changes. The C counterpart of cluster/shard/uncommitted.py.
 
-   Keys are known by a hash of 64 bits. Two keys with the same one make a read wait without need, never the
-   other way round. */
+   Keys are identified by a 64-bit hash. A collision can make a read wait needlessly, but never releases one early.
+   */
 
 #pragma once
 
 #include "commands.h"
 
-/* Known at a time; beyond, all reads wait for the next commit. So few stay in the processor's cache. */
+/* The table's capacity, small enough for the CPU cache. On overflow, all reads wait for the next commit. */
 enum { CHANGED_KEYS = 1 << 13 };
 
 typedef struct {
@@ -17,14 +17,14 @@ typedef struct {
 
 typedef struct {
     ChangedKey keys[CHANGED_KEYS];
-    uint64_t tapped;    /* how much of the stream of effects is known */
-    uint64_t committed; /* how much of it is */
-    uint64_t all_until; /* before that offset is committed, any key may have changed */
-    Buffer unread;      /* begins with an effect of which not all has come … */
-    ReplyScan scan;     /* … and how far we have looked for its end */
+    uint64_t tapped;    /* offset up to which the effect stream was received */
+    uint64_t committed; /* offset up to which it is committed */
+    uint64_t all_until; /* until this offset is committed, any key may have changed */
+    Buffer unread;      /* starts with an incomplete effect */
+    ReplyScan scan;     /* how far that effect has been scanned */
 } Uncommitted;
 
-/* The next bytes of the stream, cut anywhere. False: no memory. */
+/* Process the next bytes of the effect stream, which may be split anywhere. Returns false if out of memory. */
 bool uncommitted_effects(Uncommitted *uncommitted, const CommandTable *table, const char *data, size_t size);
 uint64_t key_hash(const char *key, size_t size);
 bool uncommitted_is_clean(const Uncommitted *uncommitted, uint64_t key);
