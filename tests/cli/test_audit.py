@@ -1,4 +1,5 @@
-"""Each command that changes something leaves a line beside cluster.toml, and no other does."""
+"""Commands that change something append a line to the audit log next to cluster.toml. Other commands do
+not."""
 
 import json
 import socket
@@ -33,12 +34,12 @@ def acts(directory: Path) -> list[dict[str, Any]]:
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    """Of a cluster that has never run."""
+    """Return the directory of a cluster that has never run."""
     save(plan(UpOptions(shards=1, port=7001)), tmp_path / "cluster.toml")
     return tmp_path
 
 
-def test_an_act_is_noted_with_what_was_given_and_how_it_ended(directory: Path) -> None:
+def test_audit_event_records_options_and_outcome(directory: Path) -> None:
     assert azimuth("network", "allow", "10.1.0.0/16", "--dir", str(directory)).returncode == 0
     assert azimuth("network", "deny", "10.2.0.0/16\n{", "--dir", str(directory)).returncode == 1
     assert azimuth("network", "list", "--dir", str(directory)).returncode == 0
@@ -50,7 +51,7 @@ def test_an_act_is_noted_with_what_was_given_and_how_it_ended(directory: Path) -
     assert allowed["act"] != denied["act"]
 
 
-def test_a_password_that_a_user_puts_where_it_does_not_belong_is_not_noted(directory: Path) -> None:
+def test_password_in_an_access_string_is_not_logged(directory: Path) -> None:
     access = "on >hunter2hunter2 ~* +@all"
     azimuth("user", "create", "bob", "--no-password", "--access", access, "--dir", str(directory))
     (line,) = acts(directory)
@@ -58,7 +59,7 @@ def test_a_password_that_a_user_puts_where_it_does_not_belong_is_not_noted(direc
     assert "hunter2" not in json.dumps(line)
 
 
-def test_what_is_not_known_to_be_harmless_is_an_act() -> None:
+def test_commands_are_audited_unless_listed_as_read_only() -> None:
     names = {name for name, _ in leaves("", cli) if is_audited(name)}
     assert {"up", "down", "user create", "keys rotate", "snapshot delete", "az kill", "certs"} <= names
     assert not names & {"status", "logs", "keys status", "user list", "snapshot list", "sim run", "node run"}
@@ -70,8 +71,8 @@ class Answering(admin_pb2_grpc.AdminServicer):
         return admin_pb2.StatusReply(node="0001-001")
 
 
-def test_a_node_that_takes_a_while_to_greet_is_not_silent() -> None:
-    """On a busy machine a TLS handshake takes longer than gRPC's pause between two attempts to connect."""
+def test_node_with_a_slow_handshake_still_answers() -> None:
+    """On a busy machine, a TLS handshake takes longer than gRPC's reconnect backoff."""
     server = grpc.server(futures.ThreadPoolExecutor(1))
     admin_pb2_grpc.add_AdminServicer_to_server(Answering(), server)  # type: ignore[no-untyped-call]
     inner = server.add_insecure_port("127.0.0.1:0")

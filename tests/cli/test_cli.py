@@ -1,4 +1,4 @@
-"""The command line as a user meets it: help that teaches, errors of one line, exit codes, no traceback."""
+"""The command line as a user sees it: help with examples, one-line errors, exit codes, and no tracebacks."""
 
 import io
 import json
@@ -26,7 +26,8 @@ from tests.support.waiting import DEADLINE_S
 
 
 def azimuth(*arguments: str, cwd: Path | None = None) -> "subprocess.CompletedProcess[str]":
-    """As `main` runs it, but here: a process of its own would need longer to start than to do it."""
+    """Run a command as `main` does, but in this process, because starting a new one would take longer than
+    the command."""
     environment = {"COLUMNS": "200", "TERM": "dumb", "AZIMUTH_DIR": ""}
     said, complained = io.StringIO(), io.StringIO()
     with (
@@ -49,7 +50,7 @@ def commands(group: click.Group, prefix: tuple[str, ...] = ()) -> Iterator[tuple
             yield from commands(command, (*prefix, name))
 
 
-def test_no_command_has_gone() -> None:
+def test_no_released_command_was_removed() -> None:
     names = {" ".join(path) for path in commands(cli)}
     zone = {
         f"az {name}" for name in ("kill", "start", "pause", "resume", "isolate", "heal", "drain", "undrain")
@@ -70,7 +71,7 @@ def test_no_command_has_gone() -> None:
 
 
 @pytest.mark.parametrize("path", [(), *commands(cli)], ids=" ".join)
-def test_help_teaches_by_example(path: tuple[str, ...]) -> None:
+def test_help_contains_an_example(path: tuple[str, ...]) -> None:
     result = CliRunner().invoke(cli, [*path, "--help"])
     assert result.exit_code == 0
     assert f"azimuth {' '.join(path)}".strip() in result.output.replace("cli", "azimuth", 1)
@@ -78,7 +79,7 @@ def test_help_teaches_by_example(path: tuple[str, ...]) -> None:
     assert "azimuth " in result.output.partition("Options:")[0]
 
 
-def test_a_process_of_its_own_ends_with_the_same_words_and_code() -> None:
+def test_subprocess_gives_the_same_output_and_exit_code() -> None:
     for arguments in ((), ("--version",), ("status", "--dir", "/dev/null")):
         argv = [*AZIMUTH, *arguments]
         environment = {**os.environ, "COLUMNS": "200", "TERM": "dumb"}
@@ -129,7 +130,7 @@ def test_a_process_of_its_own_ends_with_the_same_words_and_code() -> None:
         (["bench", "--only", "P77"], "no measurement 'P77'; there are P1"),
     ],
 )
-def test_a_wrong_command_line_is_one_line_and_creates_nothing(
+def test_usage_error_is_one_line_and_creates_nothing(
     tmp_path: Path, arguments: list[str], words: str
 ) -> None:
     result = azimuth(*arguments, cwd=tmp_path)
@@ -151,7 +152,7 @@ def test_a_wrong_command_line_is_one_line_and_creates_nothing(
         "\x00\xff",
     ],
 )
-def test_a_wrong_cluster_toml_is_one_line(tmp_path: Path, text: str) -> None:
+def test_invalid_cluster_toml_gives_a_one_line_error(tmp_path: Path, text: str) -> None:
     (tmp_path / ".azimuth").mkdir()
     (tmp_path / ".azimuth" / "cluster.toml").write_bytes(text.encode("latin-1"))
     for arguments in (["status"], ["up"], ["az", "kill", "az-a"], ["down"]):
@@ -176,7 +177,7 @@ def test_nothing_is_written_into_a_directory_without_a_cluster(tmp_path: Path, a
 def test_commands_on_a_running_cluster(
     make_launcher: MakeLauncher, options: UpOptions, tmp_path: Path
 ) -> None:
-    """With fake nodes, which the commands cannot tell from real ones, except that none is started here."""
+    """The nodes are fakes. The commands cannot distinguish them from real ones as long as they start none."""
     launcher = make_launcher()
     up(launcher, options)
     where = ["--dir", str(launcher.directory)]
@@ -214,7 +215,7 @@ def test_commands_on_a_running_cluster(
     assert not launcher.directory.exists()
 
 
-def test_status_as_json_goes_on_while_it_is_watched(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_watch_with_json_prints_one_object_per_poll(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = iter([{"look": 1}, {"look": 2}])
 
     def collect(*_: object) -> dict[str, int]:
@@ -292,7 +293,7 @@ def node_row(name: str, az: str, role: str | None = "replica", state: str = "run
         ),
     ],
 )
-def test_the_verdict_says_what_is_missing(
+def test_verdict_names_what_is_missing(
     changes: dict[str, tuple[str | None, str]], isolated: list[str], verdict: tuple[str, str]
 ) -> None:
     nodes = [

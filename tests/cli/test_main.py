@@ -1,4 +1,4 @@
-"""From the first moment of a command to its last: signals, and errors that are no errors."""
+"""Signal handling and exit codes of the entry point, from import to exit."""
 
 import ast
 import os
@@ -48,15 +48,13 @@ def ending() -> Iterator[Ending]:
         signal.signal(number, handler)
 
 
-def test_ctrl_c_while_modules_are_being_imported_says_nothing() -> None:
+def test_ctrl_c_during_imports_exits_silently() -> None:
     result = run("-c", INTERRUPTED_AT_AN_IMPORT)
     assert (result.returncode, result.stdout, result.stderr) in ((130, "", ""), (129, "", ""))
 
 
 @pytest.mark.parametrize("first", SIGNALS)
-def test_the_first_signal_ends_us_and_those_behind_it_do_not_disturb(
-    ending: Ending, first: signal.Signals
-) -> None:
+def test_first_signal_raises_and_later_ones_are_ignored(ending: Ending, first: signal.Signals) -> None:
     ending.listen()
     ending.ready()
     with pytest.raises((KeyboardInterrupt, SystemExit)) as caught:
@@ -64,10 +62,10 @@ def test_the_first_signal_ends_us_and_those_behind_it_do_not_disturb(
     wanted = None if first == signal.SIGINT else 128 + first
     assert getattr(caught.value, "code", None) == wanted
     for number in SIGNALS:
-        signal.raise_signal(number)  # somebody is impatient while things are being undone
+        signal.raise_signal(number)  # a repeated signal during cleanup
 
 
-def test_a_signal_before_all_is_ready_is_obeyed_then(ending: Ending) -> None:
+def test_signal_before_ready_is_raised_at_ready(ending: Ending) -> None:
     ending.listen()
     signal.raise_signal(signal.SIGTERM)
     signal.raise_signal(signal.SIGINT)
@@ -76,7 +74,7 @@ def test_a_signal_before_all_is_ready_is_obeyed_then(ending: Ending) -> None:
     assert caught.value.code == 143
 
 
-def test_an_exception_that_got_lost_does_not_make_us_deaf(ending: Ending) -> None:
+def test_signal_raises_again_after_the_quiet_period(ending: Ending) -> None:
     ending.listen()
     ending.ready()
     ending.quiet_s = 0
@@ -94,7 +92,7 @@ def test_a_signal_that_the_parent_ignores_stays_ignored(ending: Ending) -> None:
     signal.raise_signal(signal.SIGHUP)
 
 
-def test_a_closed_output_is_no_bug() -> None:
+def test_closed_stdout_is_not_an_error() -> None:
     """`azimuth … >&-`"""
     script = (
         "import sys; from azimuth.cli import main; main.open_what_is_closed(); print(1); sys.stdout.flush()"
@@ -114,7 +112,7 @@ def test_a_group_without_a_command_shows_its_help() -> None:
 
 
 def test_a_group_is_loaded_with_all_its_commands() -> None:
-    """A module that adds to the group of another one is where the group is found."""
+    """If a module adds commands to another module's group, PLACES must name the adding module."""
     root = Path(commands.__file__).parent
     for path in root.rglob("*.py"):
         module = ".".join(path.relative_to(root).with_suffix("").parts)

@@ -1,9 +1,9 @@
-"""Long work says how far it is, also as a whole while it speaks of a part."""
+"""The progress of one step is converted to the progress of the whole operation."""
 
 from azimuth.cluster.control.progress import Part, within
 
 
-def test_a_step_of_several_tells_how_far_the_whole_is() -> None:
+def test_step_reports_overall_progress() -> None:
     heard: list[str] = []
     say = within(heard.append, "0001-002", 2, 9)
     say(Part("waiting for it to catch up", 10, 20))
@@ -12,5 +12,5 @@ def test_a_step_of_several_tells_how_far_the_whole_is() -> None:
     assert isinstance(told, Part) and (told.done, told.total) == (2.5, 9)
 
 
-def test_no_step_has_done_more_than_all() -> None:
+def test_done_is_capped_at_total() -> None:
     assert Part("copying", 12, 10).done == 10

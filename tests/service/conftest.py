@@ -1,4 +1,4 @@
-"""The service on a free port, in this process, and AWS' own client for it."""
+"""Fixtures that run the service in this process on a free port, and a boto3 client for it."""
 
 import asyncio
 import socket
@@ -29,7 +29,8 @@ CREDENTIALS = {"aws_access_key_id": "any", "aws_secret_access_key": "any", "regi
 
 
 class _Server(uvicorn.Server):
-    """Ends at once. uvicorn itself sleeps twice, which would be most of the time of most tests here."""
+    """A server that shuts down at once. uvicorn's own shutdown sleeps twice, which would dominate most tests
+    here."""
 
     def __init__(self, app: Starlette) -> None:
         super().__init__(uvicorn.Config(app, log_level="warning", lifespan="off"))
@@ -48,7 +49,7 @@ class _Server(uvicorn.Server):
 
 @contextmanager
 def listening(app: Starlette) -> Iterator[str]:
-    """Its URL."""
+    """Serve `app` in a thread and yield its URL."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         server, url = _Server(app), f"http://127.0.0.1:{listener.getsockname()[1]}"
         thread = threading.Thread(target=server.run, kwargs={"sockets": [listener]}, daemon=True)
@@ -71,7 +72,8 @@ def client_of(url: str, **credentials: str) -> Any:
 
 @pytest.fixture
 def root(request: pytest.FixtureRequest) -> Iterator[Path]:
-    """Short, for engines have sockets there. Where nodes run, a process sees to it that none stays."""
+    """Yield a root directory with a path short enough for engine sockets. In e2e tests, a reaper process
+    kills leftover nodes."""
     if request.node.get_closest_marker("e2e") is None:
         with tempfile.TemporaryDirectory() as name:
             yield Path(name)
@@ -82,7 +84,7 @@ def root(request: pytest.FixtureRequest) -> Iterator[Path]:
 
 @pytest.fixture
 def idle_service(root: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Service]:
-    """It writes down what is to be done, and does none of it."""
+    """Yield a service that queues jobs but never runs them."""
     monkeypatch.setattr(Jobs, "_wake", lambda self, cluster: None)
     service = Service(root)
     try:
@@ -99,7 +101,8 @@ def client(idle_service: Service) -> Iterator[Any]:
 
 @pytest.fixture
 def lay() -> Callable[..., Path]:
-    """Makes the description of a cluster that never ran: `lay(directory, shards=2)`."""
+    """Return a function that creates the directory of a cluster without starting it: `lay(directory,
+    shards=2)`."""
 
     def make(directory: Path, shards: int = 1, port: int = 20_000) -> Path:
         topology = make_topology(

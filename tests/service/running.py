@@ -1,4 +1,4 @@
-"""A service that is a process of its own, and clusters with real nodes."""
+"""Helpers for tests that run the service as a separate process, with real nodes."""
 
 import os
 import re
@@ -19,7 +19,7 @@ OPEN = {"NodeType": "db.r7g.large", "ACLName": "open-access"}
 
 @contextmanager
 def served(root: Path, how_to_end: int = signal.SIGTERM) -> Iterator[str]:
-    """`azimuth serve`, and its URL."""
+    """Run `azimuth serve` and yield its URL. It is stopped with the signal `how_to_end`."""
     argv = [sys.executable, "-m", "azimuth", "serve", "--port", "0", "--root", str(root)]
     environment = {**os.environ, "XDG_CONFIG_HOME": str(root / "keys")}
     process = subprocess.Popen(argv, cwd=root, stdout=subprocess.PIPE, text=True, env=environment)

@@ -1,4 +1,4 @@
-"""Who has asked the service for what is written down, and whom it did not let in; a password never is."""
+"""The service logs who requested what, and refused logins. It never logs a password."""
 
 import base64
 import hashlib
@@ -29,7 +29,7 @@ def lines(directory: Path, name: str = "audit.jsonl") -> list[dict[str, Any]]:
     return [json.loads(line) for line in text.splitlines()]
 
 
-def test_a_request_is_noted_with_its_access_key_and_where_it_came_from(idle_service: Service) -> None:
+def test_request_is_logged_with_its_access_key_and_address(idle_service: Service) -> None:
     with serving(idle_service) as url:
         client = client_of(url, aws_access_key_id="TEAM")
         mode = {"Type": "password", "Passwords": [PASSWORD]}
@@ -43,7 +43,7 @@ def test_a_request_is_noted_with_its_access_key_and_where_it_came_from(idle_serv
     assert "nobody" in refused["refused"]
 
 
-def test_what_a_click_does_to_a_cluster_is_in_its_log_too(
+def test_console_action_is_also_in_the_audit_log_of_its_cluster(
     idle_service: Service, lay: Callable[..., Path]
 ) -> None:
     cluster = idle_service.adopt(lay(idle_service.root / "clusters" / "shop"))
@@ -55,10 +55,10 @@ def test_what_a_click_does_to_a_cluster_is_in_its_log_too(
     assert there["act"] == here["act"]
 
 
-def test_long_work_says_who_wanted_it_also_after_a_restart(
+def test_job_keeps_its_requesting_user_across_a_restart(
     root: Path, lay: Callable[..., Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its nodes hear it as well."""
+    """The user is also set while the job runs, so calls to nodes carry it."""
     seen: list[str] = []
 
     def work(task: Task) -> None:
@@ -82,12 +82,12 @@ def test_long_work_says_who_wanted_it_also_after_a_restart(
     assert (line["what"], line["by"], line["address"]) == ("balance", "console", "127.0.0.1")
 
 
-def test_a_client_that_was_not_let_in_is_noted(idle_service: Service) -> None:
+def test_refused_login_is_logged(idle_service: Service) -> None:
     name, key = iam_keys.make("eu-west-1", ())
     iam_keys.save(idle_service.root, {name: key})
     login = base64.b64encode(f"alice\n:{PASSWORD}".encode()).decode()
     with serving(idle_service, password_sha256=hashlib.sha256(b"another").hexdigest()) as url:
-        assert get(url, "GET", "/") == 401  # a browser asks before it knows
+        assert get(url, "GET", "/") == 401  # a browser's first request has no credentials
         assert get(url, "GET", "/", authorization=f"Basic {login}") == 401
         with pytest.raises(ClientError, match="signature"):
             client_of(url, aws_access_key_id=name, aws_secret_access_key=PASSWORD).describe_clusters()
@@ -102,7 +102,7 @@ def test_the_services_log_is_shown_and_sent_like_a_clusters(idle_service: Servic
     iam_keys.save(idle_service.root, {})
     root, sent = str(idle_service.root), tmp_path / "sent.jsonl"
     assert azimuth("iam", "key", "create", "--dir", root).returncode == 0
-    for _ in range(2):  # each line goes once
+    for _ in range(2):  # each line is sent only once
         assert azimuth("logs", "--audit", "--to", str(sent), "--dir", root).returncode == 0
     shown = azimuth("logs", "--audit", "--dir", root).stdout
     assert [json.loads(line)["event"] for line in shown.splitlines()] == ["login_refused", "administered"]

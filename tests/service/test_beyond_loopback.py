@@ -1,6 +1,6 @@
-"""`azimuth serve` where other machines could reach it: TLS, a login for the console, access keys for the API.
+"""`azimuth serve` on an address that other machines can reach: TLS, a console login, and API access keys.
 
-127.0.0.2 stands for such an address: the service takes only 127.0.0.1 for this machine's own.
+127.0.0.2 stands for such an address, because the service does not count it as loopback.
 """
 
 import json
@@ -40,7 +40,7 @@ class Served(NamedTuple):
 
 @contextmanager
 def serving(root: Path, host: str, network: NetnsNetwork | None = None) -> Iterator[Served]:
-    """With a certificate as `azimuth certs` makes them."""
+    """Run `azimuth serve` on `host` with a password and a certificate like those of `azimuth certs`."""
     zones = {Az(az): [host] for az in ("az-a", "az-b", "az-c")}
     ensure_certificates(root / "certificates", plan_hosts(zones, 1, port=7001, tls=True).topology)
     certificate = next(path for path in (root / "certificates").glob("*.crt") if path.stem != "ca")
@@ -83,7 +83,7 @@ def make_key(served: Served) -> dict[str, str]:
     return made
 
 
-def test_the_api_takes_only_requests_with_one_of_our_keys(served: Served) -> None:
+def test_api_accepts_only_requests_signed_with_a_known_key(served: Served) -> None:
     with pytest.raises(ClientError, match="azimuth iam key create"):
         client_of(served, "any", "any").describe_clusters()
     made = make_key(served)
@@ -98,7 +98,7 @@ def test_the_api_takes_only_requests_with_one_of_our_keys(served: Served) -> Non
 @needs_root
 @pytest.mark.e2e
 def test_another_host_makes_a_cluster_and_writes_to_it(root: Path) -> None:
-    """The service is in a network of its own, and its clients are outside."""
+    """The service runs in its own network namespace, and its clients are outside."""
     network = NetnsNetwork([BOX])
     try:
         network.create()

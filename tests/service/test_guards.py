@@ -1,5 +1,4 @@
-"""Which clients come in, and which do not: requests as pages of strangers would send them, to a server of our
-own."""
+"""The service's access checks, tested with cross-origin style requests to a server that the test starts."""
 
 import base64
 import hashlib
@@ -29,7 +28,7 @@ def ask(url: str, method: str, path: str, **headers: str) -> int:
         connection.close()
 
 
-def test_only_our_own_names_lead_here(idle_service: Service) -> None:
+def test_only_known_host_names_are_accepted(idle_service: Service) -> None:
     with serving(idle_service) as url:
         port = url.rpartition(":")[2]
         for name in ("localhost", "127.0.0.1", "[::1]", "LOCALHOST"):
@@ -38,7 +37,7 @@ def test_only_our_own_names_lead_here(idle_service: Service) -> None:
             assert ask(url, "GET", "/healthz", host=f"{name}:{port}") == 403
 
 
-def test_no_page_of_a_stranger_changes_anything(idle_service: Service) -> None:
+def test_changes_need_the_same_origin_and_a_token_or_signature(idle_service: Service) -> None:
     with serving(idle_service) as url:
         token = {TOKEN_HEADER: idle_service.token}
         for origin in ("http://stranger.example", "null", url.replace("http:", "ftp:") + "0"):

@@ -1,4 +1,5 @@
-"""Whole lives of clusters by AWS' own clients, with real nodes and a service that is a process of its own."""
+"""Cluster lifecycles driven by boto3 and the AWS CLI, with real nodes and the service in a separate
+process."""
 
 import json
 import os
@@ -35,7 +36,7 @@ def test_a_service_that_is_killed_while_it_creates_a_cluster_finishes_it(root: P
     with served(root) as url:
         cluster = until_available(client_of(url), "shop")
         db_of(cluster).set("greeting", "hello")
-    with served(root) as url:  # the cluster went on
+    with served(root) as url:  # the cluster kept running
         client = client_of(url)
         assert db_of(until_available(client, "shop")).get("greeting") == "hello"
         assert client.delete_cluster(ClusterName="shop")["Cluster"]["Status"] == "deleting"
@@ -44,7 +45,8 @@ def test_a_service_that_is_killed_while_it_creates_a_cluster_finishes_it(root: P
 
 
 def aws(url: str, *words: str) -> Any:
-    """Of the AWS command line; without a home, for somebody's settings are none of ours."""
+    """Run an `aws memorydb` command and return its JSON. HOME is overridden so that the user's AWS settings
+    do not apply."""
     environment = {
         "PATH": os.environ["PATH"],
         "HOME": "/nonexistent",
@@ -60,7 +62,7 @@ def aws(url: str, *words: str) -> Any:
 
 
 @pytest.mark.e2e
-def test_a_whole_life_by_boto3_and_the_command_line(
+def test_full_lifecycle_with_boto3_and_the_aws_cli(
     root: Path,
     amazon: str,  # the fixture
     monkeypatch: pytest.MonkeyPatch,
@@ -97,7 +99,7 @@ def test_a_whole_life_by_boto3_and_the_command_line(
         wait_until(
             lambda: "0003-001" in described.read_text(encoding="utf-8"), "the third shard is described"
         )
-    with served(root) as url:  # it was killed before that shard had any node
+    with served(root) as url:  # the service was killed before the new shard had a running node
         client = client_of(url)
         cluster = until_available(client, "shop")
         assert [len(shard["Slots"]) > 0 for shard in cluster["Shards"]] == [True] * 3
@@ -112,7 +114,7 @@ def test_a_whole_life_by_boto3_and_the_command_line(
         until_available(client, "shop")
         acts = (root / "clusters" / "shop" / "audit.jsonl").read_text(encoding="utf-8").splitlines()
         done = [(line["what"], line["by"]) for line in map(json.loads, acts)]
-        once = list(dict.fromkeys(done))  # the change of shards was begun twice
+        once = list(dict.fromkeys(done))  # the resharding job was started twice
         assert once == [(what, "access key any") for what in ("create", "failover", "shards", "snapshot")]
         assert showing(root, MARK) == []
         aws(url, "delete-cluster", "--cluster-name", "shop")
@@ -122,7 +124,7 @@ def test_a_whole_life_by_boto3_and_the_command_line(
         cluster = until_available(client, "again")
         db = db_of(cluster)
         assert [db.get(f"key {number}") for number in range(100)] == [f"{MARK} {n}" for n in range(100)]
-        assert cluster["KmsKeyId"] == KEY  # what was encrypted stays so
+        assert cluster["KmsKeyId"] == KEY  # a restored cluster keeps the snapshot's encryption
         client.copy_snapshot(SourceSnapshotName="before", TargetSnapshotName="copy", KmsKeyId="other")
         wait_until(lambda: snapshot(client, "copy")["Status"] == "available", "it is copied")
         keys = [snapshot(client, name)["KmsKeyId"] for name in ("before", "copy")]
@@ -140,5 +142,5 @@ def snapshot(client: Any, name: str) -> Any:
 
 
 def showing(root: Path, text: str) -> list[str]:
-    """Files with this text."""
+    """Return the files under `root` that contain `text`."""
     return [str(path) for path in root.rglob("*") if path.is_file() and text.encode() in path.read_bytes()]

@@ -1,4 +1,4 @@
-"""What the service remembers, and what it does after it was killed. No nodes run here."""
+"""The service's persistent state, and its recovery after a crash. No nodes run in these tests."""
 
 import os
 import threading
@@ -23,7 +23,7 @@ from azimuth.cluster.service.service import NameTaken, Service
 from tests.support.waiting import DEADLINE_S, wait_until
 
 
-def test_work_that_was_interrupted_goes_on(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_jobs_resume_at_startup(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     records = Records(root / "service.db")
     records.put_cluster(ClusterRecord("shop", root / "clusters" / "shop", 0, "updating"))
     for work in ("start", "stop"):
@@ -40,7 +40,9 @@ def test_work_that_was_interrupted_goes_on(root: Path, monkeypatch: pytest.Monke
     service.close()
 
 
-def test_work_that_fails_says_why_and_the_next_is_done(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_job_records_its_error_and_the_next_job_runs(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fail(task: Task) -> None:
         raise ConfigError("the moon is full")
 
@@ -56,7 +58,7 @@ def test_work_that_fails_says_why_and_the_next_is_done(root: Path, monkeypatch: 
     service.close()
 
 
-def test_of_two_commands_that_want_one_name_one_gets_it(idle_service: Service) -> None:
+def test_only_one_concurrent_create_gets_a_name(idle_service: Service) -> None:
     got: list[str] = []
 
     def create() -> None:
@@ -75,15 +77,15 @@ def test_of_two_commands_that_want_one_name_one_gets_it(idle_service: Service) -
     assert len(idle_service.records.jobs("shop")) == 1
 
 
-def test_one_service_works_in_a_directory(idle_service: Service) -> None:
+def test_second_service_on_the_same_directory_is_refused(idle_service: Service) -> None:
     with pytest.raises(ConfigError, match="another `azimuth serve`"):
         Service(idle_service.root)
 
 
-def test_clusters_are_taken_in_by_their_directory(
+def test_adopted_clusters_are_named_after_their_directory(
     idle_service: Service, lay: Callable[..., Path], root: Path
 ) -> None:
-    """Each once, under a name that clients of the API can say."""
+    """Each is adopted once, under a name that is valid in the API."""
     elsewhere = root / "My Shop ☂" / ".azimuth"
     for directory, port in ((elsewhere, 20_000), (root / "my-shop", 21_000), (root / ("x" * 60), 22_000)):
         lay(directory, port=port)
@@ -93,7 +95,7 @@ def test_clusters_are_taken_in_by_their_directory(
         idle_service.adopt(root / "nothing")
 
 
-def test_a_lost_record_is_made_anew(root: Path, lay: Callable[..., Path]) -> None:
+def test_missing_record_is_recreated_from_the_directory(root: Path, lay: Callable[..., Path]) -> None:
     lay(root / "clusters" / "shop")
     (root / "clusters" / "odd").mkdir()
     (root / "clusters" / "odd" / "cluster.toml").write_text("nonsense")
@@ -103,7 +105,7 @@ def test_a_lost_record_is_made_anew(root: Path, lay: Callable[..., Path]) -> Non
     service.close()
 
 
-def test_ports_are_not_those_of_a_cluster_that_does_not_run(
+def test_new_ports_do_not_overlap_a_stopped_cluster(
     idle_service: Service, lay: Callable[..., Path], root: Path
 ) -> None:
     taken = {node.port for node in idle_service.adopt(lay(root / "shop")).launcher().topology.nodes}
@@ -149,7 +151,7 @@ def test_running_clusters_are_found_by_their_nodes(
     assert running_clusters() == []
 
 
-def test_access_keys_of_the_service_come_and_go_in_its_clusters(
+def test_access_key_changes_propagate_to_clusters(
     idle_service: Service, lay: Callable[..., Path], root: Path
 ) -> None:
     def keys(*words: str) -> None:
@@ -166,7 +168,7 @@ def test_access_keys_of_the_service_come_and_go_in_its_clusters(
     assert not shop.directory.exists()  # else `azimuth up` would refuse it
 
 
-def test_a_cluster_that_was_not_made_stays_so_whatever_else_is_done(root: Path) -> None:
+def test_create_failed_status_survives_later_jobs(root: Path) -> None:
     with closing(Service(root)) as service:
         service.create("shop", UpOptions(), snapshot="nobody")
         service.jobs.wait(service.begin("shop", "parameters", {"parameters": {}}), DEADLINE_S)
@@ -180,7 +182,7 @@ def test_a_copy_that_fails_leaves_an_event(root: Path) -> None:
         assert service.records.events()[-1].message.startswith("Copy of a snapshot failed")
 
 
-def test_the_token_stays_and_is_never_empty(root: Path) -> None:
+def test_token_persists_and_is_never_empty(root: Path) -> None:
     (root / "token").touch()
     with closing(Service(root)) as first:
         assert first.token

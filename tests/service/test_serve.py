@@ -1,4 +1,4 @@
-"""The command line of `azimuth serve`: what it refuses, each in one line that names the way out."""
+"""`azimuth serve` refuses invalid options with a one-line error that names the fix."""
 
 import socket
 import subprocess
@@ -22,14 +22,12 @@ from tests.support.waiting import DEADLINE_S
         (["--certificate", __file__, "--key", __file__], "not a certificate and its key"),
     ],
 )
-def test_what_cannot_be_is_said_before_anything_is_served(
-    words: list[str], said: str, tmp_path: Path
-) -> None:
+def test_invalid_options_are_refused_before_serving(words: list[str], said: str, tmp_path: Path) -> None:
     done = CliRunner().invoke(serve, ["--port", "0", "--root", str(tmp_path / "root"), *words])
     assert said in str(done.exception)
 
 
-def test_a_taken_port_is_named(tmp_path: Path) -> None:
+def test_port_in_use_is_reported(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         done = CliRunner().invoke(serve, ["--port", str(port), "--root", str(tmp_path / "root")])
@@ -37,14 +35,14 @@ def test_a_taken_port_is_named(tmp_path: Path) -> None:
         assert not (tmp_path / "root").exists()
 
 
-def test_clusters_listen_where_clients_of_other_machines_find_them() -> None:
+def test_clusters_listen_on_a_concrete_address() -> None:
     assert host_of_clusters("127.0.0.2", ("db.example",)) == "127.0.0.2"
     assert host_of_clusters("0.0.0.0", ("127.0.0.3",)) == "127.0.0.3"
     with pytest.raises(ConfigError, match="add --name"):
         host_of_clusters("0.0.0.0", ())
 
 
-def test_a_process_that_has_read_the_address_may_end_it(tmp_path: Path) -> None:
+def test_sigterm_right_after_the_ready_line_exits_cleanly(tmp_path: Path) -> None:
     command = [sys.executable, "-P", "-m", "azimuth", "serve", "--port", "0", "--root", str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None and server.stderr is not None

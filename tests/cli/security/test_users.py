@@ -1,4 +1,5 @@
-"""What `azimuth user` says of who can log in. The record is changed as a node does it, without one."""
+"""`azimuth user` reports correctly who can log in. The access record is changed in process, without a
+node."""
 
 import re
 from pathlib import Path
@@ -18,7 +19,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @pytest.fixture
 def record(monkeypatch: pytest.MonkeyPatch) -> list[Access]:
-    """Its last one is the cluster's."""
+    """Replace the cluster's access record with a list of versions, of which the last is current."""
     versions = [Access()]
 
     def change_access(_: object, action: str, fields: dict[str, Any]) -> Changed:
@@ -40,7 +41,7 @@ def created(name: str) -> str:
     return said("user", "create", name, "--no-password")
 
 
-def test_a_new_user_is_said_to_come_in_only_if_that_is_so(record: list[Access]) -> None:
+def test_create_reports_whether_the_new_user_can_log_in(record: list[Access]) -> None:
     assert created("alice") == "user alice: can log in\n"
     said("acl", "create", "team", "--users", "alice")
     said("acl", "apply", "team")
@@ -50,14 +51,14 @@ def test_a_new_user_is_said_to_come_in_only_if_that_is_so(record: list[Access]) 
     assert "no login is required: `azimuth acl apply all-users` changes that" in created("carol")
 
 
-def test_a_default_user_without_a_password_admits_all(record: list[Access]) -> None:
+def test_default_user_without_password_means_no_login_is_required(record: list[Access]) -> None:
     assert "no login is required" in created("default")
     assert "no login is required" in created("alice")
     assert "no login is required" in said("user", "list")
 
 
-def test_rights_that_we_recommend_suit_cluster_clients_and_harm_no_others() -> None:
-    told = (ROOT / "docs" / "operations.md").read_text() + (ROOT / "cli" / "access.py").read_text()
+def test_documented_access_strings_allow_cluster_commands_and_deny_dangerous_ones() -> None:
+    told = (ROOT / "docs" / "operations.md").read_text() + (ROOT / "cli/security/users.py").read_text()
     examples = sorted(set(re.findall(r'--access "([^"]+)"', told)))
     assert examples
     allowed = ("GET app:1", "CLUSTER SLOTS", "COMMAND", "PING", "READONLY")

@@ -1,7 +1,8 @@
-"""Stands in for `cli/sim/worker.py`: answers at once, and badly where a test wants it.
+"""A fake of `cli/sim/worker.py` that answers at once, and misbehaves for certain seeds.
 
-Seeds 13, 113 and so on break a promise, 666 kills the process, the trace of 5 depends on PYTHONHASHSEED.
-999 and 1999 never answer, but leave a file in the working directory to say that they have begun.
+Seeds 13, 113 and so on report a violation, 666 kills the process, and the trace of 5 depends on
+PYTHONHASHSEED. Seeds 999 and 1999 never answer, but create a file in the working directory to show that they
+have started.
 """
 
 import os

@@ -1,6 +1,6 @@
-"""`azimuth sim`: what it prints, its JSON, its exit codes; Ctrl-C leaves nothing running.
+"""Output, JSON and exit codes of `azimuth sim`. Ctrl-C leaves no process running.
 
-Runs are tiny ones; sweeps ask a stand-in for the worker process, except where processes are what is tested.
+The simulations are tiny. Sweeps use a fake worker, except in the test of the real one.
 """
 
 import json
@@ -45,7 +45,7 @@ for_ms = 200
 
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every seed draws a short run with two faults."""
+    """Make every seed draw a short run with two faults."""
     monkeypatch.setattr(swarm, "draw_config", small_config)
 
 
@@ -59,7 +59,7 @@ def small_config(seed: int) -> SimConfig:
 
 @pytest.fixture
 def sabotaged(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that hears an append raises, once any node's clock on the wall was set."""
+    """Make every node raise on its next tick once a wall clock jump has been injected."""
     make_node = AzimuthSubject.make_node
 
     def make(subject: AzimuthSubject, process: SimProcess) -> AzimuthNode:
@@ -89,7 +89,7 @@ def sim(*arguments: str) -> Result:
 # -- run ---------------------------------------------------------------------------------------------------
 
 
-def test_run_prints_what_was_drawn_what_happened_and_how_to_repeat_it(small: None) -> None:
+def test_run_prints_config_outcome_and_repeat_command(small: None) -> None:
     result = sim("run", "--seed", "42")
     assert result.exit_code == 0, result.output
     assert re.search(r"^shards +1 *$", result.output, re.M)
@@ -136,7 +136,9 @@ def test_run_shows_a_violation_and_fails(small: None, sabotaged: None) -> None:
     assert found["violations"][0]["kind"] == "bug"
 
 
-def test_several_subjects_stand_in_one_table_and_azimuth_decides(small: None, sabotaged: None) -> None:
+def test_several_subjects_share_one_table_and_azimuth_decides_the_exit_code(
+    small: None, sabotaged: None
+) -> None:
     subjects = ("--subject", "azimuth", "--subject", "async")
     result = sim("run", "--seed", "1", *subjects)
     assert result.exit_code == 1
@@ -171,7 +173,7 @@ def test_a_lost_write_is_shown_with_the_operations_that_prove_it(
     assert proof[0]["result"] == "ok" and proof[-1]["final"]
 
 
-def test_a_scenario_runs_with_a_seed_of_its_own(here: Path) -> None:
+def test_scenario_runs_with_a_default_seed(here: Path) -> None:
     (here / "mine.toml").write_text(SCENARIO)
     result = sim("run", "--scenario", "mine.toml")
     assert result.exit_code == 0, result.output
@@ -180,7 +182,7 @@ def test_a_scenario_runs_with_a_seed_of_its_own(here: Path) -> None:
     assert result.output.endswith("again: azimuth sim run --seed 1 --scenario mine.toml\n")
 
 
-def test_a_replay_is_the_run_that_was_kept(here: Path, small: None) -> None:
+def test_replay_reproduces_the_saved_run(here: Path, small: None) -> None:
     (here / "kept.json").write_text(dump(small_config(7), "async"))
     kept = json.loads(sim("run", "--replay", "kept.json", "--json").stdout)
     drawn = json.loads(sim("run", "--seed", "7", "--subject", "async", "--json").stdout)
@@ -193,9 +195,7 @@ def test_a_replay_is_the_run_that_was_kept(here: Path, small: None) -> None:
 
 
 @pytest.mark.nightly
-def test_shrink_keeps_what_is_guilty_as_a_file_that_fails_again(
-    here: Path, small: None, sabotaged: None
-) -> None:
+def test_shrink_saves_a_minimal_run_that_still_fails(here: Path, small: None, sabotaged: None) -> None:
     result = sim("shrink", "--seed", "1", "--out", "small.json")
     assert result.exit_code == 0, result.output
     assert "1 faults" in result.stdout and "0 operations" in result.stdout
@@ -211,7 +211,7 @@ def test_shrink_keeps_what_is_guilty_as_a_file_that_fails_again(
     assert found["runs"] >= len(found["steps"]) > 0
 
 
-def test_what_does_not_fail_cannot_be_shrunk(small: None) -> None:
+def test_passing_seed_cannot_be_shrunk(small: None) -> None:
     result = sim("shrink", "--seed", "1")
     assert isinstance(result.exception, ConfigError)
     assert str(result.exception) == "seed 1 does not fail: there is nothing to shrink"
@@ -220,7 +220,7 @@ def test_what_does_not_fail_cannot_be_shrunk(small: None) -> None:
 # -- sweep -------------------------------------------------------------------------------------------------
 
 
-def test_a_sweep_adds_up_what_its_workers_say(fake_worker: None) -> None:
+def test_sweep_sums_the_results_of_its_workers(fake_worker: None) -> None:
     result = sim("sweep", "--seeds", "0..13", "--jobs", "2")
     assert (result.exit_code, result.stderr) == (0, "")
     assert result.stdout.startswith("13 seeds, no failure; 1,300 operations acknowledged, 0 lost; 26 virtual")
@@ -230,7 +230,7 @@ def test_a_sweep_adds_up_what_its_workers_say(fake_worker: None) -> None:
     assert found["virtual_s_per_cpu_s"] > 0
 
 
-def test_a_sweep_stops_at_the_first_failure_and_says_how_to_repeat_it(fake_worker: None) -> None:
+def test_sweep_stops_at_the_first_failure_and_prints_the_repeat_command(fake_worker: None) -> None:
     result = sim("sweep", "--seeds", "13..5000", "--jobs", "1")
     assert result.exit_code == 1
     assert result.stderr == "seed 13: lost_write: v1 is gone\n"
@@ -239,7 +239,7 @@ def test_a_sweep_stops_at_the_first_failure_and_says_how_to_repeat_it(fake_worke
     assert "1 of 4,987 seeds, 1 failure" in result.stdout
 
 
-def test_a_sweep_goes_on_if_asked_to_and_keeps_failing_seeds_in_a_file(here: Path, fake_worker: None) -> None:
+def test_sweep_with_keep_going_appends_failing_seeds_to_a_file(here: Path, fake_worker: None) -> None:
     (here / "kept.txt").write_text("earlier\n")
     (here / "mine.toml").write_text(SCENARIO)
     arguments = ("--seeds", "10..220", "--jobs", "3", "--keep-going", "--failures-to", "kept.txt")
@@ -258,7 +258,7 @@ def test_a_sweep_goes_on_if_asked_to_and_keeps_failing_seeds_in_a_file(here: Pat
     assert f"{again}  # lost_write: v1 is gone" in lines
 
 
-def test_a_worker_that_dies_is_one_line_with_its_seed(fake_worker: None) -> None:
+def test_worker_crash_is_reported_with_its_seed(fake_worker: None) -> None:
     result = sim("sweep", "--seeds", "666", "--jobs", "1")
     assert isinstance(result.exception, AzimuthError)
     assert "the process that ran seed 666 was ended by SIGKILL" in str(result.exception)
@@ -270,7 +270,7 @@ def test_real_workers_run_real_seeds() -> None:
     assert found["acked"] > 0
 
 
-def test_compile_says_that_it_is_needless_and_succeeds() -> None:
+def test_compile_is_a_no_op_and_succeeds() -> None:
     result = CliRunner().invoke(cli, ["compile"])
     assert (result.exit_code, result.output.startswith("nothing to do")) == (0, True)
 
@@ -278,7 +278,8 @@ def test_compile_says_that_it_is_needless_and_succeeds() -> None:
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.nightly)])
 def test_a_signal_ends_all_workers_and_shows_the_progress(here: Path, number: signal.Signals) -> None:
     starter = (
-        f"from azimuth.cli import main, sim_pool; sim_pool.WORKER_COMMAND = {FAKE_WORKER!r}; main.main()"
+        "from azimuth.cli import main; from azimuth.cli.sim import pool; "
+        f"pool.WORKER_COMMAND = {FAKE_WORKER!r}; main.main()"
     )
     argv = [sys.executable, "-P", "-c", starter, "sim", "sweep", "--seeds", "1,2,999,1999,3", "--jobs", "2"]
     process = subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
@@ -302,7 +303,7 @@ def test_a_signal_ends_all_workers_and_shows_the_progress(here: Path, number: si
 
 
 @pytest.mark.nightly
-def test_determinism_tells_which_seeds_differ_and_in_what(fake_worker: None) -> None:
+def test_determinism_reports_differing_seeds_and_fields(fake_worker: None) -> None:
     same = sim("determinism", "--seeds", "0..5")
     assert (same.exit_code, same.stdout) == (0, "5 seeds ran twice: the same each time\n")
     other = sim("determinism", "--seeds", "0..8")
@@ -338,7 +339,7 @@ def test_determinism_tells_which_seeds_differ_and_in_what(fake_worker: None) -> 
         (["determinism", "--seeds", "many"], "'many': give a number, a..b"),
     ],
 )
-def test_a_wrong_command_line_is_one_line(here: Path, arguments: list[str], words: str) -> None:
+def test_usage_error_is_one_line(here: Path, arguments: list[str], words: str) -> None:
     (here / "README.md").write_text("# Not JSON")
     result = sim(*arguments)
     assert result.exit_code != 0
@@ -348,11 +349,11 @@ def test_a_wrong_command_line_is_one_line(here: Path, arguments: list[str], word
     assert result.stdout == ""
 
 
-def test_help_says_what_a_range_is() -> None:
+def test_help_explains_seed_ranges() -> None:
     assert "from a to b - 1" in " ".join(sim("sweep", "--help").output.split())
 
 
-def test_a_run_has_the_report_of_a_live_one(here: Path) -> None:
+def test_run_writes_the_same_report_format_as_a_live_run(here: Path) -> None:
     (here / "mine.toml").write_text(SCENARIO)
     done = sim("run", "--scenario", "mine.toml", "--report", "out")
     assert done.exit_code == 0 and "report: out/mine.html" in done.output

@@ -1,4 +1,4 @@
-"""`azimuth scenario`: files are found by name and by path, shown, checked; an editor can jump to errors."""
+"""`azimuth scenario` finds files by name and path, shows and checks them, and prints errors as FILE:LINE."""
 
 import json
 import re
@@ -35,7 +35,7 @@ def scenario(*arguments: str) -> Result:
     return CliRunner().invoke(cli, ["scenario", *arguments], env={"COLUMNS": "160"})
 
 
-def test_a_byte_order_mark_is_no_mistake(here: Path) -> None:
+def test_byte_order_mark_is_accepted(here: Path) -> None:
     (here / "mine.toml").write_text(GOOD, encoding="utf-8-sig")
     assert subject.load(here / "mine.toml").title == "Mine"
 
@@ -47,7 +47,7 @@ def test_a_name_is_found_in_the_checkout_from_anywhere(here: Path) -> None:
     assert subject.find("az_loss") == subject.find("az_loss.toml") == ROOT / "scenarios" / "az_loss.toml"
 
 
-def test_a_folder_here_comes_first_and_adds_names(here: Path) -> None:
+def test_local_scenarios_folder_takes_precedence_and_adds_names(here: Path) -> None:
     (here / "scenarios").mkdir()
     for name in ("az_loss", "mine"):
         (here / "scenarios" / f"{name}.toml").write_text(GOOD)
@@ -55,13 +55,13 @@ def test_a_folder_here_comes_first_and_adds_names(here: Path) -> None:
     assert [path.stem for path in subject.known_files()] == sorted([*NAMES, "mine"])
 
 
-def test_a_path_comes_before_all_names(here: Path) -> None:
+def test_path_takes_precedence_over_names(here: Path) -> None:
     (here / "az_loss").write_text(GOOD)
     assert subject.find("az_loss") == Path("az_loss")
     assert subject.load(Path("az_loss")).title == "Mine"
 
 
-def test_where_there_are_no_scenarios_it_says_so(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_scenario_folder_is_reported(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subject, "BESIDE_PACKAGE", here / "nowhere")
     result = scenario("list")
     assert (result.exit_code, result.output) == (
@@ -90,14 +90,14 @@ def test_where_there_are_no_scenarios_it_says_so(here: Path, monkeypatch: pytest
         ("x" * 5000, "no scenario 'xxx"),
     ],
 )
-def test_what_is_not_there_is_one_line(here: Path, name: str, message: str) -> None:
+def test_unknown_scenario_gives_a_one_line_error(here: Path, name: str, message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         subject.find(name)
     assert str(caught.value).startswith(message)
     assert str(caught.value).isprintable()
 
 
-def test_what_cannot_be_read_is_one_line(here: Path) -> None:
+def test_unreadable_file_gives_a_one_line_error(here: Path) -> None:
     (here / "latin.toml").write_bytes(b'title = "x"\nstory = "\xe9"\n')
     (here / "large.toml").write_text("# " + "x" * 300_000)
     (here / "directory.toml").mkdir()
@@ -139,7 +139,7 @@ def test_list_json_is_one_object(here: Path) -> None:
     }
 
 
-def test_list_goes_on_after_a_broken_file_and_fails(here: Path) -> None:
+def test_list_continues_after_a_broken_file_and_fails(here: Path) -> None:
     (here / "scenarios").mkdir()
     (here / "scenarios" / "broken.toml").write_text("title = 3")
     result = scenario("list")
@@ -149,7 +149,7 @@ def test_list_goes_on_after_a_broken_file_and_fails(here: Path) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_show_tells_the_whole_file(here: Path, name: str) -> None:
+def test_show_prints_every_step(here: Path, name: str) -> None:
     result = scenario("show", name)
     assert result.exit_code == 0
     parsed = subject.load(subject.find(name))
@@ -159,8 +159,8 @@ def test_show_tells_the_whole_file(here: Path, name: str) -> None:
     assert "no lost write" in result.output
 
 
-def test_show_draws_the_time(here: Path) -> None:
-    """A repetition begins at ●, lasts along ━; what waits for a condition has no bar."""
+def test_show_draws_a_timeline(here: Path) -> None:
+    """A repetition starts at ● and lasts along ━. A step that waits for a condition has no bar."""
     result = scenario("show", "az_flapping")
     bar = re.search(r"[●━ ]*●[●━ ]*", result.output)
     assert bar is not None and bar[0].count("●") == 8
@@ -171,7 +171,7 @@ def test_show_draws_the_time(here: Path) -> None:
     assert scenario("show", "mine.toml").output.count("●") == 3
 
 
-def test_show_prints_what_a_file_says_and_never_obeys_it(here: Path) -> None:
+def test_show_does_not_interpret_markup_or_escape_sequences(here: Path) -> None:
     (here / "mine.toml").write_text(GOOD.replace("Mine", "[red]Mine[/red]"))
     assert "[red]Mine[/red]" in scenario("show", "mine.toml").output
     (here / "mine.toml").write_text(GOOD.replace("Mine", "\\u001b[2JMine"))
@@ -182,7 +182,7 @@ def test_show_prints_what_a_file_says_and_never_obeys_it(here: Path) -> None:
     )
 
 
-def test_check_says_in_one_line_each_what_is_right_and_what_is_wrong(here: Path) -> None:
+def test_check_prints_one_line_per_file(here: Path) -> None:
     (here / "good.toml").write_text(GOOD)
     (here / "bad.toml").write_text(GOOD.replace('target = "each_az"', 'target = "az-z"'))
     good = scenario("check", "good.toml", "az_loss")
@@ -212,6 +212,6 @@ def test_check_json_is_one_object(here: Path) -> None:
     }
 
 
-def test_all_files_of_the_project_are_right(here: Path) -> None:
+def test_all_bundled_scenarios_are_valid(here: Path) -> None:
     result = scenario("check", *NAMES)
     assert (result.exit_code, result.output.count(": ok, ")) == (0, len(NAMES))

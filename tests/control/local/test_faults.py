@@ -1,4 +1,4 @@
-"""Killing, pausing and isolating fakes of nodes by the launcher."""
+"""The launcher kills, pauses and isolates fake nodes."""
 
 import os
 
@@ -13,7 +13,7 @@ from azimuth.cluster.types import NodeId
 from tests.support.launcher_fixtures import MakeLauncher
 
 
-def test_killing_a_zone_takes_engines_with_it_and_starting_brings_it_back(
+def test_killing_a_zone_kills_its_engines_and_start_restores_it(
     make_launcher: MakeLauncher, options: UpOptions
 ) -> None:
     launcher = make_launcher()
@@ -30,9 +30,7 @@ def test_killing_a_zone_takes_engines_with_it_and_starting_brings_it_back(
     assert launcher.start(nodes) == []
 
 
-def test_a_pid_that_was_given_out_again_is_not_touched(
-    make_launcher: MakeLauncher, options: UpOptions
-) -> None:
+def test_reused_pid_is_not_signalled(make_launcher: MakeLauncher, options: UpOptions) -> None:
     launcher = make_launcher()
     up(launcher, options)
     launcher.kill(launcher.node_ids())
@@ -46,9 +44,7 @@ def test_a_pid_that_was_given_out_again_is_not_touched(
     assert launcher.pause(launcher.node_ids()) == []
 
 
-def test_a_node_that_no_launcher_recorded_is_found_again(
-    make_launcher: MakeLauncher, options: UpOptions
-) -> None:
+def test_unrecorded_node_process_is_adopted(make_launcher: MakeLauncher, options: UpOptions) -> None:
     launcher = make_launcher()
     up(launcher, options)
     running = launcher.running()
@@ -63,7 +59,7 @@ def test_a_node_that_no_launcher_recorded_is_found_again(
     assert [ref for ref in running.values() if is_alive(ref)] == []
 
 
-def test_pause_holds_nodes_and_engines_and_down_still_ends_them(
+def test_pause_stops_nodes_and_engines_and_stop_still_ends_them(
     make_launcher: MakeLauncher, options: UpOptions
 ) -> None:
     launcher = make_launcher()

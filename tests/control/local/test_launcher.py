@@ -1,7 +1,4 @@
-"""Starting, stopping, killing, pausing: real processes, with a fake in place of the node.
-
-The file is long because it has one short test for each way in which `up` and `down` can fail.
-"""
+"""`up` and `down` and the ways in which they fail, with real processes that run a fake node."""
 
 import errno
 import importlib
@@ -92,10 +89,8 @@ def test_wipe_removes_the_cluster_but_nothing_foreign(
     assert [path.name for path in launcher.directory.iterdir()] == ["mine.txt"]
 
 
-def test_a_cluster_whose_restore_was_killed_is_not_taken_for_a_whole_one(
-    make_launcher: MakeLauncher, options: UpOptions
-) -> None:
-    seen: list[str] = []  # when a node has just been started, and later
+def test_interrupted_restore_is_marked_incomplete(make_launcher: MakeLauncher, options: UpOptions) -> None:
+    seen: list[str] = []  # sampled right after a node starts, and later
 
     def look(what: str, done: int, total: int) -> None:
         seen.append(make_launcher().half_restored)
@@ -104,7 +99,7 @@ def test_a_cluster_whose_restore_was_killed_is_not_taken_for_a_whole_one(
         assert seen and all(seen)
         with pytest.raises(ConfigError, match="not all data are there"):
             up(make_launcher(), UpOptions())
-        left = {path.name for path in make_launcher().directory.iterdir()}  # by a SIGKILL here
+        left = {path.name for path in make_launcher().directory.iterdir()}  # what a SIGKILL here would leave
     launcher = make_launcher()
     assert left - {path.name for path in launcher.directory.iterdir()} == {"restoring"}
     assert up(launcher, UpOptions()).started == []
@@ -113,9 +108,7 @@ def test_a_cluster_whose_restore_was_killed_is_not_taken_for_a_whole_one(
     assert not launcher.directory.exists()
 
 
-def test_a_restore_that_was_killed_before_it_made_a_cluster_is_forgotten(
-    make_launcher: MakeLauncher, options: UpOptions
-) -> None:
+def test_stale_restoring_marker_is_removed_on_create(make_launcher: MakeLauncher, options: UpOptions) -> None:
     launcher = make_launcher()
     launcher.directory.mkdir()
     (launcher.directory / "restoring").touch()
@@ -123,9 +116,7 @@ def test_a_restore_that_was_killed_before_it_made_a_cluster_is_forgotten(
     assert not launcher.half_restored
 
 
-def test_a_directory_of_someone_else_is_refused_untouched(
-    make_launcher: MakeLauncher, options: UpOptions
-) -> None:
+def test_foreign_directory_is_refused_untouched(make_launcher: MakeLauncher, options: UpOptions) -> None:
     launcher = make_launcher()
     launcher.directory.mkdir()
     (launcher.directory / "thesis.tex").write_text("years of work")
@@ -134,7 +125,7 @@ def test_a_directory_of_someone_else_is_refused_untouched(
     assert [path.name for path in launcher.directory.iterdir()] == ["thesis.tex"]
 
 
-def test_what_fails_half_way_leaves_nothing(make_launcher: MakeLauncher, options: UpOptions) -> None:
+def test_failed_up_leaves_nothing_behind(make_launcher: MakeLauncher, options: UpOptions) -> None:
     launcher = make_launcher()
     (launcher.directory.parent / "fail").write_text("0001-003")
     with pytest.raises(LaunchError, match=r"node 0001-003 ended: this node was told to fail"):
@@ -163,7 +154,9 @@ def test_interrupted_up_keeps_a_new_cluster_with_client_writes(make_launcher, op
 
 
 @pytest.mark.skipif(not can_mount(), reason="only root can mount a small disk")
-def test_last_words_fit_on_a_full_disk(make_launcher: MakeLauncher, options: UpOptions) -> None:
+def test_exit_reason_of_a_node_is_reported_on_a_full_disk(
+    make_launcher: MakeLauncher, options: UpOptions
+) -> None:
     launcher = make_launcher()
     beside = launcher.directory.parent
     (beside / "fail").write_text("0001-003")
@@ -178,10 +171,10 @@ def test_last_words_fit_on_a_full_disk(make_launcher: MakeLauncher, options: UpO
         disk.close()
 
 
-def test_one_node_that_cannot_start_again_takes_nothing_from_the_others(
+def test_node_that_fails_to_restart_does_not_stop_the_others(
     make_launcher: MakeLauncher, options: UpOptions
 ) -> None:
-    """Its log is rotten, say: the shard has a majority without it."""
+    """The node's log may be corrupt, for example. The shard has a majority without it."""
     launcher = make_launcher()
     up(launcher, options)
     down(launcher)
@@ -210,7 +203,7 @@ def test_a_restart_that_would_leave_a_shard_without_majority_is_undone_and_keeps
     assert (launcher.node_directory(NodeId("0001-001")) / "data").exists()
 
 
-def test_engines_that_die_again_and_again_are_reported_soon(
+def test_repeatedly_crashing_engines_are_reported_early(
     make_launcher: MakeLauncher, options: UpOptions
 ) -> None:
     launcher = make_launcher()
@@ -257,7 +250,7 @@ def test_every_taken_port_is_named_before_anything_is_made(
 
 
 def end_a_connection_from(port: int) -> None:
-    """It keeps the port for a minute, as an outgoing one does that the system gave it to."""
+    """Leave `port` in TIME_WAIT, as a closed outgoing connection does."""
     with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as client:
         client.bind(("127.0.0.1", port))
         client.connect(server.getsockname())
@@ -268,9 +261,7 @@ def end_a_connection_from(port: int) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="others do not tell which process holds a port")
-def test_a_port_that_ended_connections_hold_is_waited_for(
-    options: UpOptions, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_port_in_time_wait_is_waited_for(options: UpOptions, monkeypatch: pytest.MonkeyPatch) -> None:
     assert options.port is not None
     end_a_connection_from(options.port)
     said: list[str] = []
@@ -279,7 +270,7 @@ def test_a_port_that_ended_connections_hold_is_waited_for(
         said.append(text)
         monkeypatch.setattr(
             "azimuth.cluster.control.local.ports.port_is_free", lambda host, port: True
-        )  # in time
+        )  # the port becomes free before the timeout
 
     with pytest.raises(
         ConfigError, match=f"just ended hold port {options.port} for up to a minute: try again"
@@ -296,7 +287,7 @@ def test_a_directory_that_cannot_be_made_or_written_is_named(
         Launcher(Path("/proc/azimuth")).create(plan(options))
     launcher = make_launcher()
     launcher.create(plan(options))
-    launcher.log_path(NodeId("0001-001")).mkdir()  # root may write where it is forbidden
+    launcher.log_path(NodeId("0001-001")).mkdir()  # a directory, because permissions do not stop root
     with pytest.raises(LaunchError, match=r"cannot start a node: .*0001-001/node.log: Is a directory"):
         launcher.start([NodeId("0001-001")])
 
@@ -314,7 +305,7 @@ def test_options_that_contradict_the_saved_cluster_are_an_error(
         up(make_launcher(), UpOptions(election_timeout_ms=(500, 900)))
 
 
-def test_a_description_that_was_made_unsafe_is_refused_and_nothing_starts(
+def test_config_edited_to_an_unsafe_placement_is_refused(
     make_launcher: MakeLauncher, options: UpOptions
 ) -> None:
     launcher = make_launcher()
@@ -348,7 +339,7 @@ def test_unsafe_placement_that_was_allowed_is_remembered(
     assert up(make_launcher(), UpOptions()).warnings == first.warnings
 
 
-def test_up_starts_what_was_killed(make_launcher: MakeLauncher, options: UpOptions) -> None:
+def test_up_restarts_killed_nodes(make_launcher: MakeLauncher, options: UpOptions) -> None:
     launcher = make_launcher()
     up(launcher, options)
     launcher.kill([NodeId("0001-003")])
@@ -383,7 +374,8 @@ def test_status_has_the_documented_form(make_launcher: MakeLauncher, options: Up
 def test_status_finds_nodes_that_a_supervisor_started(
     make_launcher: MakeLauncher, options: UpOptions, tmp_path: Path
 ) -> None:
-    """A supervisor, with `azimuth node run`. And what answers for another cluster is no node of ours."""
+    """Nodes started as by `azimuth node run` are found. A node that answers with another cluster's id is
+    not."""
     launcher = make_launcher()
     launcher.create(plan(options))
     foreign = tmp_path / "other.toml"
@@ -413,7 +405,7 @@ def test_status_finds_nodes_that_a_supervisor_started(
     assert shard["primary"] == "0001-001"
 
 
-def test_two_may_ask_at_once_whether_a_port_is_free() -> None:
+def test_concurrent_port_probes_do_not_interfere() -> None:
     port = free_base_port(1, 2, AZS)
     answers: list[bool] = []
     threads = [
@@ -449,12 +441,12 @@ def test_two_ups_at_once_make_one_cluster(make_launcher: MakeLauncher, options: 
     launcher = make_launcher()
     assert launcher.exists(), outcomes
     assert sorted(launcher.running()) == launcher.node_ids()
-    # One of them made it; the other was refused, or found it running.
+    # One call created the cluster. The other was refused, or found it running.
     assert [outcome for outcome in outcomes if isinstance(outcome, list) and outcome]
     assert len([outcome for outcome in outcomes if isinstance(outcome, list) and outcome]) == 1
 
 
-def test_an_up_that_does_not_get_the_lock_leaves_the_cluster_to_the_one_that_holds_it(
+def test_up_that_loses_the_lock_does_not_delete_the_cluster(
     make_launcher: MakeLauncher, options: UpOptions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     launcher, other = make_launcher(), make_launcher()
@@ -472,7 +464,7 @@ def test_an_up_that_does_not_get_the_lock_leaves_the_cluster_to_the_one_that_hol
     assert other.exists()
 
 
-def test_a_damaged_state_file_counts_as_none_and_the_nodes_are_found_again(
+def test_damaged_state_file_is_ignored_and_nodes_are_adopted(
     make_launcher: MakeLauncher, options: UpOptions
 ) -> None:
     launcher = make_launcher()
@@ -501,7 +493,7 @@ def test_a_damaged_state_file_counts_as_none_and_the_nodes_are_found_again(
     assert [ref for ref in running.values() if is_alive(ref)] == []
 
 
-def test_a_full_disk_keeps_no_operator_from_ending_a_cluster(
+def test_down_works_on_a_full_disk(
     make_launcher: MakeLauncher, options: UpOptions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     launcher = make_launcher()
@@ -520,8 +512,8 @@ def test_a_full_disk_keeps_no_operator_from_ending_a_cluster(
 
 
 @pytest.mark.parametrize("shards", [1, 9])
-def test_chosen_ports_are_none_that_outgoing_connections_get(shards: int) -> None:
-    """Or a zone that is down could lose a port before it is back."""
+def test_chosen_ports_are_outside_the_ephemeral_range(shards: int) -> None:
+    """Otherwise an outgoing connection could take the port of a stopped node."""
     for _ in range(20):
         base = free_base_port(shards, 2, ("az-a", "az-b", "az-c"))
         assert 1024 <= base <= 32768 - 10_000 - 3 * shards
@@ -536,7 +528,7 @@ def test_tail_reads_the_last_lines(tmp_path: Path) -> None:
     assert len(tail(path, 100_000)) == 50_000
 
 
-def test_clusters_side_by_side_have_no_port_in_common_whichever_is_down(
+def test_parallel_clusters_get_disjoint_ports_even_when_stopped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("azimuth.cluster.control.local.up.port_is_free", lambda host, port: True)
@@ -563,7 +555,7 @@ def test_a_killed_node_leaves_no_socket_directory(make_launcher: MakeLauncher, o
     assert not any(each.exists() for each in made)
 
 
-def test_a_newcomer_is_described_when_it_has_all_that_it_needs(
+def test_new_node_is_saved_only_after_its_certificate_exists(
     make_launcher: MakeLauncher, options: UpOptions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     launcher = make_launcher()
@@ -585,7 +577,7 @@ def test_a_newcomer_is_described_when_it_has_all_that_it_needs(
 
 @pytest.fixture
 def outdated(make_launcher: MakeLauncher, options: UpOptions) -> Launcher:
-    """Of a cluster that has not been started since its certificates ended."""
+    """Return the launcher of a stopped cluster whose certificates have expired."""
     launcher = make_launcher()
     launcher.create(plan(replace(options, tls=True)))
     with pytest.MonkeyPatch.context() as patched:
@@ -595,15 +587,15 @@ def outdated(make_launcher: MakeLauncher, options: UpOptions) -> Launcher:
     return launcher
 
 
-def test_up_renews_certificates_that_have_ended(outdated: Launcher, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_up_renews_expired_certificates(outdated: Launcher, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("azimuth.cluster.control.local.up._start_all", lambda *_, **__: ([], {}))
     up(outdated, UpOptions())
     ends = certificates.expiries(outdated.directory / "tls", outdated.topology)
     assert min(ends.values()) > datetime.now(UTC)
 
 
-def test_certificates_that_have_ended_are_why_no_node_answers(outdated: Launcher) -> None:
-    """Where the authority's key is not. Nothing waits for nodes that cannot answer."""
+def test_expired_certificates_are_reported_as_the_cause(outdated: Launcher) -> None:
+    """Without the authority's key they cannot be renewed. No command waits for nodes that cannot answer."""
     (outdated.directory / "tls" / "ca.key").unlink()
     ended = "certificates ended on 20..-..-..: run `azimuth certs`"
     for asks in (lambda: up(outdated, UpOptions()), outdated.wait_serving, lambda: read_access(outdated)):
@@ -615,10 +607,10 @@ def test_certificates_that_have_ended_are_why_no_node_answers(outdated: Launcher
     assert re.search(ended, shown.stderr)
 
 
-def test_a_client_that_had_to_wait_does_not_undo_what_was_changed_meanwhile(
+def test_command_reloads_the_config_after_taking_the_lock(
     make_launcher: MakeLauncher, options: UpOptions
 ) -> None:
-    """Each command has read the description before it may go on."""
+    """Each command has read cluster.toml before it gets the lock."""
     launcher, waiting = make_launcher(), make_launcher()
     launcher.create(plan(options))
     old, *others = waiting.topology.shards[0].nodes
@@ -630,7 +622,7 @@ def test_a_client_that_had_to_wait_does_not_undo_what_was_changed_meanwhile(
         assert waiting.start([old.id]) == [], "a node that is gone is not started again"
 
 
-def test_options_of_a_cluster_that_has_changed_are_compared_with_what_it_is(
+def test_joining_node_does_not_count_when_options_are_compared(
     make_launcher: MakeLauncher, options: UpOptions
 ) -> None:
     launcher = make_launcher()
@@ -642,7 +634,7 @@ def test_options_of_a_cluster_that_has_changed_are_compared_with_what_it_is(
     check_agrees(launcher.config, UpOptions(replicas=2))
 
 
-def test_a_shard_of_no_cluster_is_neither_added_nor_removed(make_launcher: MakeLauncher) -> None:
+def test_shard_commands_fail_without_a_cluster_and_create_nothing(make_launcher: MakeLauncher) -> None:
     launcher = make_launcher()
     launcher.directory.mkdir()
     with pytest.raises(ConfigError, match="no cluster in"):
@@ -652,8 +644,8 @@ def test_a_shard_of_no_cluster_is_neither_added_nor_removed(make_launcher: MakeL
     assert list(launcher.directory.iterdir()) == []
 
 
-def test_a_shard_is_not_added_beside_keys_that_no_move_of_slots_takes_along() -> None:
-    """It was a plain cluster."""
+def test_shard_is_not_added_while_keys_exist_outside_database_zero() -> None:
+    """Such keys remain from the time when the cluster was plain."""
     said = b"# Keyspace\r\ndb0:keys=5,expires=0,avg_ttl=0\r\ndb3:keys=2,expires=0,avg_ttl=0\r\n"
     launcher: Any = SimpleNamespace(node_ids=lambda: ["0001-001"])
     admin: Any = SimpleNamespace(
@@ -665,7 +657,7 @@ def test_a_shard_is_not_added_beside_keys_that_no_move_of_slots_takes_along() ->
     _check_databases(launcher, admin)
 
 
-def test_a_file_system_without_locks_is_named(
+def test_file_system_without_locks_is_reported(
     make_launcher: MakeLauncher, options: UpOptions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     launcher = make_launcher()

@@ -68,7 +68,7 @@ def named(process: "subprocess.Popen[str]") -> ProcessRef:
     return ref
 
 
-def test_a_process_is_known_by_more_than_its_pid(start: Start) -> None:
+def test_process_is_identified_by_pid_and_start_time(start: Start) -> None:
     ref = named(start("import time; time.sleep(600)"))
     assert is_alive(ref)
     stranger = ProcessRef(ref.pid, "born at another time")
@@ -114,7 +114,7 @@ def test_a_child_whose_parent_died_is_still_found_by_its_session(start: Start) -
     assert not is_alive(grandchild)
 
 
-def test_pausing_and_resuming_is_seen(start: Start) -> None:
+def test_is_stopped_follows_sigstop_and_sigcont(start: Start) -> None:
     ref = named(start("import time; time.sleep(600)"))
     assert not is_stopped(ref)
     send_signal(ref, signal.SIGSTOP)
@@ -125,7 +125,7 @@ def test_pausing_and_resuming_is_seen(start: Start) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_what_must_not_be_interrupted_is_not_and_hears_of_it_afterwards(number: signal.Signals) -> None:
+def test_uninterrupted_defers_signals_until_the_outermost_block_ends(number: signal.Signals) -> None:
     heard: list[int] = []
     saved = signal.signal(number, lambda number, frame: heard.append(number))
     try:
@@ -143,9 +143,9 @@ def test_what_must_not_be_interrupted_is_not_and_hears_of_it_afterwards(number: 
 
 
 @pytest.mark.skipif(SYS_EXIT is None, reason="ends one thread by the number of a Linux system call")
-def test_a_process_of_which_one_thread_is_left_is_not_gone(start: Start) -> None:
-    """SIGKILL does not reach a thread that is in a write to the disk before the write is over. Meanwhile the
-    process is a zombie to look at, and still has its files, its locks and its ports."""
+def test_zombie_with_a_live_thread_counts_as_alive(start: Start) -> None:
+    """A thread in a disk write survives SIGKILL until the write ends. Meanwhile the process looks like a
+    zombie, but still holds its files, locks and ports."""
     process = start(LEADER_GONE)
     ref = named(process)
     assert process.stdout is not None and process.stdout.readline() == "about to end\n"

@@ -1,4 +1,4 @@
-"""The files of a node that has gone are freed in steps: others sync to the same disk."""
+"""The files of a removed node are freed in steps, because other nodes sync to the same disk."""
 
 import os
 import sys
@@ -12,7 +12,7 @@ from azimuth.cluster.types import NodeId
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells whether a file is open elsewhere")
-def test_a_large_file_goes_in_steps_and_one_with_another_name_stays_whole(
+def test_large_file_is_truncated_in_steps_and_linked_files_are_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     launcher, node = Launcher(tmp_path), NodeId("0001-001")
@@ -31,7 +31,7 @@ def test_a_large_file_goes_in_steps_and_one_with_another_name_stays_whole(
         truncate(descriptor, size)
 
     monkeypatch.setattr(os, "ftruncate", noted)
-    for _ in range(2):  # an interrupted command is given again
+    for _ in range(2):  # an interrupted command is repeated
         launcher.delete_node(node)
     assert sizes == [2 * STEP_BYTES, STEP_BYTES, 0]
     assert not wal.parent.exists() and kept.stat().st_size == 3 * STEP_BYTES

@@ -32,7 +32,7 @@ COMMANDS = (
 
 @pytest.fixture(params=PLANS)
 def planned(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Launcher]:
-    """The directory of a `node plan` cluster of which no node runs."""
+    """Yield the launcher of a `node plan` cluster with no running node."""
     hosts = {az: ["127.0.0.1"] for az in DEFAULT_AZS}
     config = plan_hosts(hosts, port=free_base_port(1, 2, DEFAULT_AZS), tls=False)
     write_out(replace(config, **PLANS[request.param]), tmp_path / "demo")

@@ -1,4 +1,4 @@
-"""`azimuth cost`: the arithmetic, and price files as people write them."""
+"""The arithmetic of `azimuth cost`, and its handling of hand-written price files."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -35,29 +35,29 @@ def test_each_line_is_its_quantity_times_its_price() -> None:
     assert requests.quantity == pytest.approx(2_000 * SECONDS / 1e6)
     assert memorydb.month == pytest.approx(sum(line.month for line in memorydb.lines))
     assert on_nodes.lines[0].month == pytest.approx(9 * HOURS * 0.0256)
-    assert "us-east-1" in on_nodes.note  # the others are of another region
+    assert "us-east-1" in on_nodes.note  # the other prices are for a different region
 
 
-def test_more_data_needs_larger_nodes_and_too_much_is_said() -> None:
+def test_more_data_selects_larger_nodes_and_too_much_gives_a_note() -> None:
     prices = read_prices()
     larger = bills(replace(SMALL, shard_memory_bytes=5_000_000_000), prices)[0]
     assert larger.lines[0].what == "9 nodes, db.r7g.large" and not larger.note
     assert "use more shards" in bills(replace(SMALL, shard_memory_bytes=90_000_000_000), prices)[0].note
 
 
-def test_much_written_data_costs_beyond_the_free_amount() -> None:
+def test_written_data_beyond_the_free_amount_is_billed() -> None:
     written = bills(replace(SMALL, written_bytes_s=10_000_000), read_prices())[0].lines[1]
     assert written.quantity == pytest.approx(10 * SECONDS / 1e3 - 10_240)
     assert written.month > 0
 
 
-def test_a_file_without_elasticaches_nodes_has_one_bill_less(tmp_path: Path) -> None:
+def test_price_file_without_elasticache_nodes_omits_that_bill(tmp_path: Path) -> None:
     text, _, _ = PRICES.read_text(encoding="utf-8").partition("[[elasticache.nodes]]")
     (tmp_path / "prices.toml").write_text(text, encoding="utf-8")
     assert len(bills(SMALL, read_prices(tmp_path / "prices.toml"))) == 2
 
 
-def test_the_file_says_where_its_prices_come_from() -> None:
+def test_bundled_price_file_names_its_source() -> None:
     assert all(read_prices().as_json().values())
 
 
@@ -82,7 +82,7 @@ def test_a_wrong_price_file_is_refused_in_one_line(
     assert trouble in str(raised.value) and "\n" not in str(raised.value)
 
 
-def test_a_price_file_may_come_from_windows(tmp_path: Path) -> None:
+def test_price_file_with_bom_and_crlf_is_accepted(tmp_path: Path) -> None:
     file = tmp_path / "prices.toml"
     file.write_bytes(b"\xef\xbb\xbf" + PRICES.read_bytes().replace(b"\n", b"\r\n"))
     assert bills(SMALL, read_prices(file)) == bills(SMALL, read_prices())

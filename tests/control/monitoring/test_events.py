@@ -1,5 +1,5 @@
-"""One history out of what many nodes have seen: in order, whichever node is asked first, and nothing
-twice."""
+"""The events of many nodes merge into one ordered history without duplicates, in whatever order they are
+read."""
 
 import json
 import random
@@ -27,12 +27,12 @@ def serving(at: int, node: str, old: str, new: str, term: int) -> dict[str, obje
     return line(at, node, "serving_changed", old=old, new=new, term=term)
 
 
-def test_a_planned_failover_in_the_words_of_memorydb() -> None:
+def test_planned_failover_uses_the_messages_of_memorydb() -> None:
     lines = [
         serving(1, A, "promoting", "primary", 1),
         line(5, A, "failover_started", to=B),
         serving(6, A, "primary", "demoting", 2),
-        serving(7, A, "demoting", "rebuilding", 2),  # it hears of the new term before that serves
+        serving(7, A, "demoting", "rebuilding", 2),  # it learns of the new term before the new primary serves
         serving(7, A, "rebuilding", "replica", 2),
         serving(8, B, "promoting", "primary", 2),
     ]
@@ -50,7 +50,7 @@ def test_a_planned_failover_in_the_words_of_memorydb() -> None:
         assert [event.message for event in tell([*order[0], *order[1]], TOPOLOGY)] == expected
 
 
-def test_a_lost_zone_is_told_once_though_each_new_leader_says_it() -> None:
+def test_lost_zone_is_reported_once_although_each_new_leader_logs_it() -> None:
     lines = [
         line(1, B, "node_lost", peer=A),
         line(3, C, "node_lost", peer=A),
@@ -61,7 +61,7 @@ def test_a_lost_zone_is_told_once_though_each_new_leader_says_it() -> None:
     ]  # fmt: skip
 
 
-def test_what_is_written_is_read_after_a_torn_line(tmp_path: Path) -> None:
+def test_events_after_a_torn_line_are_read(tmp_path: Path) -> None:
     path = tmp_path / events.NAME
     LineFile(path, 1000).add(json.dumps(line(1, A, "node_stopped", exit_code=0)))
     with open(path, "ab") as file:
@@ -74,8 +74,8 @@ def test_what_is_written_is_read_after_a_torn_line(tmp_path: Path) -> None:
     for _ in range(50):
         later.add(json.dumps(line(3, A, "node_started")))
     assert 500 < len(read_events(tmp_path)) < 2300, "it grows for ever, or forgets everything"
-    LineFile(tmp_path / "missing" / "file", 1000).add("{}")  # a node does not end for it
+    LineFile(tmp_path / "missing" / "file", 1000).add("{}")  # a failed write must not stop the node
 
 
-def test_what_is_no_event_is_left_out() -> None:
+def test_lines_that_are_not_events_are_skipped() -> None:
     assert list(parsed(b'[]\n{}\n"x"\n{"event": "node_started"}\n\xff\xfe\n\n')) == []

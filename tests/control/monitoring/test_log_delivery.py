@@ -1,4 +1,4 @@
-"""Places that logs are sent to: real files, a real socket, and moto's server for CloudWatch Logs."""
+"""Log destinations, tested with real files, a real socket, and moto's server for CloudWatch Logs."""
 
 import json
 import socket
@@ -21,7 +21,7 @@ def place(text: str, endpoint_url: str | None = None) -> Destination:
     return destination(text, cluster="demo", file_mb=1, endpoint_url=endpoint_url)
 
 
-def test_a_file_begins_anew_when_it_is_full(tmp_path: Path) -> None:
+def test_full_file_is_rotated(tmp_path: Path) -> None:
     path = tmp_path / "out.jsonl"
     sent = [line(number, filler="x" * 10_000) for number in range(250)]
     place(str(path)).send(sent)
@@ -32,7 +32,7 @@ def test_a_file_begins_anew_when_it_is_full(tmp_path: Path) -> None:
     assert found == sent
 
 
-def test_syslog_gets_a_datagram_a_line_whatever_is_in_it() -> None:
+def test_syslog_gets_one_datagram_per_line_even_with_embedded_newlines() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as syslog:
         syslog.bind(("127.0.0.1", 0))
         syslog.settimeout(20)
@@ -43,7 +43,7 @@ def test_syslog_gets_a_datagram_a_line_whatever_is_in_it() -> None:
     assert json.loads(second.partition(b": ")[2])["number"] == 2
 
 
-def test_what_cannot_be_written_to_is_said_in_one_line(tmp_path: Path) -> None:
+def test_unwritable_destination_gives_a_one_line_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no such file"):
         place(str(tmp_path / "missing" / "out.jsonl"))
 
@@ -51,7 +51,7 @@ def test_what_cannot_be_written_to_is_said_in_one_line(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "text", ["cloudwatch", "cloudwatch:", "syslog:514", "syslog://127.0.0.1:99999", "s3://a"]
 )
-def test_a_mistyped_place_is_no_file(text: str) -> None:
+def test_mistyped_destination_is_not_treated_as_a_file(text: str) -> None:
     with pytest.raises(ConfigError, match="must be a path, syslog"):
         place(text)
 
@@ -61,7 +61,7 @@ def test_cloudwatch_gets_a_stream_for_each_log_of_each_node(amazon: str) -> None
 
     client = boto3.client("logs", endpoint_url=amazon)
     filler = "x" * (EVENTS_BYTES_MAX // 5)
-    for _ in range(2):  # the second time there is a group already
+    for _ in range(2):  # the second time, the log group already exists
         place("cloudwatch:azimuth", amazon).send([line(number, filler=filler) for number in range(7)])
     place("cloudwatch:azimuth", amazon).send([{**line(8), "log": "slow"}])
     streams = client.describe_log_streams(logGroupName="azimuth")["logStreams"]
@@ -72,7 +72,7 @@ def test_cloudwatch_gets_a_stream_for_each_log_of_each_node(amazon: str) -> None
     assert len(events) == 14
 
 
-def test_a_service_that_does_not_answer_is_named(amazon: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_service_is_named_in_the_error(amazon: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

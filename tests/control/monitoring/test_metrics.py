@@ -1,4 +1,5 @@
-"""The figures of `azimuth metrics`, of what nodes and engines say. Real ones: tests/e2e/test_tools.py."""
+"""The metrics of `azimuth metrics`, computed from made-up replies. tests/e2e/test_tools.py uses real
+nodes."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
@@ -43,7 +44,8 @@ HOST_SAID = dict.fromkeys((figure.source for figure in HOST), 5.0)
 def told(
     answers: Mapping[NodeId, admin_pb2.StatusReply], infos: Mapping[NodeId, bytes]
 ) -> dict[tuple[str, str], float]:
-    """By name and node, as a reader of the text finds it; names of further labels are ignored."""
+    """Export the metrics as text, parse them back, and return the values by name and node. Other labels are
+    ignored."""
 
     class Once(Collector):
         def collect(self) -> Iterator[Metric]:
@@ -62,7 +64,7 @@ def told(
     }
 
 
-def test_a_node_that_does_not_answer_is_down_and_no_more() -> None:
+def test_silent_node_has_only_up_and_voter_metrics() -> None:
     values = told({}, {})
     nodes = (FIRST, SECOND, THIRD)
     voters = {("azimuth_voter", node): 1 for node in nodes}
@@ -82,7 +84,7 @@ def test_lag_is_what_the_primary_has_committed_and_an_engine_has_not_applied() -
     assert [values["azimuth_primary", node] for node in (FIRST, SECOND, THIRD)] == [1, 0, 0]
 
 
-def test_times_are_in_seconds_and_what_grows_is_a_total() -> None:
+def test_times_are_in_seconds_and_counters_end_in_total() -> None:
     counters = {
         "replies_waited": 4,
         "replies_waited_us": 2_000,
@@ -100,7 +102,7 @@ def test_times_are_in_seconds_and_what_grows_is_a_total() -> None:
     assert values["azimuth_uptime_seconds", FIRST] == 1.5
 
 
-def test_of_an_engine() -> None:
+def test_engine_metrics_come_from_info() -> None:
     values = told({}, {FIRST: INFO, SECOND: b""})
     assert values["azimuth_engine_memory_bytes", FIRST] == 1000
     assert values["azimuth_engine_memory_limit_bytes", FIRST] == 4000, "without maxmemory, all that there is"
@@ -112,7 +114,7 @@ def test_of_an_engine() -> None:
     assert ("azimuth_engine_keys", SECOND) not in values, "it has none now"
 
 
-def test_each_figure_is_explained() -> None:
+def test_every_metric_is_documented() -> None:
     counters = {figure.source: 1 for figure in NODE} | dict.fromkeys(("replies_waited", "wal_batches"), 1)
     answer = admin_pb2.StatusReply(serving="primary", engine_pid=1, counters=counters)
     info = INFO + "".join(f"{figure.source}:1\r\n" for figure in ENGINE).encode()
@@ -137,21 +139,21 @@ def look(*, role: str = "primary", gets: int = 0, sets: int = 0, **more: Any) ->
 
 
 def measured(before: dict[NodeId, NodeSample], now: dict[NodeId, NodeSample]) -> dict[tuple[str, str], float]:
-    """By name and node; of the cluster the node is ""."""
+    """Return the MemoryDB metrics by name and node. The cluster's own values have an empty node id."""
     return {
         (metric.name, "" if node is None else node.id): value
         for metric, value, _, node in measure(TOPOLOGY, before, now)
     }
 
 
-def test_what_grows_counts_for_the_period_and_begins_anew_with_the_engine() -> None:
+def test_counters_give_the_increase_per_period_and_handle_engine_restarts() -> None:
     values = measured({FIRST: look(gets=10, sets=7)}, {FIRST: look(gets=25, sets=3)})
     assert values["GetTypeCmds", FIRST] == 15
     assert values["SetTypeCmds", FIRST] == 3, "fewer than before: another engine"
     assert values["StringBasedCmds", FIRST] == (25 + 3) - 0 - 17
 
 
-def test_a_replica_repeats_writes_but_a_cluster_counts_them_once() -> None:
+def test_replicated_writes_count_once_for_the_cluster() -> None:
     now = {
         FIRST: look(gets=1, sets=100, info={"used_memory": "50", "db0": "keys=9,expires=0,avg_ttl=0"}),
         SECOND: look(role="replica", gets=4, sets=100, info={"used_memory": "60", "db0": "keys=9,expires=0"}),
@@ -164,7 +166,7 @@ def test_a_replica_repeats_writes_but_a_cluster_counts_them_once() -> None:
     assert values["BytesUsedForMemoryDB", ""] == 110
 
 
-def test_a_write_takes_as_long_as_its_commit() -> None:
+def test_write_latency_includes_the_commit_wait() -> None:
     counters = {"replies_waited_us": 4_000}
     now = {
         FIRST: look(gets=3, sets=4, counters=counters),
@@ -177,7 +179,7 @@ def test_a_write_takes_as_long_as_its_commit() -> None:
     assert ("SuccessfulWriteRequestLatency", SECOND) not in values, "no client writes there"
 
 
-def test_a_machine_counts_once() -> None:
+def test_shared_host_counts_once() -> None:
     host = {"cpu_busy_seconds": 30.0, "cpu_seconds": 40.0, "memory_free_bytes": 7.0}
     values = measured({}, {FIRST: look(host=host), SECOND: look(role="replica", host=host)})
     assert values["FreeableMemory", SECOND] == 7
@@ -185,7 +187,7 @@ def test_a_machine_counts_once() -> None:
     assert values["CPUUtilization", ""] == 75
 
 
-def test_a_member_that_lags_is_a_replica_and_the_slowest_counts() -> None:
+def test_only_replicas_have_lag_and_the_cluster_reports_the_maximum() -> None:
     now = {FIRST: look(), SECOND: look(role="replica", lag_s=3.0), THIRD: look(role="rebuilding", lag_s=9.0)}
     values = measured({}, now)
     assert ("ReplicationLag", FIRST) not in values
@@ -193,28 +195,28 @@ def test_a_member_that_lags_is_a_replica_and_the_slowest_counts() -> None:
     assert [values["PrimaryLinkHealthStatus", node] for node in (SECOND, THIRD, "")] == [1, 0, 0]
 
 
-def test_a_node_without_an_engine_has_no_figures_of_one() -> None:
+def test_journal_only_node_has_no_engine_metrics() -> None:
     assert not {name for name, node in measured({}, {FIRST: NodeSample(serving="journal")}) if node} - {
         "IsPrimary",
         "ReplicationBytes",
     }
 
 
-def test_an_older_node_has_no_figures_of_commands_rather_than_zeros() -> None:
+def test_old_node_has_no_command_metrics_rather_than_zeros() -> None:
     info = {"cmdstat_get": "calls=3,usec=9,usec_per_call=3.00"}
     values = measured({}, {FIRST: NodeSample(serving="primary", info=info, calls=calls_in(info, {}))})
     assert ("GetTypeCmds", FIRST) not in values
 
 
-def test_each_name_of_memorydb_is_explained() -> None:
+def test_every_memorydb_metric_is_documented() -> None:
     explained = (Path(__file__).parents[3] / "docs" / "metrics.md").read_text()
     assert [metric.name for metric in METRICS if f"`{metric.name}`" not in explained] == []
 
 
-def test_a_replica_is_behind_since_it_lacks_something(
+def test_replica_lag_is_the_age_of_the_first_unapplied_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also while its engine is filled again, which begins at 0."""
+    """This also holds while the replica's engine is rebuilt, which restarts at offset 0."""
     save(plan_cluster(UpOptions(shards=1, port=7001)), tmp_path / "cluster.toml")
     clock = iter(range(1000))
     monkeypatch.setattr(poller, "time", SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None))

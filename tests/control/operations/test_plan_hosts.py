@@ -1,4 +1,4 @@
-"""A cluster over several hosts is described, and each gets what it needs and nothing else."""
+"""`azimuth node plan` gives each host the files that it needs and no others."""
 
 import socket
 from pathlib import Path
@@ -20,7 +20,7 @@ def plan(*words: str) -> str:
     return done.stdout
 
 
-def test_each_host_gets_the_description_and_its_own_certificates(tmp_path: Path) -> None:
+def test_each_host_gets_the_config_and_its_own_certificates(tmp_path: Path) -> None:
     directory = tmp_path / "demo"
     assert plan(*PLACES, "az-b=10.0.2.6", "--out", str(directory)).count("copy ") == 4
     config = load(directory / "cluster.toml")
@@ -48,7 +48,7 @@ def test_each_host_gets_the_description_and_its_own_certificates(tmp_path: Path)
         ([*PLACES[:2], "az-c=a b"], "'a b' is not a host name or address"),
     ],
 )
-def test_a_plan_that_cannot_be_says_why(words: list[str], message: str) -> None:
+def test_invalid_plan_is_refused_with_the_reason(words: list[str], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         plan(*words)
 

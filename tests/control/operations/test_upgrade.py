@@ -1,4 +1,4 @@
-"""Which nodes are restarted by an upgrade, and that there is no way back."""
+"""Which nodes an upgrade restarts, and the refusal of downgrades."""
 
 import pytest
 
@@ -16,15 +16,15 @@ def node(version: str, engine: str) -> StatusReply:
     [
         ("0.2.0", "Valkey 9.1.2", False),
         ("0.2.0", "", False),  # journal-only
-        ("", "Valkey 9.1.2", True),  # 0.1 does not tell
+        ("", "Valkey 9.1.2", True),  # version 0.1 reports no version
         ("0.2.0", "Valkey 9.1.1", True),
     ],
 )
-def test_which_node_is_restarted(version: str, engine: str, old: bool) -> None:
+def test_node_with_another_version_or_engine_is_restarted(version: str, engine: str, old: bool) -> None:
     assert is_old(node(version, engine), Upgraded("0.2.0", "Valkey 9.1.2")) is old
 
 
-def test_a_step_back_is_refused_with_the_reason() -> None:
+def test_downgrade_is_refused_with_the_reason() -> None:
     for version, engine in (("", ""), ("0.2.0.dev0", "Valkey 9.1.2"), ("0.2.0", "Redis 7.2.4")):
         check_no_step_back([node(version, engine)], "0.2.0", "Valkey 9.1.1")
     with pytest.raises(ConfigError, match=r"0001-002 runs version 0\.10\.0, and 0\.2\.0 is installed"):

@@ -1,4 +1,4 @@
-"""The API as AWS' own client sees it, on clusters that were never started."""
+"""The API as boto3 sees it, on clusters that were never started."""
 
 import http.client
 import json
@@ -27,7 +27,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def fault(call: Callable[..., Any], **parameters: Any) -> str:
-    """The code of the error that must come."""
+    """Make a call that must fail, and return its error code."""
     with pytest.raises(ClientError) as caught:
         call(**parameters)
     assert "this is a bug" not in str(caught.value)
@@ -35,7 +35,7 @@ def fault(call: Callable[..., Any], **parameters: Any) -> str:
 
 
 def sample(shape: Shape, name: str = "") -> Any:
-    """The least that the model allows."""
+    """Return the smallest value that the model allows for `shape`."""
     match shape.type_name:
         case "structure":
             return {each: sample(shape.members[each], each) for each in shape.required_members}
@@ -67,14 +67,14 @@ def test_every_operation_answers_in_the_shapes_of_the_model(
         assert answer.keys() & model.output_shape.members.keys()
 
 
-def test_the_table_of_the_manual_is_what_the_code_does() -> None:
+def test_operation_table_in_the_docs_matches_the_code() -> None:
     text = (ROOT / "docs/service.md").read_text(encoding="utf-8")
     told = dict(re.findall(r"^\| `([A-Z]\w+)` \| (real|recorded|refused) \|", text, re.M))
     assert told == {name: each.effect for name, each in OPERATIONS.items()}
     assert sorted(told) == sorted(service_model().operation_names)
 
 
-def test_both_protocols_say_the_same(client: Any, idle_service: Service, monkeypatch: Any) -> None:
+def test_json_and_cbor_give_the_same_responses(client: Any, idle_service: Service, monkeypatch: Any) -> None:
     client.create_cluster(ClusterName="shop", Tags=[{"Key": "für", "Value": "<b>&"}], **NEW)
     monkeypatch.setattr("botocore.model.PRIORITY_ORDERED_SUPPORTED_PROTOCOLS", ("smithy-rpc-v2-cbor",))
     with serving(idle_service) as url:
@@ -90,7 +90,7 @@ def test_both_protocols_say_the_same(client: Any, idle_service: Service, monkeyp
         assert fault(cbor.describe_clusters, ClusterName="nobody") == "ClusterNotFoundFault"
 
 
-def test_a_cluster_is_created_once_and_by_its_name_in_small_letters(client: Any) -> None:
+def test_cluster_names_are_unique_and_case_insensitive(client: Any) -> None:
     made = client.create_cluster(ClusterName="Shop", NumShards=2, **NEW)["Cluster"]
     assert (made["Name"], made["Status"], made["NumberOfShards"]) == ("shop", "creating", 2)
     assert made["ARN"] == "arn:aws:memorydb:eu-west-1:000000000000:cluster/shop"
@@ -125,12 +125,12 @@ def test_a_cluster_is_created_once_and_by_its_name_in_small_letters(client: Any)
         ({"Tags": [{"Key": str(number)} for number in range(51)]}, "TagQuotaPerResourceExceeded"),
     ],
 )
-def test_a_request_that_cannot_be_met_leaves_nothing(client: Any, changes: dict[str, Any], code: str) -> None:
+def test_invalid_create_request_leaves_nothing(client: Any, changes: dict[str, Any], code: str) -> None:
     assert fault(client.create_cluster, **{"ClusterName": "shop", **NEW, **changes}) == code
     assert client.describe_clusters()["Clusters"] == []
 
 
-def test_a_list_comes_in_pages_and_misses_no_item_when_one_goes(client: Any) -> None:
+def test_pagination_misses_no_item_when_one_is_deleted(client: Any) -> None:
     names = [f"group-{number:02}" for number in range(25)]
     for name in reversed(names):
         client.create_parameter_group(ParameterGroupName=name, Family="memorydb_valkey7")
@@ -146,7 +146,7 @@ def test_a_list_comes_in_pages_and_misses_no_item_when_one_goes(client: Any) -> 
     assert set(pages()) <= set(OPERATIONS)
 
 
-def test_users_and_lists_of_them(client: Any, idle_service: Service) -> None:
+def test_users_and_acls_are_validated_and_protected_while_in_use(client: Any, idle_service: Service) -> None:
     by_password = {"Type": "password", "Passwords": [PASSWORD]}
     user = {"AccessString": "on ~app:* +@all", "AuthenticationMode": by_password}
     made = client.create_user(UserName="app", **user)["User"]
@@ -172,7 +172,7 @@ def test_users_and_lists_of_them(client: Any, idle_service: Service) -> None:
         assert path.is_dir() or PASSWORD.encode() not in path.read_bytes(), path
 
 
-def test_parameter_groups_take_what_the_engine_lets_be_set(client: Any) -> None:
+def test_parameter_groups_accept_only_settable_parameters(client: Any) -> None:
     client.create_parameter_group(ParameterGroupName="mine", Family="memorydb_valkey7")
 
     def change(name: str, value: str) -> Any:
@@ -193,7 +193,7 @@ def test_parameter_groups_take_what_the_engine_lets_be_set(client: Any) -> None:
     assert fault(client.delete_parameter_group, **default) == "InvalidParameterGroupStateFault"
 
 
-def test_subnets_say_in_which_zones_a_cluster_lies(client: Any, idle_service: Service) -> None:
+def test_subnets_determine_the_zones_of_a_cluster(client: Any, idle_service: Service) -> None:
     subnets = ["subnet-eu-1b", "subnet-eu-1c", "subnet-eu-1a"]
     group = client.create_subnet_group(SubnetGroupName="net", SubnetIds=subnets)["SubnetGroup"]
     zones = [subnet["AvailabilityZone"]["Name"] for subnet in group["Subnets"]]
@@ -204,7 +204,7 @@ def test_subnets_say_in_which_zones_a_cluster_lies(client: Any, idle_service: Se
     assert fault(client.create_subnet_group, SubnetGroupName="b", SubnetIds=["../x"]) == "InvalidSubnet"
 
 
-def test_events_are_of_the_last_hour_unless_one_asks_for_more(client: Any) -> None:
+def test_events_default_to_the_last_hour(client: Any) -> None:
     client.create_acl(ACLName="team")
     assert [event["SourceName"] for event in client.describe_events()["Events"]] == ["team"]
     long_ago = datetime.now(UTC) - timedelta(days=3)
@@ -213,20 +213,20 @@ def test_events_are_of_the_last_hour_unless_one_asks_for_more(client: Any) -> No
     assert client.describe_events(SourceType="cluster")["Events"] == []
 
 
-def test_events_are_found_by_a_name_that_begins_like_another(client: Any) -> None:
+def test_event_filter_distinguishes_names_with_a_common_prefix(client: Any) -> None:
     for name in ("shop", "shop-test"):
         client.create_cluster(ClusterName=name, **NEW)
     told = client.describe_events(SourceName="Shop-Test", Duration=10**15)["Events"]
     assert [event["SourceName"] for event in told] == ["shop-test"]
 
 
-def test_no_event_is_missed_when_old_ones_go_between_two_pages() -> None:
+def test_no_event_is_missed_when_old_ones_are_dropped_between_pages() -> None:
     events = [{"Date": at(ms), "Message": str(place)} for place, ms in enumerate((0, 1000, 1000, 1001))]
     token = page_of({"Events": events}, "Events", {"MaxResults": 2})["NextToken"]
     assert page_of({"Events": events[1:]}, "Events", {"NextToken": token}) == {"Events": events[2:]}
 
 
-def test_once_there_are_keys_signatures_count(idle_service: Service) -> None:
+def test_signatures_are_verified_once_access_keys_exist(idle_service: Service) -> None:
     name, key = iam_keys.make("eu-west-1", ())
     iam_keys.save(idle_service.root, {name: key})
     with serving(idle_service) as url:
@@ -235,11 +235,11 @@ def test_once_there_are_keys_signatures_count(idle_service: Service) -> None:
         wrong = client_of(url, aws_access_key_id=name, aws_secret_access_key="wrong")
         assert fault(wrong.describe_clusters) == "InvalidSignatureException"
         assert fault(client_of(url).describe_clusters) == "UnrecognizedClientException"
-        (idle_service.root / iam_keys.NAME).write_text("{")  # which is not the same as no keys
+        (idle_service.root / iam_keys.NAME).write_text("{")  # a damaged key file must not count as "no keys"
         assert fault(client_of(url).describe_clusters) == "ServiceUnavailableException"
 
 
-def test_a_full_disk_is_told_and_changes_nothing(client: Any, idle_service: Service) -> None:
+def test_full_disk_is_reported_and_changes_nothing(client: Any, idle_service: Service) -> None:
     pages_now = idle_service.records._read("PRAGMA page_count")[0][0]
     idle_service.records._read(f"PRAGMA max_page_count = {pages_now}")
     description = "x" * 100_000
@@ -251,8 +251,8 @@ def test_a_full_disk_is_told_and_changes_nothing(client: Any, idle_service: Serv
     assert json.dumps(client.describe_clusters()["Clusters"][0]["Description"]) == f'"{description}"'
 
 
-def test_what_is_no_text_or_no_request_is_refused(client: Any, idle_service: Service) -> None:
-    """As no client of AWS would send it."""
+def test_malformed_request_body_is_refused(client: Any, idle_service: Service) -> None:
+    """No AWS client would send these bodies."""
     description = {"ClusterName": "a", **NEW, "Description": "\ud800"}
     for body in (json.dumps(description), "[]", "{", "null", '{"ClusterName": {}}', "\xff", '{"a":' * 5000):
         wrong = code_of(client.meta.endpoint_url, "CreateCluster", body)
@@ -262,7 +262,7 @@ def test_what_is_no_text_or_no_request_is_refused(client: Any, idle_service: Ser
 
 
 def code_of(url: str, operation: str, body: str) -> str:
-    """The error's code."""
+    """Send a raw request and return its error code."""
     connection = http.client.HTTPConnection(url.partition("//")[2], timeout=30)
     headers = {"x-amz-target": f"AmazonMemoryDB.{operation}", "authorization": SIGNED}
     connection.request("POST", "/", body.encode("latin-1"), headers)

@@ -1,8 +1,8 @@
-"""Terraform's provider, by the calls that its source makes, in its order: each resource is created, waited
-for with the states that it knows, read with its tags, changed, and deleted.
+"""Replays the calls of Terraform's provider in the order of its source: create each resource, wait for it,
+read it with its tags, change it and delete it.
 
-Any other state on the way, or a value that is read back differently, would be an error or a change that
-`terraform plan` shows for ever.
+A state that the provider does not know would be an error. A value that reads back differently would show up
+in `terraform plan` forever.
 """
 
 from collections.abc import Callable
@@ -25,7 +25,7 @@ PASSWORD = "sixteen letters!"
 
 
 class Provider:
-    """Reads as the provider does: by name, then the tags by ARN."""
+    """A reader that imitates the provider: it gets a resource by name, then its tags by ARN."""
 
     def __init__(self, client: Any) -> None:
         self.client = client
@@ -69,7 +69,8 @@ class Provider:
 
 
 def parameters_that_differ(client: Any, group: str) -> dict[str, str]:
-    """The provider compares with the default group of the same family."""
+    """Return the group's parameters that differ from its family's default group, as the provider computes
+    them."""
 
     def values(name: str) -> dict[str, str]:
         pages = client.get_paginator("describe_parameters").paginate(ParameterGroupName=name)
@@ -85,7 +86,7 @@ def test_terraforms_provider_applies_changes_and_destroys(root: Path) -> None:
         client = client_of(url)
         provider = Provider(client)
 
-        # user, ACL, groups: `terraform apply` makes first what others refer to
+        # user, ACL and groups: `terraform apply` creates dependencies first
         client.create_user(UserName="app", AccessString="on ~* &* +@all", Tags=TAGS,
                            AuthenticationMode={"Type": "password", "Passwords": [PASSWORD]})  # fmt: skip
         assert provider.tags(provider.user()["ARN"]) == TAGS

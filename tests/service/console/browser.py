@@ -1,4 +1,4 @@
-"""A headless Chromium for tests of the console, and its picture for the README."""
+"""A headless Chromium for the console's tests and for its screenshot in the README."""
 
 import re
 import shutil
@@ -32,10 +32,10 @@ def chromium() -> Iterator[Browser]:
 
 @contextmanager
 def opened(browser: Browser, url: str, width: int = 1600, height: int = 1000) -> Iterator[Page]:
-    """A page that must have nothing to complain about.
+    """Open `url` and yield the page. Fails if the page logs an error.
 
-    But for one thing: tests beside this one make and remove network interfaces, at which Chromium drops
-    what it is loading. The page is to get over that.
+    Network change errors are ignored. Parallel tests add and remove network interfaces, which makes Chromium
+    abort its downloads, and the page must recover from that.
     """
     complaints: list[str] = []
 
@@ -66,5 +66,5 @@ def go(page: Page, url: str) -> None:
 
 
 def count(page: Page, name: str) -> int:
-    """One of the proof's counts; 0 before there is any."""
+    """Return the proof's count `name` as shown on the page, or 0 if there is none yet."""
     return int(re.sub(r"\D", "", page.inner_text(f"[data-count={name}]")) or 0)

@@ -1,8 +1,8 @@
-"""The figures of docs/console.md: `python -m tests.service.console.figures`, on a quiet Linux. Takes 110
-seconds.
+"""Measures the numbers in docs/console.md. Run `python -m tests.service.console.figures` on an idle Linux
+machine; it takes 110 seconds.
 
-The service has 20 clusters. The first one runs, with three nodes, and has 1,000 events. Since the
-speed of a machine varies, its twin, which no page shows, is measured at the same time.
+The service has 20 clusters. The first one runs with three nodes and has 1,000 events. Because a machine's
+speed varies, an identical control cluster that no page shows is measured at the same time.
 """
 
 import json
@@ -27,7 +27,7 @@ from azimuth.cluster.service.service import Service
 from tests.service.conftest import serving
 from tests.service.console.browser import chromium
 
-# When each was first painted, in milliseconds since the address was entered.
+# Records when each element is first painted, in milliseconds since navigation.
 STOPWATCH = """
 window.times = new Promise((done) => {
   const wanted = { "20 clusters": "#clusters li:nth-child(20)", "events in sight": ".events li",
@@ -60,7 +60,7 @@ def fill(service: Service) -> Launcher:
 
 
 def load(browser: Browser, url: str) -> Page:
-    """Says how long it takes."""
+    """Load the page several times, print the load times, and return the page."""
     page = browser.new_page(viewport={"width": 1600, "height": 1000})
     page.add_init_script(STOPWATCH)
     loads = []
@@ -77,7 +77,7 @@ def load(browser: Browser, url: str) -> Page:
 
 
 def used_s(launcher: Launcher) -> float:
-    """Processor time of a node with its engine."""
+    """Return the average CPU seconds that a node and its engine have used."""
     nodes = launcher.running().values()
     tasks = [Path(f"/proc/{member.pid}/task") for node in nodes for member in family(node)]
     files = [file for each in tasks for file in each.glob("*/schedstat")]

@@ -1,7 +1,7 @@
-"""Makes docs/console.webp, the picture in the README: `python -m tests.service.console.picture`, on a quiet
-machine.
+"""Creates docs/console.webp, the screenshot in the README. Run `python -m tests.service.console.picture` on
+an idle machine.
 
-A real cluster, a minute after a zone was killed by a click.
+It shows a real cluster, a minute after a zone was killed from the console.
 """
 
 import base64
@@ -16,7 +16,7 @@ from tests.support.waiting import wait_until
 
 TARGET = Path(__file__).resolve().parents[3] / "docs" / "console.webp"
 WIDTH, HEIGHT = 1440, 900
-WRITES_BEFORE, WRITES_AFTER = 2_500, 1_200  # acknowledged ones
+WRITES_BEFORE, WRITES_AFTER = 2_500, 1_200  # acknowledged writes before and after the kill
 
 
 def main() -> None:
@@ -35,7 +35,7 @@ def main() -> None:
 
 
 def save(page: Page, path: Path) -> None:
-    """As WebP, which playwright itself has not."""
+    """Save a screenshot as WebP, through the DevTools protocol because playwright lacks that format."""
     session = page.context.new_cdp_session(page)
     taken = session.send("Page.captureScreenshot", {"format": "webp", "quality": 88})
     path.write_bytes(base64.b64decode(taken["data"]))

@@ -1,6 +1,6 @@
-"""The console's page on updates that were made up: every state at once, without a node.
+"""Made-up updates for the console's page, which show every state at once without any node.
 
-`serve_samples` answers what the page asks; the forms are those of cluster/service/console/watch.py.
+`serve_samples` answers the page's requests, in the formats of cluster/service/console/watch.py.
 """
 
 import asyncio
@@ -90,7 +90,7 @@ def events(count: int, text: str = "Node {} is the primary of shard {}") -> list
 
 
 def everything(**changes: Any) -> dict[str, Any]:
-    """The first update, with two minutes behind it in which az-b was killed."""
+    """Return a first update with two minutes of history, during which az-b was killed."""
     now = time.time()
     killed = now - 40
     writes = []
@@ -116,11 +116,11 @@ def everything(**changes: Any) -> dict[str, Any]:
 
 @dataclass
 class Samples:
-    """What the page is told, and what it has sent."""
+    """The data that the page receives, and the requests that it has sent."""
 
     first: dict[str, Any] = field(default_factory=everything)
     clusters: list[dict[str, Any]] = field(default_factory=list)
-    answers: dict[str, Any] = field(default_factory=lambda: tables())  # by the end of the path
+    answers: dict[str, Any] = field(default_factory=lambda: tables())  # by last path segment
     sent: list[tuple[str, Any]] = field(default_factory=list)
     url: str = ""
 
@@ -144,7 +144,8 @@ def serve_samples(samples: Samples) -> Iterator[Samples]:
         return StreamingResponse(updates(), media_type="text/event-stream")
 
     async def answer(request: Request) -> Response:
-        if request.method == "POST" and await request.body() != b"{}":  # that only says somebody is there
+        # An empty object only signals user activity
+        if request.method == "POST" and await request.body() != b"{}":
             samples.sent.append((request.url.path, json.loads(await request.body())))
         if request.url.path == "/console/clusters":
             return JSONResponse({"clusters": samples.clusters})
@@ -164,7 +165,7 @@ def serve_samples(samples: Samples) -> Iterator[Samples]:
 
 
 def tables() -> dict[str, Any]:
-    """What the tables below the map are told."""
+    """Return the data for the tables below the cluster map."""
     now_ms = int(1000 * time.time())
     nodes = {
         "what": "9 nodes, db.t4g.small",

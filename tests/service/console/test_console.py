@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.e2e, in_browser]
 
 @contextmanager
 def served(root: Path) -> Iterator[str]:
-    """The address of `azimuth serve`. Its clusters end with it."""
+    """Run `azimuth serve` and yield its URL. Its clusters are deleted at the end."""
     server = subprocess.Popen(
         [sys.executable, "-P", "-m", "azimuth", "serve", "--port", "0", "--root", str(root)],
         stdout=subprocess.PIPE,
@@ -44,7 +44,7 @@ def served(root: Path) -> Iterator[str]:
 
 
 def make_cluster(page: Page, name: str, shards: int) -> None:
-    """As somebody does who opens the console for the first time."""
+    """Create a cluster through the page, as a first-time user would."""
     page.get_by_role("button", name="New cluster").last.click()
     page.get_by_label("Name").fill(name)
     page.get_by_label("Shards").fill(str(shards))
@@ -54,7 +54,8 @@ def make_cluster(page: Page, name: str, shards: int) -> None:
 
 
 def kill_and_heal(page: Page, az: str) -> None:
-    """The story: red, a gap, everything there, and back."""
+    """Kill a zone and start it again. Check that the page shows the outage, a write gap, and no lost
+    write."""
     wait_until(lambda: count(page, "checked") > 0, "writes are read back")
     page.get_by_role("button", name=f"Kill {az}").click()
     expect(page.locator(f"[data-zone={az}]")).to_have_attribute("data-state", "down")
@@ -103,7 +104,7 @@ def test_buttons_do_what_the_commands_do(root: Path) -> None:
         expect(page.locator("[data-count=lost]")).to_have_text("0")
 
 
-def test_a_snapshot_becomes_another_cluster_and_a_scenario_leaves_its_report(root: Path) -> None:
+def test_snapshot_restores_to_a_new_cluster_and_a_scenario_writes_a_report(root: Path) -> None:
     with served(root) as url, chromium() as browser, opened(browser, url) as page:
         make_cluster(page, "shop", shards=1)
         with client_of(page) as client:
@@ -132,13 +133,13 @@ def test_a_snapshot_becomes_another_cluster_and_a_scenario_leaves_its_report(roo
 
 
 def client_of(page: Page) -> redis.RedisCluster:
-    """By the address that the page shows."""
+    """Return a Redis client for the address that the page shows."""
     port = re.search(r"-p (\d+)", page.locator("main").inner_text())
     assert port is not None
     return redis.RedisCluster(host="127.0.0.1", port=int(port[1]))
 
 
-def test_the_proof_logs_in_where_there_are_users(root: Path) -> None:
+def test_proof_can_log_in_to_a_cluster_with_users(root: Path) -> None:
     password = "correct horse battery"
     with served(root) as url, chromium() as browser, opened(browser, url) as page:
         make_cluster(page, "shop", shards=1)

@@ -19,7 +19,7 @@ def browser() -> Iterator[Browser]:
         yield found
 
 
-def test_a_lost_zone_its_gap_and_the_counts_are_seen(browser: Browser) -> None:
+def test_lost_zone_write_gap_and_counts_are_shown(browser: Browser) -> None:
     with serve_samples(Samples()) as samples, opened(browser, samples.url) as page:
         expect(page.locator("[data-zone=az-b]")).to_have_attribute("data-state", "down")
         expect(page.locator(".health")).to_have_text("az-b is dead")
@@ -31,7 +31,7 @@ def test_a_lost_zone_its_gap_and_the_counts_are_seen(browser: Browser) -> None:
         expect(page.locator("progress").first).to_have_js_property("value", 0.612)
 
 
-def test_a_loss_could_not_be_overlooked(browser: Browser) -> None:
+def test_lost_writes_are_shown_prominently(browser: Browser) -> None:
     proof = {**everything()["proof"], "lost": 2, "findings": [f"lost: {HOSTILE}"]}
     with serve_samples(Samples(everything(proof=proof))) as samples, opened(browser, samples.url) as page:
         expect(page.locator(".verdict")).to_have_text("Broken: 2 writes not as promised")
@@ -39,7 +39,7 @@ def test_a_loss_could_not_be_overlooked(browser: Browser) -> None:
 
 
 @pytest.mark.nightly
-def test_a_page_whose_files_got_lost_on_the_way_loads_again(browser: Browser) -> None:
+def test_page_reloads_after_a_failed_file_download(browser: Browser) -> None:
     with serve_samples(Samples()) as samples, opened(browser, samples.url) as page:
         for file in ("plot.js", "uPlot.esm.js", "panels.css"):
             page.route(f"**/{file}", lambda route: route.abort("internetdisconnected"), times=1)
@@ -67,13 +67,13 @@ def test_charts_are_read_by_keyboard_and_follow_the_colour_scheme(browser: Brows
         def drawn() -> str:
             return str(page.locator("figure canvas").first.evaluate("canvas => canvas.toDataURL()"))
 
-        page.get_by_role("button", name="Theme").click()  # light, as it was
+        page.get_by_role("button", name="Theme").click()  # switches to light, which looks the same
         light = drawn()
         page.get_by_role("button", name="Theme").click()
         wait_until(lambda: drawn() != light, "the chart has other colours")
 
 
-def test_what_others_have_named_stays_text(browser: Browser) -> None:
+def test_names_and_messages_are_not_interpreted_as_html(browser: Browser) -> None:
     first = everything(events=events(3, HOSTILE), cluster={**cluster(), "reason": HOSTILE}, trouble="")
     with (
         serve_samples(Samples(first, [listed(HOSTILE)])) as samples,
@@ -98,7 +98,7 @@ def test_a_zone_is_killed_by_keyboard(browser: Browser) -> None:
         assert samples.sent == [("/console/clusters/shop/fault", {"what": "kill", "az": "az-b"})]
 
 
-def test_what_would_stop_writes_is_asked_first(browser: Browser) -> None:
+def test_action_that_would_stop_writes_needs_confirmation(browser: Browser) -> None:
     with serve_samples(Samples()) as samples, opened(browser, samples.url) as page:
         page.get_by_role("button", name="Kill az-a").click()
         dialog = page.get_by_role("dialog")
@@ -108,7 +108,7 @@ def test_what_would_stop_writes_is_asked_first(browser: Browser) -> None:
         assert samples.sent == []
 
 
-def test_menus_and_dialogs_send_what_they_say(browser: Browser) -> None:
+def test_menus_and_dialogs_send_the_expected_request(browser: Browser) -> None:
     with serve_samples(Samples()) as samples, opened(browser, samples.url) as page:
         page.get_by_role("button", name="More for shard 0001").click()
         page.get_by_role("menuitem", name="Move slots").click()
@@ -119,7 +119,7 @@ def test_menus_and_dialogs_send_what_they_say(browser: Browser) -> None:
         assert samples.sent == [("/console/clusters/shop/work", wanted)]
 
 
-def test_twenty_clusters_and_a_thousand_events_are_all_there(browser: Browser) -> None:
+def test_twenty_clusters_and_a_thousand_events_are_rendered(browser: Browser) -> None:
     clusters = [listed(f"shop-{number:02}") for number in range(20)]
     with (
         serve_samples(Samples(everything(events=events(1_000)), clusters)) as samples,
@@ -129,7 +129,7 @@ def test_twenty_clusters_and_a_thousand_events_are_all_there(browser: Browser) -
         expect(page.locator("#clusters li")).to_have_count(20)
 
 
-def test_address_and_keys_lead_where_they_say(browser: Browser) -> None:
+def test_url_fragment_and_keyboard_navigation_work(browser: Browser) -> None:
     clusters = [{**listed("shop"), "trouble": "its last snapshot failed"}, listed("sessions")]
     with serve_samples(Samples(clusters=clusters)) as samples, opened(browser, f"{samples.url}#%") as page:
         expect(page.locator("#clusters small")).to_have_text(["9 nodes", "9 nodes"])
@@ -143,7 +143,7 @@ def test_address_and_keys_lead_where_they_say(browser: Browser) -> None:
         expect(page.get_by_label("Name")).to_have_value("x")
 
 
-def test_nothing_sticks_out_at_any_width(browser: Browser) -> None:
+def test_page_does_not_overflow_at_any_width(browser: Browser) -> None:
     first = everything(cluster={**cluster(), "authority": "/a/long/way" * 15})
     with serve_samples(Samples(first)) as samples, opened(browser, samples.url) as page:
         for tab in ("Snapshots", "Users", "Scenarios", "Cost"):

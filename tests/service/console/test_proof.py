@@ -1,4 +1,4 @@
-"""The proof counts what is so: nothing lost on a healthy server, and every loss that the test makes."""
+"""The proof worker reports no loss on a healthy server, and detects every loss that a test injects."""
 
 import json
 import subprocess
@@ -19,7 +19,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 
 @pytest.fixture(scope="module", params=[pytest.param("one server", marks=pytest.mark.nightly), "a cluster"])
 def server(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Any]:
-    """A stock server, which nothing protects from us."""
+    """Yield a client of a stock Valkey, whose data the tests can tamper with."""
     port, bus, tmp_path = free_port(), free_port(), tmp_path_factory.mktemp("valkey")
     alone = ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(tmp_path)]
     cluster = ["--cluster-enabled", "yes", "--cluster-port", str(bus), "--cluster-announce-ip", "127.0.0.1"]
@@ -66,7 +66,8 @@ def job_for(valkey: Any, pause_ms: int = 5, **options: str) -> str:
 
 @contextmanager
 def proving(valkey: Any) -> Iterator[tuple[Iterator[dict[str, Any]], IO[str]]]:
-    """Its reports as they come, and where it is told of changes. At the end it removes its keys."""
+    """Run the proof worker, and yield its reports and its standard input. The worker removes its keys at the
+    end."""
     command = [sys.executable, "-P", "-m", "azimuth.cluster.service.console.proof_worker"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdin is not None and process.stdout is not None
@@ -86,7 +87,7 @@ def tell(prover: IO[str], job: str) -> None:
 def until(
     reports: Iterator[dict[str, Any]], name: str, meanwhile: Callable[[], object] = bool
 ) -> dict[str, Any]:
-    """The first report in which this is not 0."""
+    """Return the first report in which `name` is non-zero, calling `meanwhile` after each other report."""
     deadline = time.monotonic() + DEADLINE_S
     for report in reports:
         if report[name]:
@@ -96,7 +97,7 @@ def until(
     raise AssertionError("it ended")
 
 
-def test_everything_is_found_and_removed_again(valkey: Any) -> None:
+def test_healthy_server_loses_nothing_and_keys_are_removed(valkey: Any) -> None:
     with proving(valkey) as (reports, _):
         report = until(reports, "checked")
         assert (report["lost"], report["duplicated"], report["ghosts"]) == (0, 0, 0)
@@ -105,7 +106,7 @@ def test_everything_is_found_and_removed_again(valkey: Any) -> None:
     assert valkey.keys() == []
 
 
-def test_a_write_that_disappears_is_lost(valkey: Any) -> None:
+def test_deleted_key_counts_as_lost(valkey: Any) -> None:
     with proving(valkey) as (reports, _):
         report = until(reports, "lost", lambda: delete_one(valkey))
         assert "azimuth-proof" in report["findings"][0]
@@ -116,13 +117,13 @@ def delete_one(valkey: Any) -> bool:
     return key is not None and bool(valkey.delete(key))
 
 
-def test_a_write_that_counts_twice_is_seen(valkey: Any) -> None:
+def test_repeated_write_counts_as_duplicated(valkey: Any) -> None:
     with proving(valkey) as (reports, _):
         assert until(reports, "duplicated", lambda: repeat_one(valkey))["lost"] == 0
 
 
 def repeat_one(valkey: Any) -> bool:
-    """As if a client had sent its last RPUSH again."""
+    """Duplicate the last element of a list, as if a client had resent its RPUSH."""
     key = next(valkey.scan_iter(f"{KEYS}-*:list:*", count=1000), None)
     return key is not None and bool(valkey.eval(REPEAT, 1, key))
 
@@ -130,7 +131,7 @@ def repeat_one(valkey: Any) -> bool:
 REPEAT = "return redis.call('RPUSHX', KEYS[1], redis.call('LINDEX', KEYS[1], -1) or '')"
 
 
-def test_a_rest_is_no_gap_and_ends_when_it_is_told_to(valkey: Any) -> None:
+def test_idle_pause_is_not_a_gap_and_ends_with_a_new_job(valkey: Any) -> None:
     with proving(valkey) as (reports, prover):
         until(reports, "acked")
 
@@ -144,11 +145,12 @@ def test_a_rest_is_no_gap_and_ends_when_it_is_told_to(valkey: Any) -> None:
         wait_until(lambda: next(reports)["acked"] > before + 1, "it writes again")
 
 
-def test_where_there_are_users_it_says_so_and_logs_in(valkey: Any) -> None:
+def test_login_failure_is_reported_and_a_new_job_supplies_credentials(valkey: Any) -> None:
     with proving(valkey) as (reports, prover):
         until(reports, "checked")
         valkey.acl_setuser("prover", enabled=True, passwords=["+secret"], keys=["*"], commands=["+@all"])
-        valkey.acl_setuser("default", enabled=False, reset_passwords=True)  # our own connection stays
+        # The test's own connection stays open
+        valkey.acl_setuser("default", enabled=False, reset_passwords=True)
         valkey.client_kill_filter(_type="normal", skipme=True)
         assert "auth" in until(reports, "trouble")["trouble"].lower()
         tell(prover, job_for(valkey, username="prover", password="secret"))

@@ -1,4 +1,4 @@
-"""What the console answers, also to requests that no button sends."""
+"""The console's HTTP responses, including those to requests that the page never sends."""
 
 import http.client
 import json
@@ -24,7 +24,7 @@ Lay = Callable[..., Path]
 
 
 def ask(url: str, path: str, body: bytes | None = None, token: str = "") -> tuple[int, str, dict[str, str]]:
-    """Status, text and headers; POST if there is a body."""
+    """Send a request and return its status, text and headers. It is a POST if there is a body."""
     connection = http.client.HTTPConnection(url.partition("//")[2], timeout=60)
     try:
         connection.request("GET" if body is None else "POST", path, body, {TOKEN_HEADER: token})
@@ -47,7 +47,7 @@ def test_the_page_runs_no_script_but_its_own(idle_service: Service) -> None:
 @pytest.mark.parametrize(
     "name", ["..%2Froutes.py", "routes.py", "%2Fetc%2Fpasswd", "nothing.js", ".", "%00.js"]
 )
-def test_only_the_files_of_the_page_are_given_out(idle_service: Service, name: str) -> None:
+def test_only_the_static_files_of_the_page_are_served(idle_service: Service, name: str) -> None:
     with serving(idle_service) as url:
         assert ask(url, PLACE + name)[0] == 404
         assert ask(url, PLACE + "app.js")[0] == 200
@@ -84,7 +84,7 @@ def test_clusters_are_listed_without_asking_a_node(idle_service: Service, lay: L
         ),
     ],
 )
-def test_what_no_button_sends_is_refused_in_one_line(
+def test_invalid_request_is_refused_in_one_line(
     idle_service: Service, lay: Lay, path: str, body: Any, status: int, trouble: str
 ) -> None:
     idle_service.adopt(lay(idle_service.root / "clusters" / "shop"))
@@ -96,7 +96,7 @@ def test_what_no_button_sends_is_refused_in_one_line(
         assert trouble in said and "\n" not in said
 
 
-def test_long_work_is_written_down(idle_service: Service, lay: Lay) -> None:
+def test_job_request_is_stored(idle_service: Service, lay: Lay) -> None:
     idle_service.adopt(lay(idle_service.root / "clusters" / "shop"))
     with serving(idle_service) as url:
         body = json.dumps({"work": "drain", "az": "az-b"}).encode()
@@ -113,7 +113,7 @@ def test_a_new_cluster_may_be_encrypted(idle_service: Service) -> None:
     assert (job.arguments["options"]["tls"], job.arguments["options"]["encrypt"]) == (True, NEW_KEY_FILE)
 
 
-def test_reports_come_out_of_their_directory_only(idle_service: Service) -> None:
+def test_reports_are_served_only_from_their_directory(idle_service: Service) -> None:
     run = idle_service.root / "reports" / "1-az_loss"
     run.mkdir(parents=True)
     (run / "az_loss.html").write_text("<script>1</script>", encoding="utf-8")
@@ -141,11 +141,13 @@ def test_runs_are_known_after_a_restart(tmp_path: Path) -> None:
     assert (ended["state"], ended["said"]) == ("failed", "azimuth: no room")
 
 
-def test_a_run_is_over_when_its_report_is_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The command writes the result first, and the page doesn't ask again once a run is over."""
+def test_run_is_done_only_after_its_report_is_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The command writes the result before the report, and the page stops polling once a run is done."""
     steps = (
         'echo "{\\"ok\\": true}" > "$5/az_loss.json"',
-        # Nor does it wait for a test that was interrupted.
+        # The script also exits if the test is interrupted.
         'while [ ! -e "$5/go" ] && kill -0 $PPID; do sleep 0.05; done',
         'echo > "$5/az_loss.html"',
     )
@@ -160,8 +162,8 @@ def test_a_run_is_over_when_its_report_is_there(tmp_path: Path, monkeypatch: pyt
     assert runs.runs()[0]["report"] == "az_loss.html"
 
 
-def test_an_open_page_does_not_hold_up_the_end(root: Path, lay: Lay) -> None:
-    """Nor does any page hear of it."""
+def test_open_page_does_not_delay_shutdown(root: Path, lay: Lay) -> None:
+    """The shutdown also logs no error."""
     lay(root / "clusters" / "shop")
     command = [sys.executable, "-P", "-m", "azimuth", "serve", "--port", "0", "--root", str(root)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as server:

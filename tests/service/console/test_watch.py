@@ -1,4 +1,4 @@
-"""What the console makes of a cluster's state and history."""
+"""How the console derives zone states, rates and events from a cluster."""
 
 import json
 import time
@@ -34,7 +34,7 @@ def state_of(found: dict[str, Any], az: str) -> str:
         ([{"role": "rebuilding"}, {}, {}], "catching-up"),
     ],
 )
-def test_a_zone_is_what_its_nodes_are(changes: list[dict[str, Any]], state: str) -> None:
+def test_zone_state_follows_its_nodes(changes: list[dict[str, Any]], state: str) -> None:
     found = cluster()
     nodes = [node for shard in found["shards"] for node in shard["nodes"] if node["az"] == "az-b"]
     for node, change in zip(nodes, changes, strict=True):
@@ -43,16 +43,16 @@ def test_a_zone_is_what_its_nodes_are(changes: list[dict[str, Any]], state: str)
     assert state_of(found, "az-a") == "up"
 
 
-def test_an_isolated_zone_says_so_although_its_nodes_run() -> None:
+def test_isolated_zone_is_shown_as_isolated_although_its_nodes_run() -> None:
     assert state_of({**cluster(), "isolated": ["az-c"]}, "az-c") == "isolated"
 
 
-def test_a_node_that_was_started_again_has_no_rate_below_zero() -> None:
+def test_rate_is_not_negative_after_a_node_restart() -> None:
     rates, node = Rates(), NodeId("0001-001")
     assert [rates.of(node, count, at) for at, count in ((1.0, 500), (3.0, 700), (4.0, 10))] == [0, 100, 0]
 
 
-def test_only_new_events_are_told(root: Path, lay: Lay) -> None:
+def test_history_returns_only_new_events(root: Path, lay: Lay) -> None:
     launcher, history = Launcher(lay(root / "clusters" / "shop")), History()
     file = launcher.node_directory(NodeId("0001-001")) / "events.jsonl"
 
@@ -69,7 +69,7 @@ def test_only_new_events_are_told(root: Path, lay: Lay) -> None:
     assert [event.at for event in history.new(launcher)] == ["2026-01-01T00:00:09+00:00"]
 
 
-def test_an_untouched_page_rests_until_something_happens(
+def test_watch_becomes_idle_until_something_happens(
     idle_service: Service, lay: Lay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = SimpleNamespace(monotonic=lambda: 1000.0, time=time.time)
