@@ -49,10 +49,10 @@ def is_audited(full_name: str) -> bool:
 def audit_commands(name: str, command: click.Command) -> None:
     for full_name, leaf in leaves(name, command):
         if is_audited(full_name) and leaf.callback is not None:
-            leaf.callback = _noted(full_name, leaf.callback)
+            leaf.callback = _audited(full_name, leaf.callback)
 
 
-def _noted(full_name: str, callback: Any) -> Any:
+def _audited(full_name: str, callback: Any) -> Any:
     @wraps(callback)
     def call(*args: Any, **options: Any) -> Any:
         context = click.get_current_context()

@@ -46,11 +46,11 @@ def progress(text: str) -> Iterator[Callable[[str], None]]:
     with Progress(SpinnerColumn(), TextColumn("{task.description}"), console=console, transient=True) as bar:
         task = bar.add_task(escape(text), total=None)
 
-        def say(text: str) -> None:
+        def on_progress(text: str) -> None:
             if isinstance(text, Part):
                 bar.columns = (*bar.columns[:2], *known)
                 bar.update(task, description=escape(text), completed=text.done, total=text.total)
             else:
                 bar.update(task, description=escape(text))
 
-        yield say
+        yield on_progress

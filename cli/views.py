@@ -41,7 +41,7 @@ def status_table(overview: Mapping[str, Any], columns: Sequence[str]) -> Table:
     for name in columns:
         table.add_column(name, justify="right" if name in NUMBERS else "left", no_wrap=True)
     engines: set[str] = set()
-    troubles: list[str] = []
+    problems: list[str] = []
     served: list[int] = []
     paths: set[str] = set()
     for shard in overview["shards"]:
@@ -50,10 +50,10 @@ def status_table(overview: Mapping[str, Any], columns: Sequence[str]) -> Table:
             engines.update([node["engine"]] if node["engine"] else [])
             paths.update([node["path"]] if node["path"] else [])
             if node["engine_trouble"]:
-                troubles.append(f"the engine of {node['id']} {node['engine_trouble']}")
+                problems.append(f"the engine of {node['id']} {node['engine_trouble']}")
             if node["serving_after_ms"]:
                 served.append(node["serving_after_ms"])
-            troubles += storage_notes(node) if not shard["problem"] else []
+            problems += storage_notes(node) if not shard["problem"] else []
             row = {
                 "shard": left[index] if index < len(left) else "",
                 "node": node["id"],
@@ -75,7 +75,7 @@ def status_table(overview: Mapping[str, Any], columns: Sequence[str]) -> Table:
         captions.append(f"served {min(served) / 1000:.1f} to {max(served) / 1000:.1f} s after their start")
     if overview["isolated"]:
         captions.append(f"isolated: {', '.join(overview['isolated'])}")
-    table.caption = "; ".join([*captions, *troubles])
+    table.caption = "; ".join([*captions, *problems])
     return table
 
 

@@ -30,8 +30,8 @@ def check(shards: tuple[str, ...], directory: Path, as_json: bool) -> None:
         azimuth check --shard 0002
         azimuth check --json | jq '.shards[].mismatches'
     """
-    with progress("checking") as say:
-        results = check_cluster(Launcher(directory), shards, say)
+    with progress("checking") as on_progress:
+        results = check_cluster(Launcher(directory), shards, on_progress)
     differing = sum(len(result.mismatches) for result in results)
     incomplete = [result.shard for result in results if not result.is_complete]
     if as_json:

@@ -46,7 +46,7 @@ def hosts_by_zone(places: Iterable[str]) -> dict[Az, list[str]]:
     return hosts
 
 
-def say_how_to_start(launcher: Launcher, node: NodeSpec) -> None:
+def print_how_to_start(launcher: Launcher, node: NodeSpec) -> None:
     """Record a joining node as supervised, pack its files, and print how to start it on its host."""
     launcher.mark_supervised(node.id)
     packed = pack(launcher.config_path, node.host)
@@ -72,9 +72,9 @@ def last_steps(launcher: Launcher, gone: Iterable[NodeSpec]) -> list[str]:
     ]
 
 
-def say_last_steps(lines: Sequence[str]) -> None:
+def print_last_steps(lines: Sequence[str]) -> None:
     if lines:
-        click.echo("\n    ".join(["The hosts have to follow this change. Now type:", *lines]))
+        click.echo("\n    ".join(["To apply this change on the hosts, run:", *lines]))
 
 
 @click.command("plan")
@@ -181,9 +181,9 @@ def run_node(config: Path, node_id: str | None, data: Path | None, new: bool) ->
     Example:
         azimuth node run --config cluster.toml --node 0001-001
     """
-    description = load(config)
-    node_id = node_id or node_here(description.topology)
-    if description.durability == "async":
+    cluster_config = load(config)
+    node_id = node_id or node_here(cluster_config.topology)
+    if cluster_config.durability == "async":
         from azimuth.cluster.runtime.async_node import main as run_main
     else:
         from azimuth.cluster.runtime.main import main as run_main
@@ -222,13 +222,13 @@ def ready(config: Path, node_id: str | None, as_json: bool) -> None:
     Example:
         azimuth node ready --config /etc/azimuth/cluster.toml
     """
-    description = load(config)
-    topology = description.topology
+    cluster_config = load(config)
+    topology = cluster_config.topology
     asked = NodeId(node_id) if node_id else node_here(topology)
     spec = topology.find(asked)
     if spec is None:
         raise ConfigError(f"no node {asked} in {config}")
-    identity = caller(description, config.absolute().parent, asked)
+    identity = caller(cluster_config, config.absolute().parent, asked)
     with AdminClient([spec], identity) as admin:
         answer = admin.statuses([asked], READY_TIMEOUT_S).get(asked)
     role = "silent" if answer is None else answer.serving

@@ -102,8 +102,8 @@ def up(directory: Path, as_json: bool, **options: Any) -> None:
         azimuth up --azs eu-1,eu-2,eu-3 --election-timeout-ms 500,1000
     """
     launcher = Launcher(directory)
-    with progress("starting") as say:
-        result = bring_up(launcher, UpOptions(**options), say)
+    with progress("starting") as on_progress:
+        result = bring_up(launcher, UpOptions(**options), on_progress)
     topology = launcher.topology
     if as_json:
         print_json(
@@ -119,14 +119,14 @@ def up(directory: Path, as_json: bool, **options: Any) -> None:
             }
         )
     else:
-        say_up(launcher, result)
+        print_up_result(launcher, result)
     if result.failed:
         left = counted(len(topology.nodes) - len(result.failed), "other node")
         reasons = "; ".join(f"node {node} does not start: {why}" for node, why in result.failed.items())
         raise click.ClickException(f"{reasons} (the {left} serve all shards)")
 
 
-def say_up(launcher: Launcher, result: UpResult) -> None:
+def print_up_result(launcher: Launcher, result: UpResult) -> None:
     from azimuth.cli.views import endpoints_text
 
     for warning in result.warnings:
@@ -231,20 +231,20 @@ def status(watch: bool, wait_s: float | None, directory: Path, as_json: bool) ->
                 time.sleep(WATCH_INTERVAL_S)
         else:
             console.print(status_view(collect(launcher, admin), console))
-            for trouble in filter(None, (launcher.half_restored, launcher.ended_certificates())):
-                click.echo(f"azimuth: {trouble}", err=True)
+            for problem in filter(None, (launcher.half_restored, launcher.ended_certificates())):
+                click.echo(f"azimuth: {problem}", err=True)
 
 
-def wait_until_healthy(look: Callable[[], dict[str, Any]], wait_s: float) -> tuple[dict[str, Any], bool]:
+def wait_until_healthy(poll: Callable[[], dict[str, Any]], wait_s: float) -> tuple[dict[str, Any], bool]:
     """Poll the status until the cluster is healthy or `wait_s` has passed. Returns the last status and
     whether it is healthy, which includes that every replica has applied what was committed at the first
     poll."""
     deadline, targets = time.monotonic() + wait_s, dict[str, int]()
-    with progress("waiting") as say:
+    with progress("waiting") as on_progress:
         while True:
-            found = look()
+            found = poll()
             well = found["verdict"] == "ok" and has_caught_up(found["shards"], targets)
             if well or time.monotonic() >= deadline:
                 return found, well
-            say(f"waiting: {found['reason']}")
+            on_progress(f"waiting: {found['reason']}")
             time.sleep(WATCH_INTERVAL_S)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from azimuth.cli.cluster.hosts import last_steps, plan, ready, run_node, say_how_to_start, say_last_steps
+from azimuth.cli.cluster.hosts import last_steps, plan, print_how_to_start, print_last_steps, ready, run_node
 from azimuth.cli.options import dir_option, json_option, node_argument, zone_argument
 from azimuth.cli.output import print_json, progress
 from azimuth.cluster.control.local.launcher import Launcher
@@ -62,8 +62,8 @@ def kill_nodes(launcher: Launcher, what: str, nodes: Sequence[NodeId]) -> Acted:
 
 
 def start_nodes(launcher: Launcher, what: str, nodes: Sequence[NodeId]) -> Acted:
-    with progress(f"starting {what}") as say:
-        started = start(launcher, nodes, say)
+    with progress(f"starting {what}") as on_progress:
+        started = start(launcher, nodes, on_progress)
         return Acted("started", started, "running already", held=sorted(set(nodes) & launcher.paused()))
 
 
@@ -211,16 +211,18 @@ def replace_command(
             click.echo(f"{comes.id} ({address or 'no clients'}) in {comes.az} would replace {gone.id}")
         return
     if undo:
-        with progress(f"keeping {node_id}") as say:
-            given_up = undo_replacement(launcher, node_id, say)
+        with progress(f"keeping {node_id}") as on_progress:
+            given_up = undo_replacement(launcher, node_id, on_progress)
         if as_json:
             print_json({"gone": given_up, "node": node_id})
         else:
             click.echo(f"{given_up} is gone, and {node_id} keeps its place")
         return
     old = launcher.node(node_id)
-    with progress(f"replacing {node_id}") as say:
-        done = replace_node(launcher, node_id, say, host, lambda spec: say_how_to_start(launcher, spec))
+    with progress(f"replacing {node_id}") as on_progress:
+        done = replace_node(
+            launcher, node_id, on_progress, host, lambda spec: print_how_to_start(launcher, spec)
+        )
     then = [] if host is None else last_steps(launcher, [old])
     address = "no clients" if done.node.journal_only else f"{done.node.host}:{done.node.port}"
     if as_json:
@@ -236,7 +238,7 @@ def replace_command(
         )
     else:
         click.echo(f"{done.node.id} ({address}) has replaced {done.gone} in {done.seconds:.1f} s")
-        say_last_steps(then)
+        print_last_steps(then)
 
 
 for command in (plan, run_node, ready):

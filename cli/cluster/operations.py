@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Literal
 
 import click
 
-from azimuth.cli.cluster.hosts import hosts_by_zone, last_steps, say_how_to_start, say_last_steps
+from azimuth.cli.cluster.hosts import hosts_by_zone, last_steps, print_how_to_start, print_last_steps
 from azimuth.cli.cluster.nodes import az
 from azimuth.cli.options import complete, complete_shard, dir_option, json_option, zone_argument
 from azimuth.cli.output import print_json, progress
@@ -45,14 +45,14 @@ def failover(shard: str, to: str | None, directory: Path, as_json: bool) -> None
         azimuth failover 0001 --to 0001-002
     """
     launcher = Launcher(directory)
-    with launcher.admin() as admin, progress(f"shard {shard}") as say:
-        done = fail_over(launcher, admin, shard, say, to)
+    with launcher.admin() as admin, progress(f"shard {shard}") as on_progress:
+        done = fail_over(launcher, admin, shard, on_progress, to)
     if as_json:
         print_json(described(done))
     elif done.old == done.new:
         click.echo(f"{done.new} is the primary of shard {done.shard} already, nothing to do")
     else:
-        say_moved(done)
+        print_failover(done)
 
 
 def described(done: FailedOver) -> dict[str, object]:
@@ -64,7 +64,7 @@ def described(done: FailedOver) -> dict[str, object]:
     }
 
 
-def say_moved(done: FailedOver) -> None:
+def print_failover(done: FailedOver) -> None:
     click.echo(
         f"{done.new} is the primary of shard {done.shard} now, in place of {done.old}; "
         f"writes stood still for {done.stopped_ms:.0f} ms at most"
@@ -89,14 +89,14 @@ def drain(zone: str, directory: Path, as_json: bool) -> None:
     """
     from azimuth.cluster.control.operations import drain as zones
 
-    with progress(f"draining {zone}") as say:
-        done = zones.drain(Launcher(directory), zone, say)
+    with progress(f"draining {zone}") as on_progress:
+        done = zones.drain(Launcher(directory), zone, on_progress)
     if as_json:
         moved = [described(each) for each in done.moved]
         print_json({"az": zone, "moved": moved, "stopped": done.nodes, "supervised": done.left})
         return
     for each in done.moved:
-        say_moved(each)
+        print_failover(each)
     if done.nodes:
         click.echo(f"{zone}: stopped {', '.join(done.nodes)}")
     if done.left:
@@ -121,14 +121,14 @@ def undrain(zone: str, directory: Path, as_json: bool) -> None:
     """
     from azimuth.cluster.control.operations import drain as zones
 
-    with progress(f"starting {zone}") as say:
-        done = zones.undrain(Launcher(directory), zone, say)
+    with progress(f"starting {zone}") as on_progress:
+        done = zones.undrain(Launcher(directory), zone, on_progress)
     if as_json:
         print_json({"az": zone, "started": done.nodes, "moved": [described(each) for each in done.moved]})
         return
     click.echo(f"{zone}: started {', '.join(done.nodes)}" if done.nodes else f"{zone}: running already")
     for each in done.moved:
-        say_moved(each)
+        print_failover(each)
 
 
 class Since(click.ParamType[str]):
@@ -142,10 +142,10 @@ class Since(click.ParamType[str]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         try:
             if ago := self._ago.fullmatch(value.strip().lower()):
-                moment = datetime.now(UTC) - timedelta(**{self._units[ago[2]]: int(ago[1])})
+                when = datetime.now(UTC) - timedelta(**{self._units[ago[2]]: int(ago[1])})
             else:
-                moment = datetime.fromisoformat(value.strip()).astimezone(UTC)
-            return moment.isoformat()
+                when = datetime.fromisoformat(value.strip()).astimezone(UTC)
+            return when.isoformat()
         except (ValueError, OverflowError):
             self.fail(f"{value!r} is neither like 15m, 2h or 3d, nor like 2026-05-04T10:00", param, ctx)
 
@@ -170,14 +170,14 @@ def events(follow: bool, since: str | None, directory: Path, as_json: bool) -> N
     from azimuth.cluster.control.monitoring.events import Event, read_history
 
     launcher = Launcher(directory)
-    told: set[Event] = set()
+    printed: set[Event] = set()
     while True:
         history = read_history(launcher)
         # Hold back the newest events: nodes that were polled earlier may not have reported them yet.
         settled = (datetime.now(UTC) - SETTLED).isoformat() if follow else "9"
         for event in history:
-            if event not in told and (since or "") <= event.at < settled:
-                told.add(event)
+            if event not in printed and (since or "") <= event.at < settled:
+                printed.add(event)
                 print_json(event.as_json()) if as_json else click.echo(f"{event.at[:19]}Z  {event.message}")
         if not follow:
             return
@@ -231,7 +231,7 @@ def replica_command(name: str, by: Literal[1, -1], text: str) -> None:
         for named in hosts:
             launcher.nodes_of_az(named)
         if not dry_run and (hosts or launcher.supervised()):
-            supervised = Supervised(hosts, partial(say_how_to_start, launcher))
+            supervised = Supervised(hosts, partial(print_how_to_start, launcher))
         changes: list[dict[str, Any]] = []
         came: list[dict[str, Any]]
         if dry_run:
@@ -240,8 +240,8 @@ def replica_command(name: str, by: Literal[1, -1], text: str) -> None:
                 came = [{"node": None, "az": p.az, "journal_only": p.journal_only} for p in plan.comes]
                 changes.append({"shard": each, "came": came, "gone": [node.id for node in plan.goes]})
         else:
-            with progress("changing replicas") as say:
-                for done in change_each(launcher, shards, by, zone, say, supervised):
+            with progress("changing replicas") as on_progress:
+                for done in change_each(launcher, shards, by, zone, on_progress, supervised):
                     came = [{"node": n.id, "az": n.az, "journal_only": n.journal_only} for n in done.came]
                     now = {"replicas": done.replicas, "seconds": round(done.seconds, 3)}
                     changes.append(
@@ -253,11 +253,11 @@ def replica_command(name: str, by: Literal[1, -1], text: str) -> None:
             print_json({"done": not dry_run, "shards": changes, "then": then})
             return
         for change in changes:
-            say_replicas(change, dry_run=dry_run)
-        say_last_steps(then)
+            print_replica_change(change, dry_run=dry_run)
+        print_last_steps(then)
 
 
-def say_replicas(change: dict[str, Any], *, dry_run: bool) -> None:
+def print_replica_change(change: dict[str, Any], *, dry_run: bool) -> None:
     came = [
         f"{node['node'] or 'a node'} in {node['az']}{' (journal only)' if node['journal_only'] else ''}"
         for node in change["came"]
@@ -325,8 +325,8 @@ def upgrade(engine: str | None, all_nodes: bool, restart: str | None, directory:
     """
     from azimuth.cluster.control.operations.upgrade import upgrade as upgrade_cluster
 
-    with progress("upgrading") as say:
-        done = upgrade_cluster(Launcher(directory), engine, say, all_nodes=all_nodes, restart=restart)
+    with progress("upgrading") as on_progress:
+        done = upgrade_cluster(Launcher(directory), engine, on_progress, all_nodes=all_nodes, restart=restart)
     if as_json:
         moved = [described(each) for each in done.moved]
         print_json(
@@ -334,7 +334,7 @@ def upgrade(engine: str | None, all_nodes: bool, restart: str | None, directory:
         )
         return
     for each in done.moved:
-        say_moved(each)
+        print_failover(each)
     what = f"version {done.version} with {done.engine}"
     if done.restarted:
         click.echo(f"restarted {', '.join(done.restarted)}; every node runs {what}")

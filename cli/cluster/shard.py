@@ -37,8 +37,8 @@ def add(directory: Path, as_json: bool) -> None:
         azimuth shard add && azimuth slots rebalance
     """
     launcher = Launcher(directory)
-    with progress("adding a shard") as say:
-        added = add_shard(launcher, say)
+    with progress("adding a shard") as on_progress:
+        added = add_shard(launcher, on_progress)
     nodes = [node.id for node in added.shard.nodes]
     endpoints = [f"{node.host}:{node.port}" for node in added.shard.nodes if not node.journal_only]
     if as_json:
@@ -60,8 +60,8 @@ def remove(shard: str, directory: Path, as_json: bool) -> None:
     Example:
         azimuth slots rebalance --without 0004 && azimuth shard remove 0004
     """
-    with progress(f"removing shard {shard}") as say:
-        gone = remove_shard(Launcher(directory), shard, say)
+    with progress(f"removing shard {shard}") as on_progress:
+        gone = remove_shard(Launcher(directory), shard, on_progress)
     if as_json:
         print_json({"shard": shard, "nodes": gone})
     else:
@@ -83,8 +83,8 @@ def accept_loss_command(shard: str, directory: Path, as_json: bool) -> None:
     Example:
         azimuth shard accept-loss 0002
     """
-    with progress(f"starting shard {shard} empty") as say:
-        formed = accept_loss(Launcher(directory), shard, say)
+    with progress(f"starting shard {shard} empty") as on_progress:
+        formed = accept_loss(Launcher(directory), shard, on_progress)
     if as_json:
         print_json({"shard": shard, "formed": formed})
     else:

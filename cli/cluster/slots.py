@@ -118,7 +118,9 @@ def move(
     launcher = Launcher(directory)
     if dry_run:
         with launcher.admin() as client:
-            say_move(read_owners(launcher, client), wanted, check_shard(launcher, shard), as_json=as_json)
+            print_planned_move(
+                read_owners(launcher, client), wanted, check_shard(launcher, shard), as_json=as_json
+            )
         return
     with launcher.admin() as client, reported(f"moving to shard {shard}") as report:
         moved = move_slots(launcher, client, wanted, ShardId(shard), pause_ms, report)
@@ -130,7 +132,7 @@ def move(
         click.echo(f"shard {shard} owns them already")
 
 
-def say_move(owners: ShardMap, wanted: Sequence[Slot], shard: ShardId, *, as_json: bool) -> None:
+def print_planned_move(owners: ShardMap, wanted: Sequence[Slot], shard: ShardId, *, as_json: bool) -> None:
     """Print how many of the `wanted` slots would move to `shard` from each shard, for --dry-run."""
     sources = Counter(owner for slot in sorted(set(wanted)) if (owner := owners.owner(slot)) != shard)
     if as_json:
@@ -179,8 +181,8 @@ def rebalance(without: tuple[str, ...], dry_run: bool, pause_ms: int, directory:
         return
     for each in planned:
         ranges = " ".join(map(str, each.slots))
-        said = "would move" if dry_run else "moved"
-        click.echo(f"{each.count:,} slots {said} from shard {each.source} to {each.to}: {ranges}")
+        verb = "would move" if dry_run else "moved"
+        click.echo(f"{each.count:,} slots {verb} from shard {each.source} to {each.to}: {ranges}")
     if not planned:
         click.echo("nothing to do: all shards own equally many slots")
 
@@ -192,5 +194,5 @@ def plain(planned: Planned) -> dict[str, Any]:
 
 @contextmanager
 def reported(label: str) -> Iterator[Report]:
-    with progress(label) as say:
-        yield lambda done, total: say(Part(f"{label}: {done:,} of {total:,} slots", done, total))
+    with progress(label) as on_progress:
+        yield lambda done, total: on_progress(Part(f"{label}: {done:,} of {total:,} slots", done, total))

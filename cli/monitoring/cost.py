@@ -38,14 +38,16 @@ def cost(seconds: float, prices: Path | None, directory: Path, as_json: bool) ->
 
     known = read_prices(prices or PRICES)
     launcher = Launcher(directory)
-    with launcher.admin() as admin, progress("measuring the traffic") as say:
-        usage = measure(launcher, admin, seconds, say)
+    with launcher.admin() as admin, progress("measuring the traffic") as on_progress:
+        usage = measure(launcher, admin, seconds, on_progress)
     found = bills(usage, known)
-    told = known.as_json()
+    price_info = known.as_json()
     if as_json:
-        print_json({"usage": asdict(usage), "bills": [bill.as_json() for bill in found], "prices": told})
+        print_json(
+            {"usage": asdict(usage), "bills": [bill.as_json() for bill in found], "prices": price_info}
+        )
         return
-    currency = told["currency"]
+    currency = price_info["currency"]
     for bill in found:
         table = Table(title=f"{bill.service}: {bill.month:,.2f} {currency} a month", title_justify="left")
         for column in ("for", "a month", "price", currency):
@@ -57,4 +59,4 @@ def cost(seconds: float, prices: Path | None, directory: Path, as_json: bool) ->
         make_console().print(table)
         if bill.note:
             click.echo(bill.note)
-    click.echo(f"prices: {told['source']}, {told['region']}, {told['date']}")
+    click.echo(f"prices: {price_info['source']}, {price_info['region']}, {price_info['date']}")

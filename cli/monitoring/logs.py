@@ -137,16 +137,16 @@ def show(reader: "Reader", *, follow: bool, lines: int) -> None:
     found = reader.read()
     for line in found[-lines:] if lines else []:
         print_json(line)
-    say_silent(reader, set())
+    warn_about_silent_nodes(reader, set())
     while follow:
         time.sleep(CLUSTER_INTERVAL_S)
         known = reader.silent
         for line in reader.read():
             print_json(line)
-        say_silent(reader, known)
+        warn_about_silent_nodes(reader, known)
 
 
-def say_silent(reader: "Reader", known: "set[NodeId]") -> None:
+def warn_about_silent_nodes(reader: "Reader", known: "set[NodeId]") -> None:
     if new := sorted(reader.silent - known):
         click.echo(f"azimuth: without {', '.join(new)}, which does not answer", err=True)
 
@@ -186,7 +186,7 @@ def deliver(
     send(found)
     sent.save()
     click.echo(f"sent {len(found)} lines", err=True)
-    say_silent(reader, set())
+    warn_about_silent_nodes(reader, set())
     while follow:
         time.sleep(CLUSTER_INTERVAL_S)
         found = reader.read()

@@ -12,7 +12,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import AzimuthError
 
 if TYPE_CHECKING:
-    from azimuth.cluster.control.monitoring.poller import Watcher
+    from azimuth.cluster.control.monitoring.poller import ClusterPoller
 
 HOST = "127.0.0.1"
 PERIOD_S = 60.0  # the same as MemoryDB's
@@ -58,7 +58,7 @@ def metrics(
         azimuth metrics --port 9121     # for Prometheus: http://127.0.0.1:9121/metrics
         azimuth metrics --cloudwatch
     """
-    from azimuth.cluster.control.monitoring.poller import Watcher
+    from azimuth.cluster.control.monitoring.poller import ClusterPoller
 
     only_cloudwatch = {
         "--endpoint-url": endpoint_url, "--namespace": namespace, "--period": period_s, "--once": once or None
@@ -68,14 +68,14 @@ def metrics(
     if cloudwatch and port is not None:
         raise click.UsageError("--cloudwatch and --port do not go together: run two of them")
     _ = Launcher(directory).topology  # raises if there is no cluster
-    watcher = Watcher(directory)
+    watcher = ClusterPoller(directory)
     if cloudwatch:
         send(watcher, endpoint_url, namespace, period_s or PERIOD_S, once=once)
     else:
         show(watcher, port)
 
 
-def show(watcher: "Watcher", port: int | None) -> None:
+def show(watcher: "ClusterPoller", port: int | None) -> None:
     from prometheus_client import CollectorRegistry, generate_latest, start_http_server
 
     from azimuth.cluster.control.monitoring.metrics import ClusterCollector
@@ -97,7 +97,7 @@ def show(watcher: "Watcher", port: int | None) -> None:
 
 
 def send(
-    watcher: "Watcher", endpoint_url: str | None, namespace: str | None, period_s: float, *, once: bool
+    watcher: "ClusterPoller", endpoint_url: str | None, namespace: str | None, period_s: float, *, once: bool
 ) -> None:
     """Send metrics to CloudWatch every `period_s`, or for one period with `once`.
 
@@ -107,13 +107,13 @@ def send(
     from azimuth.cluster.control.monitoring.cloudwatch import NAMESPACE, CloudWatch
 
     service, has_sent = CloudWatch(endpoint_url, namespace or NAMESPACE), False
-    watcher.look()
+    watcher.poll()
     next_s = time.monotonic()
     while not (once and has_sent):
         next_s = max(next_s + period_s, time.monotonic())
         time.sleep(max(0.0, next_s - time.monotonic()))
         try:
-            count = service.send(watcher.look())
+            count = service.send(watcher.poll())
         except NotSent as error:
             if not has_sent:
                 raise
@@ -121,6 +121,6 @@ def send(
         else:
             if not has_sent:
                 click.echo(
-                    f"sent {count} figures" + ("" if once else f", and again every {period_s:g} s"), err=True
+                    f"sent {count} metrics" + ("" if once else f", and again every {period_s:g} s"), err=True
                 )
             has_sent = True

@@ -36,12 +36,12 @@ def certs(renew: bool, config: Path | None, directory: Path, as_json: bool) -> N
         azimuth certs --config /etc/azimuth/cluster.toml
     """
     path = config or directory / "cluster.toml"
-    described = load(path)
-    if not described.tls:
+    cluster_config = load(path)
+    if not cluster_config.tls:
         raise ConfigError(f'{path}: has no TLS; add [tls] with directory = "tls"')
-    where = described.tls_in(path.absolute().parent)
-    made = ensure_certificates(where, described.topology, renew=renew)
-    ends = expiries(where, described.topology)
+    where = cluster_config.tls_in(path.absolute().parent)
+    made = ensure_certificates(where, cluster_config.topology, renew=renew)
+    ends = expiries(where, cluster_config.topology)
     if as_json:
         rows = {name: end.isoformat() for name, end in ends.items()}
         print_json({"directory": str(where), "made": made, "expires": rows})

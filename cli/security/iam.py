@@ -63,7 +63,7 @@ def create_key(region: str, users: tuple[str, ...], directory: Path, as_json: bo
     name, key = iam_keys.make(region, users)
     with iam_keys.changing(directory) as keys:
         keys[name] = key
-        _tell_clusters(directory, name, key)
+        _update_clusters(directory, name, key)
     if as_json:
         print_json(
             {"access_key_id": name, "secret_access_key": key.secret, "region": region, "users": list(users)}
@@ -112,14 +112,14 @@ def delete_key(key: str, directory: Path, as_json: bool) -> None:
     with iam_keys.changing(directory) as keys:
         if keys.pop(key, None) is None:
             raise ConfigError(f"no access key {key}; `azimuth iam key list` shows them")
-        _tell_clusters(directory, key, None)
+        _update_clusters(directory, key, None)
     if as_json:
         print_json({"access_key_id": key})
     else:
         click.echo(f"{key} is deleted")
 
 
-def _tell_clusters(directory: Path, name: str, key: IamKey | None) -> None:
+def _update_clusters(directory: Path, name: str, key: IamKey | None) -> None:
     """Propagate a new or deleted access key to the service's clusters, if `directory` belongs to `azimuth
     serve`."""
     if (directory / RECORDS_NAME).is_file():

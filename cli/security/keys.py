@@ -75,13 +75,13 @@ def keys_rotate(
         azimuth keys rotate --to kms:alias/azimuth
     """
     launcher = Launcher(directory)
-    with progress("rotating") as say:
-        found = rotate(launcher, to, say, stores, all_snapshots=all_snapshots)
+    with progress("rotating") as on_progress:
+        found = rotate(launcher, to, on_progress, stores, all_snapshots=all_snapshots)
     if not as_json:
         nodes = sum(bool(each.provider) and not each.trouble for each in found.nodes)
         snapshots = sum(not each.trouble and not each.other_cluster for each in found.snapshots)
         also = f" and {counted(snapshots, 'snapshot')}" if snapshots else ""
-        click.echo(f"wrapped the keys of {counted(nodes, 'node')}{also} anew")
+        click.echo(f"wrapped the keys of {counted(nodes, 'node')}{also} again")
     _show(launcher, found, as_json=as_json)
 
 
@@ -107,19 +107,19 @@ def keys_enable(key: str, directory: Path, as_json: bool) -> None:
     """
     launcher = Launcher(directory)
     if launcher.supervised():
-        with progress("describing") as say:
-            packed = enable_on_hosts(launcher, key, say)
-        _say_what_is_left(launcher, packed, as_json=as_json)
+        with progress("describing") as on_progress:
+            packed = enable_on_hosts(launcher, key, on_progress)
+        _print_remaining_steps(launcher, packed, as_json=as_json)
         return
-    with progress("encrypting") as say:
-        done = enable(launcher, key, say)
+    with progress("encrypting") as on_progress:
+        done = enable(launcher, key, on_progress)
     if as_json:
         print_json({"key": launcher.config.encryption, "restarted": done.restarted})
     else:
         click.echo(f"encrypted {counted(len(done.restarted), 'node')} with {launcher.config.encryption}")
 
 
-def _say_what_is_left(launcher: Launcher, packed: list[Path], *, as_json: bool) -> None:
+def _print_remaining_steps(launcher: Launcher, packed: list[Path], *, as_json: bool) -> None:
     provider = launcher.config.encryption
     if as_json:
         print_json({"key": provider, "restarted": [], "copy": {path.name: str(path) for path in packed}})

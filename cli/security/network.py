@@ -33,7 +33,7 @@ def network_group() -> None:
 def _change(directory: Path, change: Callable[[Networks], Networks], *, as_json: bool) -> None:
     launcher = Launcher(directory)
     _ = launcher.config  # raises if there is no cluster
-    with progress("changing") as say, launcher.locked(say):
+    with progress("changing") as on_progress, launcher.locked(on_progress):
         allow = change(launcher.config.network_allow or ())
         launcher.change(replace(launcher.config, network_allow=allow))
     _show(allow, as_json=as_json)

@@ -72,12 +72,12 @@ def carry_out(
     directory: Path,
     action: str,
     fields: dict[str, Any],
-    said: str | Callable[[Access], str],
+    message: str | Callable[[Access], str],
     *,
     as_json: bool,
 ) -> None:
-    """Apply a change of users or ACLs and print the result. `said` is the success message, or a function that
-    builds it from the new state."""
+    """Apply a change of users or ACLs and print the result. `message` is the success message, or a function
+    that builds it from the new state."""
     changed = change_access(Launcher(directory), action, fields)
     if changed.behind:
         late = ", ".join(changed.behind)
@@ -85,7 +85,7 @@ def carry_out(
     if as_json:
         print_json(described(changed.access))
     else:
-        click.echo(said if isinstance(said, str) else said(changed.access))
+        click.echo(message if isinstance(message, str) else message(changed.access))
 
 
 def admission(access: Access, name: str) -> str:
@@ -351,13 +351,13 @@ def list_acls(directory: Path, as_json: bool) -> None:
         azimuth acl list
     """
     access = read_access(Launcher(directory))
-    said = described(access)
+    state = described(access)
     if as_json:
-        print_json(said)
+        print_json(state)
         return
     table = Table("ACL", "users", "in force")
     rows = {OPEN_ACCESS: "no login is required", ALL_USERS: ", ".join(sorted(access.users)) or "–"}
-    rows |= {acl["name"]: ", ".join(acl["users"]) for acl in said["acls"]}
+    rows |= {acl["name"]: ", ".join(acl["users"]) for acl in state["acls"]}
     for name, users in rows.items():
-        table.add_row(name, users, "yes" if name == said["acl"] else "")
+        table.add_row(name, users, "yes" if name == state["acl"] else "")
     make_console().print(table)

@@ -64,7 +64,7 @@ def shrink(seed: int, subject: str, runs: int, out: Path | None, as_json: bool) 
             draw_config(seed),
             lambda: make_subject(subject),
             runs_max=runs,
-            on_run=lambda count: status.say(f"shrinking seed {seed}: {count} of at most {runs} runs"),
+            on_run=lambda count: status.set_text(f"shrinking seed {seed}: {count} of at most {runs} runs"),
             on_step=on_step,
         )
         keep(shrunk.config)

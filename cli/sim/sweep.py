@@ -123,7 +123,7 @@ def sweep(
     check_writable(failures_to)
     loaded = None if scenario is None else load(find(scenario))
     chosen = tuple(dict.fromkeys(subjects)) or ("azimuth",)
-    console, told, tallies = make_console(), {}, []
+    console, results_json, tallies = make_console(), {}, []
     for subject in chosen:
         tally = Tally(asked=len(seeds))
 
@@ -142,7 +142,7 @@ def sweep(
             interrupted = EXIT_INTERRUPTED
         except SystemExit as ended:  # by SIGTERM or SIGHUP
             interrupted = int(ended.code or 0)
-        told[subject] = tally_object(tally, call_again, interrupted > 0)
+        results_json[subject] = tally_object(tally, call_again, interrupted > 0)
         tallies.append(tally)
         if not as_json:
             if len(chosen) > 1:
@@ -151,8 +151,8 @@ def sweep(
         if interrupted:
             break
     if as_json:
-        print_json(told[chosen[0]] if len(chosen) == 1 else told)
-    deciding = [tallies[chosen.index("azimuth")]] if "azimuth" in told else tallies
+        print_json(results_json[chosen[0]] if len(chosen) == 1 else results_json)
+    deciding = [tallies[chosen.index("azimuth")]] if "azimuth" in results_json else tallies
     if interrupted or any(tally.failures for tally in deciding):
         context.exit(interrupted or EXIT_FAILED)
 
@@ -252,7 +252,7 @@ def print_tally(
         console.print(Text("interrupted", "yellow"))
     if tally.failures:
         first = tally.failures[0]
-        console.print(Text(f"seed {first.seed} breaks a promise", "bold red"))
+        console.print(Text(f"seed {first.seed} violates a guarantee", "bold red"))
         for violation in first.violations:
             console.print(violation_text(violation), highlight=False, soft_wrap=True)
         console.print(f"again: {call_again(first)}", markup=False, highlight=False, soft_wrap=True)
@@ -302,7 +302,7 @@ def determinism(
     with spinner("comparing") as status:
         for found in comparing(seeds, subject, loaded):
             compared += 1
-            status.say(f"comparing: {compared} of {len(seeds)} seeds")
+            status.set_text(f"comparing: {compared} of {len(seeds)} seeds")
             differences += found
     if as_json:
         print_json({"seeds": compared, "differences": differences})

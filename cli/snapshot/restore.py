@@ -133,12 +133,12 @@ def restore(
         wanted = replace(wanted, shards=len(found.pieces))
     if dry_run:
         check_present(source, found)
-        say_would_write(f"snapshot {name}", found.size, launcher, wanted, as_json)
+        print_dry_run(f"snapshot {name}", found.size, launcher, wanted, as_json)
         return
     login = read_login(user, password_file)
     with bar() as report:
         done = restore_set(source, name, launcher, wanted, report, login, may_pause=not no_pause)
-    say_restored(f"restored {name}", launcher, done, as_json)
+    print_restored(f"restored {name}", launcher, done, as_json)
 
 
 def wanted_cluster(launcher: Launcher, options: dict[str, Any]) -> UpOptions | None:
@@ -197,15 +197,13 @@ def import_command(
     with bar() as report, file_from(rdb, report) as path:
         if dry_run:
             check_file(path)
-            say_would_write(path.name, path.stat().st_size, launcher, wanted, as_json)
+            print_dry_run(path.name, path.stat().st_size, launcher, wanted, as_json)
             return
         done = import_file(path, launcher, wanted, report, login, may_pause=not no_pause)
-    say_restored(f"imported {path.name}", launcher, done, as_json)
+    print_restored(f"imported {path.name}", launcher, done, as_json)
 
 
-def say_would_write(
-    what: str, size: int, launcher: Launcher, wanted: UpOptions | None, as_json: bool
-) -> None:
+def print_dry_run(what: str, size: int, launcher: Launcher, wanted: UpOptions | None, as_json: bool) -> None:
     """Print what a restore or import would write, for --dry-run. `wanted` describes the cluster that it would
     create, if any."""
     default = 1 if wanted and wanted.plain else DEFAULT_SHARDS
@@ -221,7 +219,7 @@ def say_would_write(
     )
 
 
-def say_restored(what: str, launcher: Launcher, done: Any, as_json: bool) -> None:
+def print_restored(what: str, launcher: Launcher, done: Any, as_json: bool) -> None:
     if as_json:
         print_json({"dir": str(launcher.directory), **vars_of(done)})
         return

@@ -80,23 +80,23 @@ def bench(
     machine = describe()
     try:
         with spinner("measuring") as status:
-            results, comparisons = run_bench(settings, wanted, status.say)
+            results, comparisons = run_bench(settings, wanted, status.set_text)
     except BenchError as error:
-        raise click.ClickException(f"no figure: {error}") from None
-    told: dict[str, Any] = {
+        raise click.ClickException(f"the measurement failed: {error}") from None
+    results_json: dict[str, Any] = {
         "results": [result.as_json() for result in results],
         "comparisons": [comparison.as_json() for comparison in comparisons],
         "machine": machine,
         "command": shlex.join(["azimuth", *sys.argv[1:]]),
     }
     if report is not None:
-        write_page(told, report / PAGE_NAME)
+        write_page(results_json, report / PAGE_NAME)
     if as_json:
-        print_json(told)
+        print_json(results_json)
         return
     console = make_console()
-    console.print(bench_table(told["results"]))
-    for row in told["results"]:
+    console.print(bench_table(results_json["results"]))
+    for row in results_json["results"]:
         if row["note"]:
             console.print(f"{row['id']}: {row['note']}", style="dim", markup=False)
     if report is not None:

@@ -40,7 +40,7 @@ def demo(directory: Path | None, as_json: bool) -> None:
     """
     console = make_console()
     plain = not as_json and not console.is_terminal  # in a CI log or a pipe, print one line per event
-    run = Demo(directory, on_event=say_event if plain else None)
+    run = Demo(directory, on_event=print_event if plain else None)
     if as_json:
         result = run.run()
         print_json(result.as_json())
@@ -55,10 +55,10 @@ def demo(directory: Path | None, as_json: bool) -> None:
         for finding in result.verdict.findings:
             console.print(finding, style="red", markup=False)
     if not result.ok:
-        raise click.ClickException("a promise was broken: see above")
+        raise click.ClickException("a guarantee was violated: see above")
 
 
-def say_event(at_s: float, text: str) -> None:
+def print_event(at_s: float, text: str) -> None:
     click.echo(f"{at_s:6.1f} s  {text}")
 
 

@@ -67,20 +67,20 @@ def run(context: click.Context, name: str, zone: str | None, as_json: bool) -> N
     """
     from azimuth.cluster.live.example import run_example
 
-    with progress(name) as say:
-        told = run_example(name, zone, say)
+    with progress(name) as on_progress:
+        result = run_example(name, zone, on_progress)
     if as_json:
-        print_json(told.as_json())
+        print_json(result.as_json())
     else:
         table = Table(box=None, padding=(0, 2, 0, 0), show_header=False)
-        table.add_row("zone killed", told.killed or "none")
-        table.add_row("requests served", f"{told.requests:,}")
-        errors = ", ".join(f"{count} {kind}" for kind, count in sorted(told.errors.items()))
+        table.add_row("zone killed", result.killed or "none")
+        table.add_row("requests served", f"{result.requests:,}")
+        errors = ", ".join(f"{count} {kind}" for kind, count in sorted(result.errors.items()))
         table.add_row("errors seen by users", errors or "none")
-        table.add_row("longest wait", f"{told.longest_wait_ms:,} ms")
+        table.add_row("longest wait", f"{result.longest_wait_ms:,} ms")
         make_console().print(table)
-        click.echo(f"{'BROKEN' if told.broken else 'kept'}: {told.promise}")
-        for text in told.broken:
+        click.echo(f"{'BROKEN' if result.broken else 'kept'}: {result.promise}")
+        for text in result.broken:
             click.echo(f"  {text}")
-    if told.broken:
+    if result.broken:
         context.exit(EXIT_FAILED)

@@ -95,15 +95,15 @@ def in_short(violation: Violation) -> str:
     return f"{violation.kind}: {one_line(violation.text)}"
 
 
-def counted(number: int, thing: str) -> str:
-    return f"{number or 'no'} {thing}" if number in (0, 1) else f"{number:,} {thing}s"
+def counted(number: int, noun: str) -> str:
+    return f"{number or 'no'} {noun}" if number in (0, 1) else f"{number:,} {noun}s"
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
     """Callbacks that report the progress of a long operation on stderr."""
 
-    say: Callable[[str], None]  # sets the spinner's text, if stderr is a terminal
+    set_text: Callable[[str], None]  # sets the spinner's text, if stderr is a terminal
     line: Callable[[str], None]  # prints a permanent line
 
 

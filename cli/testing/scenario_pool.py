@@ -59,7 +59,7 @@ class LivePool:
         try:
             with self._lock:
                 if self._closed:
-                    return "was not begun"
+                    return "was not started"
                 child = subprocess.Popen(
                     argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
                     process_group=0,

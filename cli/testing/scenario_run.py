@@ -170,7 +170,7 @@ def run(
     else:
         rows = run_together(runs, how, jobs) if jobs > 1 else run_in_turn(runs, how)
     ok = all(is_ok(row) for row in rows)
-    tell_all(rows, ok, as_json)
+    print_totals(rows, ok, as_json)
     if not ok:
         context.exit(EXIT_FAILED)
 
@@ -225,7 +225,7 @@ def arguments_for(each: Run, how: RunSettings) -> list[str]:
     return words
 
 
-def tell_all(rows: Sequence[dict[str, Any]], ok: bool, as_json: bool) -> None:
+def print_totals(rows: Sequence[dict[str, Any]], ok: bool, as_json: bool) -> None:
     from azimuth.cluster.live.report.totals import totals, totals_table
 
     if as_json:
@@ -287,13 +287,13 @@ def run_in_simulator(scenario: Scenario, seed: int) -> dict[str, Any]:
     from azimuth.cluster.sim.outcome import as_json
     from azimuth.cluster.sim.sweep import run_seed
 
-    told = as_json(run_seed(seed, scenario=scenario))
-    violations, outages = told["violations"], sorted(told["outages_ms"])
+    result = as_json(run_seed(seed, scenario=scenario))
+    violations, outages = result["violations"], sorted(result["outages_ms"])
     return {
         "scenario": scenario.name,
         "title": scenario.title,
         "on": "sim",
-        **{key: told[key] for key in SIMULATED},
+        **{key: result[key] for key in SIMULATED},
         "linearizable": not any(v["kind"] not in (LIVENESS, DIVERGED, EXPECTATION) for v in violations),
         "write_gap_ms": {
             "p50": percentile(outages, 50),
@@ -301,7 +301,7 @@ def run_in_simulator(scenario: Scenario, seed: int) -> dict[str, Any]:
             "max": outages[-1] if outages else None,
         },
         "violations": violations,
-        "ok": told["verdict"] == "ok",
+        "ok": result["verdict"] == "ok",
         "report": None,
     }  # fmt: skip
 
@@ -322,10 +322,10 @@ def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSe
     title = scenario.name if durability == "journal" else f"{scenario.name} ({durability})"
     try:
         with watching(live, title, how.quiet):
-            told = live.run().as_json()
-        passing = passing and bool(told["ok"])
-        told["logs"] = None if passing else str(keep)
-        return told
+            result = live.run().as_json()
+        passing = passing and bool(result["ok"])
+        result["logs"] = None if passing else str(keep)
+        return result
     except AzimuthError:
         passing = False
         click.echo(f"the logs of clients and nodes are in {keep}", err=True)
@@ -340,12 +340,12 @@ def watching(live: "LiveRun", title: str, quiet: bool) -> Iterator[None]:
     """Show the progress of `live` on stderr during the block: a line per event, and a progress bar on a
     terminal."""
     console = Console(stderr=True)
-    told = 0
+    printed = 0
 
-    def tell(view: "View") -> None:
-        nonlocal told
-        fresh = view.says[told:]
-        told += len(fresh)
+    def print_new_events(view: "View") -> None:
+        nonlocal printed
+        fresh = view.says[printed:]
+        printed += len(fresh)
         for when, text in fresh:
             console.print(
                 f"{when:6.1f} s  {text}", style="dim", markup=False, highlight=False, soft_wrap=True
@@ -355,16 +355,16 @@ def watching(live: "LiveRun", title: str, quiet: bool) -> Iterator[None]:
         yield
         return
     if not console.is_terminal:
-        live.on_change = tell
+        live.on_change = print_new_events
         yield
         return
-    told_in, counts = TextColumn("{task.description}"), TextColumn("{task.fields[counts]}")
-    columns = (told_in, BarColumn(), counts, TimeElapsedColumn())
+    description_column, counts = TextColumn("{task.description}"), TextColumn("{task.fields[counts]}")
+    columns = (description_column, BarColumn(), counts, TimeElapsedColumn())
     with Progress(*columns, console=console, transient=True) as bar:
         task = bar.add_task(title, total=1.0, counts="")
 
         def show_view(view: "View") -> None:
-            tell(view)
+            print_new_events(view)
             so_far = f"{view.acked:,} acknowledged, {view.in_doubt} in doubt"
             bar.update(task, completed=view.fraction, description=f"{title}: {view.phase}", counts=so_far)
 
@@ -485,6 +485,6 @@ def chaos(
             show(row)
         rows.append(row)
     ok = all(row["ok"] for row in rows)
-    tell_all(rows, ok, as_json)
+    print_totals(rows, ok, as_json)
     if not ok:
         context.exit(EXIT_FAILED)

@@ -265,23 +265,23 @@ class AdminClient:
         """Pass each reply of a streaming call to `on_reply`. Raises Unreachable with `failure` in its
         text."""
         calls: list[Any] = []
-        heard = time.monotonic()
+        last_reply_at = time.monotonic()
 
         def receive() -> None:
-            nonlocal heard
+            nonlocal last_reply_at
             calls.append(method(self._stub(node))(request, metadata=metadata()))
             try:
                 for reply in calls[0]:
-                    heard = time.monotonic()
+                    last_reply_at = time.monotonic()
                     on_reply(reply)
             finally:
                 calls[0].cancel()
 
         try:
-            self._call_watched(receive, lambda: time.monotonic() - heard < silent_s)
+            self._call_watched(receive, lambda: time.monotonic() - last_reply_at < silent_s)
         except grpc.RpcError as error:
-            said = error.details() if isinstance(error, grpc.Call) else ""
-            raise Unreachable(f"node {node} {failure}: {said or _why(error)}") from None
+            reason = error.details() if isinstance(error, grpc.Call) else ""
+            raise Unreachable(f"node {node} {failure}: {reason or _why(error)}") from None
         except TimeoutError:
             raise Unreachable(f"node {node} {failure}: silent for {silent_s:.0f} s") from None
         finally:

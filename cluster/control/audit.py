@@ -28,7 +28,10 @@ from azimuth.cluster.runtime.logs.events import AUDIT_BYTES_MAX, AUDIT_NAME
 from azimuth.cluster.runtime.logs.rotating_file import LineFile
 
 RECORDS_NAME: Final = "service.db"  # the database of `azimuth serve`
-KEEPERS: Final = ("cluster.toml", RECORDS_NAME)  # a directory with one of these files gets an audit log
+AUDITED_DIRECTORY_FILES: Final = (
+    "cluster.toml",
+    RECORDS_NAME,
+)  # a directory with one of these files gets an audit log
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +43,7 @@ class Asker:
     act: str = ""
 
 
-_present: ContextVar[Asker] = ContextVar("asker", default=Asker())  # noqa: B039  # it is frozen
+_current_asker: ContextVar[Asker] = ContextVar("asker", default=Asker())  # noqa: B039  # it is frozen
 
 
 @cache
@@ -55,22 +58,22 @@ def user() -> str:
 
 def asker() -> Asker:
     """Return the acting user, so that work can continue for them in another thread or after a restart."""
-    return _present.get()
+    return _current_asker.get()
 
 
 @contextmanager
 def on_behalf(of: Asker) -> Iterator[None]:
     """Attribute the audit events inside the block to the user `of`."""
-    before = _present.set(of)
+    before = _current_asker.set(of)
     try:
         yield
     finally:
-        _present.reset(before)
+        _current_asker.reset(before)
 
 
 def metadata() -> tuple[tuple[str, str | bytes], ...]:
     """Return the gRPC metadata that identifies the acting user and the audit event to a node."""
-    now = _present.get()
+    now = _current_asker.get()
     by = f"{now.by} from {now.address}" if now.by else user()
     return (BY, by.encode()), *([(ACT, now.act)] if now.act else [])
 
@@ -82,7 +85,7 @@ def act(directory: Path, what: str, given: Mapping[str, object]) -> Iterator[Non
     A nested block shares the event id of the outer one. Nothing is written unless `directory` holds a cluster
     or a service.
     """
-    now = _present.get()
+    now = _current_asker.get()
     with on_behalf(replace(now, act=now.act or secrets.token_hex(8))):
         refused = "interrupted"
         try:
@@ -92,11 +95,11 @@ def act(directory: Path, what: str, given: Mapping[str, object]) -> Iterator[Non
             refused = without_secrets(" ".join(str(error).split()))
             raise
         finally:
-            _note(directory, what, given, refused)
+            _write_audit_line(directory, what, given, refused)
 
 
-def _note(directory: Path, what: str, given: Mapping[str, object], refused: str) -> None:
-    now = _present.get()
+def _write_audit_line(directory: Path, what: str, given: Mapping[str, object], refused: str) -> None:
+    now = _current_asker.get()
     line = {
         "what": what,
         "with": given,
@@ -107,7 +110,7 @@ def _note(directory: Path, what: str, given: Mapping[str, object], refused: str)
         "event": "administered",
         "timestamp": datetime.now(UTC).isoformat().replace("+00:00", "Z"),
     }
-    if any((directory / name).is_file() for name in KEEPERS):
+    if any((directory / name).is_file() for name in AUDITED_DIRECTORY_FILES):
         file = LineFile(directory / AUDIT_NAME, AUDIT_BYTES_MAX)
         file.add(json.dumps({key: value for key, value in line.items() if value}))
         file.sync()

@@ -29,7 +29,7 @@ def aws_client(service: str, endpoint_url: str | None) -> Any:
 
 
 @contextmanager
-def told(client: Any) -> Iterator[None]:
+def as_not_sent(client: Any) -> Iterator[None]:
     """Convert boto3 errors raised in the block to `NotSent`."""
     import botocore.exceptions
 

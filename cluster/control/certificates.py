@@ -37,7 +37,7 @@ def ensure_certificates(directory: Path, topology: Topology, *, renew: bool = Fa
     due = [
         name
         for name in wanted
-        if renew or not _is_good(directory, name, identity(topology.cluster_id, name), soon)
+        if renew or not _is_valid(directory, name, identity(topology.cluster_id, name), soon)
     ]
     if not due:
         return []
@@ -52,7 +52,7 @@ def ensure_certificates(directory: Path, topology: Topology, *, renew: bool = Fa
     return due
 
 
-def _is_good(directory: Path, name: str, subject: str, until: datetime) -> bool:
+def _is_valid(directory: Path, name: str, subject: str, until: datetime) -> bool:
     """Return whether certificate `name` exists, is valid for `subject` until `until`, matches its private
     key, and was signed by the authority in `directory`."""
     path, key = directory / f"{name}.crt", directory / f"{name}.key"
@@ -66,12 +66,12 @@ def _is_good(directory: Path, name: str, subject: str, until: datetime) -> bool:
     return (
         chain[0].not_valid_after_utc >= until
         and subject in names.get_values_for_type(x509.DNSName)
-        and _fits(key, chain[0])
+        and _key_matches(key, chain[0])
         and _is_signed(chain, directory / f"{AUTHORITY}.crt")
     )
 
 
-def _fits(key: Path, certificate: x509.Certificate) -> bool:
+def _key_matches(key: Path, certificate: x509.Certificate) -> bool:
     try:
         private = serialization.load_pem_private_key(key.read_bytes(), None)
     except (ValueError, TypeError, UnsupportedAlgorithm):  # malformed or password-protected
@@ -226,7 +226,7 @@ def expiries(directory: Path, topology: Topology) -> dict[str, datetime]:
     return {name: load_certificate(path).not_valid_after_utc for name, path in paths.items() if path.exists()}
 
 
-def what_ended(directory: Path, names: Iterable[str]) -> str:
+def expiry_message(directory: Path, names: Iterable[str]) -> str:
     """Return an error message if one of the named certificates has expired, otherwise "". Ignores missing
     files."""
     paths = [directory / f"{name}.crt" for name in names]

@@ -18,17 +18,17 @@ class Part(str):
         return part
 
 
-def within(say: Progress, name: str, done: int, total: int) -> Progress:
+def within(on_progress: Progress, name: str, done: int, total: int) -> Progress:
     """Return the progress callback for the step `name`, which follows `done` of `total` steps.
 
-    The callback prefixes the step's text with its name, and passes the overall progress to `say`.
+    The callback prefixes the step's text with its name, and passes the overall progress to `on_progress`.
     """
     share = 0.01  # non-zero at the start, because a time estimate needs a first data point
 
-    def tell(text: str) -> None:
+    def report_step(text: str) -> None:
         nonlocal share
         if isinstance(text, Part) and text.total:
             share = text.done / text.total
-        say(Part(f"{name} ({done + 1} of {total}): {text}", done + share, total))
+        on_progress(Part(f"{name} ({done + 1} of {total}): {text}", done + share, total))
 
-    return tell
+    return report_step

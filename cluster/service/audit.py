@@ -42,9 +42,9 @@ def address_of(client: Address | None) -> str:
 def login_of(authorization: str) -> tuple[str, bytes]:
     """Return the user and password of an HTTP basic authentication header. Both are empty if there is
     none."""
-    kind, _, told = authorization.partition(" ")
+    kind, _, encoded = authorization.partition(" ")
     try:
-        user, _, password = base64.b64decode(told, validate=True).partition(b":")
+        user, _, password = base64.b64decode(encoded, validate=True).partition(b":")
     except (binascii.Error, ValueError):
         return "", b""
     return (user.decode(errors="replace"), password) if kind.lower() == "basic" else ("", b"")
@@ -55,10 +55,12 @@ def without_passwords(given: Any) -> Any:
     truncated."""
     match given:
         case Mapping():
-            told = {str(name): value for name, value in given.items() if value is not None and name != ASKED}
+            present = {
+                str(name): value for name, value in given.items() if value is not None and name != ASKED
+            }
             return {
                 name: "…" if "password" in name.lower() else without_passwords(value)
-                for name, value in told.items()
+                for name, value in present.items()
             }
         case list() | tuple():
             return [without_passwords(each) for each in given[:ITEMS_MAX]]

@@ -90,8 +90,8 @@ class Guard:
             return
         status, reason = found
         # A browser's first request has no credentials
-        if status == 401 and (told := headers.get("authorization")):
+        if status == 401 and (header := headers.get("authorization")):
             client = Address(*scope["client"]) if scope.get("client") else None
-            note_refused(self._root, by_login(told, client), "wrong password")
+            note_refused(self._root, by_login(header, client), "wrong password")
         extra = {"www-authenticate": 'Basic realm="azimuth", charset="UTF-8"'} if status == 401 else None
         await PlainTextResponse(f"{reason}\n", status, extra)(scope, receive, send)

@@ -15,7 +15,7 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.service.records import Job, Records
 
 RETRY_S: Final = 5.0
-SAY_EVERY_S: Final = 0.25  # minimum interval between progress writes
+PROGRESS_INTERVAL_S: Final = 0.25  # minimum interval between progress writes
 log = logging.getLogger(__name__)
 
 Progress = Callable[[str], None]
@@ -78,30 +78,30 @@ class Jobs:
     def _run(self, job: Job) -> bool:
         """Run `job` and store its outcome. Returns False if storing fails (a full disk), in which case the
         job must run again."""
-        said_at = 0.0
+        reported_at = 0.0
 
-        def say(text: str) -> None:
-            nonlocal said_at
-            if time.monotonic() - said_at >= SAY_EVERY_S:
-                said_at = time.monotonic()
+        def on_progress(text: str) -> None:
+            nonlocal reported_at
+            if time.monotonic() - reported_at >= PROGRESS_INTERVAL_S:
+                reported_at = time.monotonic()
                 with suppress(AzimuthError):  # a full disk does not stop the work
                     self._records.set_job(job.number, "running", text)
 
         try:
             self._records.set_job(job.number, "running", "")
-            self._do(job, say)
-            trouble = ""
+            self._do(job, on_progress)
+            failure = ""
         except AzimuthError as error:
-            trouble = str(error) or type(error).__name__
+            failure = str(error) or type(error).__name__
         except Exception as error:  # keep the service running, and record the error in the job
             log.exception("%s of %s", job.work, job.cluster)
-            trouble = f"this is a bug: {type(error).__name__}: {error}"
+            failure = f"this is a bug: {type(error).__name__}: {error}"
         try:
             with self._records.changing():
-                self._records.set_job(job.number, "failed" if trouble else "done", trouble)
-                self._on_over(job, trouble)
+                self._records.set_job(job.number, "failed" if failure else "done", failure)
+                self._on_over(job, failure)
         except AzimuthError:
-            log.exception("cannot write down how %s of %s ended", job.work, job.cluster)
+            log.exception("cannot record the outcome of job %s on %s", job.work, job.cluster)
             return False
         finally:
             with self._over:

@@ -37,14 +37,14 @@ class Task:
     registry: Registry
     target: str  # a cluster's name, or SNAPSHOTS for a job that involves only snapshots
     arguments: Mapping[str, Any]
-    say: Callable[[str], None]
+    on_progress: Callable[[str], None]
     begun_ms: int = 0  # wall clock time of the request
 
     def launcher(self) -> Launcher:
         return self.registry.cluster(self.target).launcher()
 
     def report(self, what: str, done: int, total: int) -> None:
-        self.say(f"{what}: {done:,} of {total:,}" if total else what)
+        self.on_progress(f"{what}: {done:,} of {total:,}" if total else what)
 
 
 class Work(NamedTuple):
@@ -59,10 +59,10 @@ SNAPSHOTS: Final = "/snapshots"  # not a valid cluster name
 # -- lifecycle ---------------------------------------------------------------------------------------------
 
 
-def options_of(told: Mapping[str, Any]) -> UpOptions:
+def options_of(arguments_given: Mapping[str, Any]) -> UpOptions:
     """Rebuild `UpOptions` from JSON, converting lists back to tuples."""
     fields: dict[str, Any] = {
-        key: tuple(value) if isinstance(value, list) else value for key, value in told.items()
+        key: tuple(value) if isinstance(value, list) else value for key, value in arguments_given.items()
     }
     return UpOptions(**fields)
 
@@ -75,7 +75,7 @@ def create(task: Task) -> None:
     if launcher.exists() and launcher.half_restored:  # the service was killed during the restore
         down(launcher, wipe=True)
     if launcher.exists():
-        up(launcher, options, task.say)
+        up(launcher, options, task.on_progress)
     else:
         registry.prepare(launcher.directory, tls=bool(options.tls))
         store, snapshot = open_repository(str(registry.snapshots)), task.arguments.get("snapshot")
@@ -85,7 +85,7 @@ def create(task: Task) -> None:
         if snapshot:
             restore_set(store, snapshot, launcher, options, task.report)
         else:
-            up(launcher, options, task.say)
+            up(launcher, options, task.on_progress)
     if task.arguments.get("days"):
         set_retention(task)
     if task.arguments.get("parameters"):
@@ -103,7 +103,7 @@ def like_snapshot(options: UpOptions, snapshot: SnapshotSet) -> UpOptions:
 
 def start(task: Task) -> None:
     launcher = task.launcher()
-    up(launcher, UpOptions(), task.say)
+    up(launcher, UpOptions(), task.on_progress)
     acl = task.registry.cluster(task.target).record.details.get("ACLName")
     if acl:  # users may have changed meanwhile
         apply_acl(task.registry, launcher, acl, ())
@@ -146,18 +146,18 @@ def failover(task: Task) -> None:
     """Fail over `shard`, to the node `to` if given."""
     launcher = task.launcher()
     with launcher.admin() as admin:
-        fail_over(launcher, admin, task.arguments["shard"], task.say, task.arguments.get("to"))
+        fail_over(launcher, admin, task.arguments["shard"], task.on_progress, task.arguments.get("to"))
 
 
 def shards(task: Task) -> None:
     """Add or remove shards until there are `count`, and balance the slots over them."""
     launcher, count = task.launcher(), task.arguments["count"]
     while len(launcher.topology.shards) < count or is_half_added(launcher):
-        add_shard(launcher, task.say)
+        add_shard(launcher, task.on_progress)
     spare = [shard.id for shard in launcher.topology.shards[count:]]
     rebalance(launcher, spare, task)
     for shard in reversed(spare):
-        remove_shard(launcher, shard, task.say)
+        remove_shard(launcher, shard, task.on_progress)
 
 
 def rebalance(launcher: Launcher, without: list[ShardId], task: Task) -> None:
@@ -200,7 +200,7 @@ def replicas(task: Task) -> None:
     only = task.arguments.get("shard")
     for shard in [only] if only else [shard.id for shard in launcher.topology.shards]:
         while (has := replica_count(launcher, shard)) != count:
-            change_replicas(launcher, shard, 1 if has < count else -1, None, task.say)
+            change_replicas(launcher, shard, 1 if has < count else -1, None, task.on_progress)
 
 
 def replica_count(launcher: Launcher, shard_id: str) -> int:
@@ -214,15 +214,15 @@ def replica_count(launcher: Launcher, shard_id: str) -> int:
 
 
 def upgrade_all(task: Task) -> None:
-    upgrade(task.launcher(), None, task.say, all_nodes=False)
+    upgrade(task.launcher(), None, task.on_progress, all_nodes=False)
 
 
 def drain_zone(task: Task) -> None:
-    drain(task.launcher(), task.arguments["az"], task.say)
+    drain(task.launcher(), task.arguments["az"], task.on_progress)
 
 
 def undrain_zone(task: Task) -> None:
-    undrain(task.launcher(), task.arguments["az"], task.say)
+    undrain(task.launcher(), task.arguments["az"], task.on_progress)
 
 
 # -- settings ----------------------------------------------------------------------------------------------
@@ -232,7 +232,7 @@ def set_parameters(task: Task) -> None:
     """Save `parameters`, the complete set of non-default engine parameters. The nodes apply them within a few
     seconds."""
     launcher = task.launcher()
-    with launcher.locked(task.say):
+    with launcher.locked(task.on_progress):
         launcher.change(replace(launcher.config, engine_parameters=dict(task.arguments["parameters"])))
 
 
@@ -243,12 +243,12 @@ def set_access(task: Task) -> None:
 
 def set_retention(task: Task) -> None:
     """Configure daily snapshots, taken from `daily_at` and kept for `days`."""
-    launcher, told = task.launcher(), task.arguments
-    with launcher.locked(task.say):
+    launcher, arguments_given = task.launcher(), task.arguments
+    with launcher.locked(task.on_progress):
         settings = replace(
             launcher.config.snapshots,
-            retention_days=told["days"],
-            daily_at=told["daily_at"],
+            retention_days=arguments_given["days"],
+            daily_at=arguments_given["daily_at"],
             store=str(task.registry.snapshots),
         )
         launcher.change(replace(launcher.config, snapshots=settings))

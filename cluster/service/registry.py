@@ -48,7 +48,7 @@ from azimuth.cluster.service.status_cache import CachedStatus
 log = logging.getLogger(__name__)
 
 NAME_CHARS_MAX: Final = 40
-ROOM_TO_GROW: Final = 20  # spare ports reserved above a new cluster
+SPARE_PORTS: Final = 20  # spare ports reserved above a new cluster
 PORT_TRIES: Final = 200
 AZS: Final = ("a", "b", "c")  # placeholder names; only their number matters
 NAME: Final = re.compile(r"[a-z](-?[a-z0-9])*")
@@ -63,7 +63,7 @@ class Cluster:
     """One cluster as it was at the time of the request."""
 
     record: ClusterRecord
-    look: CachedStatus
+    cache: CachedStatus
 
     @property
     def name(self) -> str:
@@ -78,7 +78,7 @@ class Cluster:
         """The status of the current job if there is one, otherwise "available" or "stopped"."""
         if self.record.status != "available":
             return self.record.status
-        return "available" if self.look.runs() else "stopped"
+        return "available" if self.cache.runs() else "stopped"
 
     def launcher(self) -> Launcher:
         """Return a new launcher for use by one thread, as the functions of cluster/control/ need."""
@@ -86,11 +86,11 @@ class Cluster:
 
     def overview(self) -> dict[str, Any]:
         """Return the status as in `azimuth status --json`, at most a second old. Raises AzimuthError."""
-        return self.look.overview()
+        return self.cache.overview()
 
     def events(self) -> list[Event]:
         """Return the events as in `azimuth events`, at most a few seconds old. Raises AzimuthError."""
-        return self.look.events()
+        return self.cache.events()
 
 
 class Registry:
@@ -109,7 +109,7 @@ class Registry:
         except OSError as error:
             raise ConfigError(f"--root {root}: {error.strerror}") from None
         self.records = Records(self.root / RECORDS_NAME)
-        self._looks: dict[Path, CachedStatus] = {}
+        self._caches: dict[Path, CachedStatus] = {}
         self._ports: dict[str, range] = {}  # reserved for clusters that may have no cluster.toml yet
         self._port_lock = threading.Lock()
         self.take_in(config.parent for config in (self.root / "clusters").glob(f"*/{CONFIG_NAME}"))
@@ -118,8 +118,8 @@ class Registry:
 
     def close(self) -> None:
         """Release the database, connections and lock. The clusters keep running."""
-        for look in self._looks.values():
-            look.close()
+        for cache in self._caches.values():
+            cache.close()
         self.records.close()
         os.close(self._lock_descriptor)
 
@@ -146,10 +146,10 @@ class Registry:
         return self._cluster(record)
 
     def _cluster(self, record: ClusterRecord) -> Cluster:
-        look = self._looks.get(record.directory)
-        if look is None:  # with concurrent callers, `setdefault` keeps a single cache
-            look = self._looks.setdefault(record.directory, CachedStatus(record.directory))
-        return Cluster(record, look)
+        cache = self._caches.get(record.directory)
+        if cache is None:  # with concurrent callers, `setdefault` keeps a single cache
+            cache = self._caches.setdefault(record.directory, CachedStatus(record.directory))
+        return Cluster(record, cache)
 
     def take_in(self, directories: Iterable[Path]) -> None:
         """Adopt the clusters in `directories`, skipping any whose cluster.toml cannot be read."""
@@ -157,7 +157,7 @@ class Registry:
             try:
                 self.adopt(directory)
             except ConfigError as error:
-                log.warning("left out: %s", error)
+                log.warning("skipped a cluster: %s", error)
 
     def adopt(self, directory: Path) -> Cluster:
         """Register and return a cluster that was created elsewhere, for example by `azimuth up`. Idempotent.
@@ -188,10 +188,10 @@ class Registry:
 
     def forget(self, cluster: Cluster) -> None:
         """Remove a deleted cluster's records, tags, status cache and port reservation."""
-        look = self._looks.pop(cluster.directory, None)
+        cache = self._caches.pop(cluster.directory, None)
         self._ports.pop(cluster.name, None)
-        if look is not None:
-            look.close()
+        if cache is not None:
+            cache.close()
         with self.records.changing():
             self.records.drop_cluster(cluster.name)
             self.records.remove_resource("tags", f"cluster/{cluster.name}")
@@ -215,7 +215,7 @@ class Registry:
         other cluster's ports, even if that cluster is stopped. Raises ConfigError."""
         with self._port_lock:
             taken = [*self._ports.values(), *(_ports_of(cluster) for cluster in self.clusters())]
-            wide = (options.shards or 1) * ((options.replicas or 0) + 3) + ROOM_TO_GROW
+            wide = (options.shards or 1) * ((options.replicas or 0) + 3) + SPARE_PORTS
             for _ in range(PORT_TRIES):
                 first = free_base_port(
                     options.shards or 1, options.replicas or 0, options.azs or AZS, host=options.host or HOST
@@ -253,7 +253,7 @@ def running_clusters() -> list[Path]:
 def _ports_of(cluster: Cluster) -> range:
     """Return the range of a cluster's client ports, which is empty if it has no cluster.toml yet."""
     try:
-        ports = [node.port for node in cluster.look.launcher().topology.nodes]
+        ports = [node.port for node in cluster.cache.launcher().topology.nodes]
     except ConfigError:
         return range(0)
     return range(min(ports), max(ports) + 1)
@@ -271,8 +271,8 @@ def check_name(name: str) -> str:
 
 def _name_for(directory: Path, topology_name: str) -> str:
     """Derive a cluster name from its directory, such as `shop` for shop/.azimuth."""
-    for told in (directory.name, directory.parent.name, topology_name):
-        name = re.sub(r"[^a-z0-9]+", "-", told.lower()).strip("-")[:NAME_CHARS_MAX].strip("-")
+    for candidate in (directory.name, directory.parent.name, topology_name):
+        name = re.sub(r"[^a-z0-9]+", "-", candidate.lower()).strip("-")[:NAME_CHARS_MAX].strip("-")
         if NAME.fullmatch(name) and name != "azimuth":
             return name
     return "azimuth"

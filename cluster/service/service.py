@@ -26,7 +26,7 @@ class NameTaken(AzimuthError):
 class Service(Registry):
     def __init__(self, root: Path, adopted: list[Path] | None = None, host: str = "") -> None:
         super().__init__(root, adopted, host)
-        self.farewells: list[Callable[[], None]] = []  # shutdown callbacks that stop the console's watches
+        self.on_shutdown: list[Callable[[], None]] = []  # shutdown callbacks that stop the console's watches
         self.jobs = Jobs(self.records, self._do, self._on_over)
         self.jobs.go_on()
 
@@ -37,8 +37,8 @@ class Service(Registry):
 
     def take_leave(self) -> None:
         """Stop all updates to open pages."""
-        while self.farewells:
-            self.farewells.pop()()
+        while self.on_shutdown:
+            self.on_shutdown.pop()()
 
     def create(
         self,
@@ -92,7 +92,7 @@ class Service(Registry):
         finally:
             record = self.records.cluster(job.cluster)
             if record is not None:
-                self._cluster(record).look.renew()
+                self._cluster(record).cache.renew()
 
     def _on_over(self, job: Job, trouble: str) -> None:
         """Record an event for the finished job, and set the cluster's status to that of its next job or else

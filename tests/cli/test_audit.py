@@ -25,7 +25,7 @@ from tests.cli.test_cli import azimuth
 from tests.support.topologies import make_topology
 
 
-def acts(directory: Path) -> list[dict[str, Any]]:
+def audit_lines(directory: Path) -> list[dict[str, Any]]:
     path = directory / AUDIT_NAME
     return (
         [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines()] if path.exists() else []
@@ -43,7 +43,7 @@ def test_audit_event_records_options_and_outcome(directory: Path) -> None:
     assert azimuth("network", "allow", "10.1.0.0/16", "--dir", str(directory)).returncode == 0
     assert azimuth("network", "deny", "10.2.0.0/16\n{", "--dir", str(directory)).returncode == 1
     assert azimuth("network", "list", "--dir", str(directory)).returncode == 0
-    allowed, denied = acts(directory)
+    allowed, denied = audit_lines(directory)
     assert (allowed["what"], allowed["with"]) == ("network allow", {"networks": ["10.1.0.0/16"]})
     assert "refused" not in allowed
     assert "@" in allowed["by"]
@@ -54,7 +54,7 @@ def test_audit_event_records_options_and_outcome(directory: Path) -> None:
 def test_password_in_an_access_string_is_not_logged(directory: Path) -> None:
     access = "on >hunter2hunter2 ~* +@all"
     azimuth("user", "create", "bob", "--no-password", "--access", access, "--dir", str(directory))
-    (line,) = acts(directory)
+    (line,) = audit_lines(directory)
     assert line["with"]["access"] == "on >… ~* +@all"
     assert "hunter2" not in json.dumps(line)
 

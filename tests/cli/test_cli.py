@@ -29,18 +29,18 @@ def azimuth(*arguments: str, cwd: Path | None = None) -> "subprocess.CompletedPr
     """Run a command as `main` does, but in this process, because starting a new one would take longer than
     the command."""
     environment = {"COLUMNS": "200", "TERM": "dumb", "AZIMUTH_DIR": ""}
-    said, complained = io.StringIO(), io.StringIO()
+    stdout, stderr = io.StringIO(), io.StringIO()
     with (
         open(os.devnull, encoding="utf-8") as nobody,
         patch.object(sys, "argv", ["azimuth", *arguments]),
         patch.object(sys, "stdin", nobody),
         patch.dict(os.environ, environment),
         chdir(cwd or Path.cwd()),
-        redirect_stdout(said),
-        redirect_stderr(complained),
+        redirect_stdout(stdout),
+        redirect_stderr(stderr),
     ):
         code = run_command(Ending())
-    return subprocess.CompletedProcess(arguments, code, said.getvalue(), complained.getvalue())
+    return subprocess.CompletedProcess(arguments, code, stdout.getvalue(), stderr.getvalue())
 
 
 def commands(group: click.Group, prefix: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:

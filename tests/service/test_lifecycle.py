@@ -112,8 +112,8 @@ def test_full_lifecycle_with_boto3_and_the_aws_cli(
         with pytest.raises(ClientError, match="not available"):
             client.create_snapshot(ClusterName="shop", SnapshotName="another")
         until_available(client, "shop")
-        acts = (root / "clusters" / "shop" / "audit.jsonl").read_text(encoding="utf-8").splitlines()
-        done = [(line["what"], line["by"]) for line in map(json.loads, acts)]
+        audit_lines = (root / "clusters" / "shop" / "audit.jsonl").read_text(encoding="utf-8").splitlines()
+        done = [(line["what"], line["by"]) for line in map(json.loads, audit_lines)]
         once = list(dict.fromkeys(done))  # the resharding job was started twice
         assert once == [(what, "access key any") for what in ("create", "failover", "shards", "snapshot")]
         assert showing(root, MARK) == []

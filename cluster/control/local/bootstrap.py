@@ -29,17 +29,19 @@ FORM_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
+class FormationProblem:
     """The reason why a shard without data does not serve, or should not be trusted."""
 
     text: str
     is_loss: bool  # the shard's data are gone, and only the operator can resolve that
 
 
-def shard_trouble(directory: ClusterDirectory, shard: ShardSpec, answers: Answers) -> Trouble | None:
+def formation_problem(
+    directory: ClusterDirectory, shard: ShardSpec, answers: Answers
+) -> FormationProblem | None:
     """Return what is wrong with the forming of `shard`, or None. Also records its founder ids."""
     if _has_formed_again(directory, shard, answers):
-        return Trouble(
+        return FormationProblem(
             f"shard {shard.id} lost all its disks and has started again empty: restore a snapshot, or run "
             f"`azimuth shard accept-loss {shard.id}`",
             is_loss=True,
@@ -47,7 +49,7 @@ def shard_trouble(directory: ClusterDirectory, shard: ShardSpec, answers: Answer
     return why_not_formed(shard, answers)
 
 
-def why_not_formed(shard: ShardSpec, answers: Answers) -> Trouble | None:
+def why_not_formed(shard: ShardSpec, answers: Answers) -> FormationProblem | None:
     """Return why `shard` has not formed. Returns None if a voter has a log, or if none answers."""
     voters = _voters(shard)
     phases = {_phase(answers[node]) for node in voters if node in answers}
@@ -57,16 +59,18 @@ def why_not_formed(shard: ShardSpec, answers: Answers) -> Trouble | None:
     way_out = f"restore a snapshot, or start it empty with `azimuth shard accept-loss {shard.id}`"
     if silent:
         text = f"shard {shard.id} waits for {silent}: its other nodes have no log, and need every voter"
-        return Trouble(text, is_loss=False)
+        return FormationProblem(text, is_loss=False)
     if BootstrapPhase.LOST in phases and phases <= NOT_STARTED:
-        return Trouble(f"shard {shard.id} lost all its disks: {way_out}", is_loss=True)
+        return FormationProblem(f"shard {shard.id} lost all its disks: {way_out}", is_loss=True)
     if all(answers[node].counters.get("bootstrap_lacks_seed") for node in voters):
-        return Trouble(f"no node of shard {shard.id} has the restored data: {way_out}", is_loss=True)
+        return FormationProblem(f"no node of shard {shard.id} has the restored data: {way_out}", is_loss=True)
     if cut_off := ", ".join(node for node in voters if answers[node].counters.get("bootstrap_unanswered")):
-        return Trouble(f"shard {shard.id} is forming: {cut_off} cannot reach every voter yet", is_loss=False)
+        return FormationProblem(
+            f"shard {shard.id} is forming: {cut_off} cannot reach every voter yet", is_loss=False
+        )
     if BootstrapPhase.STARTED in phases and sum(answers[n].counters.get("recovering", 0) for n in voters) > 1:
         return None  # several disks were lost after it had started
-    return Trouble(f"shard {shard.id} is forming", is_loss=False)
+    return FormationProblem(f"shard {shard.id} is forming", is_loss=False)
 
 
 def accept_loss(directory: ClusterDirectory, shard_id: str, on_progress: Progress) -> bool:

@@ -168,9 +168,9 @@ class ClusterDirectory:
         ""."""
         if not self.config.tls:
             return ""
-        from azimuth.cluster.control.certificates import what_ended
+        from azimuth.cluster.control.certificates import expiry_message
 
-        return what_ended(self.config.tls_in(self.directory), names or [ADMIN, *self.node_ids()])
+        return expiry_message(self.config.tls_in(self.directory), names or [ADMIN, *self.node_ids()])
 
     def renew_certificates(self) -> None:
         """Reissue certificates that expire soon, if the authority's key is in this directory. Raises
@@ -301,7 +301,7 @@ class ClusterDirectory:
     def _take_lock(self, on_wait: Progress | None) -> int:
         path = self.directory / LOCK_NAME
         deadline = time.monotonic() + self.lock_timeout_s
-        said = False
+        has_reported_wait = False
         while True:
             try:
                 descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
@@ -326,9 +326,9 @@ class ClusterDirectory:
                 raise LaunchError(
                     f"another azimuth command has been working on {self.directory} for too long"
                 )
-            if not said and on_wait is not None:
+            if not has_reported_wait and on_wait is not None:
                 on_wait("waiting for another azimuth command on this directory")
-                said = True
+                has_reported_wait = True
             time.sleep(POLL_S)
 
     def state(self) -> State:
@@ -400,15 +400,15 @@ class ClusterDirectory:
     def add(self, node: NodeSpec) -> None:
         """Add a new node to cluster.toml, with the certificate that it needs to start."""
         nodes = [*self.topology.shard(node.shard).nodes, node]
-        self._describe(self.topology.with_nodes(node.shard, nodes))
+        self._save_topology(self.topology.with_nodes(node.shard, nodes))
 
     def add_shard(self, shard: ShardSpec) -> None:
         """Add a new shard to cluster.toml, with the certificates that its nodes need to start."""
         for kind in (FORMED, FOUNDERS):  # left by a removed shard with the same id
             self._marker(shard.id, kind).unlink(missing_ok=True)
-        self._describe(replace(self.topology, shards=(*self.topology.shards, shard)))
+        self._save_topology(replace(self.topology, shards=(*self.topology.shards, shard)))
 
-    def _describe(self, topology: Topology) -> None:
+    def _save_topology(self, topology: Topology) -> None:
         """Issue certificates for `topology`, then save it. Saving comes last, because a resumed command
         assumes that every configured node is ready to start."""
         if self.config.tls:

@@ -48,22 +48,24 @@ def try_engine(path: Path, timeout_s: float = TRIAL_TIMEOUT_S) -> None:
                 stderr=output,
             )
         try:
-            trouble = _trouble(process, listener, log, timeout_s)
+            failure = _wait_for_answer(process, listener, log, timeout_s)
         finally:
             _end(process)
-    if trouble:
-        raise EngineError(f"engine {str(path)!r}: {trouble}")
+    if failure:
+        raise EngineError(f"engine {str(path)!r}: {failure}")
 
 
-def _trouble(process: "subprocess.Popen[bytes]", listener: Path, log: Path, timeout_s: float) -> str:
+def _wait_for_answer(process: "subprocess.Popen[bytes]", listener: Path, log: Path, timeout_s: float) -> str:
     """Wait for the engine to answer. Returns "" if it does, otherwise the reason why it did not."""
     deadline = time.monotonic() + timeout_s
     while not _answers(listener):
         if process.poll() is not None:
             return describe_exit(process.returncode, log)
         if time.monotonic() > deadline:
-            said = last_words(log)
-            return f"does not answer within {timeout_s:g} s of its start" + (said and f"; it said: {said}")
+            last_output = last_words(log)
+            return f"does not answer within {timeout_s:g} s of its start" + (
+                last_output and f"; it said: {last_output}"
+            )
         time.sleep(POLL_S)
     return ""
 

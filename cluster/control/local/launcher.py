@@ -75,7 +75,7 @@ RELEASED_COMMANDS = {  # the command lines of version 0.1, whose nodes may still
     ASYNC_NODE_COMMAND: (sys.executable, "-P", "-m", "cluster.runtime.async_node"),
 }
 TERM_TIMEOUT_S = 10.0
-TOGETHER_MOST = 100  # maximum of nodes started at once: each node's log takes a file descriptor
+SPAWN_BATCH_MAX = 100  # maximum of nodes started at once: each node's log takes a file descriptor
 ENGINE_DEATHS_MAX = 3  # this many consecutive crashes, half a second apart, are not transient
 SERVE_S = 60.0
 
@@ -170,8 +170,8 @@ class Launcher(ClusterDirectory):
             once_released(lambda: self._check_ports(missing), on_progress)
             started: list[NodeId] = []
             try:
-                for begin in range(0, len(missing), TOGETHER_MOST):
-                    for node, process in self._spawn(missing[begin : begin + TOGETHER_MOST]):
+                for begin in range(0, len(missing), SPAWN_BATCH_MAX):
+                    for node, process in self._spawn(missing[begin : begin + SPAWN_BATCH_MAX]):
                         state.nodes[node] = process
                         started.append(node)
                         self._write_state(state)
@@ -299,9 +299,9 @@ class Launcher(ClusterDirectory):
                 if not silent and not waiting:
                     return ended
                 self._check_engines([answer for answer in answers.values() if answer.shard in waiting])
-                troubles = [why_not_formed(self.topology.shard(shard), answers) for shard in waiting]
+                problems = [why_not_formed(self.topology.shard(shard), answers) for shard in waiting]
                 if losses := [
-                    trouble.text for trouble in troubles if trouble is not None and trouble.is_loss
+                    problem.text for problem in problems if problem is not None and problem.is_loss
                 ]:
                     raise ShardLost(losses[0])
                 missing = [f"node {node}" for node in silent] or [f"a primary of shard {s}" for s in waiting]
@@ -331,9 +331,9 @@ class Launcher(ClusterDirectory):
     def _check_engines(self, answers: Sequence[admin_pb2.StatusReply]) -> None:
         for answer in sorted(answers, key=lambda answer: answer.node):
             if answer.engine_deaths >= ENGINE_DEATHS_MAX:
-                deaths, trouble = answer.engine_deaths, answer.engine_trouble
+                deaths, problem = answer.engine_deaths, answer.engine_trouble
                 raise LaunchError(
-                    f"the engine of node {answer.node} died {deaths} times at its start: {trouble}"
+                    f"the engine of node {answer.node} died {deaths} times at its start: {problem}"
                 )
 
     def last_words(self, node: NodeId) -> str:

@@ -33,7 +33,7 @@ from typing import Any
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.local.bootstrap import shard_trouble
+from azimuth.cluster.control.local.bootstrap import formation_problem
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import ProcessRef, is_stopped
 from azimuth.cluster.control.local.up import counted
@@ -57,10 +57,10 @@ class PolledStatus:
 def collect(launcher: Launcher, admin: AdminClient) -> dict[str, Any]:
     """Poll the cluster and return its status as `azimuth status --json` prints it. Raises ConfigError if
     there is no cluster."""
-    return describe(launcher, look(launcher, admin))
+    return describe(launcher, poll_status(launcher, admin))
 
 
-def look(launcher: Launcher, admin: AdminClient) -> PolledStatus:
+def poll_status(launcher: Launcher, admin: AdminClient) -> PolledStatus:
     """Poll the process state and the status of every node. Paused nodes are not called."""
     topology = launcher.topology
     running = launcher.running()
@@ -103,8 +103,8 @@ def shard_problem(
     """Describe why `shard` has not formed, or that too many of its disks are lost. Return None otherwise."""
     if launcher.config.durability == "async":
         return None
-    if (trouble := shard_trouble(launcher, shard, answers)) is not None:
-        return trouble.text
+    if (problem := formation_problem(launcher, shard, answers)) is not None:
+        return problem.text
     voters = [node.id for node in shard.nodes if not node.joining]
     lost = [node for node in voters if node in answers and answers[node].counters.get("recovering")]
     has_leader = any(answers[node].raft_role == "leader" for node in voters if node in answers)
@@ -124,21 +124,21 @@ def judge(shards: Sequence[Mapping[str, Any]], isolated: Sequence[str]) -> tuple
     lacking = [node for node in nodes if node["role"] not in SERVING_ROLES]
     zones = sorted({node["az"] for node in nodes})
     lost = [az for az in zones if all(node in lacking for node in nodes if node["az"] == az)]
-    troubles = [f"no primary in shard {', '.join(unserved)}"] if unserved else []
-    troubles += [f"{az} is {_state_of([node for node in lacking if node['az'] == az])}" for az in lost]
-    troubles += [f"{node['id']} is {_state_of([node])}" for node in lacking if node["az"] not in lost]
-    troubles += [
+    symptoms = [f"no primary in shard {', '.join(unserved)}"] if unserved else []
+    symptoms += [f"{az} is {_state_of([node for node in lacking if node['az'] == az])}" for az in lost]
+    symptoms += [f"{node['id']} is {_state_of([node])}" for node in lacking if node["az"] not in lost]
+    symptoms += [
         f"{node['id']} may not vote yet"
         for shard in shards
         for node in shard["nodes"]
         if node.get("recovering") and node not in lacking and not shard.get("problem")
     ]
-    troubles += [f"{az} is isolated" for az in isolated]
+    symptoms += [f"{az} is isolated" for az in isolated]
     causes = [shard["problem"] for shard in shards if shard.get("problem")] + _node_problems(nodes)
     is_blocked = any(node.get("blocked") and node["role"] == "primary" for node in nodes)
-    if not troubles and not causes:
+    if not symptoms and not causes:
         return "ok", f"all serve: {counted(len(nodes), 'node')} in {counted(len(shards), 'shard')}"
-    reason = "; ".join(filter(None, [", ".join(troubles), *causes]))
+    reason = "; ".join(filter(None, [", ".join(symptoms), *causes]))
     return "down" if unserved or is_blocked else "degraded", reason
 
 
@@ -154,7 +154,7 @@ def _node_problems(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
 def _state_of(nodes: Sequence[Mapping[str, Any]]) -> str:
     """Return the role or state that all `nodes` share, or a general phrase if they differ."""
     states = {node["role"] or node["state"] for node in nodes}
-    return states.pop() if len(states) == 1 else "not whole"
+    return states.pop() if len(states) == 1 else "unhealthy"
 
 
 def has_caught_up(shards: Sequence[Mapping[str, Any]], targets: dict[str, int]) -> bool:
@@ -213,8 +213,8 @@ def owned_slots(
     """Return the shard's slot ranges as reported by its primary, or else by any of its nodes, or else as
     configured."""
     order = sorted(answers, key=lambda node: (node != primary, node))
-    told = (list(answers[node].slots) for node in order if answers[node].tells_slots)
-    return next(told, [str(slots) for slots in shard.slots])
+    reported = (list(answers[node].slots) for node in order if answers[node].tells_slots)
+    return next(reported, [str(slots) for slots in shard.slots])
 
 
 def describe_node(

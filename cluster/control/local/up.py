@@ -162,7 +162,7 @@ def _wait_again(launcher: Launcher, on_progress: Progress | None) -> None:
         zones = sorted({launcher.node(node).az for node in paused})
         raise LaunchError(
             f"not every shard can serve: {counted(len(paused), 'node')} in {', '.join(zones)} paused; "
-            "`azimuth az resume` lets a zone go on"
+            "`azimuth az resume` resumes a zone"
         )
 
 
@@ -180,8 +180,8 @@ def _start_all(
     return [node for node in started if node not in failed], failed
 
 
-def counted(number: int, thing: str) -> str:
-    return f"{number} {thing}" if number == 1 else f"{number} {thing}s"
+def counted(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def plan(options: UpOptions) -> ClusterConfig:

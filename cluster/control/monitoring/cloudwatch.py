@@ -7,7 +7,7 @@ may begin with `AWS/`, so alarms that were written for MemoryDB need a different
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from azimuth.cluster.control.aws import aws_client, told
+from azimuth.cluster.control.aws import as_not_sent, aws_client
 from azimuth.cluster.control.monitoring.memorydb_metrics import Datum, measure
 from azimuth.cluster.control.monitoring.poller import ClusterSample
 
@@ -25,16 +25,16 @@ class CloudWatch:
         """Send the metrics for the period that `sample` covers, and return their number. Raises NotSent."""
         at = datetime.now(UTC)
         measured = measure(sample.topology, sample.before, sample.now)
-        data = [_described(datum, sample.topology.name, at) for datum in measured]
+        data = [_metric_datum(datum, sample.topology.name, at) for datum in measured]
         for first in range(0, len(data), BATCH):
-            with told(self._client):
+            with as_not_sent(self._client):
                 self._client.put_metric_data(
                     Namespace=self._namespace, MetricData=data[first : first + BATCH]
                 )
         return len(data)
 
 
-def _described(datum: Datum, cluster: str, at: datetime) -> dict[str, Any]:
+def _metric_datum(datum: Datum, cluster: str, at: datetime) -> dict[str, Any]:
     dimensions = [{"Name": "ClusterName", "Value": cluster}]
     if datum.node is not None:
         dimensions.append({"Name": "NodeId", "Value": datum.node.id})

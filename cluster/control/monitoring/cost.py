@@ -136,12 +136,12 @@ class _Reading:
     memory: Mapping[str, int]  # by shard
 
 
-def measure(launcher: Launcher, admin: AdminClient, seconds: float, say: Progress) -> Usage:
+def measure(launcher: Launcher, admin: AdminClient, seconds: float, on_progress: Progress) -> Usage:
     """Measure the cluster's usage for `seconds`. Raises AzimuthError if a shard has no primary."""
     before = _read(launcher, admin)
     end = before.at + seconds
     while (left := end - time.monotonic()) > 0:
-        say(f"measuring the traffic for {math.ceil(left)} s more")
+        on_progress(f"measuring the traffic for {math.ceil(left)} s more")
         time.sleep(min(1.0, left))
     return usage_between(launcher, before, _read(launcher, admin))
 
@@ -152,9 +152,9 @@ def _read(launcher: Launcher, admin: AdminClient) -> _Reading:
     missing = [shard.id for shard in launcher.topology.shards if shard.id not in primaries]
     if missing:
         raise LaunchError(f"shard {missing[0]} has no primary to measure; `azimuth status` says why")
-    told = admin.engine_reports(sorted(answers))
+    reports = admin.engine_reports(sorted(answers))
     infos: dict[str, dict[str, str]] = {
-        node: parse_info(reply.info) for node, reply in told.items() if reply.info
+        node: parse_info(reply.info) for node, reply in reports.items() if reply.info
     }
 
     def figure(node: str, name: str) -> int:
@@ -269,8 +269,8 @@ def _elasticache(usage: Usage, prices: Prices) -> Bill:
 
 def _elasticache_nodes(usage: Usage, prices: Prices) -> Bill:
     nodes, note = _nodes(usage, prices, "elasticache")
-    told = prices.text("elasticache", "nodes_of")
-    notes = [note or CACHE, *([f"prices of nodes: {told}"] if told else [])]
+    origin = prices.text("elasticache", "nodes_of")
+    notes = [note or CACHE, *([f"prices of nodes: {origin}"] if origin else [])]
     return Bill("Amazon ElastiCache, nodes", (nodes, *_backups_and_transfer(usage, prices)), "; ".join(notes))
 
 

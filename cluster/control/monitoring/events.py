@@ -1,8 +1,8 @@
 """`azimuth events`: merges the event logs of all nodes into one history (cluster/runtime/logs/events.py).
 
-`tell` does the merge without I/O, so the same lines always give the same events in the same order. A node
-logs only what happened to itself, and a leader also logs which members it cannot reach. Completed failovers
-and lost zones are derived from those lines.
+`merge_events` does the merge without I/O, so the same lines always give the same events in the same order. A
+node logs only what happened to itself, and a leader also logs which members it cannot reach. Completed
+failovers and lost zones are derived from those lines.
 
 Events are ordered by the nodes' clocks, except that role changes caused by a new primary never precede it.
 """
@@ -48,13 +48,15 @@ def read_history(launcher: Launcher, *, ask: bool = True) -> list[Event]:
     Each node is asked for its events. If it does not answer, or `ask` is False, its local files are read
     instead.
     """
-    nodes, told = launcher.node_ids(), dict[NodeId, bytes]()
+    nodes, replies = launcher.node_ids(), dict[NodeId, bytes]()
     if ask:
         with launcher.admin() as admin:
-            told = admin.events(nodes)
-    found = [told[node] if node in told else read_events(launcher.node_directory(node)) for node in nodes]
+            replies = admin.events(nodes)
+    found = [
+        replies[node] if node in replies else read_events(launcher.node_directory(node)) for node in nodes
+    ]
     found.append(read_events(launcher.directory))  # events of removed nodes
-    return tell((line for data in found for line in parsed(data)), launcher.topology)
+    return merge_events((line for data in found for line in parsed(data)), launcher.topology)
 
 
 def parsed(data: bytes) -> Iterable[Line]:
@@ -68,7 +70,7 @@ def parsed(data: bytes) -> Iterable[Line]:
             continue
 
 
-def tell(lines: Iterable[Line], topology: Topology) -> list[Event]:
+def merge_events(lines: Iterable[Line], topology: Topology) -> list[Event]:
     """Merge the event lines of all nodes into the cluster's history, oldest first."""
     history = _History(topology)
     for at, line in _in_order(list(lines)):
@@ -103,54 +105,56 @@ class _History:
     def add(self, at: str, line: Line) -> None:
         shard, node, kind = line["shard"], line["node"], line["event"]
 
-        def say(event: str, message: str, about: str = node) -> None:
+        def add_event(event: str, message: str, about: str = node) -> None:
             self.events.append(Event(at, event, message, shard, about))
 
         match kind:
             case "failover_started":
-                say("failover_started", f"FailoverShard API called for shard {shard}")
+                add_event("failover_started", f"FailoverShard API called for shard {shard}")
             case "serving_changed":
                 self._on_serving(at, line)
             case "node_lost" | "node_found":
                 self._on_missed(at, shard, line["peer"], is_lost=kind == "node_lost")
             case "node_started":
-                say("node_started", f"Node {node} started, version {line.get('version', 'unknown')}")
+                add_event("node_started", f"Node {node} started, version {line.get('version', 'unknown')}")
             case "node_stopped":
-                say("node_stopped", f"Node {node} stopped, exit code {line.get('exit_code')}")
+                add_event("node_stopped", f"Node {node} stopped, exit code {line.get('exit_code')}")
             case "replacement_begun":
                 peer = line["peer"]
-                say("replacement_begun", f"Node {peer} stays away: another one takes its place", peer)
+                add_event(
+                    "replacement_begun", f"Node {peer} is still unreachable and is being replaced", peer
+                )
             case "replacement_failed":
                 peer = line["peer"]
-                say("replacement_failed", f"Node {peer} was not replaced: {line['reason']}", peer)
+                add_event("replacement_failed", f"Node {peer} was not replaced: {line['reason']}", peer)
             case "replacement_needed":
                 peer = line["peer"]
                 way = f"azimuth node replace {peer} --host ADDRESS"
-                told = f"Node {peer} stays away: `{way}` puts another one in its place"
-                say("replacement_needed", told, peer)
+                message = f"Node {peer} is still unreachable: `{way}` replaces it"
+                add_event("replacement_needed", message, peer)
             case "members_changed":
-                say("members_changed", f"Shard {shard} consists of {', '.join(line['members'])}", "")
+                add_event("members_changed", f"Shard {shard} consists of {', '.join(line['members'])}", "")
             case "move_over" if line["trouble"]:
-                say("slots_not_moved", f"Slots stay in shard {shard}: {line['trouble']}", "")
+                add_event("slots_not_moved", f"Slots stay in shard {shard}: {line['trouble']}", "")
             case "move_over":
-                say("slots_moved", f"Slots moved from shard {shard} to shard {line['to']}", "")
+                add_event("slots_moved", f"Slots moved from shard {shard} to shard {line['to']}", "")
             case "all_logs_lost":
-                say("all_logs_lost", f"Node {node} found that shard {shard} has lost all its disks")
+                add_event("all_logs_lost", f"Node {node} found that shard {shard} has lost all its disks")
             case "data_loss_accepted":
-                say("data_loss_accepted", f"Node {node} may start shard {shard} again without its data")
+                add_event("data_loss_accepted", f"Node {node} may start shard {shard} again without its data")
             case "mismatch_found":
                 where = f"on {' and '.join(line['replicas'])} than on {node}"
                 key = f"Key {line['key']}" if line["key"] else "A key (`azimuth status` names it)"
-                say("mismatch_found", f"{key} has another {line['what']} {where}")
+                add_event("mismatch_found", f"{key} has another {line['what']} {where}")
             case "mismatch_repaired":
                 key = f"Key {line['key']}" if line["key"] else "A key that differed"
-                say("mismatch_repaired", f"{key} is the same on all members of shard {shard} again")
+                add_event("mismatch_repaired", f"{key} is the same on all members of shard {shard} again")
             case "snapshot_taken":
-                say("snapshot_made", f"Node {node} made a snapshot of shard {shard}")
+                add_event("snapshot_made", f"Node {node} made a snapshot of shard {shard}")
             case "daily_snapshot":
-                say("snapshot_made", "The daily snapshot was made")
+                add_event("snapshot_made", "The daily snapshot was made")
             case "snapshot_failed" | "daily_snapshot_failed":
-                say("snapshot_failed", f"A snapshot of node {node} failed: {line.get('reason')}")
+                add_event("snapshot_failed", f"A snapshot of node {node} failed: {line.get('reason')}")
 
     def _on_serving(self, at: str, line: Line) -> None:
         shard, node, new = line["shard"], line["node"], line["new"]

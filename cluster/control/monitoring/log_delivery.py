@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from azimuth.cluster.az.topology import PORT_MAX
-from azimuth.cluster.control.aws import NotSent, aws_client, told
+from azimuth.cluster.control.aws import NotSent, as_not_sent, aws_client
 from azimuth.cluster.control.monitoring.logs import Line
 from azimuth.cluster.errors import ConfigError
 
@@ -105,7 +105,7 @@ class _CloudWatchLogs:
             self._make(stream)
             now_ms = time.time_ns() // 1_000_000
             for batch in _batches([_event(line, now_ms) for line in own]):
-                with told(self._client):
+                with as_not_sent(self._client):
                     self._client.put_log_events(
                         logGroupName=self._group, logStreamName=stream, logEvents=batch
                     )
@@ -118,7 +118,7 @@ class _CloudWatchLogs:
             (self._client.create_log_group, {"logGroupName": self._group}),
             (self._client.create_log_stream, {"logGroupName": self._group, "logStreamName": stream}),
         ):
-            with told(self._client):
+            with as_not_sent(self._client):
                 try:
                     make(**names)
                 except exists:

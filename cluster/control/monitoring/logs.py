@@ -57,16 +57,16 @@ class ClusterLogs:
         left = list(nodes)
         with launcher.admin(allow_expired_certificate=True) as admin:
             while left:  # a node returns one chunk per request
-                told = admin.logs(log, {node: positions.get(node, "") for node in left})
+                replies = admin.logs(log, {node: positions.get(node, "") for node in left})
                 for node in left:
-                    if node in told:
-                        positions[node] = told[node].position
-                        yield told[node].lines
+                    if node in replies:
+                        positions[node] = replies[node].position
+                        yield replies[node].lines
                     elif log in FILES and launcher.node_directory(node).exists():
                         yield self._left_here(launcher, log, node, positions)
                     else:
                         self.silent.add(node)
-                left = [node for node in left if node in told and told[node].lines and log in FILES]
+                left = [node for node in left if node in replies and replies[node].lines and log in FILES]
 
     def _left_here(self, launcher: Launcher, log: str, node: NodeId, positions: dict[str, str]) -> bytes:
         directory, found = launcher.node_directory(node), b""
@@ -118,5 +118,5 @@ def _parsed(data: bytes) -> Iterator[Line]:
 def _once(lines: Iterable[Line]) -> list[Line]:
     """Drop the nodes' lines for audit events that the command line has logged itself."""
     lines = list(lines)
-    told = {line["act"] for line in lines if "node" not in line and "act" in line}
-    return [line for line in lines if "node" not in line or line.get("act") not in told]
+    logged = {line["act"] for line in lines if "node" not in line and "act" in line}
+    return [line for line in lines if "node" not in line or line.get("act") not in logged]

@@ -80,70 +80,70 @@ class Datum(NamedTuple):
 
 
 def _info(*names: str) -> Value:
-    return lambda look: sum(float(look.info[name]) for name in names)
+    return lambda sample: sum(float(sample.info[name]) for name in names)
 
 
 def _counter(name: str) -> Value:
-    return lambda look: look.counters[name]
+    return lambda sample: sample.counters[name]
 
 
 def _host(name: str) -> Value:
-    return lambda look: look.host[name]
+    return lambda sample: sample.host[name]
 
 
-def _keys(look: NodeSample) -> float:
-    look.info["used_memory"]  # raises KeyError unless the engine answered
-    return in_databases(look.info, "keys")
+def _keys(sample: NodeSample) -> float:
+    sample.info["used_memory"]  # raises KeyError unless the engine answered
+    return in_databases(sample.info, "keys")
 
 
-def _average_ttl(look: NodeSample) -> float:
-    look.info["used_memory"]
-    return float(fields_of(look.info.get("db0", "")).get("avg_ttl", 0))
+def _average_ttl(sample: NodeSample) -> float:
+    sample.info["used_memory"]
+    return float(fields_of(sample.info.get("db0", "")).get("avg_ttl", 0))
 
 
 def _calls(*categories: str) -> Value:
-    return lambda look: sum(each.number for each in _among(look, categories))
+    return lambda sample: sum(each.number for each in _among(sample, categories))
 
 
 def _us(*categories: str) -> Value:
-    return lambda look: sum(each.us for each in _among(look, categories))
+    return lambda sample: sum(each.us for each in _among(sample, categories))
 
 
-def _among(look: NodeSample, categories: Sequence[str]) -> Iterator[Calls]:
-    if not look.calls:
+def _among(sample: NodeSample, categories: Sequence[str]) -> Iterator[Calls]:
+    if not sample.calls:
         raise KeyError("commandstats")
     calls = (
-        each for each in look.calls if each.command != "memory|usage"
+        each for each in sample.calls if each.command != "memory|usage"
     )  # the consistency check sends it for each key
     return (each for each in calls if not each.categories.isdisjoint(categories))
 
 
-def _scripts(look: NodeSample) -> float:
+def _scripts(sample: NodeSample) -> float:
     return sum(
-        each.number for each in _among(look, ["@scripting"]) if each.command.startswith(("eval", "fcall"))
+        each.number for each in _among(sample, ["@scripting"]) if each.command.startswith(("eval", "fcall"))
     )
 
 
-def _memory_limit(look: NodeSample) -> float:
-    return float(look.info["maxmemory"]) or float(look.info["total_system_memory"])
+def _memory_limit(sample: NodeSample) -> float:
+    return float(sample.info["maxmemory"]) or float(sample.info["total_system_memory"])
 
 
-def _is_in_sync(look: NodeSample) -> float:
-    if look.serving == "journal":
+def _is_in_sync(sample: NodeSample) -> float:
+    if sample.serving == "journal":
         raise KeyError("it has no engine")
-    return look.confirmed if look.serving == "primary" else look.serving == "replica"
+    return sample.confirmed if sample.serving == "primary" else sample.serving == "replica"
 
 
-def _lag(look: NodeSample) -> float:
-    if look.serving in ("primary", "journal"):
+def _lag(sample: NodeSample) -> float:
+    if sample.serving in ("primary", "journal"):
         raise KeyError("only replicas have one")
-    return look.lag_s
+    return sample.lag_s
 
 
-def _written_us(look: NodeSample) -> float:
+def _written_us(sample: NodeSample) -> float:
     """Return the microseconds spent on writes, including the time that replies waited for a commit. Reads
     rarely wait."""
-    return _us("@write")(look) + look.counters["replies_waited_us"]
+    return _us("@write")(sample) + sample.counters["replies_waited_us"]
 
 
 _Metric = MemoryDbMetric
@@ -164,21 +164,21 @@ METRICS: Final = (
         "EngineCPUUtilization",
         "Percent",
         _info("used_cpu_sys_main_thread", "used_cpu_user_main_thread"),
-        lambda look: look.age_s,
+        lambda sample: sample.age_s,
         grows=True,
     ),
     _Metric("ErrorCount", "Count", _info("total_error_replies"), grows=True),
     _Metric("Evictions", "Count", _info("evicted_keys"), grows=True),
     _Metric("FreeableMemory", "Bytes", _host("memory_free_bytes"), of="hosts"),
-    _Metric("IsPrimary", "Count", lambda look: look.serving == "primary"),
+    _Metric("IsPrimary", "Count", lambda sample: sample.serving == "primary"),
     _Metric("KeyAuthorizationFailures", "Count", _info("acl_access_denied_key"), grows=True),
-    _Metric("KeysTracked", "Percent", _info("tracking_total_keys"), lambda look: _TRACKED_MAX),
+    _Metric("KeysTracked", "Percent", _info("tracking_total_keys"), lambda sample: _TRACKED_MAX),
     _Metric("KeyspaceHits", "Count", _info("keyspace_hits"), grows=True),
     _Metric("KeyspaceMisses", "Count", _info("keyspace_misses"), grows=True),
     _Metric(
         "MaxReplicationThroughput",
         "Bytes/Second",
-        lambda look: _info("instantaneous_output_repl_kbps")(look) * 1024,
+        lambda sample: _info("instantaneous_output_repl_kbps")(sample) * 1024,
         across=max,
         of="primaries",
     ),
@@ -188,7 +188,7 @@ METRICS: Final = (
     _Metric("NewConnections", "Count", _counter("sessions_opened"), grows=True),
     _Metric("PrimaryLinkHealthStatus", "Count", _is_in_sync, across=min),
     _Metric("Reclaimed", "Count", _info("expired_keys"), grows=True),
-    _Metric("ReplicationBytes", "Bytes", lambda look: look.committed, grows=True, of="primaries"),
+    _Metric("ReplicationBytes", "Bytes", lambda sample: sample.committed, grows=True, of="primaries"),
     _Metric("ReplicationLag", "Seconds", _lag, across=max),
     _Metric("SuccessfulReadRequestLatency", "Microseconds", _us("@read"), _calls("@read"), grows=True),
     _Metric(

@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.monitoring.memorydb_metrics import fields_of, in_databases, measure
-from azimuth.cluster.control.monitoring.poller import Answers, ClusterSample, Watcher, committed_in
+from azimuth.cluster.control.monitoring.poller import Answers, ClusterPoller, ClusterSample, committed_in
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey.binary import parse_info
@@ -173,17 +173,17 @@ def _add_host(found: _Families, labels: tuple[str, ...], host: Mapping[str, floa
 
 
 def _add_engine(found: _Families, labels: tuple[str, ...], info: bytes) -> None:
-    said = parse_info(info)
-    if "maxmemory" in said:
-        limit = float(said["maxmemory"]) or float(said["total_system_memory"])
+    fields = parse_info(info)
+    if "maxmemory" in fields:
+        limit = float(fields["maxmemory"]) or float(fields["total_system_memory"])
         found.gauge("engine_memory_limit_bytes", "maxmemory, or all that the machine has.", labels, limit)
     for figure in ENGINE:
-        if figure.source in said:
-            found.figure(figure, "engine_", labels, float(said[figure.source]))
-    found.gauge("engine_keys", "Keys.", labels, in_databases(said, "keys"))
-    expiring = in_databases(said, "expires")
+        if figure.source in fields:
+            found.figure(figure, "engine_", labels, float(fields[figure.source]))
+    found.gauge("engine_keys", "Keys.", labels, in_databases(fields, "keys"))
+    expiring = in_databases(fields, "expires")
     found.gauge("engine_expiring_keys", "Keys that have a time to live.", labels, expiring)
-    for name, value in said.items():
+    for name, value in fields.items():
         kind, _, which = name.partition("_")
         if kind == "cmdstat":
             stats = fields_of(value)
@@ -199,9 +199,9 @@ def _add_engine(found: _Families, labels: tuple[str, ...], info: bytes) -> None:
 class ClusterCollector(Collector):
     """A Prometheus collector that polls the cluster on every scrape."""
 
-    def __init__(self, watcher: Watcher) -> None:
+    def __init__(self, watcher: ClusterPoller) -> None:
         self._watcher = watcher
 
     def collect(self) -> Iterator[Metric]:
         with suppress(ConfigError):  # deleted meanwhile
-            yield from families(self._watcher.look())
+            yield from families(self._watcher.poll())

@@ -49,7 +49,7 @@ def committed_in(shard: ShardSpec, answers: Answers) -> int | None:
     return max(offsets, default=None)
 
 
-class Watcher:
+class ClusterPoller:
     """A poller that samples a cluster and remembers the previous sample. Thread-safe."""
 
     def __init__(self, directory: Path) -> None:
@@ -63,7 +63,7 @@ class Watcher:
 
         self._reached: dict[NodeId, int] = {}  # the highest offset that each node's engine has applied
 
-    def look(self) -> ClusterSample:
+    def poll(self) -> ClusterSample:
         """Poll all nodes and return a sample. Raises ConfigError if the cluster was deleted."""
         with self._lock:
             launcher = Launcher(self._directory)  # reload cluster.toml, because members and shards change
@@ -72,7 +72,7 @@ class Watcher:
                 answers = self._ask(topology, admin)
                 reports = admin.engine_reports(list(answers))
             now = {
-                node.id: self._look_at(shard.id, answers[node.id], reports.get(node.id))
+                node.id: self._sample_node(shard.id, answers[node.id], reports.get(node.id))
                 for shard in topology.shards
                 for node in shard.nodes
                 if node.id in answers
@@ -97,7 +97,7 @@ class Watcher:
             if (committed := committed_in(shard, answers)) is not None:
                 self._marks[shard.id].append((time.monotonic(), committed))
 
-    def _look_at(
+    def _sample_node(
         self, shard: ShardId, answer: admin_pb2.StatusReply, report: admin_pb2.EngineInfoReply | None
     ) -> NodeSample:
         at_s, node = time.monotonic(), NodeId(answer.node)

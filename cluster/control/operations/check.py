@@ -41,7 +41,7 @@ class ShardCheck:
         return not (self.error or self.skipped or self.stopped_early)
 
 
-def check_cluster(launcher: Launcher, shard_ids: Sequence[str], say: Progress) -> list[ShardCheck]:
+def check_cluster(launcher: Launcher, shard_ids: Sequence[str], on_progress: Progress) -> list[ShardCheck]:
     """Check these shards, or all if none is given, one after another. Raises ConfigError."""
     if launcher.config.durability == "async":
         raise ConfigError(
@@ -54,17 +54,19 @@ def check_cluster(launcher: Launcher, shard_ids: Sequence[str], say: Progress) -
     chosen = [shard for shard in shards.values() if not shard_ids or shard.id in shard_ids]
     with launcher.admin() as admin:
         return [
-            _check_shard(launcher, admin, shard, within(say, f"shard {shard.id}", done, len(chosen)))
+            _check_shard(launcher, admin, shard, within(on_progress, f"shard {shard.id}", done, len(chosen)))
             for done, shard in enumerate(chosen)
         ]
 
 
-def _check_shard(launcher: Launcher, admin: AdminClient, shard: ShardSpec, say: Progress) -> ShardCheck:
+def _check_shard(
+    launcher: Launcher, admin: AdminClient, shard: ShardSpec, on_progress: Progress
+) -> ShardCheck:
     last: list[admin_pb2.CheckReply] = []
 
     def on_reply(reply: admin_pb2.CheckReply) -> None:
         last[:] = [reply]
-        say(Part(f"{reply.keys:,} keys", reply.keys, reply.keys_total))
+        on_progress(Part(f"{reply.keys:,} keys", reply.keys, reply.keys_total))
 
     error = ""
     for _ in range(ATTEMPTS):

@@ -53,10 +53,12 @@ def drain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
         leave(launcher, admin, zone, change.moved, on_progress)
         for number, shard in enumerate(launcher.topology.shards):
             here = [node.id for node in shard.nodes if node.id in zone]
-            say = within(on_progress, f"shard {shard.id}", number, len(launcher.topology.shards))
-            stands_without(launcher, admin, shard.id, here, say)
-            leave(launcher, admin, here, change.moved, say)  # rarely needed: a node has become primary again
-            say(f"stopping {', '.join(here)}")
+            step_progress = within(on_progress, f"shard {shard.id}", number, len(launcher.topology.shards))
+            stands_without(launcher, admin, shard.id, here, step_progress)
+            leave(
+                launcher, admin, here, change.moved, step_progress
+            )  # rarely needed: a node has become primary again
+            step_progress(f"stopping {', '.join(here)}")
             change.nodes += launcher.stop(here)
     return change
 

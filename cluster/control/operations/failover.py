@@ -122,8 +122,10 @@ def _wait_ready(
             return NodeId(max(ready, key=lambda answer: answer.applied_offset).node)
         awaited = to or "another member with an engine"
         if time.monotonic() > deadline or not any(node in answers for node in able):
-            said = f"{to} is {answers[to].serving}" if to and to in answers else f"{awaited} does not answer"
-            raise LaunchError(f"{old} goes on leading shard {shard.id}: {said}")
+            reason = (
+                f"{to} is {answers[to].serving}" if to and to in answers else f"{awaited} does not answer"
+            )
+            raise LaunchError(f"{old} remains the primary of shard {shard.id}: {reason}")
         on_progress(f"waiting for {awaited} to catch up")
         time.sleep(POLL_S)
 
@@ -135,10 +137,10 @@ def _await_primary(admin: AdminClient, old: NodeId, new: NodeId, deadline: float
     silent node does not delay the other's reply.
     """
     while time.monotonic() < deadline:
-        said = admin.statuses([new]).get(new)
-        heard = time.monotonic()
-        if said is not None and said.serving == "primary":
-            return heard - said.counters["serving_us"] / 1e6
+        status = admin.statuses([new]).get(new)
+        received_at = time.monotonic()
+        if status is not None and status.serving == "primary":
+            return received_at - status.counters["serving_us"] / 1e6
         left = admin.statuses([old]).get(old)
         if left is not None and left.serving == "primary" and not left.counters["handing_over"]:
             return None

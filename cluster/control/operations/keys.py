@@ -66,23 +66,23 @@ def _check_node(launcher: Launcher, node: NodeId, answer: KeysReply | None, curr
     node that is down, and version 0.2 may name the wrong provider in its answer. `current` is the name of the
     cluster's master key, or "" if this machine cannot determine it."""
     wanted = launcher.config.encryption
-    provider, troubles = "", ["does not answer, or is of a version without encryption"]
+    provider, problems = "", ["does not answer, or is of a version without encryption"]
     if answer is not None:
-        provider, troubles = answer.provider, [answer.trouble]
+        provider, problems = answer.provider, [answer.trouble]
         if answer.configured not in ("", wanted):
-            troubles.append(f"cluster.toml on its host still names {answer.configured}: copy the new one")
+            problems.append(f"cluster.toml on its host still names {answer.configured}: copy the new one")
         # The node cannot know that its host has an old copy of the key file.
         if current and provider == wanted and answer.master_key not in ("", current):
-            troubles.append(f"still needs the older master key {answer.master_key}")
+            problems.append(f"still needs the older master key {answer.master_key}")
     try:
         wrapped, provider = _local_key(launcher, node) or ("", provider)
         if provider not in ("", wanted):
-            troubles.append(f"still needs {provider}")
+            problems.append(f"still needs {provider}")
         elif wrapped:
-            troubles.append(why_outdated(wanted, wrapped))
+            problems.append(why_outdated(wanted, wrapped))
     except (ConfigError, OSError) as error:
-        troubles.append(str(error))
-    return NodeKey(node, provider, "; ".join(dict.fromkeys(filter(None, troubles))))
+        problems.append(str(error))
+    return NodeKey(node, provider, "; ".join(dict.fromkeys(filter(None, problems))))
 
 
 def _local_key(launcher: Launcher, node: NodeId) -> tuple[str, str] | None:

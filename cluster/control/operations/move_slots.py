@@ -22,7 +22,7 @@ from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
 
 FIND_S: Final = 15.0  # enough for an election and a promotion
-PATIENCE_S: Final = 60.0  # timeout without any slot moving
+NO_PROGRESS_TIMEOUT_S: Final = 60.0  # timeout without any slot moving
 REFUSALS_MAX: Final = 3  # consecutive refusals without any slot moving
 POLL_S: Final = 0.02
 Report = Callable[[int, int], None]  # called with (done, total)
@@ -86,7 +86,7 @@ def move_slots(
         if not missing:
             return total
         if len(missing) != left:
-            left, deadline, refusals = len(missing), time.monotonic() + PATIENCE_S, 0
+            left, deadline, refusals = len(missing), time.monotonic() + NO_PROGRESS_TIMEOUT_S, 0
         source = owners.owner(missing[0])
         mine = [slot for slot in missing if owners.owner(slot) == source][:SLOTS_MAX]
         begun_with = total - left
@@ -98,7 +98,7 @@ def move_slots(
         refusals += refused
         if refusals == REFUSALS_MAX or time.monotonic() > deadline:
             raise AzimuthError(
-                f"{total - left} of {total} slots have moved, then: {trouble or 'no more did'}"
+                f"{total - left} of {total} slots have moved, then: {trouble or 'no further progress'}"
             )
 
 
@@ -144,9 +144,9 @@ def find_primary(client: AdminClient, launcher: Launcher, shard: ShardId) -> Nod
     while True:
         answers = client.statuses(members)
         serving = [
-            (said.term, node)
-            for node, said in answers.items()
-            if said.serving == "primary" and said.confirmed
+            (status.term, node)
+            for node, status in answers.items()
+            if status.serving == "primary" and status.confirmed
         ]
         if serving:
             return max(serving)[1]
@@ -162,17 +162,17 @@ def plan_rebalance(owners: ShardMap, without: Collection[ShardId] = ()) -> list[
     unknown = sorted(set(without) - set(shards))
     if unknown:
         raise ConfigError(f"there is no shard {unknown[0]}; there are {', '.join(shards)}")
-    snapshot_setup = [shard for shard in shards if shard not in without]
-    if not snapshot_setup:
+    receivers = [shard for shard in shards if shard not in without]
+    if not receivers:
         raise ConfigError("--without names every shard, but one must own the slots")
-    share, more = divmod(SLOT_COUNT, len(snapshot_setup))
+    share, more = divmod(SLOT_COUNT, len(receivers))
     owned = {shard: [slot for run in owners.slots_of(shard) for slot in _all(run)] for shard in shards}
     # The shards that already own the most slots keep the remainder, one slot each.
-    ranked = sorted(snapshot_setup, key=lambda shard: (-len(owned[shard]), shard))
+    ranked = sorted(receivers, key=lambda shard: (-len(owned[shard]), shard))
     due = {shard: share + (place < more) for place, shard in enumerate(ranked)}
     spare = {shard: owned[shard][due.get(shard, 0) :] for shard in shards}
     planned = []
-    for to in snapshot_setup:
+    for to in receivers:
         lacks = due[to] - len(owned[to])
         for source in shards:
             if lacks > 0 and spare[source]:

@@ -33,7 +33,7 @@ from azimuth.cluster.runtime.system.directory import make_directories
 from azimuth.cluster.types import Az, NodeId
 
 ZONES_LEAST = 3
-DESCRIPTION_NAME, DATA_NAME = "cluster.toml", "data"
+CONFIG_NAME, DATA_NAME = "cluster.toml", "data"
 DATA = "/var/lib/azimuth"
 ONLY_NODE = f"--data {DATA}/node"  # as it appears in the systemd unit
 UNIT = Path(azimuth.__file__).parent / "deploy" / "systemd" / "azimuth.service"
@@ -92,7 +92,7 @@ def plan_hosts(
 def write_out(config: ClusterConfig, directory: Path) -> list[Path]:
     """Write the configuration, certificates and units of a new cluster. Returns one directory per host for
     the operator to copy. Raises ConfigError."""
-    described = directory / DESCRIPTION_NAME
+    described = directory / CONFIG_NAME
     if described.exists():
         raise ConfigError(f"{described} describes another cluster: choose a new directory")
     try:

@@ -36,7 +36,7 @@ from azimuth.cluster.shard.routing.members import newcomer_like, number_of
 from azimuth.cluster.types import NodeId, ShardId
 
 FIND_S = 30.0  # timeout for finding a leader that answers
-FAREWELL_S = 5.0
+CLIENT_DRAIN_S = 5.0
 POLL_S = 0.05
 
 
@@ -52,11 +52,11 @@ def replace_node(
     node_id: str,
     on_progress: Progress,
     host: str | None = None,
-    on_described: Callable[[NodeSpec], None] = lambda node: None,
+    on_added: Callable[[NodeSpec], None] = lambda node: None,
 ) -> Replaced:
     """Replace a node, and return after the change has committed and the old node is removed.
 
-    With `host`, the caller must have the new node started there when `on_described` is called. Raises
+    With `host`, the caller must have the new node started there when `on_added` is called. Raises
     ConfigError or LaunchError.
     """
     begin = time.monotonic()
@@ -67,7 +67,7 @@ def replace_node(
         if host is None:
             launcher.start([comes.id])
         else:
-            on_described(comes)
+            on_added(comes)
         if launcher.state().isolated:
             launcher.apply_isolation()
     # Not under the lock: this may take long, and an operator may have to start a node or heal a zone.
@@ -137,14 +137,14 @@ def undo_replacement(launcher: Launcher, node_id: str, on_progress: Progress) ->
         if coming is None:
             raise ConfigError(f"{stays.id} is not being replaced: there is nothing to undo")
         with launcher.admin() as admin:
-            _take_back(launcher, admin, stays, coming, on_progress)
+            _revert_change(launcher, admin, stays, coming, on_progress)
         launcher.kill([coming.id])
         launcher.change_nodes(shard.id, [node for node in shard.nodes if node is not coming])
         launcher.delete_node(coming.id)
     return coming.id
 
 
-def _take_back(
+def _revert_change(
     launcher: Launcher, admin: AdminClient, stays: NodeSpec, coming: NodeSpec, on_progress: Progress
 ) -> None:
     """Ask the leader to remove `coming` and keep `stays`. Raises ConfigError if `stays` was already removed,
@@ -165,14 +165,14 @@ def _take_back(
             on_progress(f"waiting for {reply.waits_for or 'a leader'}")
         time.sleep(POLL_S)
     raise LaunchError(
-        f"shard {stays.shard} has no primary that could forget {coming.id}: start its nodes first"
+        f"shard {stays.shard} has no primary that could remove {coming.id}: start its nodes first"
     )
 
 
 def let_clients_go(admin: AdminClient, gone: NodeSpec) -> None:
     """Wait briefly for the removed node `gone` to redirect its clients and close their connections. Returns
     at once if the node is down."""
-    deadline = time.monotonic() + FAREWELL_S * slowness()
+    deadline = time.monotonic() + CLIENT_DRAIN_S * slowness()
     while time.monotonic() < deadline:
         answer = admin.statuses([gone.id]).get(gone.id)
         if answer is None or not answer.counters["sessions"]:
@@ -233,12 +233,12 @@ def change_members(
     `ours` means that this launcher started the new nodes, so LaunchError is raised if one of them exits.
     """
     members = [node.id for node in launcher.topology.shard(shard).nodes]
-    waits_for, last_heard = "a leader", time.monotonic()
+    waits_for, last_reply_at = "a leader", time.monotonic()
     while True:
         for new in comes:
             if ours and new.id not in launcher.running():
                 raise LaunchError(
-                    f"node {new.id} ended: {launcher.last_words(new.id)} (mend it and repeat, or --undo)"
+                    f"node {new.id} ended: {launcher.last_words(new.id)} (fix it and repeat, or --undo)"
                 )
         answers = admin.statuses(members)
         newcomer = answers.get(comes[0].id) if comes else None
@@ -254,14 +254,14 @@ def change_members(
                 continue
             if not reply.accepted:
                 continue
-            last_heard = time.monotonic()
+            last_reply_at = time.monotonic()
             if reply.reason:
                 raise ConfigError(reply.reason)
             if not reply.waits_for:
                 return
             waits_for = reply.waits_for
-        if time.monotonic() - last_heard > FIND_S * slowness():
-            raise LaunchError(f"no leader of shard {shard} answers; the same command goes on later")
+        if time.monotonic() - last_reply_at > FIND_S * slowness():
+            raise LaunchError(f"no leader of shard {shard} answers; repeat the command later to resume")
         on_progress(_how_far(f"waiting for {waits_for}", newcomer, answers.values()))
         time.sleep(POLL_S)
 

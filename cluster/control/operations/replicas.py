@@ -42,7 +42,7 @@ class Supervised:
     them."""
 
     hosts: Mapping[Az, Sequence[str]]  # for new members; other zones use the hosts that they have
-    on_described: Callable[[NodeSpec], None]
+    on_added: Callable[[NodeSpec], None]
 
 
 def change_each(
@@ -70,8 +70,8 @@ def change_each(
         if is_settled and replicas == begun[shard] + by:
             yield Changed(shard, replicas, (), (), 0.0)
         else:
-            say = within(on_progress, f"shard {shard}", number, len(shards))
-            yield change_replicas(launcher, shard, by, az, say, supervised)
+            step_progress = within(on_progress, f"shard {shard}", number, len(shards))
+            yield change_replicas(launcher, shard, by, az, step_progress, supervised)
     launcher.note_begun(command, {})
 
 
@@ -95,15 +95,17 @@ def change_replicas(
         shard = ShardId(shard_id)
         if supervised is None:
             launcher.check_unsupervised(node.id for node in launcher.topology.shard(shard).nodes)
-            comes = [_described(launcher, shard, place, ()) for place in plan.comes]
+            comes = [_node_for_place(launcher, shard, place, ()) for place in plan.comes]
             launcher.start([node.id for node in comes])
         else:
             plan = on_hosts(plan, supervised.hosts)
-            comes = [_described(launcher, shard, it, supervised.hosts.get(it.az, ())) for it in plan.comes]
+            comes = [
+                _node_for_place(launcher, shard, it, supervised.hosts.get(it.az, ())) for it in plan.comes
+            ]
             answering = launcher.answering_elsewhere(node.id for node in comes)
             for node in comes:
                 if node.id not in answering:
-                    supervised.on_described(node)
+                    supervised.on_added(node)
         if launcher.state().isolated:
             launcher.apply_isolation()
     # Not under the lock, because this may take long.
@@ -142,9 +144,9 @@ def _ask_primary(launcher: Launcher, shard: ShardId) -> NodeId:
         answers = admin.statuses([node.id for node in launcher.topology.shard(shard).nodes])
         if not all(answer.version for answer in answers.values()):  # version 0.1 changes one member at a time
             raise ConfigError(f"shard {shard} has nodes of version 0.1: run `azimuth upgrade` first")
-        said = answers.get(primary)
-        if said is not None and said.voters:
-            _catch_up(launcher, launcher.topology.shard(shard), [NodeId(node) for node in said.voters])
+        status = answers.get(primary)
+        if status is not None and status.voters:
+            _catch_up(launcher, launcher.topology.shard(shard), [NodeId(node) for node in status.voters])
     return primary
 
 
@@ -156,7 +158,7 @@ def _catch_up(launcher: Launcher, shard: ShardSpec, voters: Sequence[NodeId]) ->
         write_down(launcher, shard.id, *came, *gone)
 
 
-def _described(launcher: Launcher, shard_id: ShardId, place: Place, hosts: Sequence[str]) -> NodeSpec:
+def _node_for_place(launcher: Launcher, shard_id: ShardId, place: Place, hosts: Sequence[str]) -> NodeSpec:
     """Return the node that fills `place`, adding a new one to cluster.toml if needed. A new node gets the
     host with the fewest nodes among `hosts`, or else in its zone."""
     if place.taken is not None:

@@ -62,7 +62,9 @@ def add_shard(launcher: Launcher, on_progress: Progress) -> Added:
         await_serving(launcher, nodes, on_progress)
         record = MembersRecord(shard.id, FIRST_VERSION, members_of(shard.nodes).encode())
         with launcher.admin() as admin:
-            _tell(launcher, admin, record, [node for node in launcher.node_ids() if node not in nodes])
+            _notify_nodes(
+                launcher, admin, record, [node for node in launcher.node_ids() if node not in nodes]
+            )
     return Added(shard, time.monotonic() - begin)
 
 
@@ -90,8 +92,8 @@ def _check_databases(launcher: Launcher, admin: AdminClient) -> None:
         others = {name: text for name, text in parse_info(report.info).items() if name != "db0"}
         if left := int(in_databases(others, "keys")):
             raise ConfigError(
-                f"{node} holds {counted(left, 'key')} in other databases than 0, where no client of a "
-                "cluster comes: make it a plain one again (`plain = true`), and move or delete them"
+                f"{node} holds {counted(left, 'key')} in other databases than 0, which no client of a "
+                "cluster can reach: make it plain again (`plain = true`), and move or delete them"
             )
 
 
@@ -162,7 +164,7 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> li
                 launcher.start(ran)
                 raise
             gone = MembersRecord(shard.id, GONE_VERSION, Members((), 0).encode())
-            _tell(launcher, admin, gone, [node for node in launcher.node_ids() if node not in nodes])
+            _notify_nodes(launcher, admin, gone, [node for node in launcher.node_ids() if node not in nodes])
         left = [
             replace(other, slots=tuple(owners.slots_of(other.id)))
             for other in topology.shards
@@ -194,15 +196,15 @@ def _owners_without(launcher: Launcher, admin: AdminClient, gone: ShardId) -> Sh
     return owners
 
 
-def _tell(launcher: Launcher, admin: AdminClient, record: MembersRecord, nodes: list[NodeId]) -> None:
+def _notify_nodes(launcher: Launcher, admin: AdminClient, record: MembersRecord, nodes: list[NodeId]) -> None:
     """Send `record` to those of `nodes` that answer. Raises LaunchError if none receives it; one is enough,
     because gossip spreads it."""
-    told = 0
+    notified = 0
     for node in sorted(admin.statuses(nodes)):
         try:
             admin.introduce(node, record)
-            told += 1
+            notified += 1
         except Unreachable:
             continue
-    if not told:
+    if not notified:
         raise LaunchError(f"no other node of the cluster in {launcher.directory} answers")

@@ -96,7 +96,7 @@ def upgrade(
             if is_other_engine:
                 launcher.change(replace(launcher.config, engine_path=str(path)))
             if silent:
-                _start_anew(launcher, admin, silent, done, on_progress, restart)
+                _restart_nodes(launcher, admin, silent, done, on_progress, restart)
             restart_each(launcher, admin, due, answers, done, on_progress, restart)
             launcher.note_begun(COMMAND, {})
     return done
@@ -115,22 +115,24 @@ def restart_each(
     their recent statuses."""
     away_s: dict[NodeId, float] = {}
     for number, node in enumerate(sorted(due, key=lambda node: (answers[node].serving == "primary", node))):
-        say = within(on_progress, node, number, len(due))
-        say("restarting")
+        step_progress = within(on_progress, node, number, len(due))
+        step_progress("restarting")
         shard = launcher.node(node).shard
         if answers[node].serving == "primary":
-            await_clients(admin, {it: away_s[it] for it in away_s if answers[it].shard == shard}, say)
-        stands_without(launcher, admin, shard, [node], say)
-        leave(launcher, admin, [node], done.moved, say)
+            await_clients(
+                admin, {it: away_s[it] for it in away_s if answers[it].shard == shard}, step_progress
+            )
+        stands_without(launcher, admin, shard, [node], step_progress)
+        leave(launcher, admin, [node], done.moved, step_progress)
         begin = time.monotonic()
-        _start_anew(launcher, admin, [node], done, say, restart)
+        _restart_nodes(launcher, admin, [node], done, step_progress, restart)
         away_s[node] = time.monotonic() - begin
     await_clients(admin, away_s, on_progress)
     if done.restarted and launcher.config.primaries_return_after_s:
         done.moved += spread_primaries(launcher, admin, on_progress)
 
 
-def _start_anew(
+def _restart_nodes(
     launcher: Launcher,
     admin: AdminClient,
     nodes: Sequence[NodeId],
@@ -151,7 +153,7 @@ def _start_anew(
             raise LaunchError(
                 f"{node} came back with version {answer.version or '0.1'} and "
                 f"{answer.engine_version or 'no engine'}: install {done.version} with {done.engine} on "
-                f"{launcher.node(node).host}, and give the command again"
+                f"{launcher.node(node).host}, and run the command again"
             )
     done.restarted += nodes
 
@@ -164,14 +166,14 @@ def _restart_by(restart: str, launcher: Launcher, admin: AdminClient, node: Node
     ended = subprocess.run(command, shell=True, capture_output=True, text=True, errors="replace")
     if ended.returncode:
         why = ended.stderr.strip().rpartition("\n")[2] or f"exit code {ended.returncode}"
-        raise LaunchError(f"`{command}` failed: {why} (mend it, and give the command again)")
+        raise LaunchError(f"`{command}` failed: {why} (fix it, and run the command again)")
     deadline = time.monotonic() + RESTART_S * slowness()
     while (asked := time.monotonic()) < deadline:
         answer = admin.statuses([node]).get(node)
         if answer is not None and asked - answer.uptime_ms / 1000 > begin:
             return
         time.sleep(POLL_S)
-    raise LaunchError(f"{node} has not started anew after `{command}`: see its log on its host")
+    raise LaunchError(f"{node} has not restarted after `{command}`: see its log on its host")
 
 
 def is_old(answer: admin_pb2.StatusReply, wanted: Upgraded) -> bool:

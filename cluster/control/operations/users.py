@@ -45,7 +45,9 @@ def change_access(launcher: Launcher, action: str, fields: dict[str, Any]) -> Ch
             statuses = client.statuses(nodes)
             behind = [node for node in nodes if node not in statuses]
             late = [
-                node for node, said in statuses.items() if said.counters["access_version"] < access.version
+                node
+                for node, status in statuses.items()
+                if status.counters["access_version"] < access.version
             ]
             if not late or time.monotonic() > deadline:
                 return Changed(access, tuple(sorted([*behind, *late])))
@@ -58,8 +60,8 @@ def _change(client: AdminClient, launcher: Launcher, action: str, fields: dict[s
     deadline = time.monotonic() + FIND_S * slowness()
     while True:
         answers = client.statuses(members)
-        for node, said in answers.items():
-            if said.serving == "primary":
+        for node, status in answers.items():
+            if status.serving == "primary":
                 try:
                     reply = client.access(node, action, fields)
                 except Unreachable:

@@ -54,7 +54,7 @@ _KEPT: Final = (
     "Description", "NodeType", "MaintenanceWindow", "SnsTopicArn", "SnapshotWindow", "KmsKeyId",
     "AutoMinorVersionUpgrade", "SubnetGroupName", "SecurityGroupIds", "NetworkType", "IpDiscovery",
 )  # fmt: skip
-LOOKS_AT_ONCE: Final = 8
+PARALLEL_POLLS: Final = 8
 
 
 # -- describing --------------------------------------------------------------------------------------------
@@ -66,7 +66,7 @@ def described(call: Call, cluster: Cluster, *, shards: bool = False) -> Answer:
     details = cluster.record.details
     engine, version = details.get("engine", DEFAULT_ENGINE)
     pending = {job.work: job for job in call.service.records.jobs(cluster.name, unfinished=True)}
-    told: Answer = {
+    response: Answer = {
         "Name": cluster.name,
         "Status": cluster.status,
         "NodeType": DEFAULT_NODE_TYPE,
@@ -95,44 +95,44 @@ def described(call: Call, cluster: Cluster, *, shards: bool = False) -> Answer:
         "PendingUpdates": _pending(pending, details),
     }
     try:
-        launcher = cluster.look.launcher()
+        launcher = cluster.cache.launcher()
     except ConfigError:
-        return told  # the cluster is being created
-    return told | _from_directory(cluster, launcher, shards=shards)
+        return response  # the cluster is being created
+    return response | _from_directory(cluster, launcher, shards=shards)
 
 
 def _acl_in_force(cluster: Cluster) -> str:
     """Return the ACL in force in a cluster that was not created through the API, or open access if it is
     unknown."""
     try:
-        return cluster.look.acl() if cluster.look.runs() else OPEN_ACCESS
+        return cluster.cache.acl() if cluster.cache.runs() else OPEN_ACCESS
     except AzimuthError:
         return OPEN_ACCESS
 
 
 def _pending(pending: Mapping[str, Any], details: Mapping[str, Any]) -> Answer | None:
-    told: Answer = {}
+    response: Answer = {}
     if "shards" in pending:
         percentage = pending["shards"].percentage
-        told["Resharding"] = {"SlotMigration": {"ProgressPercentage": percentage}}
+        response["Resharding"] = {"SlotMigration": {"ProgressPercentage": percentage}}
     if "access" in pending:
-        told["ACLs"] = {"ACLToApply": details.get("ACLName", OPEN_ACCESS)}
-    return told or None
+        response["ACLs"] = {"ACLToApply": details.get("ACLName", OPEN_ACCESS)}
+    return response or None
 
 
 def _from_directory(cluster: Cluster, launcher: Launcher, *, shards: bool) -> Answer:
     config, topology = launcher.config, launcher.topology
-    told: Answer = {
+    response: Answer = {
         "TLSEnabled": bool(config.tls),
         "NumberOfShards": len(topology.shards),
         "SnapshotRetentionLimit": config.snapshots.retention_days,
     }
     if key_id := key_of(config.encryption):
-        told["KmsKeyId"] = key_id
+        response["KmsKeyId"] = key_id
     if cluster.status not in ("creating", "create-failed"):
-        told["ClusterEndpoint"] = _endpoint(launcher, cluster.record.details.get("Port"))
-        told["Shards"] = _shards(cluster, launcher) if shards else None
-    return told
+        response["ClusterEndpoint"] = _endpoint(launcher, cluster.record.details.get("Port"))
+        response["Shards"] = _shards(cluster, launcher) if shards else None
+    return response
 
 
 def _endpoint(launcher: Launcher, port: int | None) -> Answer:
@@ -153,18 +153,18 @@ def _shards(cluster: Cluster, launcher: Launcher) -> list[Answer]:
     runs."""
     live, otherwise = {}, "available"
     try:
-        if cluster.look.runs():
+        if cluster.cache.runs():
             live = {shard["id"]: shard for shard in cluster.overview()["shards"]}
         else:
             otherwise = "stopped"
     except AzimuthError:  # the cluster is being changed
         pass
-    told = []
+    response = []
     for shard in launcher.topology.shards:
         now = live.get(shard.id, {"slots": owned_slots(shard, None, {}), "nodes": [], "primary": None})
         alive = {node["id"]: node["alive"] for node in now["nodes"]}
         nodes = [node for node in shard.nodes if not node.journal_only]
-        told.append(
+        response.append(
             {
                 "Name": shard.id,
                 "Status": ("available" if now["primary"] else "modifying") if live else otherwise,
@@ -182,7 +182,7 @@ def _shards(cluster: Cluster, launcher: Launcher) -> list[Answer]:
                 ],
             }
         )
-    return told
+    return response
 
 
 @operation("DescribeClusters", "real")
@@ -191,7 +191,7 @@ def describe_clusters(call: Call) -> Answer:
     clusters = [found_cluster(call, name)] if name else call.service.clusters()
     if not shards or len(clusters) < 2:
         return {"Clusters": [described(call, cluster, shards=shards) for cluster in clusters]}
-    with ThreadPoolExecutor(LOOKS_AT_ONCE) as pool:
+    with ThreadPoolExecutor(PARALLEL_POLLS) as pool:
         return {"Clusters": list(pool.map(lambda each: described(call, each, shards=True), clusters))}
 
 
@@ -357,7 +357,7 @@ def _wanted_work(call: Call, cluster: Cluster, details: dict[str, Any]) -> list[
     """Return the jobs that an UpdateCluster request needs, in execution order, and store the requested values
     in `details`."""
     work: list[tuple[str, Answer]] = []
-    topology = cluster.look.launcher().topology
+    topology = cluster.cache.launcher().topology
     if "Engine" in call.parameters or "EngineVersion" in call.parameters:
         old = engine_of(*details.get("engine", DEFAULT_ENGINE))
         new = engine_of(call.get("Engine"), call.get("EngineVersion"))
@@ -369,14 +369,14 @@ def _wanted_work(call: Call, cluster: Cluster, details: dict[str, Any]) -> list[
         work.append(("upgrade", {}))
     if "ACLName" in call.parameters:
         details["ACLName"] = found_acl(
-            call, tls=bool(cluster.look.launcher().config.tls), host=topology.nodes[0].host
+            call, tls=bool(cluster.cache.launcher().config.tls), host=topology.nodes[0].host
         )
         work.append(("access", {"acl": details["ACLName"]}))
     if "ParameterGroupName" in call.parameters:
         details["ParameterGroupName"] = call["ParameterGroupName"].lower()
         work.append(("parameters", {"parameters": parameter_values(call, call["ParameterGroupName"])}))
     if "SnapshotRetentionLimit" in call.parameters or "SnapshotWindow" in call.parameters:
-        days = call.get("SnapshotRetentionLimit", cluster.look.launcher().config.snapshots.retention_days)
+        days = call.get("SnapshotRetentionLimit", cluster.cache.launcher().config.snapshots.retention_days)
         window = call.get("SnapshotWindow", details.get("SnapshotWindow", SNAPSHOT_WINDOW))
         details["SnapshotRetentionLimit"] = days
         work.append(("retention", {"days": days, "daily_at": window[:5]}))
@@ -394,7 +394,7 @@ def _wanted_work(call: Call, cluster: Cluster, details: dict[str, Any]) -> list[
 @operation("FailoverShard", "real")
 def failover_shard(call: Call) -> Answer:
     cluster = available_cluster(call)
-    shard = next((s for s in cluster.look.launcher().topology.shards if s.id == call["ShardName"]), None)
+    shard = next((s for s in cluster.cache.launcher().topology.shards if s.id == call["ShardName"]), None)
     if shard is None:
         raise Fault("ShardNotFoundFault", f"Shard {call['ShardName'][:80]} not found in {cluster.name}.")
     if sum(not node.journal_only for node in shard.nodes) < 2:

@@ -59,22 +59,22 @@ def routes(service: Service, *, needs_keys: bool = False) -> list[BaseRoute]:
                 )
             signed = check_signed(request.method, request.url.path, headers, body, known)
             with on_behalf(by_key(signed.key, request.client)):
-                told = await run_in_threadpool(
+                response = await run_in_threadpool(
                     perform, service, wire, wire.operation(request.url.path, headers), body, signed
                 )
-            return Response(wire.write(told), headers={**wire.headers(None), **identity})
+            return Response(wire.write(response), headers={**wire.headers(None), **identity})
         except Refused as fault:
             note_refused(service.root, by_key(fault.key, request.client), str(fault))
-            told, status = {"__type": fault.code, "message": str(fault)}, fault.status
+            response, status = {"__type": fault.code, "message": str(fault)}, fault.status
         except Fault as fault:
-            told, status = {"__type": fault.code, "message": str(fault)}, fault.status
+            response, status = {"__type": fault.code, "message": str(fault)}, fault.status
         except AzimuthError as error:  # such as a full disk or a damaged cluster.toml
-            told, status = {"__type": "ServiceUnavailableException", "message": str(error)}, 503
+            response, status = {"__type": "ServiceUnavailableException", "message": str(error)}, 503
         except Exception as error:
             log.exception("the API failed")
             text = f"this is a bug: {type(error).__name__}: {error}"
-            told, status = {"__type": "InternalFailure", "message": text}, 500
-        return Response(wire.write(told), status, {**wire.headers(told["__type"]), **identity})
+            response, status = {"__type": "InternalFailure", "message": text}, 500
+        return Response(wire.write(response), status, {**wire.headers(response["__type"]), **identity})
 
     return [
         Route("/", answer, methods=["POST"]),
@@ -102,15 +102,15 @@ def perform(service: Service, wire: Wire, name: str, body: bytes, signed: Signed
     call = Call(service, parameters, signed.region)
     is_audited = not name.startswith(READS)
     with act(service.root, name, without_passwords(parameters)) if is_audited else nullcontext():
-        told = OPERATIONS[name].answer(call)
+        response = OPERATIONS[name].answer(call)
     result = pages().get(name)
     if result is not None:
-        told = page_of(told, result, parameters)
-    shape: Answer = shaped(model.output_shape, told)
+        response = page_of(response, result, parameters)
+    shape: Answer = shaped(model.output_shape, response)
     return shape
 
 
-def page_of(told: Answer, result: str, parameters: Mapping[str, Any]) -> Answer:
+def page_of(response: Answer, result: str, parameters: Mapping[str, Any]) -> Answer:
     """Return the response with its list `result` cut to the requested page.
 
     `NextToken` identifies the position by name or date, so it stays valid when rows are added or removed.
@@ -118,15 +118,15 @@ def page_of(told: Answer, result: str, parameters: Mapping[str, Any]) -> Answer:
     size = parameters.get("MaxResults", PAGE_MAX)
     if size < 1:
         raise bad_value("MaxResults: must be positive.")
-    marks = [_mark(row) for row in told[result]]
+    marks = [_mark(row) for row in response[result]]
     begin = _place(marks, parameters["NextToken"]) if parameters.get("NextToken") else 0
     end = begin + min(size, PAGE_MAX)
-    told = {**told, result: told[result][begin:end]}
+    response = {**response, result: response[result][begin:end]}
     if end < len(marks):
         last = marks[end - 1]
         token = json.dumps([end - bisect_left(marks, last), last])
-        told["NextToken"] = base64.urlsafe_b64encode(token.encode()).decode()
-    return told
+        response["NextToken"] = base64.urlsafe_b64encode(token.encode()).decode()
+    return response
 
 
 def _mark(row: Answer) -> str:

@@ -34,14 +34,14 @@ def _events(call: Call, name: str | None) -> Iterator[Answer]:
             except AzimuthError:  # the cluster is being created or deleted
                 continue
             for each in history:
-                moment = datetime.fromisoformat(each.at)
-                yield _event(cluster.name, "cluster", each.message, moment)
+                when = datetime.fromisoformat(each.at)
+                yield _event(cluster.name, "cluster", each.message, when)
                 if each.node:
-                    yield _event(f"{cluster.name}-{each.node}", "node", each.message, moment)
+                    yield _event(f"{cluster.name}-{each.node}", "node", each.message, when)
 
 
-def _event(source: str, kind: str, message: str, moment: datetime) -> Answer:
-    return {"SourceName": source, "SourceType": kind, "Message": message, "Date": moment}
+def _event(source: str, kind: str, message: str, when: datetime) -> Answer:
+    return {"SourceName": source, "SourceType": kind, "Message": message, "Date": when}
 
 
 @operation("DescribeEvents", "real")

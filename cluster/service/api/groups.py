@@ -103,8 +103,8 @@ def create_parameter_group(call: Call) -> Answer:
 def update_parameter_group(call: Call) -> Answer:
     name, _ = _own_group(call)
     try:
-        told = {each["ParameterName"]: each["ParameterValue"] for each in call["ParameterNameValues"]}
-        values = checked(told, "")
+        requested = {each["ParameterName"]: each["ParameterValue"] for each in call["ParameterNameValues"]}
+        values = checked(requested, "")
     except KeyError as error:
         raise bad_combination(f"ParameterNameValues: {error.args[0]} is missing.") from None
     except ConfigError as error:

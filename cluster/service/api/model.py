@@ -41,17 +41,17 @@ def operation_model(name: str) -> OperationModel:
     return service_model().operation_model(name)
 
 
-def checked_request(operation: OperationModel, told: object) -> dict[str, Any]:
+def checked_request(operation: OperationModel, request: object) -> dict[str, Any]:
     """Return the request's parameters without unknown members. Raises Fault if they violate the model."""
     shape = operation.input_shape
-    if not isinstance(told, dict):
+    if not isinstance(request, dict):
         raise Fault("SerializationException", "the request is not a structure")
-    known = _known(shape, told)
+    known = _known(shape, request)
     report = ParamValidator().validate(known, shape)
     if report.has_errors():
         raise bad_value(" ".join(report.generate_report().split()))
-    for trouble in _troubles(shape, known, ""):
-        raise bad_value(trouble)
+    for violation in _violations(shape, known, ""):
+        raise bad_value(violation)
     found: dict[str, Any] = known
     return found
 
@@ -77,14 +77,14 @@ def _known(shape: Shape, value: Any) -> Any:
     return value
 
 
-def _troubles(shape: Shape, value: Any, name: str) -> Iterator[str]:
+def _violations(shape: Shape, value: Any, name: str) -> Iterator[str]:
     """Yield a message for each enum, pattern or length violation. botocore's validator skips these."""
     if shape.type_name == "structure":
         for member, each in value.items():
-            yield from _troubles(shape.members[member], each, member)
+            yield from _violations(shape.members[member], each, member)
     elif shape.type_name == "list":
         for each in value:
-            yield from _troubles(shape.member, each, name)
+            yield from _violations(shape.member, each, name)
     elif shape.type_name == "string":
         allowed, pattern = shape.metadata.get("enum"), shape.metadata.get("pattern")
         if allowed and value not in allowed:

@@ -42,10 +42,10 @@ def check_signed(
 ) -> Signed:
     """Return the region and access key of a request, verifying its signature if there are `keys`. Raises
     Fault."""
-    told = headers.get("authorization")
-    if not told:
+    header = headers.get("authorization")
+    if not header:
         raise Fault("MissingAuthenticationTokenException", "the request is not signed", 403)
-    found = _HEADER.fullmatch(told)
+    found = _HEADER.fullmatch(header)
     if found is None:
         raise Fault("IncompleteSignatureException", "the Authorization header is no Signature Version 4", 403)
     if keys:

@@ -107,7 +107,7 @@ def encryption_of(call: Call) -> str | None:
 
 def remember(call: Call, cluster: Cluster, name: str) -> None:
     """Record the cluster's current settings and the request's tags for the snapshot `name`."""
-    details, launcher = cluster.record.details, cluster.look.launcher()
+    details, launcher = cluster.record.details, cluster.cache.launcher()
     engine, version = details.get("engine", DEFAULT_ENGINE)
     record = {
         "configuration": {

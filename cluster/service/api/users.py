@@ -42,7 +42,7 @@ def clusters_of(call: Call, acl: str) -> list[str]:
     ]
 
 
-def _tell_clusters(call: Call, acls: Iterable[str], gone: Iterable[str] = ()) -> None:
+def _update_clusters(call: Call, acls: Iterable[str], gone: Iterable[str] = ()) -> None:
     for acl in acls:
         for cluster in clusters_of(call, acl):
             call.service.begin(cluster, "access", {"acl": acl, "gone": list(gone)})
@@ -149,14 +149,14 @@ def create_user(call: Call) -> Answer:
 @operation("UpdateUser", "real")
 def update_user(call: Call) -> Answer:
     name = call["UserName"].lower()
-    said = call.get("AccessString")
-    rights = {} if said is None else {"said": said, "access": _access(said)}
+    access_string = call.get("AccessString")
+    rights = {} if access_string is None else {"said": access_string, "access": _access(access_string)}
     with call.service.records.changing():
         user = found_user(call, name) | rights
         if "AuthenticationMode" in call.parameters:
             user["passwords"] = _passwords(call["AuthenticationMode"])
         call.service.records.put_resource("user", name, user)
-        _tell_clusters(call, _acls_of(call, name))
+        _update_clusters(call, _acls_of(call, name))
     return {"User": _user_answer(call, name, user)}
 
 
@@ -174,7 +174,7 @@ def delete_user(call: Call) -> Answer:
                 raise Fault("InvalidUserStateFault", f"{name} is the last user of {acl}, which is in use.")
             call.service.records.put_resource("acl", acl, listed)
         remove_resource(call, "user", name)
-        _tell_clusters(call, acls, [name])
+        _update_clusters(call, acls, [name])
     return {"User": answer}
 
 
@@ -187,10 +187,10 @@ def describe_users(call: Call) -> Answer:
         return {"Users": [_default_user(call)]}
     users = [_user_answer(call, each, user) for each, user in call.service.records.resources("user").items()]
     users = sorted([*users, _default_user(call)], key=lambda user: str(user["Name"]))
-    for told in call.get("Filters", []):
-        if told["Name"].lower() not in ("user-name", "username", "name"):
-            raise bad_value(f"Filters: {told['Name'][:80]!r} is not a filter; use user-name.")
-        users = [user for user in users if user["Name"] in told["Values"]]
+    for user_filter in call.get("Filters", []):
+        if user_filter["Name"].lower() not in ("user-name", "username", "name"):
+            raise bad_value(f"Filters: {user_filter['Name'][:80]!r} is not a filter; use user-name.")
+        users = [user for user in users if user["Name"] in user_filter["Values"]]
     return {"Users": users}
 
 
@@ -260,7 +260,7 @@ def update_acl(call: Call) -> Answer:
         if not users and clusters_of(call, name):
             raise Fault("InvalidACLStateFault", f"{name} is in use: then no client could log in.")
         call.service.records.put_resource("acl", name, {"users": users})
-        _tell_clusters(call, [name])
+        _update_clusters(call, [name])
     return {"ACL": _acl_answer(call, name, users)}
 
 

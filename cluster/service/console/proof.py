@@ -67,7 +67,7 @@ class Proof:
         if self._process is None:
             self._start({**job, "run": secrets.token_hex(3)})
         elif {**job, "run": self._job["run"]} != self._job:
-            self._tell({**job, "run": self._job["run"]})
+            self._send_job({**job, "run": self._job["run"]})
         self._job = {**job, "run": self._job.get("run", "")}
 
     def stop(self) -> None:
@@ -89,13 +89,13 @@ class Proof:
             start_new_session=True, env={**os.environ, "PYTHONUNBUFFERED": "1"},
         )  # fmt: skip
         self._job = job
-        self._tell(job)
+        self._send_job(job)
         self._listener = threading.Thread(
             target=self._listen, args=(self._process,), name="proof", daemon=True
         )
         self._listener.start()
 
-    def _tell(self, job: dict[str, Any]) -> None:
+    def _send_job(self, job: dict[str, Any]) -> None:
         assert self._process is not None and self._process.stdin is not None
         with suppress(OSError):  # the worker has exited; the next `run` restarts it
             self._process.stdin.write(json.dumps(job) + "\n")

@@ -47,7 +47,7 @@ GAP_MS_LEAST: Final = 100  # shorter gaps are scheduling noise
 GAP_FACTOR: Final = 6  # a gap must also be this many times the median interval, for slow machines
 USUAL_OF: Final = 200  # number of writes in that median
 AGAIN_S: Final = 20.0  # after this long, a write in doubt can no longer take effect
-FAREWELL_S: Final = 5.0
+SHUTDOWN_S: Final = 5.0
 CLIENT_ERRORS: Final = (redis.RedisError, redis.exceptions.RedisClusterException, OSError)
 
 
@@ -243,7 +243,7 @@ class ShardProof:
         self._shard = shard
         self._tally = tally
         self._stop = threading.Event()
-        self._news = threading.Event()
+        self._job_changed = threading.Event()
         self._give_up = threading.Event()
         self._rounds: queue.SimpleQueue[Round | None] = queue.SimpleQueue()
         self._threads = [
@@ -256,11 +256,11 @@ class ShardProof:
     def use(self, job: dict[str, Any]) -> None:
         if job != self.job:
             self.job = job
-            self._news.set()
+            self._job_changed.set()
 
     def stop(self) -> None:
         self._stop.set()
-        self._news.set()
+        self._job_changed.set()
 
     def join(self, until: float) -> None:
         for thread in self._threads:
@@ -300,15 +300,15 @@ class ShardProof:
             self._stop.wait(pause_ms / 1000)
             return
         self._tally.expect(self._shard, now_us() + 1000 * pause_ms)
-        self._news.wait(pause_ms / 1000)
-        self._news.clear()
+        self._job_changed.wait(pause_ms / 1000)
+        self._job_changed.clear()
         self._tally.expect(self._shard, now_us())
 
     def _step(self, client: Client, this: Round, turn: int) -> bool:
         try:
             connected = client.get()
         except CLIENT_ERRORS as error:  # a failed connect does not count as an operation
-            self._tally.trouble = trouble_of(error)
+            self._tally.trouble = connection_error_text(error)
             return False
         good = this.writer.step(connected, turn)
         if not good:
@@ -361,7 +361,7 @@ def remove(client: Client, this: Round) -> None:
         client.close()
 
 
-def trouble_of(error: Exception) -> str:
+def connection_error_text(error: Exception) -> str:
     """Return the root cause of a connection error in one line. That is the node's reply rather than the
     client's wrapper."""
     cause: BaseException = error
@@ -405,7 +405,7 @@ def work(lines: "queue.SimpleQueue[str]") -> None:
                     break
                 job = json.loads(line)
     finally:
-        until = time.monotonic() + FAREWELL_S
+        until = time.monotonic() + SHUTDOWN_S
         for proof in proofs.values():
             proof.stop()
         for proof in proofs.values():

@@ -83,8 +83,8 @@ class PageFiles:
         first, text = ((FILES / name).read_text(encoding="utf-8") for name in ("first.js", "index.html"))
         text = text.replace("{{token}}", escape(self._token)).replace("{{version}}", __version__)
         text = text.replace("{{modules}}", "\n".join(PRELOADS)).replace("/console/files/", PLACE)
-        sealed = base64.b64encode(sha256(first.encode()).digest()).decode()
-        policy = POLICY.replace("script-src 'self'", f"script-src 'self' 'sha256-{sealed}'")
+        script_hash = base64.b64encode(sha256(first.encode()).digest()).decode()
+        policy = POLICY.replace("script-src 'self'", f"script-src 'self' 'sha256-{script_hash}'")
         return HTMLResponse(
             text.replace("{{first}}", first), headers={**HEADERS, "content-security-policy": policy}
         )
@@ -103,7 +103,7 @@ class Console:
         # By name and creation time, because names can be reused
         self._watches: dict[tuple[str, int], Watch] = {}
         self._scenarios = Scenarios(service.root / "reports")
-        service.farewells.append(self.end)
+        service.on_shutdown.append(self.end)
 
     def end(self) -> None:
         for watch in self._watches.values():
@@ -147,20 +147,20 @@ class Console:
 
     async def details(self, request: Request) -> Response:
         """Return the data for one of the tables below the cluster map."""
-        tell = TABLES.get(request.path_params["table"])
-        if tell is None:
+        load_table = TABLES.get(request.path_params["table"])
+        if load_table is None:
             return JSONResponse({"error": "there is no such table"}, 404)
         launcher = self._service.cluster(request.path_params["cluster"]).launcher()
-        return JSONResponse(await asyncio.to_thread(tell, launcher))
+        return JSONResponse(await asyncio.to_thread(load_table, launcher))
 
     async def snapshots(self, request: Request) -> Response:
         return JSONResponse(await asyncio.to_thread(snapshots, self._service))
 
     async def scenarios(self, request: Request) -> Response:
-        def tell() -> Body:
+        def load_table() -> Body:
             return {"scenarios": self._scenarios.known(), "runs": self._scenarios.runs()}
 
-        return JSONResponse(await asyncio.to_thread(tell))
+        return JSONResponse(await asyncio.to_thread(load_table))
 
     async def report(self, request: Request) -> Response:
         """Serve a scenario report. It has its own scripts, so it is sandboxed and cannot call the console."""
@@ -170,7 +170,7 @@ class Console:
 
     # -- actions -------------------------------------------------------------------------------------------
 
-    async def _act(
+    async def _run_audited(
         self, request: Request, what: str, body: Body, do: Callable[[], Value], cluster: Cluster | None = None
     ) -> Value:
         """Run `do` in a thread and log it as an audit event of the requesting user, also in the audit log of
@@ -191,7 +191,7 @@ class Console:
     async def run_scenario(self, request: Request) -> Response:
         body = await body_of(request)
         name = str(body.get("name", ""))
-        run = await self._act(request, "scenario run", body, lambda: self._scenarios.begin(name))
+        run = await self._run_audited(request, "scenario run", body, lambda: self._scenarios.begin(name))
         return JSONResponse({"run": run})
 
     async def user(self, request: Request) -> Response:
@@ -201,18 +201,22 @@ class Console:
         def change() -> Body:
             return change_user(cluster.launcher(), what, body)
 
-        return JSONResponse(await self._act(request, f"user {what[:20]}", body, change, cluster))
+        return JSONResponse(await self._run_audited(request, f"user {what[:20]}", body, change, cluster))
 
     async def drop_snapshot(self, request: Request) -> Response:
         body = await body_of(request)
         name = str(body.get("name", ""))
-        done = await self._act(request, "snapshot delete", body, lambda: delete_snapshot(self._service, name))
+        done = await self._run_audited(
+            request, "snapshot delete", body, lambda: delete_snapshot(self._service, name)
+        )
         return JSONResponse(done)
 
     async def restore(self, request: Request) -> Response:
         body = await body_of(request)
         number(body, "shards", 1, SHARDS_MAX)
-        done = await self._act(request, "snapshot restore", body, lambda: restore(self._service, body))
+        done = await self._run_audited(
+            request, "snapshot restore", body, lambda: restore(self._service, body)
+        )
         return JSONResponse(done)
 
     async def create(self, request: Request) -> Response:
@@ -224,7 +228,7 @@ class Console:
             encrypt=NEW_KEY_FILE if body.get("encrypt") else None,
         )
         name = str(body.get("name", ""))
-        made = await self._act(request, "create", body, lambda: self._service.create(name, options))
+        made = await self._run_audited(request, "create", body, lambda: self._service.create(name, options))
         return JSONResponse({"name": made.name})
 
     async def fault(self, request: Request) -> Response:
@@ -235,20 +239,20 @@ class Console:
         def strike() -> str:
             return faults.strike(cluster.launcher(), what, body.get("az"), body.get("node"))
 
-        self.watch(cluster.name).look_now()
+        self.watch(cluster.name).poll_now()
         try:
-            said = await self._act(request, what[:20], body, strike, cluster)
+            summary = await self._run_audited(request, what[:20], body, strike, cluster)
         finally:
-            self.watch(cluster.name).look_now()
-        return JSONResponse({"said": said})
+            self.watch(cluster.name).poll_now()
+        return JSONResponse({"said": summary})
 
     async def work(self, request: Request) -> Response:
         """Queue a background job and return its number at once. The event stream reports its progress."""
         name, body = request.path_params["cluster"], await body_of(request)
         work, arguments = str(body.pop("work", "")), body
         check_work(work, arguments)
-        job = await self._act(request, work, body, lambda: self._service.begin(name, work, arguments))
-        self.watch(name).look_now()
+        job = await self._run_audited(request, work, body, lambda: self._service.begin(name, work, arguments))
+        self.watch(name).poll_now()
         return JSONResponse({"job": job})
 
     async def proof(self, request: Request) -> Response:
@@ -257,7 +261,7 @@ class Console:
         watch.proof_on = bool(body.get("on", watch.proof_on))
         if body.get("username"):
             watch.login = {key: str(body.get(key, "")) for key in ("username", "password")}
-        watch.look_now()
+        watch.poll_now()
         return JSONResponse({"on": watch.proof_on})
 
 
@@ -281,7 +285,7 @@ OFFERED: Final[dict[str, dict[str, range | type[str]]]] = {
 def check_work(work: str, arguments: Body) -> None:
     """Raise ConfigError unless the console offers the job `work` and its `arguments` are valid."""
     if work not in OFFERED:
-        raise ConfigError(f"there is no work {work[:20]!r}")
+        raise ConfigError(f"there is no job {work[:20]!r}")
     for name, kind in OFFERED[work].items():
         if not isinstance(arguments.get(name), int if isinstance(kind, range) else kind):
             raise ConfigError(f"{work}: needs {name}")
@@ -299,7 +303,7 @@ def listed(cluster: Cluster) -> Body:
         "shards": 0,
     }
     try:
-        launcher = cluster.look.launcher()
+        launcher = cluster.cache.launcher()
         topology, running = launcher.topology, len(launcher.running())
         if not running and (status := cluster.status) == "available":  # under a supervisor
             running = sum(node["alive"] for node in nodes_of(cluster.overview()))
@@ -315,7 +319,7 @@ async def body_of(request: Request) -> Body:
     async for chunk in request.stream():
         data += chunk
         if len(data) > BODY_BYTES_MAX:
-            raise ConfigError("that is too much")
+            raise ConfigError("the request is too large")
     try:
         body = json.loads(data or b"{}")
     except (ValueError, RecursionError):

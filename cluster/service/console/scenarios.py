@@ -20,7 +20,7 @@ OWN: Final = Path("scenarios")  # where the command finds the user's own scenari
 RUNS_SHOWN: Final = 50
 LIST_S: Final = 60.0
 BEGUN: Final = "run.json"
-SAID: Final = "said.txt"
+STDERR_NAME: Final = "said.txt"
 Row = dict[str, Any]
 
 
@@ -62,10 +62,11 @@ class Scenarios:
             directory.mkdir(parents=True)
             begun = {"scenario": name, "begun_ms": time.time_ns() // 1_000_000}
             (directory / BEGUN).write_text(json.dumps(begun), encoding="utf-8")
-            with open(directory / SAID, "wb") as said:
+            with open(directory / STDERR_NAME, "wb") as stderr_file:
                 self._running[run] = subprocess.Popen(
                     [*COMMAND, "run", name, "--json", "--report", str(directory)],
-                    stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=said, start_new_session=True,
+                    stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=stderr_file,
+                    start_new_session=True,
                 )  # fmt: skip
             return run
 
@@ -78,9 +79,9 @@ class Scenarios:
         with self._lock:
             busy = self._at_work()
         found = sorted(self.reports.glob(f"*/{BEGUN}"), reverse=True)[:RUNS_SHOWN]
-        return [self._described(path.parent, path.parent.name == busy) for path in found]
+        return [self._run_state(path.parent, path.parent.name == busy) for path in found]
 
-    def _described(self, directory: Path, is_running: bool) -> Row:
+    def _run_state(self, directory: Path, is_running: bool) -> Row:
         begun = read_json(directory / BEGUN)
         name = str(begun.get("scenario", ""))
         row: Row = {"run": directory.name, "scenario": name, "begun_ms": begun.get("begun_ms", 0)}
@@ -92,7 +93,7 @@ class Scenarios:
             row["gap_ms"] = (result.get("write_gap_ms") or {}).get("max")
             report = directory / f"{name}.html"
             return {**row, "state": "done", "report": report.name if report.exists() else None}
-        lines = read_text(directory / SAID).strip().splitlines()
+        lines = read_text(directory / STDERR_NAME).strip().splitlines()
         return {**row, "state": "failed", "said": lines[-1] if lines else "it ended without a result"}
 
     def report(self, run: str, file: str) -> Path:

@@ -30,8 +30,8 @@ from typing import Any, Final
 
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.status import SERVING_ROLES, PolledStatus, describe, look
-from azimuth.cluster.control.monitoring.events import Event, parsed, read_history, tell
+from azimuth.cluster.control.local.status import SERVING_ROLES, PolledStatus, describe, poll_status
+from azimuth.cluster.control.monitoring.events import Event, merge_events, parsed, read_history
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.logs.events import read_events
 from azimuth.cluster.runtime.security.tls import AUTHORITY
@@ -41,12 +41,12 @@ from azimuth.cluster.service.registry import NoSuchCluster
 from azimuth.cluster.service.service import Service
 from azimuth.cluster.types import NodeId
 
-LOOK_S: Final = 1.0
-BUSY_LOOK_S: Final = 0.4  # while a job runs or the cluster is unhealthy
+POLL_S: Final = 1.0
+BUSY_POLL_S: Final = 0.4  # while a job runs or the cluster is unhealthy
 AWAKE_S: Final = 60.0
-RESTING_S: Final = 30  # while idle: the interval between polls, and between the proof's writes
+IDLE_POLL_S: Final = 30  # while idle: the interval between polls, and between the proof's writes
 RATE_S: Final = 3.0
-MEMORY_LOOKS: Final = 5  # engine memory is fetched on every n-th poll
+MEMORY_POLL_EVERY: Final = 5  # engine memory is fetched on every n-th poll
 REMOTE_EVENTS_S: Final = 10.0
 LINGER_S: Final = 8.0  # keep polling this long after the last page closes, so a reload loses nothing
 SAMPLES: Final = 600
@@ -103,14 +103,14 @@ class History:
 
     def __init__(self) -> None:
         self._seen: object = None
-        self._told: set[Event] = set()
+        self._returned: set[Event] = set()
         self._asked_at = 0.0
 
     def new(self, launcher: Launcher) -> list[Event]:
         """Return the events that are new since the last call, oldest first."""
         found = self._read(launcher)
-        fresh = [event for event in found if event not in self._told]
-        self._told.update(fresh)
+        fresh = [event for event in found if event not in self._returned]
+        self._returned.update(fresh)
         return fresh
 
     def _read(self, launcher: Launcher) -> list[Event]:
@@ -129,7 +129,7 @@ class History:
             return []
         self._seen = stats
         lines = (line for directory in directories for line in parsed(read_events(directory)))
-        return tell(lines, launcher.topology)[-EVENTS:]
+        return merge_events(lines, launcher.topology)[-EVENTS:]
 
 
 class Watch:
@@ -150,18 +150,18 @@ class Watch:
         self.login: dict[str, str] = {}  # credentials of the proof's client; kept in memory only
         self._proof = Proof(self._on_proof)
         self._now: Update = {}  # the latest value of each key that is not a series
-        self._looks: deque[Update] = deque(maxlen=SAMPLES)
+        self._throughput: deque[Update] = deque(maxlen=SAMPLES)
         self._writes: deque[Update] = deque(maxlen=2 * SAMPLES)
         self._events: deque[Update] = deque(maxlen=EVENTS)
         self._history = History()
         self._launcher: Launcher | None = None
-        self._described_at: object = None
+        self._config_version: object = None
         self._admin: AdminClient | None = None
         self._rates = Rates()
         self._memory: dict[NodeId, int] = {}
-        self._looks_made = 0
-        self._looked_at = 0.0
-        self._stirred_at = 0.0
+        self._poll_count = 0
+        self._polled_at = 0.0
+        self._active_at = 0.0
         self._signs: object = None
 
     # -- pages ---------------------------------------------------------------------------------------------
@@ -169,13 +169,13 @@ class Watch:
     def join(self) -> Viewer:
         viewer = Viewer()
         with self._lock:
-            major_minor = {"looks": self._looks, "writes": self._writes, "events": self._events}
-            viewer.give(encoded({**self._now, **{name: list(it) for name, it in major_minor.items()}}))
+            series = {"looks": self._throughput, "writes": self._writes, "events": self._events}
+            viewer.give(encoded({**self._now, **{name: list(it) for name, it in series.items()}}))
             if self._ended:
                 viewer.give(None)
                 return viewer
             self._viewers.add(viewer)
-            self.look_now()
+            self.poll_now()
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name=f"watch {self._name}", daemon=True)
                 self._thread.start()
@@ -186,9 +186,9 @@ class Watch:
             self._viewers.discard(viewer)
             self._left_at = time.monotonic()
 
-    def look_now(self) -> None:
+    def poll_now(self) -> None:
         """Poll immediately and leave the idle state, because the user has acted."""
-        self._stirred_at = time.monotonic()
+        self._active_at = time.monotonic()
         self._wake.set()
 
     def end(self) -> None:
@@ -205,17 +205,17 @@ class Watch:
     def _publish(self, **update: Any) -> None:
         """Send `update` to all pages, omitting the values that have not changed."""
         with self._lock:
-            major_minor = {"looks": self._looks, "writes": self._writes, "events": self._events}
-            news = {}
+            series = {"looks": self._throughput, "writes": self._writes, "events": self._events}
+            changes = {}
             for key, value in update.items():
-                if key in major_minor:
-                    major_minor[key].extend(value)
+                if key in series:
+                    series[key].extend(value)
                     if value:
-                        news[key] = value
+                        changes[key] = value
                 elif self._now.get(key) != value:
-                    self._now[key] = news[key] = value
-            if news:
-                text = encoded(news)
+                    self._now[key] = changes[key] = value
+            if changes:
+                text = encoded(changes)
                 for viewer in self._viewers:
                     viewer.give(text)
 
@@ -242,17 +242,17 @@ class Watch:
     def _turn(self) -> float:
         """Poll once, publish any error, and return the seconds until the next poll."""
         try:
-            return BUSY_LOOK_S if self._keep_up() else LOOK_S
+            return BUSY_POLL_S if self._keep_up() else POLL_S
         except NoSuchCluster:
             self.end()
         except AzimuthError as error:
             self._forget()
             self._publish(cluster=None, trouble=str(error))
         except Exception as error:  # show the error on the page and keep polling
-            log.exception("cannot look at %s", self._name)
+            log.exception("cannot poll cluster %s", self._name)
             self._forget()
             self._publish(trouble=f"this is a bug: {type(error).__name__}: {error}")
-        return LOOK_S
+        return POLL_S
 
     def _keep_up(self) -> bool:
         """Publish the cluster's jobs, events and status, and update the proof. Returns whether the cluster is
@@ -265,22 +265,22 @@ class Watch:
         work, now = {job.work for job in jobs if not job.is_over}, time.monotonic()
         signs = launcher.running(), launcher.paused(), launcher.state().isolated
         if work or events or signs != self._signs:
-            self._stirred_at, self._signs = now, signs
-        rests = now - self._stirred_at > AWAKE_S
-        if rests and self._now.get("resting") and now - self._looked_at < RESTING_S:
+            self._active_at, self._signs = now, signs
+        is_idle = now - self._active_at > AWAKE_S
+        if is_idle and self._now.get("resting") and now - self._polled_at < IDLE_POLL_S:
             return False
-        self._looked_at = now
-        cluster = self._look(launcher)
+        self._polled_at = now
+        cluster = self._poll(launcher)
         # A restore verifies that there are no other keys
         if "create" not in work and not launcher.half_restored:
-            self._prove(launcher, cluster, 1000 * RESTING_S if rests else PAUSE_MS)
-        self._publish(resting=rests)
-        return not rests and (bool(work) or cluster["verdict"] != "ok")
+            self._prove(launcher, cluster, 1000 * IDLE_POLL_S if is_idle else PAUSE_MS)
+        self._publish(resting=is_idle)
+        return not is_idle and (bool(work) or cluster["verdict"] != "ok")
 
-    def _look(self, launcher: Launcher) -> Update:
+    def _poll(self, launcher: Launcher) -> Update:
         if self._admin is None:
             self._admin = launcher.admin()
-        seen = look(launcher, self._admin)
+        seen = poll_status(launcher, self._admin)
         now = time.time()
         cluster = describe(launcher, seen)
         self._add_figures(cluster, seen, now)
@@ -294,12 +294,12 @@ class Watch:
         launcher = self._service.cluster(self._name).launcher()
         try:
             stat = launcher.config_path.stat()
-            described_at: object = (stat.st_ino, stat.st_mtime_ns)
+            config_version: object = (stat.st_ino, stat.st_mtime_ns)
         except OSError:
-            described_at = None
-        if self._launcher is None or described_at != self._described_at:
+            config_version = None
+        if self._launcher is None or config_version != self._config_version:
             self._forget()
-            self._launcher, self._described_at = launcher, described_at
+            self._launcher, self._config_version = launcher, config_version
         return self._launcher
 
     def _forget(self) -> None:
@@ -309,12 +309,12 @@ class Watch:
 
     def _add_figures(self, cluster: Update, seen: PolledStatus, now: float) -> None:
         assert self._admin is not None
-        self._looks_made += 1
-        if self._looks_made % MEMORY_LOOKS == 2:  # not on the first poll, for which the page is waiting
-            told = self._admin.engine_reports(sorted(seen.answers))
+        self._poll_count += 1
+        if self._poll_count % MEMORY_POLL_EVERY == 2:  # not on the first poll, for which the page is waiting
+            reports = self._admin.engine_reports(sorted(seen.answers))
             self._memory = {
                 node: int(parse_info(reply.info).get("used_memory", 0))
-                for node, reply in told.items()
+                for node, reply in reports.items()
                 if reply.info
             }
         for node in nodes_of(cluster):

@@ -31,35 +31,35 @@ def record(monkeypatch: pytest.MonkeyPatch) -> list[Access]:
     return versions
 
 
-def said(*words: str) -> str:
+def output(*words: str) -> str:
     ended = CliRunner().invoke(cli, words, catch_exceptions=False)
     assert ended.exit_code == 0
     return ended.stdout
 
 
 def created(name: str) -> str:
-    return said("user", "create", name, "--no-password")
+    return output("user", "create", name, "--no-password")
 
 
 def test_create_reports_whether_the_new_user_can_log_in(record: list[Access]) -> None:
     assert created("alice") == "user alice: can log in\n"
-    said("acl", "create", "team", "--users", "alice")
-    said("acl", "apply", "team")
+    output("acl", "create", "team", "--users", "alice")
+    output("acl", "apply", "team")
     assert "cannot log in: the ACL in force is team" in created("bob")
     assert created("alice") == "user alice: can log in\n"
-    said("acl", "apply", OPEN_ACCESS)
+    output("acl", "apply", OPEN_ACCESS)
     assert "no login is required: `azimuth acl apply all-users` changes that" in created("carol")
 
 
 def test_default_user_without_password_means_no_login_is_required(record: list[Access]) -> None:
     assert "no login is required" in created("default")
     assert "no login is required" in created("alice")
-    assert "no login is required" in said("user", "list")
+    assert "no login is required" in output("user", "list")
 
 
 def test_documented_access_strings_allow_cluster_commands_and_deny_dangerous_ones() -> None:
-    told = (ROOT / "docs" / "operations.md").read_text() + (ROOT / "cli/security/users.py").read_text()
-    examples = sorted(set(re.findall(r'--access "([^"]+)"', told)))
+    text = (ROOT / "docs" / "operations.md").read_text() + (ROOT / "cli/security/users.py").read_text()
+    examples = sorted(set(re.findall(r'--access "([^"]+)"', text)))
     assert examples
     allowed = ("GET app:1", "CLUSTER SLOTS", "COMMAND", "PING", "READONLY")
     refused = ("GET other", "FLUSHALL", "FLUSHDB", "CLIENT PAUSE 1", "CLIENT KILL x", "CONFIG GET x")

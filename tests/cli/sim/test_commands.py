@@ -234,7 +234,7 @@ def test_sweep_stops_at_the_first_failure_and_prints_the_repeat_command(fake_wor
     result = sim("sweep", "--seeds", "13..5000", "--jobs", "1")
     assert result.exit_code == 1
     assert result.stderr == "seed 13: lost_write: v1 is gone\n"
-    assert "seed 13 breaks a promise\n  lost_write of k: v1 is gone\n" in result.stdout
+    assert "seed 13 violates a guarantee\n  lost_write of k: v1 is gone\n" in result.stdout
     assert "again: azimuth sim run --seed 13\n" in result.stdout
     assert "1 of 4,987 seeds, 1 failure" in result.stdout
 
@@ -357,10 +357,10 @@ def test_run_writes_the_same_report_format_as_a_live_run(here: Path) -> None:
     (here / "mine.toml").write_text(SCENARIO)
     done = sim("run", "--scenario", "mine.toml", "--report", "out")
     assert done.exit_code == 0 and "report: out/mine.html" in done.output
-    told = json.loads((here / "out" / "mine.json").read_text())
-    (kill,) = told["steps"]
-    assert (told["on"], told["ok"], told["lost"]) == ("sim", True, 0)
+    report = json.loads((here / "out" / "mine.json").read_text())
+    (kill,) = report["steps"]
+    assert (report["on"], report["ok"], report["lost"]) == ("sim", True, 0)
     assert (kill["action"], kill["at_ms"], kill["until_ms"]) == ("kill", 100, 300)
-    first, second = (seen["node"] for seen in told["primaries"] if seen["shard"] == "0001")
+    first, second = (seen["node"] for seen in report["primaries"] if seen["shard"] == "0001")
     assert first in kill["nodes"] and second not in kill["nodes"]
     assert "in the simulator" in (here / "out" / "mine.html").read_text()

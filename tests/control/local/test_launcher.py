@@ -266,7 +266,7 @@ def test_port_in_time_wait_is_waited_for(options: UpOptions, monkeypatch: pytest
     end_a_connection_from(options.port)
     said: list[str] = []
 
-    def hear(text: str) -> None:
+    def on_progress(text: str) -> None:
         said.append(text)
         monkeypatch.setattr(
             "azimuth.cluster.control.local.ports.port_is_free", lambda host, port: True
@@ -276,7 +276,7 @@ def test_port_in_time_wait_is_waited_for(options: UpOptions, monkeypatch: pytest
         ConfigError, match=f"just ended hold port {options.port} for up to a minute: try again"
     ):
         plan(options)
-    assert once_released(lambda: plan(options), hear).topology.nodes[0].port == options.port
+    assert once_released(lambda: plan(options), on_progress).topology.nodes[0].port == options.port
     assert said == [f"connections that have just ended hold port {options.port} for up to a minute"]
 
 

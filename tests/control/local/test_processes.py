@@ -126,18 +126,18 @@ def test_is_stopped_follows_sigstop_and_sigcont(start: Start) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_uninterrupted_defers_signals_until_the_outermost_block_ends(number: signal.Signals) -> None:
-    heard: list[int] = []
-    saved = signal.signal(number, lambda number, frame: heard.append(number))
+    received: list[int] = []
+    saved = signal.signal(number, lambda number, frame: received.append(number))
     try:
         with uninterrupted():
             with uninterrupted():
                 os.kill(os.getpid(), number)
                 os.kill(os.getpid(), number)
-            assert heard == [], "an inner section has ended, the outer one has not"
-        assert heard == [number]
+            assert received == [], "an inner section has ended, the outer one has not"
+        assert received == [number]
         with uninterrupted():
             pass
-        assert heard == [number]
+        assert received == [number]
     finally:
         signal.signal(number, saved)
 

@@ -5,7 +5,7 @@ import json
 import random
 from pathlib import Path
 
-from azimuth.cluster.control.monitoring.events import parsed, tell
+from azimuth.cluster.control.monitoring.events import merge_events, parsed
 from azimuth.cluster.runtime.logs import events
 from azimuth.cluster.runtime.logs.events import read_events
 from azimuth.cluster.runtime.logs.rotating_file import LineFile
@@ -47,7 +47,7 @@ def test_planned_failover_uses_the_messages_of_memorydb() -> None:
         mine = [each for each in lines if each["node"] == A]
         others = [each for each in lines if each["node"] == B]
         order = random.Random(seed).sample([mine, others], 2)
-        assert [event.message for event in tell([*order[0], *order[1]], TOPOLOGY)] == expected
+        assert [event.message for event in merge_events([*order[0], *order[1]], TOPOLOGY)] == expected
 
 
 def test_lost_zone_is_reported_once_although_each_new_leader_logs_it() -> None:
@@ -56,7 +56,7 @@ def test_lost_zone_is_reported_once_although_each_new_leader_logs_it() -> None:
         line(3, C, "node_lost", peer=A),
         line(5, C, "node_found", peer=A),
     ]
-    assert [event.event for event in tell(lines, TOPOLOGY)] == [
+    assert [event.event for event in merge_events(lines, TOPOLOGY)] == [
         "node_lost", "zone_lost", "node_found", "zone_found"
     ]  # fmt: skip
 
@@ -68,7 +68,7 @@ def test_events_after_a_torn_line_are_read(tmp_path: Path) -> None:
         file.write(b'{"timestamp": "20')
     later = LineFile(path, 1000)
     later.add(json.dumps(line(2, A, "node_started")))
-    assert [event.event for event in tell(parsed(read_events(tmp_path)), TOPOLOGY)] == [
+    assert [event.event for event in merge_events(parsed(read_events(tmp_path)), TOPOLOGY)] == [
         "node_stopped", "node_started"
     ]  # fmt: skip
     for _ in range(50):

@@ -19,7 +19,7 @@ from azimuth.cluster.control.local.up import plan as plan_cluster
 from azimuth.cluster.control.monitoring import poller
 from azimuth.cluster.control.monitoring.memorydb_metrics import METRICS, NodeSample, calls_in, measure
 from azimuth.cluster.control.monitoring.metrics import ENGINE, HOST, NODE, families
-from azimuth.cluster.control.monitoring.poller import ClusterSample, Watcher
+from azimuth.cluster.control.monitoring.poller import ClusterPoller, ClusterSample
 from azimuth.cluster.runtime.config import save
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import NodeId
@@ -38,10 +38,10 @@ errorstat_WRONGTYPE:count=2\r
 # Keyspace\r
 db0:keys=7,expires=2,avg_ttl=0\r
 """
-HOST_SAID = dict.fromkeys((figure.source for figure in HOST), 5.0)
+HOST_VALUES = dict.fromkeys((figure.source for figure in HOST), 5.0)
 
 
-def told(
+def exported(
     answers: Mapping[NodeId, admin_pb2.StatusReply], infos: Mapping[NodeId, bytes]
 ) -> dict[tuple[str, str], float]:
     """Export the metrics as text, parse them back, and return the values by name and node. Other labels are
@@ -50,7 +50,7 @@ def told(
     class Once(Collector):
         def collect(self) -> Iterator[Metric]:
             reports = {
-                node: admin_pb2.EngineInfoReply(info=info, host=HOST_SAID) for node, info in infos.items()
+                node: admin_pb2.EngineInfoReply(info=info, host=HOST_VALUES) for node, info in infos.items()
             }
             yield from families(ClusterSample(TOPOLOGY, answers, reports, {}, {}))
 
@@ -65,7 +65,7 @@ def told(
 
 
 def test_silent_node_has_only_up_and_voter_metrics() -> None:
-    values = told({}, {})
+    values = exported({}, {})
     nodes = (FIRST, SECOND, THIRD)
     voters = {("azimuth_voter", node): 1 for node in nodes}
     assert values == {("azimuth_node_up", node): 0 for node in nodes} | voters
@@ -77,7 +77,7 @@ def test_lag_is_what_the_primary_has_committed_and_an_engine_has_not_applied() -
         SECOND: admin_pb2.StatusReply(serving="replica", commit_offset=90, applied_offset=70, engine_pid=1),
         THIRD: admin_pb2.StatusReply(serving="journal", commit_offset=90),
     }
-    values = told(answers, {})
+    values = exported(answers, {})
     assert values["azimuth_lag_bytes", FIRST] == 0
     assert values["azimuth_lag_bytes", SECOND] == 30
     assert ("azimuth_lag_bytes", THIRD) not in values, "it has no engine"
@@ -93,7 +93,7 @@ def test_times_are_in_seconds_and_counters_end_in_total() -> None:
         "tls_days_left": 2,
         "commands": 9,
     }
-    values = told({FIRST: admin_pb2.StatusReply(uptime_ms=1_500, counters=counters)}, {})
+    values = exported({FIRST: admin_pb2.StatusReply(uptime_ms=1_500, counters=counters)}, {})
     assert values["azimuth_commit_wait_seconds_sum", FIRST] == 0.002
     assert values["azimuth_commit_wait_seconds_count", FIRST] == 4
     assert values["azimuth_log_write_seconds_sum", FIRST] == 5
@@ -103,7 +103,7 @@ def test_times_are_in_seconds_and_counters_end_in_total() -> None:
 
 
 def test_engine_metrics_come_from_info() -> None:
-    values = told({}, {FIRST: INFO, SECOND: b""})
+    values = exported({}, {FIRST: INFO, SECOND: b""})
     assert values["azimuth_engine_memory_bytes", FIRST] == 1000
     assert values["azimuth_engine_memory_limit_bytes", FIRST] == 4000, "without maxmemory, all that there is"
     assert values["azimuth_engine_keys", FIRST] == 7
@@ -119,7 +119,7 @@ def test_every_metric_is_documented() -> None:
     answer = admin_pb2.StatusReply(serving="primary", engine_pid=1, counters=counters)
     info = INFO + "".join(f"{figure.source}:1\r\n" for figure in ENGINE).encode()
     explained = (Path(__file__).parents[3] / "docs" / "metrics.md").read_text()
-    for name, _ in told({FIRST: answer}, {FIRST: info}):
+    for name, _ in exported({FIRST: answer}, {FIRST: info}):
         assert f"`{name.removesuffix('_sum').removesuffix('_count')}`" in explained
 
 
@@ -128,7 +128,7 @@ def test_every_metric_is_documented() -> None:
 CATEGORIES = {"get": "@read @string", "set": "@write @string", "eval": "@scripting", "ping": "@connection"}
 
 
-def look(*, role: str = "primary", gets: int = 0, sets: int = 0, **more: Any) -> NodeSample:
+def node_sample(*, role: str = "primary", gets: int = 0, sets: int = 0, **more: Any) -> NodeSample:
     info = {
         "cmdstat_get": f"calls={gets},usec={gets * 5},usec_per_call=5.00",
         "cmdstat_set": f"calls={sets},usec={sets * 10},usec_per_call=10.00",
@@ -147,7 +147,7 @@ def measured(before: dict[NodeId, NodeSample], now: dict[NodeId, NodeSample]) ->
 
 
 def test_counters_give_the_increase_per_period_and_handle_engine_restarts() -> None:
-    values = measured({FIRST: look(gets=10, sets=7)}, {FIRST: look(gets=25, sets=3)})
+    values = measured({FIRST: node_sample(gets=10, sets=7)}, {FIRST: node_sample(gets=25, sets=3)})
     assert values["GetTypeCmds", FIRST] == 15
     assert values["SetTypeCmds", FIRST] == 3, "fewer than before: another engine"
     assert values["StringBasedCmds", FIRST] == (25 + 3) - 0 - 17
@@ -155,8 +155,10 @@ def test_counters_give_the_increase_per_period_and_handle_engine_restarts() -> N
 
 def test_replicated_writes_count_once_for_the_cluster() -> None:
     now = {
-        FIRST: look(gets=1, sets=100, info={"used_memory": "50", "db0": "keys=9,expires=0,avg_ttl=0"}),
-        SECOND: look(role="replica", gets=4, sets=100, info={"used_memory": "60", "db0": "keys=9,expires=0"}),
+        FIRST: node_sample(gets=1, sets=100, info={"used_memory": "50", "db0": "keys=9,expires=0,avg_ttl=0"}),
+        SECOND: node_sample(
+            role="replica", gets=4, sets=100, info={"used_memory": "60", "db0": "keys=9,expires=0"}
+        ),
     }
     values = measured({}, now)
     assert values["SetTypeCmds", SECOND] == 100, "as its engine counts"
@@ -169,8 +171,8 @@ def test_replicated_writes_count_once_for_the_cluster() -> None:
 def test_write_latency_includes_the_commit_wait() -> None:
     counters = {"replies_waited_us": 4_000}
     now = {
-        FIRST: look(gets=3, sets=4, counters=counters),
-        SECOND: look(role="replica", sets=4, counters=counters),
+        FIRST: node_sample(gets=3, sets=4, counters=counters),
+        SECOND: node_sample(role="replica", sets=4, counters=counters),
     }
     values = measured({}, now)
     assert values["SuccessfulReadRequestLatency", FIRST] == 5
@@ -181,14 +183,18 @@ def test_write_latency_includes_the_commit_wait() -> None:
 
 def test_shared_host_counts_once() -> None:
     host = {"cpu_busy_seconds": 30.0, "cpu_seconds": 40.0, "memory_free_bytes": 7.0}
-    values = measured({}, {FIRST: look(host=host), SECOND: look(role="replica", host=host)})
+    values = measured({}, {FIRST: node_sample(host=host), SECOND: node_sample(role="replica", host=host)})
     assert values["FreeableMemory", SECOND] == 7
     assert values["FreeableMemory", ""] == 7
     assert values["CPUUtilization", ""] == 75
 
 
 def test_only_replicas_have_lag_and_the_cluster_reports_the_maximum() -> None:
-    now = {FIRST: look(), SECOND: look(role="replica", lag_s=3.0), THIRD: look(role="rebuilding", lag_s=9.0)}
+    now = {
+        FIRST: node_sample(),
+        SECOND: node_sample(role="replica", lag_s=3.0),
+        THIRD: node_sample(role="rebuilding", lag_s=9.0),
+    }
     values = measured({}, now)
     assert ("ReplicationLag", FIRST) not in values
     assert values["ReplicationLag", ""] == 9
@@ -223,7 +229,7 @@ def test_replica_lag_is_the_age_of_the_first_unapplied_commit(
     monkeypatch.setattr(
         Launcher, "admin", lambda *_, **__: nullcontext(SimpleNamespace(engine_reports=lambda nodes: {}))
     )
-    watcher, lags = Watcher(tmp_path), []
+    watcher, lags = ClusterPoller(tmp_path), []
     for committed, applied in ((100, 100), (200, 200), (300, 200), (400, 200), (400, 0), (400, 400)):
         answers = {
             FIRST: admin_pb2.StatusReply(
@@ -234,6 +240,6 @@ def test_replica_lag_is_the_age_of_the_first_unapplied_commit(
             ),
         }
         monkeypatch.setattr(poller, "ask", lambda *_, answers=answers: answers)
-        lags.append(watcher.look().now[SECOND].lag_s)
+        lags.append(watcher.poll().now[SECOND].lag_s)
     assert lags[0] == lags[1] == lags[-1] == 0
     assert 0 < lags[2] < lags[3] < lags[4]

@@ -39,14 +39,14 @@ def opened(browser: Browser, url: str, width: int = 1600, height: int = 1000) ->
     """
     complaints: list[str] = []
 
-    def hear(complaint: str) -> None:
+    def on_error(complaint: str) -> None:
         if not DROPPED.search(complaint):
             complaints.append(complaint)
 
     page = browser.new_page(viewport={"width": width, "height": height})
     page.set_default_timeout(WAIT_MS * slowness())
-    page.on("pageerror", lambda error: hear(str(error)))
-    page.on("console", lambda said: hear(said.text) if said.type == "error" else None)
+    page.on("pageerror", lambda error: on_error(str(error)))
+    page.on("console", lambda said: on_error(said.text) if said.type == "error" else None)
     try:
         go(page, url)
         yield page

@@ -84,8 +84,8 @@ def used_s(launcher: Launcher) -> float:
     return sum(int(file.read_text().split()[0]) for file in files) / 1e9 / len(nodes)
 
 
-def measure(what: str, twins: list[Launcher], seconds: float) -> None:
-    before = [(each, used_s(each)) for each in twins]
+def measure(what: str, clusters: list[Launcher], seconds: float) -> None:
+    before = [(each, used_s(each)) for each in clusters]
     time.sleep(seconds)
     watched, other = (100 * (used_s(each) - was) / seconds for each, was in before)
     print(f"{what}: {watched:.2f} % of a core a node, its twin {other:.2f} %")
@@ -99,16 +99,16 @@ def main(seconds: float) -> None:
         serving(service) as url,
         chromium() as browser,
     ):
-        twins = [fill(service), temporary.launcher("twin")]
-        make_anywhere(twins[1], UpOptions(shards=1))
+        clusters = [fill(service), temporary.launcher("twin")]
+        make_anywhere(clusters[1], UpOptions(shards=1))
         time.sleep(3)
-        measure("no console", twins, seconds / 6)
+        measure("no console", clusters, seconds / 6)
         page = load(browser, url)
-        measure("console in use", twins, seconds / 12)
+        measure("console in use", clusters, seconds / 12)
         with patch.object(watch, "AWAKE_S", 1):
             expect(page.get_by_text("Resting")).to_be_visible()
             time.sleep(3)
-            measure("idle console", twins, seconds)
+            measure("idle console", clusters, seconds)
         service.take_leave()
 
 

@@ -71,7 +71,7 @@ def proving(valkey: Any) -> Iterator[tuple[Iterator[dict[str, Any]], IO[str]]]:
     command = [sys.executable, "-P", "-m", "azimuth.cluster.service.console.proof_worker"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdin is not None and process.stdout is not None
-        tell(process.stdin, job_for(valkey))
+        send_job(process.stdin, job_for(valkey))
         try:
             yield map(json.loads, process.stdout), process.stdin
         finally:
@@ -79,7 +79,7 @@ def proving(valkey: Any) -> Iterator[tuple[Iterator[dict[str, Any]], IO[str]]]:
             process.stdout.read()
 
 
-def tell(prover: IO[str], job: str) -> None:
+def send_job(prover: IO[str], job: str) -> None:
     prover.write(job)
     prover.flush()
 
@@ -136,12 +136,12 @@ def test_idle_pause_is_not_a_gap_and_ends_with_a_new_job(valkey: Any) -> None:
         until(reports, "acked")
 
         def now() -> dict[str, Any]:
-            tell(prover, job_for(valkey, pause_ms=3_600_000))
+            send_job(prover, job_for(valkey, pause_ms=3_600_000))
             return next(reports)
 
         wait_until(lambda: [now()["gaps_ms"] for _ in range(50)] == [{"0001": 0}] * 50, "it rests")
         before = now()["acked"]
-        tell(prover, job_for(valkey))
+        send_job(prover, job_for(valkey))
         wait_until(lambda: next(reports)["acked"] > before + 1, "it writes again")
 
 
@@ -153,6 +153,6 @@ def test_login_failure_is_reported_and_a_new_job_supplies_credentials(valkey: An
         valkey.acl_setuser("default", enabled=False, reset_passwords=True)
         valkey.client_kill_filter(_type="normal", skipme=True)
         assert "auth" in until(reports, "trouble")["trouble"].lower()
-        tell(prover, job_for(valkey, username="prover", password="secret"))
+        send_job(prover, job_for(valkey, username="prover", password="secret"))
         before = next(reports)["checked"]
         assert any(report["checked"] > before and not report["trouble"] for report in reports)

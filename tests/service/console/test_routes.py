@@ -64,7 +64,7 @@ def test_clusters_are_listed_without_asking_a_node(idle_service: Service, lay: L
 @pytest.mark.parametrize(
     ("path", "body", "status", "trouble"),
     [
-        (f"{SHOP}/work", {"work": "rm -rf"}, 409, "there is no work 'rm -rf'"),
+        (f"{SHOP}/work", {"work": "rm -rf"}, 409, "there is no job 'rm -rf'"),
         (f"{SHOP}/work", ["balance"], 409, "the request is not a JSON object"),
         (f"{SHOP}/work", {"work": "shards", "count": -1}, 409, "count: must be a number from 1 to 100"),
         (f"{SHOP}/work", {"work": "move"}, 409, "move: needs first"),

@@ -77,16 +77,16 @@ def test_watch_becomes_idle_until_something_happens(
     shop = idle_service.adopt(lay(idle_service.root / "shop"))
     watched = watch.Watch(idle_service, "shop")
 
-    def looks_in(seconds: int) -> int:
-        before = len(watched._looks)
+    def polls_in(seconds: int) -> int:
+        before = len(watched._throughput)
         for _ in range(seconds):
             clock.monotonic = partial(float, clock.monotonic() + 1)
             watched._turn()
-        return len(watched._looks) - before
+        return len(watched._throughput) - before
 
-    assert (looks_in(62), looks_in(60)) == (62, 2)
-    watched.look_now()
-    assert (looks_in(61), looks_in(9)) == (61, 0)
+    assert (polls_in(62), polls_in(60)) == (62, 2)
+    watched.poll_now()
+    assert (polls_in(61), polls_in(9)) == (61, 0)
     shop.launcher().isolate("az-b", cut=True)
-    assert looks_in(3) == 3
+    assert polls_in(3) == 3
     watched._forget()
