@@ -1,4 +1,4 @@
-"""A test run that is ended from outside leaves no process behind."""
+"""A test run that is terminated by a signal leaves no process behind."""
 
 import os
 import signal

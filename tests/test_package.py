@@ -1,6 +1,6 @@
-"""What people install: a wheel, used outside the checkout, in a project that has names of its own.
+"""Tests of the installed wheel, outside the checkout, in a project whose module names clash with Azimuth's.
 
-The wheel goes into an environment that finds its dependencies in ours, so nothing is downloaded.
+The wheel's environment takes its dependencies from the test's environment, so nothing is downloaded.
 """
 
 import json
@@ -53,7 +53,7 @@ def run(*words: str | Path, at: Path) -> str:
 
 @pytest.fixture(scope="module")
 def bin_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The commands of an environment in which a wheel is installed that was built from the sdist."""
+    """The bin directory of a virtual environment with a wheel installed that was built from the sdist."""
     place = tmp_path_factory.mktemp("package")
     sources = shutil.copytree(
         ROOT,
@@ -82,14 +82,14 @@ def bin_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
         at=place,
     )
     [packages] = (place / "env" / "lib").glob("python*/site-packages")
-    # A path alone: python does not follow the link to this checkout that stands there.
+    # Add only the path. Python does not process the .pth files there, so the checkout stays invisible.
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
     return python.parent
 
 
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
-    """Somebody's project, whose names are those of our folders."""
+    """A user's project with its own `cluster` package and `cli` module."""
     (tmp_path / "cluster").mkdir()
     (tmp_path / "cluster" / "__init__.py").write_text("MINE = True\n")
     (tmp_path / "cli.py").write_text("MINE = True\n")
@@ -112,12 +112,12 @@ def test_the_import_that_version_0_1_documented_works_in_a_checkout() -> None:
 
 
 def test_the_wheel_has_all_scenarios_and_examples(bin_directory: Path, project: Path) -> None:
-    told = json.loads(run(bin_directory / "azimuth", "scenario", "list", "--json", at=project))
-    assert {each["name"] for each in told["scenarios"]} == {
+    summary = json.loads(run(bin_directory / "azimuth", "scenario", "list", "--json", at=project))
+    assert {each["name"] for each in summary["scenarios"]} == {
         path.stem for path in ROOT.glob("scenarios/*.toml")
     }
-    told = json.loads(run(bin_directory / "azimuth", "example", "list", "--json", at=project))
-    assert [each["name"] for each in told["examples"]] == sorted(
+    summary = json.loads(run(bin_directory / "azimuth", "example", "list", "--json", at=project))
+    assert [each["name"] for each in summary["examples"]] == sorted(
         path.parent.name for path in ROOT.glob("examples/*/users.py")
     )
 

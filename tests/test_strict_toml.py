@@ -1,4 +1,4 @@
-"""On which line each key of a TOML file stands."""
+"""Tests of finding the line number of each key in a TOML file."""
 
 import tomllib
 from typing import Any
@@ -11,7 +11,7 @@ from azimuth.cluster.strict_toml import line_numbers
 from tests.sim.scenario.toml_documents import keys, values
 
 
-def test_lines_survive_everything_that_toml_can_hide_a_key_behind() -> None:
+def test_line_numbers_are_correct_despite_comments_strings_and_nesting() -> None:
     text = '''\
 # [not.a.table]
 a = 1 # b = 2
@@ -90,8 +90,8 @@ def test_every_path_of_any_document_has_its_line(document: dict[str, Any], multi
 
 @given(st.lists(st.tuples(st.sampled_from(["a", "b", "c"]), st.integers(0, 3)), max_size=8))
 @settings(max_examples=60)
-def test_a_key_stands_on_the_line_on_which_it_was_written(pairs: list[tuple[str, int]]) -> None:
-    """Arrays of tables with blank lines and comments between: the line of each is known beforehand."""
+def test_keys_in_arrays_of_tables_get_the_right_line(pairs: list[tuple[str, int]]) -> None:
+    """Generate arrays of tables separated by blank lines and comments, so that each key's line is known."""
     text, expected = "", {}
     counts: dict[str, int] = {}
     for name, blanks in pairs:

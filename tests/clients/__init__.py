@@ -1,1 +1,1 @@
-"""Stock clients of other people, each in a process of its own, against a real cluster."""
+"""Tests of third-party Redis clients, each in its own process, against a real cluster."""

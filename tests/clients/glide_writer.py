@@ -1,4 +1,4 @@
-"""A stock valkey-glide cluster client that appends and reads until it is told to stop; see writing.py."""
+"""A stock valkey-glide cluster client that appends and reads until its stdin closes; see writing.py."""
 
 import asyncio
 import importlib
@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.clients.writing import Log, parse_arguments, stopped
 
-glide: Any = importlib.import_module("glide")  # so that types can be checked where it is not installed
+glide: Any = importlib.import_module("glide")  # imported dynamically so that mypy works without it
 
 
 async def work(client: Any, key: str, log: Log, pause_s: float, stop: asyncio.Event) -> None:

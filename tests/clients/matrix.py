@@ -1,10 +1,10 @@
-"""Every family of commands through every stock client: redis-py, valkey-glide, ioredis, `redis-cli -c`.
+"""Runs every family of commands through every stock client: redis-py, valkey-glide, ioredis, `redis-cli -c`.
 
     python -m tests.clients.matrix
 
-Clients differ in how they find the owner of a key and in what they make of a reply. So each one is given the
-same commands, and what it returns is compared with what Redis' own documentation says, as flat text: a map is
-its keys and values, a number its digits. Prints a table; exit code 1 if anything differs.
+Clients differ in how they find the owner of a key and in how they convert a reply. Each client gets the same
+commands, and its results are compared with the Redis documentation as flat text: a map becomes its keys and
+values, a number its digits. Prints a table, and exits with 1 if anything differs.
 """
 
 import asyncio
@@ -31,7 +31,8 @@ HERE: Final = Path(__file__).resolve().parent
 Words = tuple[str, ...]
 FUNCTION: Final = """#!lua name=m
 redis.register_function('twice', function(keys, args) return 2 * args[1] end)"""
-# family -> commands with what they return, flat. `MULTI` stands before the commands of a transaction.
+# Family -> commands with their expected replies as flat text. A family that starts with `MULTI` is one
+# transaction.
 FAMILIES: Final[dict[str, list[tuple[str, str]]]] = {
     "strings": [("SET m:s 10", "OK"), ("APPEND m:s 5", "3"), ("INCRBY m:s 7", "112"), ("GET m:s", "112")],
     "expiry": [("SET m:e x EX 1000", "OK"), ("PERSIST m:e", "1"), ("TTL m:e", "-1"), ("TTL m:none", "-2")],
@@ -53,7 +54,7 @@ FAMILIES: Final[dict[str, list[tuple[str, str]]]] = {
 
 
 def flat(reply: object) -> str:
-    """What a client returned, as words."""
+    """Flatten a client's reply into space-separated words."""
     match reply:
         case bytes():
             return reply.decode()
@@ -69,14 +70,14 @@ def flat(reply: object) -> str:
             return str(reply)
 
 
-# -- the clients: each gives a function that carries out one command, or a whole transaction ---------------
+# -- the clients: each yields a function that executes one command, or a whole transaction - ---------------
 
 Ask = Callable[[Sequence[Words], bool], object]
 
 
 @contextmanager
 def redis_py(host: str, port: int) -> Iterator[Ask]:
-    client = connect([(host, port)], make=BareCluster)  # which leaves replies as they are
+    client = connect([(host, port)], make=BareCluster)  # BareCluster does not convert replies
 
     def ask(commands: Sequence[Words], transaction: bool) -> object:
         if not transaction:
@@ -125,26 +126,27 @@ def ioredis(host: str, port: int, modules: Path) -> Iterator[Ask]:
     command = ["node", str(modules / "asker.js"), host, str(port)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdin is not None and process.stdout is not None
-        asked, told = process.stdin, process.stdout
+        requests, replies = process.stdin, process.stdout
 
         def ask(commands: Sequence[Words], transaction: bool) -> object:
             request = {"transaction": commands} if transaction else {"words": commands[0]}
-            asked.write(json.dumps(request) + "\n")
-            asked.flush()
-            said = json.loads(told.readline())
-            if "error" in said:
-                raise RuntimeError(said["error"])
-            return said["reply"]
+            requests.write(json.dumps(request) + "\n")
+            requests.flush()
+            response = json.loads(replies.readline())
+            if "error" in response:
+                raise RuntimeError(response["error"])
+            return response["reply"]
 
         try:
             yield ask
         finally:
-            asked.close()
+            requests.close()
 
 
 @contextmanager
 def redis_cli(host: str, port: int) -> Iterator[Ask]:
-    """Each command by itself; a transaction on one connection, which has to be with the owner already."""
+    """Yield a function that runs commands through `redis-cli -c`. A transaction is preceded by TYPE, so that
+    the connection is redirected to the key's owner first."""
 
     def ask(commands: Sequence[Words], transaction: bool) -> object:
         words = ["redis-cli", "-c", "-h", host, "-p", str(port), "--json"]
@@ -164,7 +166,8 @@ def _json(text: str) -> object:
 
 
 def installed_ioredis(directory: Path) -> Path | None:
-    """A copy with what it needs from the registry; None without node and npm."""
+    """Copy the ioredis scripts to `directory` and install their dependencies. Return the copy, or None
+    without node and npm."""
     if shutil.which("node") is None or shutil.which("npm") is None:
         return None
     copy = directory / "ioredis"
@@ -178,7 +181,8 @@ def installed_ioredis(directory: Path) -> Path | None:
 
 
 def differences(ask: Ask) -> dict[str, str]:
-    """Of one client, by family; "" where everything is as it should be."""
+    """Run all command families through one client, and return the first mismatch of each family ("" if
+    none)."""
     found = {}
     for family, steps in FAMILIES.items():
         transaction = steps[0][0] == "MULTI"
@@ -192,7 +196,7 @@ def differences(ask: Ask) -> dict[str, str]:
         for commands, expected in batches:
             try:
                 got = flat(ask(commands, transaction))
-            except Exception as error:  # whatever a client makes of an error reply
+            except Exception as error:  # each client has its own exception types
                 got = str(error)
             if not (got == expected or (family == "errors" and expected in got)):
                 found[family] = f"{' '.join(commands[0])}: {got!r} instead of {expected!r}"
@@ -205,7 +209,7 @@ def words_of(text: str) -> Words:
 
 
 def ask_all(cluster: Cluster, directory: Path) -> dict[str, dict[str, str]]:
-    """`{client: {family: what differs}}`, of those clients that this machine has."""
+    """Return `{client: {family: mismatch}}` for all clients that are available on this machine."""
     host, port = cluster.addresses[0]
     modules = installed_ioredis(directory)
     admin = connect([(host, port)])
@@ -232,9 +236,9 @@ def main() -> int:
         found = ask_all(cluster, Path(parent))
     table = Table("", *found)
     for family in FAMILIES:
-        table.add_row(family, *("differs" if said[family] else "ok" for said in found.values()))
+        table.add_row(family, *("differs" if response[family] else "ok" for response in found.values()))
     Console().print(table)
-    differing = [f"{name}: {text}" for name, said in found.items() for text in said.values() if text]
+    differing = [f"{name}: {text}" for name, response in found.items() for text in response.values() if text]
     print("\n".join(differing))
     return 1 if differing else 0
 

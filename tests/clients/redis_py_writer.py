@@ -1,4 +1,4 @@
-"""A stock redis-py cluster client that appends and reads until it is told to stop; see writing.py."""
+"""A stock redis-py cluster client that appends and reads until its stdin closes; see writing.py."""
 
 import sys
 import threading
@@ -36,9 +36,9 @@ def main() -> None:
     client = _make_cluster(
         startup_nodes=[_make_node(host, port) for host, port in addresses],
         decode_responses=True,
-        retry=Retry(NoBackoff(), 0),  # a write that was perhaps executed is not sent again
+        retry=Retry(NoBackoff(), 0),  # never resend a write that may have been executed
         socket_timeout=timeout_ms / 1000,
-        require_full_coverage=False,  # the other shards go on while one has no primary
+        require_full_coverage=False,  # keep using the other shards while one has no primary
     )
     stop = threading.Event()
     threads = [threading.Thread(target=work, args=(client, key, log, pause_ms / 1000, stop)) for key in keys]

@@ -1,17 +1,15 @@
-"""Stock clients of other people live through two failovers in a row, and find the primary at new addresses.
+"""Third-party clients survive two failovers in a row, and find the primary at new addresses.
 
-Each client writes and reads without pause, in one process and with one client object, while the zone of the
-primary is killed, comes back, and then the zone of the new primary is killed and comes back. It is told the
-addresses of one zone only, and that one dies first: from then on it lives on what the cluster has told it.
-Where the system has more than one loopback address (Linux), every zone has an address of its own, so each
-failover moves the primary to another host.
+Each client writes and reads continuously, in one process and with one client object. The primary's zone is
+killed and restarted, and then so is the new primary's zone. The client is given the addresses of one zone
+only, and that zone dies first, so it must rely on the nodes that it has discovered. If the system has several
+loopback addresses (Linux), every zone has its own, so each failover moves the primary to another host.
 
-The client carries on if, with no primary anywhere it knew at first, writes to every shard are acknowledged
-again, after each failover. At the end everything that it saw acknowledged must stand where its reply said.
-`writing.py` says what a writer does.
+A client passes if writes to every shard are acknowledged again after each failover, and if every acknowledged
+value is finally at the list position that its reply gave. `writing.py` describes the writers.
 
-Then the nodes of a whole shard are replaced, the primary's first, by others at new addresses
-(`azimuth node replace`).
+Then all nodes of one shard, starting with the primary, are replaced by nodes at new addresses (`azimuth node
+replace`).
 """
 
 import json
@@ -34,8 +32,8 @@ from tests.clients.watching import (
     complaints,
     ioredis_writer,
     key_in,
+    print_summary,
     python_writer,
-    tell,
 )
 from tests.clients.writing import Log
 
@@ -53,7 +51,8 @@ def cluster() -> Iterator[AzimuthCluster]:
 
 
 def live_through_two_failovers(cluster: AzimuthCluster, command: Sequence[str], directory: Path) -> Seen:
-    """Returns what the client saw. AssertionError if it got stuck or something acknowledged is gone."""
+    """Run a writer through two failovers and return its log. Raises AssertionError if it gets stuck or an
+    acknowledged write is lost."""
     cluster.flush()
     cluster.wait_healthy()
     keys = [key_in(cluster, shard) for shard in cluster.shards]
@@ -80,8 +79,8 @@ def live_through_two_failovers(cluster: AzimuthCluster, command: Sequence[str], 
 
 
 def live_through_new_addresses(cluster: AzimuthCluster, command: Sequence[str], directory: Path) -> Seen:
-    """The primary's node is replaced by one at another address, and so is its successor, until no node of
-    that shard is where the client has ever seen one."""
+    """Run a writer while every node of one shard, primary first, is replaced by a node at a new address.
+    Return the writer's log."""
     cluster.flush()
     cluster.wait_healthy()
     keys = [key_in(cluster, shard) for shard in cluster.shards]
@@ -92,7 +91,7 @@ def live_through_new_addresses(cluster: AzimuthCluster, command: Sequence[str], 
         writer.wait_for_more("before anything happens")
         left = [str(node) for node in Launcher(cluster.directory).node_ids() if node.startswith(shard)]
         for number in range(REPLICAS + 1):
-            primary = cluster.primary(shard)  # a new one, if it is the successor
+            primary = cluster.primary(shard)  # may be one of the new nodes
             goes = primary if primary in left else left[0]
             left.remove(goes)
             cluster.replace_node(goes)
@@ -107,36 +106,36 @@ def live_through_new_addresses(cluster: AzimuthCluster, command: Sequence[str], 
 
 
 @pytest.mark.e2e
-def test_redis_py_carries_on(cluster: AzimuthCluster, tmp_path: Path) -> None:
+def test_redis_py_survives_failovers_and_new_addresses(cluster: AzimuthCluster, tmp_path: Path) -> None:
     command = python_writer("redis_py_writer")
-    tell("redis-py", live_through_two_failovers(cluster, command, tmp_path))
-    tell("redis-py, moved", live_through_new_addresses(cluster, command, moved(tmp_path)))
+    print_summary("redis-py", live_through_two_failovers(cluster, command, tmp_path))
+    print_summary("redis-py, moved", live_through_new_addresses(cluster, command, moved(tmp_path)))
 
 
 @pytest.mark.e2e
 @pytest.mark.skipif(
     find_spec("glide") is None, reason="needs valkey-glide: pip install 'valkey-glide>=2.5,<3'"
 )
-def test_valkey_glide_carries_on(cluster: AzimuthCluster, tmp_path: Path) -> None:
+def test_valkey_glide_survives_failovers_and_new_addresses(cluster: AzimuthCluster, tmp_path: Path) -> None:
     command = python_writer("glide_writer")
-    tell("valkey-glide", live_through_two_failovers(cluster, command, tmp_path))
-    tell("valkey-glide, moved", live_through_new_addresses(cluster, command, moved(tmp_path)))
+    print_summary("valkey-glide", live_through_two_failovers(cluster, command, tmp_path))
+    print_summary("valkey-glide, moved", live_through_new_addresses(cluster, command, moved(tmp_path)))
 
 
 @pytest.mark.e2e
-def test_ioredis_carries_on(cluster: AzimuthCluster, tmp_path: Path) -> None:
+def test_ioredis_survives_failovers_and_new_addresses(cluster: AzimuthCluster, tmp_path: Path) -> None:
     command = ioredis_writer(tmp_path)
-    tell("ioredis", live_through_two_failovers(cluster, command, tmp_path))
-    tell("ioredis, moved", live_through_new_addresses(cluster, command, moved(tmp_path)))
+    print_summary("ioredis", live_through_two_failovers(cluster, command, tmp_path))
+    print_summary("ioredis, moved", live_through_new_addresses(cluster, command, moved(tmp_path)))
 
 
 def moved(directory: Path) -> Path:
-    """For the log of the second story."""
+    """Create and return the directory for the log of the node replacement phase."""
     (directory / "moved").mkdir()
     return directory / "moved"
 
 
-# -- the judge is judged -----------------------------------------------------------------------------------
+# -- tests of the checker ----------------------------------------------------------------------------------
 
 
 def seen_of(tmp_path: Path, *lines: list[object]) -> Seen:
@@ -164,12 +163,14 @@ GOOD: tuple[list[object], ...] = (
         ([], "a was acknowledged"),
     ],
 )
-def test_the_judge_finds_what_is_wrong(tmp_path: Path, values: list[str], complaint: str | None) -> None:
+def test_checker_finds_lost_duplicated_and_unknown_values(
+    tmp_path: Path, values: list[str], complaint: str | None
+) -> None:
     found = complaints(seen_of(tmp_path, *GOOD), {"k": values})
     assert found == [] if complaint is None else any(complaint in words for words in found)
 
 
-def test_a_client_that_does_not_read_what_it_wrote_is_found(tmp_path: Path) -> None:
+def test_checker_finds_a_read_that_contradicts_the_clients_write(tmp_path: Path) -> None:
     assert seen_of(tmp_path, *GOOD).misread == []
     assert seen_of(tmp_path, *GOOD, ["read", "k", 3, "b"]).misread == ["k: read 'b' at 3"]
     assert seen_of(tmp_path, *GOOD, ["read", "k", 3, None]).misread != []
@@ -183,7 +184,7 @@ def test_the_lock_file_names_no_registry() -> None:
     assert "registry" not in text and "file:" not in text
 
 
-def test_python_writers_and_the_log_agree(tmp_path: Path) -> None:
+def test_log_written_by_python_writers_can_be_parsed(tmp_path: Path) -> None:
     path = tmp_path / "log"
     with open(path, "w", encoding="utf-8") as file:
         log = Log(file)

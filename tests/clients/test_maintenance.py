@@ -1,10 +1,10 @@
-"""Stock clients work without a restart while an operator does everything that is planned: replicas come and
-go, primaries move, zones are emptied and come back, every node is upgraded.
+"""Stock clients keep working, without a restart, through all planned operations: adding and removing
+replicas, failovers, draining and undraining zones, and an upgrade of every node.
 
-The clients work side by side, each with one client object, several keys a shard, and so several commands at a
-time on one connection. First no fault happens: then no client may get an error. Then a zone is killed in the
-middle of each kind of step, and the operator gives the same command again until it is done: then writes may
-be in doubt. Whatever was acknowledged must stand where its reply said, in both.
+The clients run concurrently. Each has one client object and several keys per shard, so several commands share
+a connection. Without faults, no client may get an error. In the second test a zone is killed during each kind
+of operation, and the command is repeated until it succeeds; writes may then be in doubt. In both tests, every
+acknowledged value must be at the list position that its reply gave.
 """
 
 import subprocess
@@ -18,15 +18,15 @@ import pytest
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import kill_families
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
-from tests.clients.watching import Writer, check, ioredis_writer, key_in, python_writer, tell
+from tests.clients.watching import Writer, check, ioredis_writer, key_in, print_summary, python_writer
 from tests.e2e.working import azimuth, said
 from tests.support.programs import AZIMUTH
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
-KEYS = 2  # of each client in each shard
-PAUSE_MS = 30  # so that there is time for the operator's commands, too
+KEYS = 2  # per client and shard
+PAUSE_MS = 30  # leaves CPU time for the operator's commands
 Words = tuple[str, ...]
 REPLICAS = ("add", "add", "remove", "remove", "remove", "add")
 ZONES = tuple((what, az) for az in ("az-a", "az-b", "az-c") for what in ("drain", "undrain"))
@@ -55,7 +55,7 @@ def cluster() -> Iterator[AzimuthCluster]:
 
 @pytest.fixture
 def writers(cluster: AzimuthCluster, tmp_path: Path) -> Iterator[dict[str, Writer]]:
-    """All clients of this machine, at work."""
+    """A running writer for each client library that is available on this machine."""
     commands = {"redis-py": python_writer("redis_py_writer"), "ioredis": ioredis_writer(tmp_path)}
     if find_spec("glide") is not None:
         commands["valkey-glide"] = python_writer("glide_writer")
@@ -81,25 +81,28 @@ def go_on(writers: dict[str, Writer], when: str) -> None:
 
 
 def judge(cluster: AzimuthCluster, writers: dict[str, Writer]) -> dict[str, dict[str, str]]:
-    """What failed, by client; nothing that was acknowledged has."""
+    """Stop the writers, check that no acknowledged write is lost, and return each client's failed
+    operations."""
     failed = {}
     for name, writer in writers.items():
         writer.stop()
         seen = writer.seen()
-        tell(name, seen)
+        print_summary(name, seen)
         check(cluster, seen)
         failed[name] = {value: error for errors in seen.failed.values() for value, error in errors.items()}
     return failed
 
 
-def test_planned_work_costs_no_client_an_error(cluster: AzimuthCluster, writers: dict[str, Writer]) -> None:
+def test_planned_operations_cause_no_client_errors(
+    cluster: AzimuthCluster, writers: dict[str, Writer]
+) -> None:
     for words in PLANNED:
         said(azimuth(cluster, *words))
         go_on(writers, f"after `{' '.join(words)}`")
     assert judge(cluster, writers) == {name: {} for name in writers}
 
 
-def test_a_zone_that_dies_in_the_middle_costs_no_acknowledged_write(
+def test_zone_loss_during_planned_operations_loses_no_acknowledged_write(
     cluster: AzimuthCluster, writers: dict[str, Writer]
 ) -> None:
     for words in ONE_OF_EACH:
@@ -109,7 +112,8 @@ def test_a_zone_that_dies_in_the_middle_costs_no_acknowledged_write(
 
 
 def lose_a_zone_during(cluster: AzimuthCluster, words: Words) -> None:
-    """That of a primary. It comes back, and the command is given again until it is done."""
+    """Start the command `words`, kill a primary's zone while it runs, restart the zone, and repeat the
+    command until it succeeds."""
     primary = said(azimuth(cluster, "status"))["shards"][0]["primary"]
     before = happened(cluster)
     argv = [*AZIMUTH, *words, "--dir", str(cluster.directory)]
@@ -124,6 +128,6 @@ def lose_a_zone_during(cluster: AzimuthCluster, words: Words) -> None:
 
 
 def happened(cluster: AzimuthCluster) -> int:
-    """How much the nodes have told, besides that they are short of processor time."""
+    """Return the number of lines in all node logs, not counting `tick_late` warnings."""
     logs = [path.read_text() for path in cluster.directory.glob("nodes/*/node.log")]
     return sum("tick_late" not in line for log in logs for line in log.splitlines())

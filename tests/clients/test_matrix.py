@@ -1,4 +1,4 @@
-"""Every family of commands through every stock client that this machine has."""
+"""Runs every family of commands through every stock client that is available on this machine."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from tests.support.running_cluster import Cluster
 pytestmark = pytest.mark.e2e
 
 
-def test_every_client_gets_what_redis_documents(tmp_path: Path) -> None:
+def test_every_client_gets_the_documented_replies(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", shards=3, replicas=1) as cluster:
         found = ask_all(cluster, tmp_path)
     assert found.keys() >= {"redis-py", "valkey-glide"}

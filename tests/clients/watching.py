@@ -1,5 +1,5 @@
-"""A client program at work, and whether everything that it saw acknowledged is there; writing.py says what it
-logs."""
+"""Runs a writer program and checks that all its acknowledged writes are present. writing.py describes its
+log."""
 
 import json
 import subprocess
@@ -19,17 +19,17 @@ from tests.support.waiting import wait_until
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 200.0 * slowness()
 TIMEOUT_MS = round(5_000 * slowness())
-ENOUGH = 20  # acknowledged writes to a shard that show it is being served
+ENOUGH = 20  # number of acknowledged writes that show that a shard is being served
 
 
 @dataclass(slots=True)
 class Seen:
-    """What a writer has logged so far."""
+    """The parsed contents of a writer's log."""
 
-    pushed: dict[str, dict[str, int]] = field(default_factory=dict)  # key: value: place
-    failed: dict[str, dict[str, str]] = field(default_factory=dict)  # key: value: error
+    pushed: dict[str, dict[str, int]] = field(default_factory=dict)  # key -> value -> list position
+    failed: dict[str, dict[str, str]] = field(default_factory=dict)  # key -> value -> error
     misread: list[str] = field(default_factory=list)  # a read that contradicts the client's own write
-    gaps_ms: dict[str, list[int]] = field(default_factory=dict)  # key: pauses between acknowledged writes
+    gaps_ms: dict[str, list[int]] = field(default_factory=dict)  # key -> pauses between acknowledged writes
 
     @classmethod
     def of(cls, log: Path, keys: Sequence[str]) -> "Seen":
@@ -37,7 +37,7 @@ class Seen:
         last: dict[str, float] = {}
         for line in log.read_text(encoding="utf-8").splitlines(keepends=True) if log.exists() else []:
             if not line.endswith("\n"):
-                break  # being written
+                break  # the last line is still being written
             match json.loads(line):
                 case ["pushed", key, value, place, at]:
                     seen.pushed[key][value] = place
@@ -48,7 +48,7 @@ class Seen:
                     if seen.pushed[key].get(value) != place:
                         seen.misread.append(f"{key}: read {value!r} at {place}")
                 case ["failed", key, value, error, _]:
-                    # Its push may have been acknowledged, and the read after it failed.
+                    # The push may have been acknowledged, if only the read after it failed.
                     seen.failed[key][value] = error
                 case other:
                     raise AssertionError(other)
@@ -59,7 +59,7 @@ class Seen:
 
 
 class Writer:
-    """A client program at work."""
+    """A running writer process and its log."""
 
     def __init__(
         self,
@@ -73,15 +73,17 @@ class Writer:
         self.log = log
         argv = [*command, "--addresses", json.dumps(list(addresses)), "--keys", json.dumps(self.keys)]
         argv += ["--log", str(log), "--timeout-ms", str(TIMEOUT_MS), "--pause-ms", str(pause_ms)]
-        self._said = log.with_suffix(".said")
-        with open(self._said, "wb") as said:
-            self._process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=said, stderr=said, cwd=ROOT)
+        self._output_path = log.with_suffix(".said")
+        with open(self._output_path, "wb") as output:
+            self._process = subprocess.Popen(
+                argv, stdin=subprocess.PIPE, stdout=output, stderr=output, cwd=ROOT
+            )
 
     def seen(self) -> Seen:
         return Seen.of(self.log, self.keys)
 
     def wait_for_more(self, what: str) -> None:
-        """Until every key has got ENOUGH more acknowledged writes."""
+        """Wait until every key has had ENOUGH more acknowledged writes."""
         before = self.seen().counts()
 
         def enough() -> bool:
@@ -96,13 +98,13 @@ class Writer:
             raise AssertionError(f"{error}; last errors: {failed}") from None
 
     def stop(self) -> None:
-        """Let it end by itself."""
+        """Close the writer's stdin, and assert that it exits with code 0."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         assert self._process.wait(DEADLINE_S) == 0, self.words()
 
     def words(self) -> str:
-        return self._said.read_text(errors="replace") or "the client program has ended without a word"
+        return self._output_path.read_text(errors="replace") or "the client program has ended without a word"
 
     def close(self) -> None:
         if self._process.poll() is None:
@@ -122,7 +124,7 @@ def check(cluster: AzimuthCluster, seen: Seen) -> None:
 
 
 def complaints(seen: Seen, found: dict[str, list[str]]) -> list[str]:
-    """What is wrong with the lists as they are at the end."""
+    """Return a message for each lost, duplicated or unknown value in the final lists `found`."""
     words = []
     for key, pushed in seen.pushed.items():
         values = found[key]
@@ -136,8 +138,9 @@ def complaints(seen: Seen, found: dict[str, list[str]]) -> list[str]:
     return words
 
 
-def tell(name: str, seen: Seen) -> None:
-    """For a developer who runs with -s: how long this client was without an acknowledged write."""
+def print_summary(name: str, seen: Seen) -> None:
+    """Print a client's acknowledged writes, longest gaps and errors, for developers who run pytest with
+    -s."""
     gaps = {key: sorted(gaps)[-2:] for key, gaps in seen.gaps_ms.items()}
     counts = seen.counts()
     errors = sorted({error[:100] for errors in seen.failed.values() for error in errors.values()})
@@ -145,7 +148,8 @@ def tell(name: str, seen: Seen) -> None:
 
 
 def ioredis_writer(directory: Path) -> list[str]:
-    """Its command, in a copy with what its lock file names."""
+    """Install the ioredis writer in `directory` and return its command line. Skip the test without node and
+    npm."""
     modules = matrix.installed_ioredis(directory)
     if modules is None:
         pytest.skip("needs node and npm (Debian: apt-get install nodejs npm)")

@@ -1,15 +1,15 @@
-"""What the writers have in common, whatever their client and language.
+"""The command line and log format that all writer programs share, whatever their client and language.
 
-A writer is started with `--addresses JSON --keys JSON --log FILE --timeout-ms N --pause-ms N`, makes one
-client object from the addresses ([[host, port]]), and works until its standard input closes. On each key, one
-step after the other and all keys at once: RPUSH a new value, then read it back at the place that the reply
-named. Every step is one line of JSON in the log:
+A writer is started with `--addresses JSON --keys JSON --log FILE --timeout-ms N --pause-ms N`, creates one
+client object from the addresses ([[host, port]]), and works until its standard input closes. On all keys
+concurrently, it repeatedly RPUSHes a new value and reads it back at the position that the reply gave. Every
+step is one line of JSON in the log:
 
-    ["pushed", key, value, place, time]     acknowledged: the value stands at this place, counted from 1
-    ["read", key, place, value, time]       what the same client read there afterwards; null if nothing
-    ["failed", key, value, error, time]     refused or in doubt: perhaps it stands there, at most once
+    ["pushed", key, value, place, time]     acknowledged: the value is at this position, counted from 1
+    ["read", key, place, value, time]       the value that the same client then read there; null if none
+    ["failed", key, value, error, time]     refused or in doubt: the value may be in the list, at most once
 
-The value names what was pushed, so the list at the end is its own witness. Time is seconds since 1970.
+Values are unique, so the final list shows which pushes took effect. Time is in seconds since the Unix epoch.
 """
 
 import argparse
@@ -23,7 +23,7 @@ from typing import NamedTuple, TextIO
 
 
 class Log:
-    """For several threads."""
+    """A thread-safe writer of the JSON log."""
 
     def __init__(self, file: TextIO) -> None:
         self._file = file
@@ -49,7 +49,7 @@ class Given(NamedTuple):
     addresses: list[tuple[str, int]]
     keys: list[str]
     log: Log
-    timeout_ms: int  # of a command
+    timeout_ms: int  # per command
     pause_ms: int  # between two steps on a key
 
 
@@ -69,5 +69,5 @@ def parse_arguments(argv: Sequence[str]) -> Given:
 
 
 def stopped() -> None:
-    """Returns when standard input closes."""
+    """Block until standard input closes."""
     sys.stdin.read()

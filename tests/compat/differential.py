@@ -1,12 +1,11 @@
-"""Says the same to a stock Valkey and to a node, and compares what they answer.
+"""Sends the same input to a stock Valkey and to a node, and compares their replies.
 
     python -m tests.compat.differential --minutes 5 --seed 1
 
-A conversation is what one client sends in some pieces, whole commands or broken streams, until it closes its
-side. Both then hold the same data and must have answered the same bytes, but for single replies of which one
-of EXCEPTIONS says why. Both are emptied before each. What differs is tried again before it counts, since time
-passes. Prints how many conversations there were, and the first difference with what repeats it; exit code 1
-then.
+A conversation is the input of one client, whole commands or a malformed stream, sent in several pieces before
+the client closes its side. Both servers are flushed first and must reply with the same bytes, except for
+single replies that match EXCEPTIONS. A difference is retried before it counts, because replies may depend on
+time. Prints the number of conversations and the first difference with its input, and then exits with 1.
 """
 
 import argparse
@@ -51,8 +50,8 @@ CLUSTER NOSUCH|CLUSTER COUNTKEYSINSLOT 99999|DUMP K|RESTORE K 0 x|GETEX K PERSIS
 """
 
 
-# Why they may differ, and what the node says then.
-CLOSES: Final = "more arguments than we take"  # and then the connection is over
+# Allowed differences: the reason, and a pattern for the node's reply.
+CLOSES: Final = "more arguments than we take"  # the node then closes the connection
 EXCEPTIONS: Final = {
     "it says the way out": rb"-ERR DB index is out of range: ",
     "a command that is refused here, see docs/commands.md": rb"-ERR '[^']*' is refused: ",
@@ -61,16 +60,16 @@ EXCEPTIONS: Final = {
     CLOSES: rb"-ERR Protocol error: invalid multibulk length",
 }
 BLOCKING: Final = re.compile(rb"BLPOP|BZPOP", re.I)
-# An idle engine notices a timeout up to 0.1 s late. A client that closes before then hears nothing more.
+# An idle engine notices a timeout up to 0.1 s late. A client that closes earlier gets no further replies.
 BLOCKED_S: Final = 0.25
-# What HELLO says of one instance: the client's number, and Valkey's module for Lua, to which we owe nothing.
+# The instance-specific parts of HELLO's reply: the client id, and Valkey's Lua module, which need not match.
 _HELLO: Final = re.compile(
     rb"(\$2\r\nid\r\n:)\d+(.*?\$7\r\nmodules\r\n)\*[01]\r\n(?:[%*]\d\r\n\$4\r\nname\r\n.*?\*0\r\n)?", re.S
 )
 
 
 def a_conversation(rng: random.Random) -> list[bytes]:
-    if rng.random() < BROKEN_PART:  # without a byte that Valkey 9.1 loses in inline commands
+    if rng.random() < BROKEN_PART:  # avoid a byte that Valkey 9.1 drops from inline commands
         return [piece.replace(b"\xff", b"\xfe") for piece in an_input(rng)]
     words = {**WORDS, "K": KEYS}
     templates = [one for line in (TEMPLATES + MORE_TEMPLATES).split("\n") for one in line.split("|") if one]
@@ -86,7 +85,7 @@ def a_conversation(rng: random.Random) -> list[bytes]:
 
 
 def answers(connection: socket.socket, pieces: Sequence[bytes]) -> bytes:
-    """Everything until the other side closes."""
+    """Send `pieces`, close the sending side, and return all bytes received until the server closes."""
     connection.settimeout(TIMEOUT_S)
     found = []
     try:
@@ -95,7 +94,7 @@ def answers(connection: socket.socket, pieces: Sequence[bytes]) -> bytes:
         time.sleep(BLOCKED_S * len(BLOCKING.findall(b"".join(pieces))))
         connection.shutdown(socket.SHUT_WR)
     except OSError:
-        pass  # it has closed already, and said why
+        pass  # the server has already sent an error and closed
     try:
         while data := connection.recv(1 << 16):
             found.append(data)
@@ -106,18 +105,19 @@ def answers(connection: socket.socket, pieces: Sequence[bytes]) -> bytes:
     return b"".join(found)
 
 
-def replies_in(said: bytes) -> list[bytes]:
-    """Without what time and chance do to them."""
+def replies_in(received: bytes) -> list[bytes]:
+    """Split received bytes into replies, normalizing times, client ids and the order of elements."""
     splitter = ReplySplitter()
     try:
-        replies = splitter.feed(_HELLO.sub(rb"\1N\2*0\r\n", without_times(said)))
+        replies = splitter.feed(_HELLO.sub(rb"\1N\2*0\r\n", without_times(received)))
     except Exception:
-        return [said]
+        return [received]
     return [b"\r\n".join(sorted(reply.split(b"\r\n"))) if reply[:1] in b"*~%" else reply for reply in replies]
 
 
 def verdict(theirs: Sequence[bytes], ours: Sequence[bytes]) -> str:
-    """ "equal", why single replies may differ, or "" if one may not."""
+    """Return "equal" if the replies match, the reason from EXCEPTIONS if they differ as allowed, and ""
+    otherwise."""
     found = "equal"
     for place in range(max(len(theirs), len(ours))):
         here = ours[place] if place < len(ours) else None
@@ -151,7 +151,8 @@ class Pair:
             return answers(stock._socket, pieces), answers(ours, pieces)
 
     def judge(self, pieces: Sequence[bytes]) -> str:
-        """ "equal", why they may differ, or "" and then they differ for good."""
+        """Run a conversation on both servers and return its `verdict`. Return "" only if all TRIES attempts
+        differ."""
         for _ in range(TRIES):
             theirs, ours = self.ask(pieces)
             if found := verdict(replies_in(theirs), replies_in(ours)):

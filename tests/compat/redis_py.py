@@ -1,12 +1,11 @@
-"""redis-py's own published tests, against a real cluster.
+"""Runs redis-py's own published tests against a real cluster.
 
     make compat
     python -m tests.compat.redis_py --keep out/ --json
 
-The source distribution of the redis-py that is installed brings its tests. They are downloaded, given an
-environment of their own and run with redis-py's `RedisCluster`, as its authors run them against a cluster. A
-test that fails has `failed`, unless one of REASONS says why it cannot pass here: then it is not applicable,
-and counted under that reason. Exit code 1 if anything has failed.
+The tests come from the source distribution of the installed redis-py version. They are downloaded and run in
+their own virtual environment with `RedisCluster`, as redis-py's authors run them against a cluster. A failure
+that matches one of REASONS counts as not applicable, under that reason. Exits with 1 if any other test fails.
 """
 
 import argparse
@@ -29,7 +28,7 @@ from rich.table import Table
 from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 
-SHARDS, REPLICAS = 3, 1  # the cluster that the tests have in mind
+SHARDS, REPLICAS = 3, 1  # the topology that the tests expect
 FILES: Final = (
     "commands",
     "cluster",
@@ -49,7 +48,8 @@ NEEDS: Final = (
 )  # fmt: skip
 TIMEOUT_S: Final = 3600
 
-# What a failure says, or the test's name, and why it is no failure of ours. The first that fits counts.
+# Patterns for a failure message or test name, each with the reason why the test does not apply. The first
+# match wins.
 REASONS: Final[tuple[tuple[str, str], ...]] = (
     (r"'acl\|.*' is refused", "refused as with MemoryDB: users belong to the cluster"),
     (r"is refused: the node configures its engine", "refused as with MemoryDB: CONFIG, MODULE, DEBUG"),
@@ -68,7 +68,8 @@ REASONS: Final[tuple[tuple[str, str], ...]] = (
 
 
 def prepare(directory: Path) -> tuple[Path, Path]:
-    """The tests, and the interpreter that has what they need."""
+    """Download redis-py's source and create a virtual environment for its tests. Return the source directory
+    and the interpreter."""
     wanted = f"redis=={version('redis')}"
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", ":all:"]
     subprocess.run([*command, "--dest", str(directory), wanted], check=True, stderr=subprocess.DEVNULL)
@@ -84,7 +85,7 @@ def prepare(directory: Path) -> tuple[Path, Path]:
 
 
 def run_tests(source: Path, python: Path, port: int) -> list[dict[str, str]]:
-    """`{name, result, said}` of every test; `why` if redis-py skipped it."""
+    """Run redis-py's tests and return `{name, result, said}` for each, plus `why` if redis-py skipped it."""
     there = [name for name in (f"tests/test_{name}.py" for name in FILES) if (source / name).exists()]
     report = source / "report.xml"
     command = [
@@ -96,12 +97,12 @@ def run_tests(source: Path, python: Path, port: int) -> list[dict[str, str]]:
     found: dict[str, dict[str, str]] = {}
     for case in ElementTree.parse(report).iter("testcase"):
         name = f"{case.get('classname', '').rpartition('.')[2]}.{case.get('name')}"
-        trouble = [part for part in case if part.tag in ("failure", "error")]
-        if trouble:
+        problems = [part for part in case if part.tag in ("failure", "error")]
+        if problems:
             found[name] = {
                 "name": name,
                 "result": "failed",
-                "said": f"{trouble[0].get('message')}\n{trouble[0].text}",
+                "said": f"{problems[0].get('message')}\n{problems[0].text}",
             }
         elif (skipped := case.find("skipped")) is None:
             found.setdefault(name, {"name": name, "result": "passed", "said": ""})
@@ -114,7 +115,7 @@ def run_tests(source: Path, python: Path, port: int) -> list[dict[str, str]]:
 
 
 def judge(results: Sequence[dict[str, str]]) -> None:
-    """Failures for which there is a reason become `not applicable`, with the reason in `why`."""
+    """Mark the failures that match REASONS as `not applicable`, with the reason in `why`."""
     for each in results:
         if each["result"] == "failed":
             short = each["name"].partition(".")[2]
@@ -149,22 +150,22 @@ def main() -> int:
     if options.keep:
         options.keep.mkdir(parents=True, exist_ok=True)
         (options.keep / "redis-py.json").write_text(json.dumps(results, indent=1), encoding="utf-8")
-    told = summary(results)
+    totals = summary(results)
     if options.json:
-        print(json.dumps(told))
+        print(json.dumps(totals))
     else:
-        show(told)
-    return 1 if told["failed"] else 0
+        show(totals)
+    return 1 if totals["failed"] else 0
 
 
-def show(told: dict[str, Any]) -> None:
-    table = Table(title=f"{told['client']}, its own tests", show_header=False)
-    table.add_row("passed", str(told["passed"]))
-    table.add_row("failed", str(len(told["failed"])))
-    for why, count in told["not_applicable"].items():
+def show(totals: dict[str, Any]) -> None:
+    table = Table(title=f"{totals['client']}, its own tests", show_header=False)
+    table.add_row("passed", str(totals["passed"]))
+    table.add_row("failed", str(len(totals["failed"])))
+    for why, count in totals["not_applicable"].items():
         table.add_row(f"not applicable: {why}", str(count))
     Console().print(table)
-    for name in told["failed"]:
+    for name in totals["failed"]:
         print(f"failed: {name}")
 
 

@@ -1,10 +1,10 @@
-"""Valkey's own tests, unchanged, against a real cluster of one shard.
+"""Runs Valkey's own tests, unchanged, against a real cluster of one shard.
 
     python -m tests.compat.valkey_suite ~/valkey --keep out/
     python -m tests.compat.valkey_suite ~/valkey --keep out/ --stock unit/pause
 
-It needs `tclsh`, and Valkey's source in the version of the engine; nothing of it is built. Each file gets a
-server of its own, since a test that fails leaves its settings behind. Prints what has failed, and the counts.
+This needs `tclsh` and Valkey's source in the engine's version; the source is not built. Each file gets a new
+server, because a failed test leaves its settings behind. Prints the failures and the counts.
 """
 
 import argparse
@@ -23,7 +23,8 @@ from tests.support.running_cluster import RunningCluster
 from tests.support.stock_engine import stock_engine, valkey_binary
 from tests.support.waiting import wait_until
 
-TAGS: Final = "-needs:debug -needs:repl -needs:save -needs:pfdebug -ipv6"  # what no managed service allows
+# Features that no managed service allows
+TAGS: Final = "-needs:debug -needs:repl -needs:save -needs:pfdebug -ipv6"
 _VERDICT: Final = re.compile(r"^\[(ok|err|exception|TIMEOUT)\]: (.*)", re.M)
 _SUMMARY: Final = "The End"
 
@@ -50,7 +51,7 @@ def a_stock_valkey() -> Iterator[int]:
 
 
 def run(source: Path, unit: str, port: int, more: list[str], log: Path) -> list[tuple[str, str]]:
-    """Verdicts, and the names of their tests."""
+    """Run one of Valkey's test files against `port`, and return (verdict, test name) for each test."""
     argv = [
         "tclsh", "tests/test_helper.tcl", "--host", "127.0.0.1", "--port", str(port), "--cluster-mode",
         "--singledb", "--durable", "--tags", TAGS, "--single", unit, *more,
@@ -63,8 +64,8 @@ def run(source: Path, unit: str, port: int, more: list[str], log: Path) -> list[
     finally:
         with suppress(ProcessLookupError):
             os.killpg(tests.pid, signal.SIGKILL)
-    said, ended, _ = log.read_text(encoding="utf-8", errors="replace").partition(_SUMMARY)
-    return _VERDICT.findall(said) + ([] if ended else [("broken off", f"see {log}")])
+    output, ended, _ = log.read_text(encoding="utf-8", errors="replace").partition(_SUMMARY)
+    return _VERDICT.findall(output) + ([] if ended else [("broken off", f"see {log}")])
 
 
 def main() -> None:

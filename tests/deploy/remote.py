@@ -1,7 +1,7 @@
-"""`ssh`, `scp` and `systemctl` for hosts that are network namespaces: remote.py DIRECTORY TOOL WORD...
+"""Fake `ssh`, `scp` and `systemctl` for hosts that are network namespaces: remote.py DIRECTORY TOOL WORD...
 
-DIRECTORY/HOST holds what that host calls /etc/azimuth and /var/lib/azimuth. All runs as the test's user,
-so `useradd` and `chown` do nothing.
+DIRECTORY/HOST holds that host's /etc/azimuth and /var/lib/azimuth. Everything runs as the test's user, so
+`useradd` and `chown` do nothing.
 """
 
 import json

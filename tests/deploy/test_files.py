@@ -20,32 +20,32 @@ def check(*argv: str | Path) -> str:
     return done.stdout
 
 
-def test_the_image_is_made_as_its_linter_advises() -> None:
+def test_containerfile_passes_hadolint() -> None:
     assert check(TOOLS / "hadolint", DEPLOY / "container" / "Containerfile") == ""
 
 
-def test_the_compose_file_follows_its_specification() -> None:
+def test_compose_file_matches_its_schema() -> None:
     path = DEPLOY / "compose" / "compose.yaml"
     check(TOOLS / "check-jsonschema", "--builtin-schema", "vendor.compose-spec", path)
 
 
 @pytest.mark.skipif(shutil.which("kubectl") is None, reason="no kubectl here")
-def test_every_manifest_has_the_fields_that_kubernetes_knows(tmp_path: Path) -> None:
+def test_kubernetes_manifests_pass_strict_validation(tmp_path: Path) -> None:
     directory = Path(shutil.copytree(DEPLOY / "kubernetes", tmp_path / "kubernetes"))
     places = [f"az-{zone}=azimuth-{n}.azimuth.azimuth.svc.cluster.local" for n, zone in enumerate("abc")]
     planned = CliRunner().invoke(cli, ["node", "plan", *places])
     (directory / "cluster.toml").write_text(planned.stdout)
     made = directory / "made.yaml"
     made.write_text(check("kubectl", "kustomize", directory))
-    said = check(TOOLS / "kubernetes-validate", "--strict", made)
+    output = check(TOOLS / "kubernetes-validate", "--strict", made)
     for kind in ("configmap", "service", "statefulset", "poddisruptionbudget"):
-        assert f"{kind}/azimuth" in said
+        assert f"{kind}/azimuth" in output
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd here")
-def test_systemd_understands_the_unit(tmp_path: Path) -> None:
+def test_systemd_unit_passes_verification(tmp_path: Path) -> None:
     text = (DEPLOY / "systemd" / "azimuth.service").read_text()
     unit = tmp_path / "azimuth.service"
     unit.write_text(text.replace("/opt/azimuth/bin", str(TOOLS)))
-    said = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True)
-    assert (said.returncode, said.stderr) == (0, "")
+    output = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True)
+    assert (output.returncode, output.stderr) == (0, "")

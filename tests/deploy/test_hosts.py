@@ -1,4 +1,4 @@
-"""Three hosts, each a network namespace, that run what deploy/ says and nothing else."""
+"""Deploys a cluster on three hosts, each a network namespace, using only the files in deploy/."""
 
 import base64
 import json
@@ -36,7 +36,7 @@ PASSWORD = "a password of sixteen"
 
 
 class Hosts:
-    """The operator's shell, whose `ssh` and `scp` are those of remote.py."""
+    """Three simulated hosts and the operator's shell, whose `ssh` and `scp` come from remote.py."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -44,7 +44,8 @@ class Hosts:
         self.environment = {**os.environ, "PATH": f"{directory / 'bin'}:{os.environ['PATH']}"}
 
     def install(self, *options: str) -> None:
-        """As docs/operations.md says. Of restored data the first host's copy is forgotten."""
+        """Install a cluster as the operations manual describes. Restored data is deliberately not copied to
+        the first host."""
         self.network.create()
         places = [f"{az}={self.network.address(az)}" for az in AZS]
         words = [AZIMUTH, "node", "plan", *places, "--out", self.directory, *options, "--json"]
@@ -70,17 +71,18 @@ class Hosts:
         subprocess.run(line, shell=True, env=self.environment, check=True)
 
     def azimuth(self, *words: str) -> Any:
-        """What it prints with --json. Every line that it says to type is typed."""
-        argv, heard = [str(AZIMUTH), *words, "--dir", str(self.directory), "--json"], ""
+        """Run an `azimuth` command, execute each shell command that it prints for the operator, and return
+        its JSON output."""
+        argv, stderr_text = [str(AZIMUTH), *words, "--dir", str(self.directory), "--json"], ""
         pipe = subprocess.PIPE
         with subprocess.Popen(argv, env=self.environment, stdout=pipe, stderr=pipe, text=True) as command:
             assert command.stdout is not None and command.stderr is not None
             try:
                 for line in command.stderr:
-                    heard += line
+                    stderr_text += line
                     if line.startswith(("    ssh ", "    scp ")):
                         self.type(line)
-                assert command.wait() == 0, heard
+                assert command.wait() == 0, stderr_text
             finally:
                 command.kill()
             done = json.load(command.stdout)
@@ -95,7 +97,7 @@ class Hosts:
         return subprocess.run(argv, env=self.environment, capture_output=True).returncode == 0
 
     def pids(self) -> dict[str, int]:
-        """Of the units that run, by node."""
+        """Return the pid of each running systemd unit, keyed by node id."""
         return {
             it.stem.removeprefix("azimuth-"): int(it.read_text()) for it in self.directory.glob("*/*.pid")
         }
@@ -125,7 +127,7 @@ def hosts(bare_hosts: Hosts) -> Hosts:
 
 
 @pytest.mark.parametrize("shards", [1, 2], ids=["other shards, encrypted", "the same shards"])
-def test_hosts_begin_with_a_snapshot(bare_hosts, tmp_path, shards) -> None:
+def test_hosts_can_be_installed_from_a_snapshot(bare_hosts, tmp_path, shards) -> None:
     store, values = str(tmp_path / "store"), {f"key{n}": str(n) for n in range(200)}
     library = "#!lua name=l\nredis.register_function('f', function(k) return redis.call('GET', k[1]) end)"
     with TemporaryClusters() as temporary, closing(RunningCluster(temporary.launcher())) as old:
@@ -150,7 +152,7 @@ def test_hosts_begin_with_a_snapshot(bare_hosts, tmp_path, shards) -> None:
         assert {key: client.fcall("f", 1, key) for key in values} == values
 
 
-def test_the_image_runs_what_the_unit_runs() -> None:
+def test_container_and_systemd_unit_run_the_same_command() -> None:
     text = (DEPLOY / "container" / "Containerfile").read_text()
     command = next(line for line in text.splitlines() if line.startswith("CMD "))
     unit = (DEPLOY / "systemd" / "azimuth.service").read_text()
@@ -166,14 +168,16 @@ def test_three_hosts_serve_and_restart_one_by_one_without_an_error(hosts: Hosts)
                 assert not hosts.is_ready(node.az)
                 worker.go_on()
                 hosts.type(f"ssh root@{node.host} systemctl start azimuth-{node.id}")
-                wait_until(lambda: hosts.is_ready(node.az), "it is ready again")  # noqa: B023  # in this turn
+                # Called within this iteration
+                wait_until(lambda: hosts.is_ready(node.az), "it is ready again")  # noqa: B023
         worker.check(client)
     check_networks(hosts, AZS[0], **hosts.login())
 
 
 def test_hosts_get_replicas_an_upgrade_and_a_replacement_without_an_error(hosts: Hosts) -> None:
     def change(*words: str) -> int:
-        """How many nodes run afterwards."""
+        """Run an `azimuth` command, check that all hosts have the new configuration, and return the number of
+        nodes."""
         hosts.azimuth(*words)
         worker.go_on()
         described = load(hosts.directory / "cluster.toml")
@@ -199,7 +203,7 @@ def test_hosts_get_replicas_an_upgrade_and_a_replacement_without_an_error(hosts:
 
 
 def check_networks(hosts: Hosts, az: Az, **login: Any) -> None:
-    """A rule about networks holds at once, for open connections, too."""
+    """Check that a change to the allowed networks applies at once, also to open connections."""
 
     def ask(client: "redis.Redis") -> bool:
         try:

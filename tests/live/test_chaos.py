@@ -1,4 +1,4 @@
-"""Chaos draws scenarios that are right, repeatable, and as varied as they claim."""
+"""Tests that generated chaos scenarios are valid, repeatable and varied."""
 
 import pytest
 
@@ -7,18 +7,18 @@ from azimuth.cluster.live.harness.cluster import fault_tools_for
 from azimuth.cluster.sim.scenario.schema import ACTIONS
 
 
-def test_a_seed_draws_the_same_again_and_another_seed_something_else() -> None:
+def test_same_seed_gives_the_same_scenario_and_another_seed_differs() -> None:
     assert draw_chaos(7, 60_000) == draw_chaos(7, 60_000)
     assert draw_chaos(7, 60_000).steps != draw_chaos(8, 60_000).steps
 
 
-def test_every_kind_is_drawn() -> None:
+def test_every_kind_of_fault_is_generated() -> None:
     drawn = {step.action for seed in range(10) for step in draw_chaos(seed, 600_000).steps}
     assert drawn == set(KINDS)
 
 
 @pytest.mark.parametrize("netns", [False, True])
-def test_what_is_drawn_can_be_done_and_mends_itself(netns: bool) -> None:
+def test_generated_steps_are_valid_and_heal_before_the_end(netns: bool) -> None:
     for seed in range(20):
         scenario = draw_chaos(seed, 120_000, netns=netns)
         fault_tools_for(scenario, durability="journal", netns=netns)

@@ -1,4 +1,4 @@
-"""The examples in `examples/`: their programs work, and each notices when its promise is broken."""
+"""Tests that the programs in `examples/` work, and that each detects a violation of its guarantee."""
 
 import importlib
 import os
@@ -21,7 +21,7 @@ from tests.support.programs import AZIMUTH
 from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2] / "examples"
-# By whether the example needs a plain Redis.
+# Server options, keyed by whether the example needs a plain Redis.
 STOCK = {False: ["--cluster-enabled", "yes", "--cluster-announce-ip", "127.0.0.1"], True: []}
 DOWNLOADS = [pytest.mark.e2e, pytest.mark.skipif(not shutil.which("npm"), reason="needs node and npm")]
 EXAMPLES = [pytest.param(name, marks=DOWNLOADS if "PROGRAMS" in constants(name) else []) for name in names()]
@@ -29,11 +29,12 @@ EXAMPLES = [pytest.param(name, marks=DOWNLOADS if "PROGRAMS" in constants(name) 
 
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[bool, redis.Redis]]:
-    """A stock Valkey that is a cluster, and one that is none: they lose what they are told to lose."""
+    """Two stock Valkey servers that tests can flush to simulate data loss, keyed by whether cluster mode is
+    off."""
     found, processes = {}, []
     for plain, options in STOCK.items():
         with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1] % 20_000 + 20_000  # its bus is 10,000 above
+            port = probe.getsockname()[1] % 20_000 + 20_000  # the cluster bus port is 10,000 higher
         where = tmp_path_factory.mktemp("stock")
         argv = [str(find_engine(None)), "--port", str(port), "--dir", str(where), "--save", "", *options]
         processes.append(subprocess.Popen(argv, stdout=subprocess.DEVNULL))
@@ -56,7 +57,7 @@ def answers(client: redis.Redis) -> bool:
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_an_example_keeps_its_promise_and_notices_a_loss(
+def test_example_keeps_its_guarantee_and_detects_data_loss(
     name: str, servers: dict[bool, redis.Redis], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = servers[bool(constants(name).get("PLAIN"))]
@@ -75,8 +76,10 @@ def test_an_example_keeps_its_promise_and_notices_a_loss(
         assert users.broken(done) != []
 
 
-def test_a_report_is_written_although_its_task_went_with_a_reply(servers: dict[bool, redis.Redis]) -> None:
-    """In a process of its own: a program connects when it is imported."""
+def test_report_is_written_although_the_reply_with_its_task_was_lost(
+    servers: dict[bool, redis.Redis],
+) -> None:
+    """Run in a subprocess, because the example connects when it is imported."""
     server = servers[True]
     server.flushall()
     program = """
@@ -93,7 +96,7 @@ finally:
     assert subprocess.check_output([sys.executable, "-c", program], env=os.environ | address) == b"[]\n"
 
 
-def test_an_example_is_small_and_has_a_page() -> None:
+def test_every_example_is_small_and_has_a_readme() -> None:
     found = sorted(path.parent.name for path in ROOT.glob("*/users.py"))
     assert list(names()) == found and len(found) >= 9
     for name in found:
@@ -101,7 +104,9 @@ def test_an_example_is_small_and_has_a_page() -> None:
         assert f"azimuth example run {name} --kill-az" in (ROOT / name / "README.md").read_text()
 
 
-def test_what_is_missing_is_said_before_anything_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_dependency_or_bad_argument_is_reported_before_starting(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     find = importlib.util.find_spec
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None if name == "django" else find(name))
     monkeypatch.setenv("PATH", "")
@@ -115,11 +120,11 @@ def test_what_is_missing_is_said_before_anything_starts(monkeypatch: pytest.Monk
             run_example(name, zone, print)
 
 
-def test_a_broken_promise_is_said_and_is_the_exit_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    told = ExampleResult(
+def test_broken_guarantee_is_printed_and_exits_with_1(monkeypatch: pytest.MonkeyPatch) -> None:
+    summary = ExampleResult(
         "payments", "each once", "az-a", 7, {"ConnectionError": 2}, 300, ["user-1: paid twice"]
     )
-    monkeypatch.setattr("azimuth.cluster.live.example.run_example", lambda *_: told)
+    monkeypatch.setattr("azimuth.cluster.live.example.run_example", lambda *_: summary)
     done = CliRunner().invoke(cli, ["example", "run", "payments", "--kill-az"])
     assert done.exit_code == 1
     assert "BROKEN: each once\n  user-1: paid twice" in done.stdout and "2 ConnectionError" in done.stdout
@@ -127,8 +132,8 @@ def test_a_broken_promise_is_said_and_is_the_exit_code(monkeypatch: pytest.Monke
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_an_example_keeps_its_promise_when_a_zone_is_lost(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a process of its own: a program connects when it is imported."""
+def test_example_keeps_its_guarantee_when_a_zone_is_lost(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run in a subprocess, because the example connects when it is imported."""
     done = subprocess.run(
         [*AZIMUTH, "example", "run", name, "--kill-az"],
         capture_output=True,

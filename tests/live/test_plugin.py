@@ -1,8 +1,7 @@
-"""The pytest plugin, used as a stranger's tests use it: in a run of its own, against a real cluster.
+"""Tests of the pytest plugin as a user runs it: in a separate pytest process, against a real cluster.
 
-What every run must do besides its own business: leave no process of its cluster behind. Each cluster's
-directory is in the command line of all its processes, so the directory that the inner test wrote down finds
-them.
+No run may leave a process of its cluster behind. The inner tests record their cluster's directory, which
+identifies its processes because it appears in their command lines.
 """
 
 import argparse
@@ -26,10 +25,10 @@ pytest_plugins = ["pytester"]
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLE = ROOT / "examples" / "shop"
-DEADLINE_S = 800.0  # below pytest's own limit, so that processes are ended
+DEADLINE_S = 800.0  # below pytest's own timeout, so that processes get cleaned up
 needs_a_cluster = [pytest.mark.e2e]
 
-# What the inner tests share: they write down where their cluster is.
+# The inner tests' conftest.py, which records the directory of their cluster.
 CONFTEST = """
 from pathlib import Path
 
@@ -43,12 +42,13 @@ def note(azimuth_cluster):
 
 
 def directories(path: Path) -> list[Path]:
-    """Of all clusters that the inner tests have seen, each once."""
+    """Return the distinct cluster directories that the inner tests have recorded."""
     return sorted({Path(line) for line in (path / "directories").read_text().splitlines()})
 
 
 def processes_of(directory: Path) -> list[int]:
-    """Nodes, engines, keeper: what names the cluster's directory in its command line, or runs in it."""
+    """Return the pids of a cluster's nodes, engines and reaper, found by their command line or working
+    directory."""
     root = str(directory.parent)
     found = []
     for process in psutil.process_iter():
@@ -70,7 +70,8 @@ def assert_nothing_left(path: Path, clusters: int = 1) -> None:
 
 
 def run(pytester: pytest.Pytester, *options: str) -> pytest.RunResult:
-    """Other plugins take a second to load. tests/test_package.py shows that pytest finds ours by itself."""
+    """Run pytest in a subprocess without plugin autoloading, which takes a second. tests/test_package.py
+    covers the plugin's discovery."""
     plugins = ("--disable-plugin-autoload", "-p", "azimuth", "-p", "xdist", "-p", "no:cacheprovider")
     return pytester.runpytest_subprocess(*plugins, *options, timeout=DEADLINE_S)
 
@@ -131,12 +132,12 @@ def test_a_cluster_that_does_not_start_fails_in_one_line(
     assert list((pytester.path / "tmp").iterdir()) == []
 
 
-# -- with one ----------------------------------------------------------------------------------------------
+# -- with a cluster ----------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def temporary() -> Iterator[Path]:
-    """For temporary files, with a path so long that sockets lie elsewhere. It must be left empty."""
+    """An empty temporary directory whose path is too long for Unix sockets. The test must leave it empty."""
     path = Path(tempfile.mkdtemp(prefix="x" * max(1, 50 - len(tempfile.gettempdir()))))
     try:
         yield path
@@ -148,17 +149,15 @@ def temporary() -> Iterator[Path]:
 class TestWithACluster:
     pytestmark = needs_a_cluster
 
-    def test_the_example_loses_no_order_with_a_zone(self, pytester: pytest.Pytester) -> None:
+    def test_example_loses_no_order_when_a_zone_fails(self, pytester: pytest.Pytester) -> None:
         copy_example(pytester)
         result = run(pytester, "--azimuth", "--azimuth-shards", "1")
         result.assert_outcomes(passed=3)
         result.stdout.fnmatch_lines(["azimuth: a cluster of 1 shard over three AZs*"])
         assert_nothing_left(pytester.path)
 
-    def test_the_example_notices_a_shop_that_forgets_and_one_that_counts_twice(
-        self, pytester: pytest.Pytester
-    ) -> None:
-        """Its test is worth something: both sabotages turn it red."""
+    def test_example_detects_lost_and_duplicated_orders(self, pytester: pytest.Pytester) -> None:
+        """The example's tests must fail for each of two injected bugs."""
         copy_example(pytester)
         shop = (pytester.path / "shop.py").read_text()
         twice = shop.replace("if transaction.hexists(orders, order):", "if False:")
@@ -174,16 +173,14 @@ class TestWithACluster:
         assert_nothing_left(pytester.path, clusters=2)
 
     @pytest.mark.story
-    def test_the_fixtures_do_what_they_say(self, pytester: pytest.Pytester) -> None:
+    def test_fixtures_work_as_documented(self, pytester: pytest.Pytester) -> None:
         pytester.makeconftest(CONFTEST)
         pytester.makepyfile(FIXTURES)
         result = run(pytester, "--azimuth", "--azimuth-shards", "2")
         result.assert_outcomes(passed=5)
         assert_nothing_left(pytester.path)
 
-    def test_a_test_that_fails_in_the_middle_leaves_the_zone_running_and_at_the_end_nothing(
-        self, pytester: pytest.Pytester
-    ) -> None:
+    def test_zone_is_restarted_and_cleaned_up_after_a_failing_test(self, pytester: pytest.Pytester) -> None:
         pytester.makeconftest(CONFTEST)
         pytester.makepyfile(FAILS_IN_THE_MIDDLE)
         result = run(pytester, "--azimuth", "--azimuth-shards", "1")
@@ -206,7 +203,7 @@ class TestWithACluster:
         assert_nothing_left(pytester.path, clusters=2)
 
     @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL], ids=lambda n: n.name)
-    def test_a_run_that_is_ended_leaves_nothing_behind(
+    def test_run_ended_by_a_signal_leaves_nothing_behind(
         self, pytester: pytest.Pytester, temporary: Path, number: signal.Signals
     ) -> None:
         pytester.makeconftest(CONFTEST)
@@ -233,7 +230,7 @@ class TestWithACluster:
             wait_until(lambda: (pytester.path / "started").exists() or process.poll() is not None, "it works",
                        DEADLINE_S)  # fmt: skip
             assert len(processes_of(directories(pytester.path)[0])) >= 5, (
-                "two nodes, their engines, the keeper"
+                "two nodes, their engines, the reaper"
             )
             os.kill(process.pid, number)
             process.communicate(timeout=DEADLINE_S)
@@ -348,7 +345,7 @@ def test_endless(azimuth_cluster, az_failure):
 # -- the document ------------------------------------------------------------------------------------------
 
 
-def test_the_document_shows_the_example_as_it_is() -> None:
+def test_code_in_the_documentation_matches_the_example() -> None:
     document = (ROOT / "docs" / "testing-your-app.md").read_text()
     blocks = re.findall(r"^```python\n(.*?)^```$", document, re.M | re.S)
     sources = [(EXAMPLE / name).read_text() for name in ("shop.py", "test_shop.py")]
@@ -357,7 +354,7 @@ def test_the_document_shows_the_example_as_it_is() -> None:
         assert any(block.strip("\n") in source for source in sources), f"not in the example:\n{block}"
 
 
-def test_the_document_names_every_option_and_what_the_fixture_offers() -> None:
+def test_documentation_mentions_every_option_and_fixture_method() -> None:
     from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 
     document = (ROOT / "docs" / "testing-your-app.md").read_text()

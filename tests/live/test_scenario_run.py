@@ -1,4 +1,5 @@
-"""`azimuth scenario run`, as a stranger calls it: real clusters, one short file, and nothing left behind."""
+"""Tests of `azimuth scenario run` as a user calls it: a short scenario on real clusters, with full
+cleanup."""
 
 import json
 import os
@@ -22,7 +23,7 @@ from azimuth.cluster.live.faults.netns import leftovers as namespaces
 from azimuth.cluster.live.faults.tmpfs import leftovers
 from tests.support.programs import AZIMUTH
 
-DEADLINE_S = 800.0  # below pytest's own limit, so that processes are ended
+DEADLINE_S = 800.0  # below pytest's own timeout, so that processes get cleaned up
 
 try:
     check_possible()
@@ -98,7 +99,7 @@ clients = true
 """
 
 
-# Makes small file systems necessary, where we may mount; it never comes to it.
+# A step that makes the run mount small file systems, if it may. The run is interrupted before the step.
 FULL_DISK = """
 [[steps]]
 at_ms = 59000
@@ -108,7 +109,7 @@ target = "az-a"
 
 
 def write(short_path: Path, text: str, name: str = "short.toml") -> Path:
-    """With all its times longer on a slow machine: then as much happens in them."""
+    """Write a scenario file with all its times scaled by the machine's slowness, and return its path."""
     path = short_path / name
     path.write_text(re.sub(r"(?<=_ms = )\d+", lambda found: str(round(int(found[0]) * slowness())), text))
     return path
@@ -133,7 +134,7 @@ def run(short_path: Path, *words: str) -> "subprocess.CompletedProcess[str]":
 
 
 def processes_of(short_path: Path) -> list[list[str]]:
-    """Everything that still runs out of this directory."""
+    """Return the command lines of all running processes that mention `short_path`."""
     found: list[list[str]] = []
     for process in psutil.process_iter():
         try:
@@ -148,28 +149,28 @@ def processes_of(short_path: Path) -> list[list[str]]:
 def assert_nothing_left(short_path: Path) -> None:
     deadline = time.monotonic() + DEADLINE_S
     while (processes_of(short_path) or any(short_path.glob("azlive-*"))) and time.monotonic() < deadline:
-        time.sleep(0.1)  # a client process ends by itself; a killed run is tidied up by its keeper
+        time.sleep(0.1)  # client processes exit on their own, and the reaper cleans up after a killed run
     assert processes_of(short_path) == []
     assert list(short_path.glob("az*-*")) == []
     assert leftovers(short_path) == [], "small disks"
 
 
 @pytest.mark.e2e
-def test_a_file_runs_on_real_processes_and_beside_async(short_path: Path) -> None:
+def test_scenario_runs_on_real_processes_and_is_compared_with_async(short_path: Path) -> None:
     path = write(short_path, SHORT)
     report = short_path / "out"
     done = run(
         short_path, "scenario", "run", str(path), "--compare", "async", "--report", str(report), "--json"
     )
     assert done.returncode == 0, (done.stdout, done.stderr)
-    told: dict[str, Any] = json.loads(done.stdout)
-    assert set(told) == {"azimuth", "async"}
-    for name, one in told.items():
+    summary: dict[str, Any] = json.loads(done.stdout)
+    assert set(summary) == {"azimuth", "async"}
+    for name, one in summary.items():
         assert (one["scenario"], one["on"], one["subject"], one["ok"]) == ("short", "live", name, True)
         assert one["acked"] >= 20 and one["write_gap_ms"]["max"] > 0
         assert one["report"] == str(report / "short.html")
-    assert (told["azimuth"]["lost"], told["azimuth"]["stale_reads"]) == (0, 0)
-    assert told["azimuth"]["linearizable"] is True
+    assert (summary["azimuth"]["lost"], summary["azimuth"]["stale_reads"]) == (0, 0)
+    assert summary["azimuth"]["linearizable"] is True
     full = json.loads((report / "short.json").read_text())
     assert [step["action"] for step in full["azimuth"]["steps"]] == [
         "isolate", "power_cut", "start", "transfer",
@@ -184,13 +185,13 @@ def test_a_file_runs_on_real_processes_and_beside_async(short_path: Path) -> Non
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("name", ["az_drain", "rolling_upgrade", "replicas_under_load"])
-def test_planned_steps_hold_on_real_processes(short_path: Path, name: str) -> None:
-    """In a file that expects it, no write is in doubt."""
+def test_planned_operation_scenarios_pass_on_real_processes(short_path: Path, name: str) -> None:
+    """No write may be in doubt if the scenario file expects none."""
     done = run(short_path, "scenario", "run", name, "--json")
     assert done.returncode == 0, (done.stdout, done.stderr)
-    told = json.loads(done.stdout)
-    assert told["ok"]
-    assert told["planned_failover_ms"]["each"] or name == "replicas_under_load"
+    summary = json.loads(done.stdout)
+    assert summary["ok"]
+    assert summary["planned_failover_ms"]["each"] or name == "replicas_under_load"
     assert_nothing_left(short_path)
 
 
@@ -200,12 +201,12 @@ def test_an_interrupt_leaves_nothing_behind(short_path: Path, number: signal.Sig
     path = write(short_path, SHORT.replace("duration_ms = 5000", "duration_ms = 60000") + FULL_DISK)
     child = start(short_path, "scenario", "run", str(path))
     assert child.stderr is not None
-    said: list[str] = []
-    for line in child.stderr:  # in the middle of the faults, when a zone is dead
-        said.append(line)
+    output: list[str] = []
+    for line in child.stderr:  # wait until a zone is dead
+        output.append(line)
         if "power_cut" in line:
             break
-    assert "power_cut" in said[-1], said
+    assert "power_cut" in output[-1], output
     child.send_signal(number)
     out, err = child.communicate(timeout=DEADLINE_S)
     codes = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGKILL: -signal.SIGKILL}
@@ -214,7 +215,7 @@ def test_an_interrupt_leaves_nothing_behind(short_path: Path, number: signal.Sig
 
 
 @pytest.mark.e2e
-def test_runs_side_by_side_are_told_one_by_one_and_together(short_path: Path) -> None:
+def test_parallel_runs_are_reported_individually_and_in_total(short_path: Path) -> None:
     path = write(short_path, SHORT)
     done = run(
         short_path,
@@ -242,19 +243,19 @@ def test_runs_side_by_side_are_told_one_by_one_and_together(short_path: Path) ->
 
 
 @pytest.mark.e2e
-def test_an_interrupt_ends_all_runs_side_by_side(short_path: Path) -> None:
+def test_interrupt_ends_all_parallel_runs(short_path: Path) -> None:
     path = write(short_path, SHORT.replace("duration_ms = 5000", "duration_ms = 60000"))
     child = start(short_path, "scenario", "run", str(path), "--times", "3", "--jobs", "2", "--json")
     deadline = time.monotonic() + DEADLINE_S
     while len(list(short_path.glob("azlive-*/ops-*"))) < 8 and time.monotonic() < deadline:
-        time.sleep(0.05)  # until the clients of both are at work
+        time.sleep(0.05)  # until the clients of both runs have started
     child.send_signal(signal.SIGINT)
     out, err = child.communicate(timeout=DEADLINE_S)
     assert (child.returncode, out, err.strip()) == (130, "", "")
     assert_nothing_left(short_path)
 
 
-def test_what_cannot_be_done_is_refused_before_anything_starts(short_path: Path) -> None:
+def test_impossible_step_is_refused_before_anything_starts(short_path: Path) -> None:
     path = write(short_path, REFUSED, "refused.toml")
     done = run(short_path, "scenario", "run", str(path))
     assert done.returncode == 1
@@ -263,7 +264,7 @@ def test_what_cannot_be_done_is_refused_before_anything_starts(short_path: Path)
     assert_nothing_left(short_path)
 
 
-def test_a_file_that_async_is_no_subject_of_is_not_compared(short_path: Path) -> None:
+def test_comparison_is_refused_if_async_is_not_a_subject(short_path: Path) -> None:
     path = write(short_path, SHORT.replace('subjects = ["azimuth", "async"]\n', ""))
     done = run(short_path, "scenario", "run", str(path), "--compare", "async")
     assert done.returncode == 1
@@ -283,7 +284,7 @@ def test_a_file_that_async_is_no_subject_of_is_not_compared(short_path: Path) ->
         ("chaos", "--minutes", "nan"),
     ],
 )
-def test_nonsense_is_a_usage_error_of_one_line(words: tuple[str, ...]) -> None:
+def test_invalid_arguments_give_a_one_line_usage_error(words: tuple[str, ...]) -> None:
     with pytest.raises(click.UsageError) as caught:
         cli.main(words, standalone_mode=False)
     assert len(caught.value.format_message().splitlines()) == 1
@@ -293,13 +294,13 @@ def test_the_same_file_runs_in_the_simulator(short_path: Path) -> None:
     path = write(short_path, SHORT)
     done = run(short_path, "scenario", "run", str(path), "--on", "sim", "--seed", "7", "--json")
     assert done.returncode == 0, done.stderr
-    told = json.loads(done.stdout)
-    assert (told["scenario"], told["on"], told["seed"], told["ok"]) == ("short", "sim", 7, True)
-    assert told["acked"] >= 20 and told["lost"] == 0 and told["linearizable"] is True
+    summary = json.loads(done.stdout)
+    assert (summary["scenario"], summary["on"], summary["seed"], summary["ok"]) == ("short", "sim", 7, True)
+    assert summary["acked"] >= 20 and summary["lost"] == 0 and summary["linearizable"] is True
 
 
 @pytest.mark.e2e
-def test_a_run_that_breaks_a_promise_keeps_its_logs(short_path: Path) -> None:
+def test_failed_run_keeps_its_logs(short_path: Path) -> None:
     path = write(short_path, SHORT.replace("acked_min = 20", "acked_min = 1000000"))
     done = run(short_path, "scenario", "run", str(path), "--json")
     assert done.returncode == 1
@@ -312,23 +313,23 @@ def test_a_run_that_breaks_a_promise_keeps_its_logs(short_path: Path) -> None:
 
 
 @pytest.mark.e2e
-def test_chaos_breaks_things_and_finds_nothing_lost(short_path: Path) -> None:
+def test_chaos_run_loses_no_write(short_path: Path) -> None:
     done = run(short_path, "chaos", "--minutes", f"{0.2 * slowness():.2f}", "--seed", "1", "--json")
-    told = json.loads(done.stdout)
-    assert (done.returncode, told["lost"], told["linearizable"], told["ok"]) == (0, 0, True, True), (
+    summary = json.loads(done.stdout)
+    assert (done.returncode, summary["lost"], summary["linearizable"], summary["ok"]) == (0, 0, True, True), (
         done.stderr
     )
-    assert told["acked"] > 100
+    assert summary["acked"] > 100
     assert_nothing_left(short_path)
 
 
 @pytest.mark.e2e
 @pytest.mark.skipif(bool(WHY_NO_NAMESPACES), reason=WHY_NO_NAMESPACES)
-def test_zones_in_namespaces_of_their_own_go_with_the_run_even_if_it_is_killed(short_path: Path) -> None:
+def test_namespaces_are_removed_even_if_the_run_is_killed(short_path: Path) -> None:
     before = namespaces()
     done = run(short_path, "scenario", "run", str(write(short_path, SHORT)), "--netns", "--json")
-    told = json.loads(done.stdout)
-    assert (done.returncode, told["lost"], told["ok"]) == (0, 0, True), done.stderr
+    summary = json.loads(done.stdout)
+    assert (done.returncode, summary["lost"], summary["ok"]) == (0, 0, True), done.stderr
     assert namespaces() == before
     path = write(short_path, SHORT.replace("duration_ms = 5000", "duration_ms = 60000"))
     child = start(short_path, "scenario", "run", str(path), "--netns")

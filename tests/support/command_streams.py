@@ -50,7 +50,8 @@ def random_reads(data: bytes, rng: random.Random) -> list[bytes]:
 
 
 def parse_reads(reads: list[bytes], limits: ParserLimits) -> tuple[list[list[bytes] | str], bool]:
-    """Parse the reads. Returns each command or error text, and whether the input ends between commands."""
+    """Parse `reads` as one stream. Return each command or error text, and whether the input ends between
+    commands."""
     parser = CommandParser(limits, in_steps=True)
     results: list[list[bytes] | str] = []
     for read in reads:

@@ -1,4 +1,4 @@
-"""Tools of the engine tests: a recorder of events, a client over a lane, and engines to order."""
+"""Helpers for the engine tests: an event recorder, a client on a lane, and a factory for engines."""
 
 import asyncio
 import shutil
@@ -23,7 +23,7 @@ REPLICATION_ID = "5ead" * 10
 
 
 def redis_binary() -> Path | None:
-    """A Redis from PATH that is new enough, if there is one."""
+    """Return the path of a sufficiently recent `redis-server` on the PATH, or None."""
     found = shutil.which("redis-server")
     try:
         return Path(found) if found and check_engine(Path(found)) else None
@@ -40,7 +40,8 @@ class WallClock:
 
 
 class Recorder:
-    """`EngineEvents` that remembers. `log` is [("booted",), ("feed_requested", 0), …]; effects are apart."""
+    """An `EngineEvents` that records events in `log`, such as ("feed_requested", 0), and effects in
+    `effects`."""
 
     def __init__(self) -> None:
         self.log: list[tuple[object, ...]] = []
@@ -89,7 +90,7 @@ class Recorder:
 
     @property
     def position(self) -> int:
-        """How far the tap has come."""
+        """The replication offset that the tap has reached."""
         return self.start + len(self.effects)
 
     async def until(self, holds: Callable[[], bool]) -> None:
@@ -99,7 +100,8 @@ class Recorder:
                 await self._changed.wait()
 
     async def until_event(self, *event: object) -> tuple[object, ...]:
-        """Wait for the next event that starts so; it and everything before it is forgotten."""
+        """Wait for the next event that starts with `event` and return it. Remove it and all earlier events
+        from the log."""
 
         def matches(one: tuple[object, ...]) -> bool:
             return one[: len(event)] == event
@@ -114,7 +116,7 @@ class Recorder:
 
 
 class Client:
-    """Commands over one lane."""
+    """A client that sends commands to an engine over one lane."""
 
     def __init__(self, engine: Engine) -> None:
         self._reader = hiredis.Reader()
@@ -147,7 +149,7 @@ def pack(*words: bytes | str | int) -> bytes:
 
 
 def run(test: Coroutine[Any, Any, None]) -> None:
-    """One test on uvloop, as the runtime runs."""
+    """Run a test coroutine on uvloop, the event loop that nodes use."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(test)
 
@@ -157,7 +159,7 @@ Maker = Callable[..., Awaitable[tuple[Engine, Recorder]]]
 
 @asynccontextmanager
 async def engines(kind: str, directory: Path) -> AsyncIterator[Maker]:
-    """Gives `make()`, which boots one more engine of that kind; all are ended afterwards, come what may."""
+    """Yield a function that boots a new engine of `kind` on each call. Kill all these engines on exit."""
     made: list[Engine] = []
 
     async def make(**options: Any) -> tuple[Engine, Recorder]:
@@ -198,12 +200,12 @@ def new_engine(kind: str, directory: Path, recorder: Recorder, **options: Any) -
 
 
 def snapshots_beside(directory: Path) -> Path:
-    """One place for all engines of a story."""
+    """Return the snapshot directory that all engines of a test share, next to the engine's `directory`."""
     return directory.parent / "snapshots"
 
 
 class Files:
-    """`SnapshotFiles` in a directory."""
+    """An implementation of `SnapshotFiles` on a real directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -216,13 +218,13 @@ class Files:
 
 
 async def feed_empty(engine: Engine, recorder: Recorder) -> None:
-    """A fresh engine becomes an empty replica at offset 0."""
+    """Make a newly booted engine an empty replica at offset 0."""
     await recorder.until_event("feed_requested", None)
     engine.feed_full(Offset(0), None)
 
 
 async def until_offset(engine: Engine, recorder: Recorder, offset: int) -> None:
-    """Poll until the engine says that it has applied everything before `offset`."""
+    """Poll until the engine reports that it has applied everything before `offset`."""
     async with asyncio.timeout(DEADLINE_S):
         while recorder.offset != offset:
             before = recorder.offset
@@ -236,7 +238,7 @@ async def promoted(engine: Engine, recorder: Recorder) -> None:
 
 
 async def new_primary(make: Maker, **options: Any) -> tuple[Engine, Recorder, Client]:
-    """An empty primary and a client of it."""
+    """Boot an empty engine, promote it to primary, and return it with its recorder and a client."""
     engine, recorder = await make(**options)
     await feed_empty(engine, recorder)
     await until_loaded(engine)
@@ -245,12 +247,12 @@ async def new_primary(make: Maker, **options: Any) -> tuple[Engine, Recorder, Cl
 
 
 async def until_loaded(engine: Engine) -> None:
-    """A digest is only given by an engine that stands in the stream."""
+    """Wait until the engine has finished loading, by requesting a digest, which it answers only then."""
     await digest_of(engine)
 
 
 async def dumped(engine: Engine, name: str) -> str:
-    """What `dump` answers."""
+    """Make the engine dump its data to the snapshot `name`, and return the result of `dump`."""
     answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     engine.dump(name, answer.set_result)
     return await asyncio.wait_for(answer, DEADLINE_S)

@@ -17,13 +17,13 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def make(runner: asyncio.Runner, kind: str, tmp_path: Path) -> Iterator[Maker]:
-    """Boots engines. The test runs once for each kind."""
+    """A function that boots engines. The test runs once for each kind of engine."""
     yield from _maker(runner, kind, tmp_path)
 
 
 @pytest.fixture
 def make_valkey(runner: asyncio.Runner, tmp_path: Path) -> Iterator[Maker]:
-    """Boots real Valkey processes."""
+    """A function that boots real Valkey processes."""
     yield from _maker(runner, "valkey", tmp_path)
 
 

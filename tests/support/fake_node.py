@@ -1,9 +1,8 @@
-"""Stands in for a node process: the Admin service and a child in place of an engine, nothing else.
+"""A fake node process with only the Admin service and a dummy child in place of the engine.
 
-The first node of each shard says that it is primary. A file `fail` beside cluster.toml, holding nodes' ids,
-makes those end at once with a line on stderr, as nodes do that cannot start; with a file `full-disk` they
-first take all the room that is left. A file `no-engine` makes
-all of them say that their engines die.
+The first node of each shard reports that it is primary. Files beside the cluster's directory change its
+behaviour. The nodes listed in `fail` exit at once with a line on stderr, like nodes that cannot start; with
+`full-disk` they first fill the disk. With `no-engine`, all nodes report that their engines keep dying.
 """
 
 import argparse
@@ -52,7 +51,7 @@ def main() -> None:
                 while True:
                     filler.write(bytes(1 << 16))
         sys.exit("azimuth: this node was told to fail")
-    config = tomllib.loads(options.config.read_text())  # without our reader, which takes long to import
+    config = tomllib.loads(options.config.read_text())  # Azimuth's own reader is slow to import
     shard, spec = next(
         (shard, node) for shard in config["shards"] for node in shard["nodes"] if node["id"] == options.node
     )
@@ -61,7 +60,7 @@ def main() -> None:
     stopped = threading.Event()
     signal.signal(signal.SIGTERM, lambda number, frame: stopped.set())
     server = grpc.server(ThreadPoolExecutor(4))
-    # All its data are from a snapshot, unless the test says that a client has written.
+    # Report that all data came from a snapshot, unless the test has created the file `written`.
     counters = {} if (failing.parent / "written").exists() else {"snapshot_offset": 10}
     status = {
         "cluster_id": config["cluster_id"],

@@ -1,4 +1,4 @@
-"""Keys for tests: of the same seed always the same."""
+"""Encryption keys for tests, derived deterministically from a seed."""
 
 import random
 

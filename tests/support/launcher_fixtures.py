@@ -18,7 +18,7 @@ FAKE_NODE = (sys.executable, "-P", str(Path(__file__).with_name("fake_node.py"))
 
 @pytest.fixture
 def make_launcher(tmp_path: Path) -> Iterator[MakeLauncher]:
-    """Launchers of one directory whose nodes are fakes; whatever they started is ended by pid afterwards."""
+    """A factory for launchers of fake nodes in one directory. Their processes are killed after the test."""
     made: list[Launcher] = []
 
     def make() -> Launcher:
@@ -35,7 +35,7 @@ def make_launcher(tmp_path: Path) -> Iterator[MakeLauncher]:
 
 @pytest.fixture
 def options() -> UpOptions:
-    """A one-shard cluster on ports that are free now."""
+    """Options for a one-shard cluster on ports that are currently free."""
     return UpOptions(shards=1, port=free_base_port(1, 2, AZS))
 
 

@@ -1,9 +1,8 @@
-"""A directory in memory whose power can be cut: only what was synced is sure to survive, the rest comes and
-goes.
+"""An in-memory directory that can simulate a power cut, in which only synced data is sure to survive.
 
-What was written but not synced survives by sectors, in any combination; names that were not synced with the
-directory may be the old or the new ones. `operations` counts everything that changes the disk, and `trip_at`
-makes the n-th such operation raise instead of completing, after leaving its bytes un-synced.
+Unsynced writes survive by sectors, in any combination. Names that were not synced with the directory may be
+the old or the new ones. `operations` counts every change to the disk, and `trip_at` makes the n-th such
+operation raise instead of completing, leaving its bytes unsynced.
 """
 
 import random
@@ -13,7 +12,7 @@ SECTOR = 64
 
 
 class PowerCut(Exception):
-    """Not an OSError: no code may handle it."""
+    """A simulated power cut. It is not an OSError, so that the code under test does not catch it."""
 
 
 class MemoryFile:
@@ -49,7 +48,7 @@ class MemoryFile:
         for (
             position,
             data,
-        ) in self.pending:  # dirty pages only: what the system believes written, it won't write again
+        ) in self.pending:  # only dirty pages: the kernel does not rewrite pages that it considers clean
             _put(self.durable, position, data)
         self.pending.clear()
 
@@ -68,7 +67,7 @@ class MemoryFile:
 
 
 class MemoryDisk:
-    """A `Directory`."""
+    """An in-memory implementation of `Directory`."""
 
     def __init__(self) -> None:
         self.names: dict[str, MemoryFile] = {}
@@ -107,7 +106,8 @@ class MemoryDisk:
         self.durable_names = dict(self.names)
 
     def after_power_cut(self, rng: random.Random) -> "MemoryDisk":
-        """What the next boot finds. Directory changes since the last sync are lost or there, all or none."""
+        """Return the disk as the next boot would find it. Unsynced directory changes are either all kept or
+        all lost."""
         disk = MemoryDisk()
         names = self.names if rng.random() < 0.5 else self.durable_names
         for name in sorted(names):
@@ -116,7 +116,7 @@ class MemoryDisk:
         return disk
 
     def copy(self) -> "MemoryDisk":
-        """The same bytes, all of them durable."""
+        """Return a copy of this disk in which all current contents are durable."""
         disk = MemoryDisk()
         for name, file in self.names.items():
             disk.names[name] = MemoryFile(disk, 0)

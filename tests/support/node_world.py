@@ -1,8 +1,8 @@
-"""A small deterministic world: whole nodes with model engines on virtual time, a network and disks that
-can fail.
+"""A small deterministic test cluster: whole nodes with model engines on virtual time, with a network and
+disks that can fail.
 
-It tests the node in milliseconds; the simulator, `azimuth.cluster.sim`, is the real thing.
-Time is in microseconds. Everything random comes from one seed.
+It tests the node in milliseconds; `azimuth.cluster.sim` is the full simulator. Time is in microseconds, and
+all randomness comes from one seed.
 """
 
 import heapq
@@ -27,7 +27,7 @@ from tests.support.topologies import make_topology
 
 
 class Client:
-    """One connection: `call` sends, `replies` holds what came back, parsed."""
+    """A client connection to one member. `call` sends a command, and `replies` holds the parsed replies."""
 
     def __init__(self, world: "World", member: "Member", protocol: int = 2, address: str = "test:1") -> None:
         self.world = world
@@ -60,7 +60,7 @@ class Client:
         self.session.receive(hiredis.pack_command(args))  # type: ignore[arg-type]  # its stub knows one-tuples only
 
     def call(self, *args: str | bytes | int, within_us: int = 5_000_000) -> object:
-        """Send one command and run the world until its reply is here."""
+        """Send one command, run the world until its reply arrives, and return the reply."""
         had = len(self.replies)
         self.send(*args)
         self.world.run_until(lambda: len(self.replies) > had, within_us)
@@ -69,7 +69,7 @@ class Client:
 
 @dataclass
 class Member:
-    """One node of the world and what survives its crash: the storage."""
+    """One node of the world, with the storage that survives its crashes."""
 
     id: NodeId
     storage: MemoryStorage = field(default_factory=MemoryStorage)
@@ -96,7 +96,7 @@ class Timer:
 
 
 class MemberHost:
-    """`Host` for one life of one member: whatever belongs to an older life is dropped."""
+    """The `Host` for one incarnation of a member. Callbacks of an earlier incarnation are dropped."""
 
     def __init__(self, world: "World", member: Member) -> None:
         self.world = world
@@ -157,7 +157,7 @@ class MemberHost:
 
 
 class FrontLane:
-    """A connection from one member's front to another's, which breaks with either."""
+    """A connection from one member's front to another's, which breaks if either member crashes."""
 
     def __init__(
         self, member: Member, to: Member, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
@@ -169,7 +169,7 @@ class FrontLane:
         member.host.after(10, self._look)
 
     def _look(self) -> None:
-        """Whether the other side still lives."""
+        """Close the lane if the remote member has crashed or restarted; otherwise check again in 1 ms."""
         if self.closed:
             return
         if not self._to.alive or self._to.generation != self._incarnation:
@@ -187,7 +187,7 @@ class FrontLane:
         if not self.closed:
             self._session.receive(data)
 
-    def hear(self, data: bytes) -> None:
+    def deliver_reply(self, data: bytes) -> None:
         def arrive() -> None:
             if not self.closed:
                 self._on_data(data)
@@ -201,14 +201,14 @@ class FrontLane:
 
 
 class FrontTransport:
-    """The same, as the session at its end sees it."""
+    """The transport of the session at the remote end of a `FrontLane`."""
 
     def __init__(self, lane: FrontLane) -> None:
         self._lane = lane
-        self.write = lane.hear
+        self.write = lane.deliver_reply
 
     def close(self) -> None:
-        """Behind what was written."""
+        """Close the lane after the data already written has been delivered."""
         lane = self._lane
 
         def end() -> None:
@@ -225,9 +225,9 @@ class FrontTransport:
 
 
 class World:
-    native = False  # plain commands take the common path in C
-    plain = False  # clients see one Redis
-    primaries_return_after_us = 0  # to a lost zone; 0: never
+    native = False  # simple commands take the native path
+    plain = False  # clients see a single Redis server
+    primaries_return_after_us = 0  # delay before primaries move back to a recovered zone; 0 means never
 
     def __init__(self, seed: int = 0, shards: int = 1, replicas: int = 2, read_mode: str = "lease") -> None:
         self.rng = random.Random(seed)
@@ -247,7 +247,8 @@ class World:
     # -- time ------------------------------------------------------------------------------------------
 
     def at(self, when: int, callback: Callable[[], None], only: Member | None = None) -> None:
-        """`only` is the one member that the event can change; the others need no check after it."""
+        """Schedule `callback` for the time `when`. If `only` is given, the callback can change only that
+        member, so only its invariants are checked afterwards."""
         self._sequence += 1
         heapq.heappush(self._events, (when, self._sequence, callback, only))
 
@@ -300,7 +301,9 @@ class World:
             rng=random.Random(self.rng.random()),
             log=NullLog(),
             make_native_path=native.native_path if self.native else None,
-            connect=(lambda to, *heard: FrontLane(member, self.members[to], *heard)) if self.plain else None,
+            connect=(lambda to, *callbacks: FrontLane(member, self.members[to], *callbacks))
+            if self.plain
+            else None,
         )
         member.node.end_quiescence = host.ticks.end_quiescence
         member.node.start()
@@ -315,7 +318,7 @@ class World:
             host.after(0, tick_engine)
 
     def crash(self, node_id: NodeId | str) -> None:
-        """Power cut: what was not durable is gone."""
+        """Crash a node as in a power cut, discarding writes that are not yet durable."""
         member = self.members[NodeId(node_id)]
         member.alive = False
         member.generation += 1
@@ -357,10 +360,11 @@ class World:
     def heal(self) -> None:
         self.cut.clear()
 
-    # -- looking ---------------------------------------------------------------------------------------
+    # -- inspection ----------------------------------------------------------------------------------------
 
     def primary(self, shard: str = "0001", within_us: int = 10_000_000, but: str = "") -> Member:
-        """Run until some living, unpaused member of the shard serves as primary."""
+        """Run until a live, unpaused member of the shard other than `but` serves as primary, and return
+        it."""
 
         def candidates() -> list[Member]:
             return [
@@ -381,7 +385,7 @@ class World:
         return Client(self, member, address=address)
 
     def digests(self, shard: str = "0001") -> set[tuple[int, str]]:
-        """`(offset, digest)` of every living engine of the shard."""
+        """Return the distinct (offset, digest) pairs of the shard's live engines."""
         found: list[tuple[int, str]] = []
         asked = 0
         for node_id, member in sorted(self.members.items()):

@@ -1,4 +1,4 @@
-"""For tests that start programs: the command line as a process, and ports to listen on."""
+"""Helpers for tests that start programs: running the CLI as a process, and finding a free port."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""A cluster of real nodes, and what tests ask of it."""
+"""A cluster of real nodes, with the clients, faults and checks that tests need."""
 
 from pathlib import Path
 from typing import Any
@@ -18,13 +18,13 @@ from azimuth.cluster.types import NodeId
 from tests.e2e.raw import Client
 from tests.support.waiting import DEADLINE_S, wait_until
 
-ANSWER_S = 20.0  # AdminClient makes it longer on a slow machine; a dead node refuses at once
-NO_RETRY = Retry(NoBackoff(), 0)  # else redis-py takes seconds to say that it was sent away
+ANSWER_S = 20.0  # AdminClient scales this on a slow machine; a dead node refuses at once
+NO_RETRY = Retry(NoBackoff(), 0)  # otherwise redis-py takes seconds to report a rejected connection
 REDIS_ERRORS = (redis.RedisError, redis.exceptions.RedisClusterException)
 
 
 class RunningCluster:
-    """Processes of a launcher. The test that starts them calls `close`."""
+    """A test's handle on the processes of one launcher. The test that starts them must call `close`."""
 
     def __init__(self, launcher: Launcher, admin: AdminClient | None = None) -> None:
         self.launcher = launcher
@@ -37,15 +37,15 @@ class RunningCluster:
         return self._admin
 
     def up(self, shards: int = 1, **options: Any) -> None:
-        """A new cluster over three AZs, on free ports."""
+        """Create and start a new cluster over three AZs, on free ports."""
         make_anywhere(self.launcher, UpOptions(shards=shards, **options))
 
     def again(self) -> None:
-        """`up` on the same data."""
+        """Start the existing cluster's stopped nodes, as `azimuth up` does."""
         up(self.launcher, UpOptions())
 
     def close(self) -> None:
-        """End every process by its id, and see that it has ended."""
+        """Kill every process of the cluster by its pid, and assert that all have exited."""
         if self._admin is not None:
             self._admin.close()
         if self.launcher.exists():
@@ -55,7 +55,7 @@ class RunningCluster:
             assert [member for member in members if is_alive(member)] == []
 
     def members(self) -> list[ProcessRef]:
-        """Every process of the cluster: nodes and engines."""
+        """Return all processes of the cluster: nodes and engines."""
         return [member for ref in self.launcher.running().values() for member in family(ref)]
 
     # -- clients -------------------------------------------------------------------------------------------
@@ -69,20 +69,21 @@ class RunningCluster:
         return spec.host, spec.port
 
     def client(self, **options: Any) -> Any:
-        """A stock RedisCluster that retries nothing silently, and follows a primary that moves; close it."""
+        """Return a stock RedisCluster that follows failovers but never retries silently. The caller must
+        close it."""
         return wait_for_client(self.addresses, **options)
 
     def raw_client(self) -> Client:
-        """One that hides nothing."""
+        """Return a minimal client that exposes error replies and lost connections to the test."""
         return Client(self.addresses)
 
     def node_client(self, node: NodeId) -> "redis.Redis":
-        """A plain connection to one node."""
+        """Return a non-cluster redis-py client for one node."""
         host, port = self.address(node)
         return redis.Redis(host=host, port=port, socket_timeout=DEADLINE_S, decode_responses=True)
 
     def try_until_acked(self, client: Any, *command: str) -> Any:
-        """Send a command again and again until it is answered; only for commands that may be repeated."""
+        """Resend a command until it succeeds, and return its reply. Use this only for idempotent commands."""
         answers: list[Any] = []
 
         def answered() -> bool:
@@ -101,7 +102,7 @@ class RunningCluster:
         return collect(self.launcher, self.admin)
 
     def primary(self, shard: str = "0001", but: str = "") -> NodeId:
-        """The node that serves the shard now, other than `but`; waits until there is one."""
+        """Wait until the shard has a primary other than `but`, and return its id."""
         found: list[NodeId] = []
 
         def serving() -> bool:
@@ -126,7 +127,7 @@ class RunningCluster:
         return self.admin.statuses([node], ANSWER_S)[node].engine_pid
 
     def wait_caught_up(self) -> None:
-        """Every node alive, and every replica at its primary's commit offset."""
+        """Wait until every node is running and every replica has reached its primary's commit offset."""
 
         late: list[str] = []
 
@@ -147,7 +148,8 @@ class RunningCluster:
             raise AssertionError(f"{error}: {'; '.join(late)}") from None
 
     def assert_replicas_agree(self) -> None:
-        """Every member of every shard is a primary or replica, at one offset, with one digest."""
+        """Wait until all nodes serve as primary or replica, and each shard's nodes have the same offset and
+        digest."""
         nodes = self.launcher.node_ids()
 
         def agree() -> bool:
@@ -166,7 +168,8 @@ class RunningCluster:
         wait_until(agree, "replicas agree")
 
     def renew(self) -> None:
-        """Whole and empty again, whatever a test has done to it."""
+        """Reset the cluster for the next test: undo all faults, wait until it is healthy, and delete all keys
+        and functions."""
         launcher = self.launcher
         launcher.resume(launcher.node_ids())
         for az in launcher.state().isolated:
@@ -180,7 +183,7 @@ class RunningCluster:
 
 
 class Cluster(RunningCluster):
-    """The same as a context manager."""
+    """A `RunningCluster` as a context manager, which starts on entry and is killed on exit."""
 
     def __init__(self, directory: Path, shards: int = 1, replicas: int = DEFAULT_REPLICAS) -> None:
         super().__init__(Launcher(directory))

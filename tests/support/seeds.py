@@ -1,8 +1,8 @@
-"""Seeds of random runs: the first ones in `make test`, the others in `make nightly-pure`."""
+"""Seeds for randomized tests: the first few run in `make test`, the rest in `make nightly-pure`."""
 
 import pytest
 
 
 def seeds(quick: int, total: int) -> list[object]:
-    """For `parametrize`."""
+    """Return `total` seeds for `parametrize`. All but the first `quick` are marked as nightly."""
     return [*range(quick), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(quick, total))]

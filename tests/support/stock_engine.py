@@ -1,6 +1,4 @@
-"""A real, stock engine for the tests of the front: started once, on a unix socket, ended by its own
-handle.
-"""
+"""A real, unmodified engine on a Unix socket, for the tests of the front."""
 
 import shutil
 import socket
@@ -32,7 +30,7 @@ class StockEngine:
 
 
 class Connection:
-    """One connection; replies as hiredis parses them."""
+    """A connection to a stock engine that returns replies as hiredis parses them."""
 
     def __init__(self, path: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -50,17 +48,18 @@ class Connection:
         self._socket.sendall(data)
 
     def end(self) -> None:
-        """Nothing more will be sent; the engine answers what it has and closes."""
+        """Close the sending side. The engine then answers the commands that it has received and
+        disconnects."""
         self._socket.shutdown(socket.SHUT_WR)
 
     def receive_all(self) -> bytes:
-        """Everything until the engine closes the connection."""
+        """Return all bytes received until the engine closes the connection."""
         chunks = []
         try:
             while chunk := self._socket.recv(65536):
                 chunks.append(chunk)
         except ConnectionError:
-            pass  # it closed with bytes of ours unread: what it said before that has arrived
+            pass  # the engine closed with input unread; its earlier replies have arrived
         return b"".join(chunks)
 
     def call(self, *args: bytes) -> object:
@@ -103,7 +102,7 @@ def _wait_for(path: str, process: "subprocess.Popen[bytes]", log: Path) -> None:
             raise AssertionError(
                 f"the engine did not start: {log.read_text(encoding='utf-8', errors='replace')[-500:]}"
             )
-        time.sleep(0.01)  # poll the condition, not a guess at how long it takes
+        time.sleep(0.01)
 
 
 def valkey_binary() -> str:
@@ -111,5 +110,5 @@ def valkey_binary() -> str:
 
 
 def redis_binary() -> str | None:
-    """Debian's Redis 7, if this machine has it."""
+    """Return the path of `redis-server` (Debian's Redis 7), or None if it is not installed."""
     return shutil.which("redis-server")

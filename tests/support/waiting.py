@@ -1,4 +1,4 @@
-"""How long tests wait: until a condition is true, or else much longer than it can take on this machine."""
+"""Polling for tests, with a generous timeout that is scaled to the machine's speed."""
 
 import time
 from collections.abc import Callable
@@ -9,7 +9,7 @@ DEADLINE_S = 60.0 * slowness()
 
 
 def wait_until(true: Callable[[], bool], what: str, timeout_s: float = DEADLINE_S) -> None:
-    """Poll a condition; fail the test with `what` at the timeout."""
+    """Poll a condition until it is true. On timeout, fail the test with a message that names `what`."""
     deadline = time.monotonic() + timeout_s
     while not true():
         assert time.monotonic() < deadline, f"timed out after {timeout_s:.0f} s waiting until {what}"

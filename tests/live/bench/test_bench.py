@@ -1,4 +1,4 @@
-"""The bench's arithmetic, its page, and its load generator against the peers that it will meet."""
+"""Tests of the benchmark's statistics, its report page, and its load generator against the real peers."""
 
 import json
 import random
@@ -54,7 +54,7 @@ def figures(ops_per_s: float, latency_us: int, failed_before: int = 0) -> Figure
     )  # fmt: skip
 
 
-def test_a_histogram_knows_each_latency_within_two_percent() -> None:
+def test_histogram_is_accurate_within_two_percent() -> None:
     rng = random.Random(1)
     latencies = sorted(int(10 ** rng.uniform(0, 7)) for _ in range(2000))
     counted = histogram(latencies)
@@ -75,7 +75,7 @@ def test_percentiles_are_nearest_rank() -> None:
     assert percentile({1: 999, 2: 1}, 99.9) == 1
 
 
-def test_rounds_alternate_and_keep_the_sides_apart() -> None:
+def test_rounds_rotate_the_sides_and_return_results_in_order() -> None:
     order: list[str] = []
 
     def side(name: str) -> str:
@@ -88,13 +88,13 @@ def test_rounds_alternate_and_keep_the_sides_apart() -> None:
     assert order == ["ours", "a", "b", "a", "b", "ours", "b", "ours", "a", "ours", "a", "b"]
 
 
-def test_generators_that_ran_together_make_one_figure() -> None:
+def test_figures_of_concurrent_generators_are_merged() -> None:
     both = merged([figures(200, 1000), figures(100, 3000)])
     assert (both.ops, both.ops_per_s, both.p50_us, both.p99_us) == (200, 300, 2000, 3000)
-    assert both.cpu_us == {"generator": 10.0, "servers": 10.0}  # both saw all that the servers took
+    assert both.cpu_us == {"generator": 10.0, "servers": 10.0}  # each generator measured the servers' total
 
 
-def test_a_result_says_whether_its_goal_was_reached() -> None:
+def test_result_reports_whether_its_goal_was_reached() -> None:
     faster = compared("P1", "w", "ops/s", 2.0, True, "peer", [(100.0, 90.0), (300.0, 100.0), (900.0, 110.0)])
     assert (faster.ours, faster.peer, faster.ratio, faster.reached) == (300.0, 100.0, 3.0, True)
     slower = Result("P1.p99", "w", 300.0, "ms", 0.7, False, peer=100.0, peer_name="peer")
@@ -105,7 +105,7 @@ def test_a_result_says_whether_its_goal_was_reached() -> None:
     assert keys <= set(alone.as_json())
 
 
-def test_a_comparison_names_all_peers_and_every_round_that_failed() -> None:
+def test_comparison_note_lists_other_peers_and_repeated_rounds() -> None:
     rounds = {"ours": [figures(200, 1000, failed_before=2)], "a": [figures(100, 500)], "b": [figures(400, 9)]}
     found = Comparison("P1", "w", rounds)
     line = found.result(lambda each: each.ops_per_s, "ops/s", 2.0, at_least=True)
@@ -117,11 +117,11 @@ def test_a_comparison_names_all_peers_and_every_round_that_failed() -> None:
     assert ours["processor_us"] == {"generator": 10.0, "servers": 20.0}
 
 
-def test_the_estimate_learns_how_fast_the_machine_is() -> None:
+def test_time_estimate_adapts_to_the_machines_speed() -> None:
     now = [0.0]
     estimate = Estimate([100, 50], lambda text: None, lambda: now[0])
     assert estimate.left_s() == 150
-    now[0] = 200.0  # twice as long as thought, and not done
+    now[0] = 200.0  # twice the expected time, and still running
     assert estimate.left_s() == 60
     estimate.measurement_done()
     assert estimate.left_s() == 100
@@ -129,17 +129,17 @@ def test_the_estimate_learns_how_fast_the_machine_is() -> None:
     assert estimate.left_s() == pytest.approx(50)
 
 
-def test_the_page_has_the_figures_and_nothing_from_elsewhere() -> None:
+def test_page_shows_the_results_and_loads_no_external_resources() -> None:
     found = Comparison("P1", "a < b", {"ours": [figures(200, 1000)], "peer": [figures(100, 500)]})
     found.curves["ours"] = [(1, figures(50, 100)), (50, figures(200, 1000))]
     line = found.result(lambda each: each.ops_per_s, "ops/s", 2.0, at_least=True)
-    told = {
+    summary = {
         "results": [line.as_json()],
         "comparisons": [found.as_json(), Comparison("P2", "no curve", found.rounds).as_json()],
         "machine": {"Processor": "<fast>"},
         "command": "azimuth bench",
     }
-    text = page(told)
+    text = page(summary)
     for word in ("1 of 1 goals reached", "2.00 ×", "a &lt; b", "&lt;fast&gt;", 'id="curve-P1"'):
         assert word in text
     assert "P2: no curve" in text and "curve-P2" not in text
@@ -159,19 +159,19 @@ def test_both_sides_of_a_comparison_get_the_same_requests() -> None:
     assert 10 < sum(b"SET" in batch for batch, _ in mixed) < 30
 
 
-def test_a_write_that_was_not_safe_enough_is_no_good_reply() -> None:
+def test_insufficient_wait_reply_counts_as_a_failure() -> None:
     assert is_good([1, 1]) and is_good(1) and is_good(None) and is_good(b"OK")
     assert not is_good([1, 0])
     assert not is_good(0)
 
 
-def test_a_failing_server_is_no_figure() -> None:
+def test_unreachable_server_raises_bench_error() -> None:
     (port,) = free_ports(1)
     with pytest.raises(BenchError, match="cannot connect"):
         run_generator(Load(port=port, seconds=0.2, warmup_s=0.0))
 
 
-def test_a_server_that_closes_is_no_figure() -> None:
+def test_closed_connection_raises_bench_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         connection = Connection(server.getsockname(), [(b"PING", 1)], 0, "")
         server.accept()[0].close()
@@ -180,7 +180,7 @@ def test_a_server_that_closes_is_no_figure() -> None:
         connection.close()
 
 
-def test_the_generator_drives_a_plain_valkey() -> None:
+def test_generator_drives_a_standalone_valkey() -> None:
     with plain_valkey(VALKEY) as peer:
         load = Load(port=0, work="mixed", key_count=500, connections=4, seconds=0.5, warmup_s=0.0, pipeline=2)
         peer.fill(load)
@@ -197,7 +197,7 @@ def test_the_generator_drives_a_plain_valkey() -> None:
 
 
 @pytest.mark.parametrize("start", [durable_valkey, redis_cluster])
-def test_a_peer_confirms_what_it_promises(start: Callable[[Path], AbstractContextManager[Side]]) -> None:
+def test_peer_confirms_replication_of_a_write(start: Callable[[Path], AbstractContextManager[Side]]) -> None:
     with start(VALKEY) as peer, client(peer.port) as one:
         one.set("key", "value")
         answer = one.execute_command(*peer.confirm.split())
@@ -205,7 +205,7 @@ def test_a_peer_confirms_what_it_promises(start: Callable[[Path], AbstractContex
         assert answer not in (None, b"OK")
 
 
-def test_the_gap_is_the_longest_silence_that_ended_after_the_fault() -> None:
+def test_write_gap_is_the_longest_pause_that_ended_after_the_fault() -> None:
     topology = plan_topology(
         name="t", cluster_id="t", shards=1, replicas=2, azs=[Az("a"), Az("b"), Az("c")], host="h", base_port=1
     )
@@ -225,7 +225,7 @@ def test_an_unknown_measurement_lists_the_known_ones() -> None:
 
 @pytest.mark.e2e
 @pytest.mark.nightly
-def test_a_quick_run_says_what_it_found_and_draws_it(tmp_path: Path) -> None:
+def test_quick_run_prints_results_and_writes_the_report(tmp_path: Path) -> None:
     words = [
         "bench",
         "--only",
@@ -240,8 +240,8 @@ def test_a_quick_run_says_what_it_found_and_draws_it(tmp_path: Path) -> None:
     ]
     done = CliRunner().invoke(cli, [*words, "--report", str(tmp_path)], catch_exceptions=False)
     assert done.exit_code == 0, done.output
-    told = json.loads(done.stdout)
-    assert [row["id"] for row in told["results"]] == ["P1", "P1.p99", "P3"]
-    assert all(row["ours"] > 0 and row["peer"] > 0 for row in told["results"])
-    assert [each["id"] for each in told["comparisons"]] == ["P1", "P3"]
+    summary = json.loads(done.stdout)
+    assert [row["id"] for row in summary["results"]] == ["P1", "P1.p99", "P3"]
+    assert all(row["ours"] > 0 and row["peer"] > 0 for row in summary["results"])
+    assert [each["id"] for each in summary["comparisons"]] == ["P1", "P3"]
     assert "goals reached" in (tmp_path / "bench.html").read_text()

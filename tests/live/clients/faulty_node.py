@@ -1,4 +1,4 @@
-"""A node that plays foul, and a worker process with what it tells."""
+"""A fake node with scripted misbehaviour, and a handle on a worker process."""
 
 import json
 import socket
@@ -16,17 +16,18 @@ from azimuth.cluster.live.clients.oplog import read_log
 from azimuth.cluster.sim.workloads.history import Op
 from tests.support.waiting import DEADLINE_S
 
-# What a node does with a command: answers, closes the connection (None), or says nothing (b"").
+# A fake node's response to a command: reply bytes, None to close the connection, or b"" to send nothing.
 Behaviour = Callable[[list[bytes]], bytes | None]
 
 
 class FakeNode:
-    """One node that plays a whole cluster of one shard, and keeps what arrives besides the handshake."""
+    """A fake server that acts as a one-shard cluster and records all commands except those of the
+    handshake."""
 
     def __init__(self, behaviour: Behaviour | None = None) -> None:
         self.behaviour: Behaviour = behaviour or (lambda command: b"+OK\r\n")
         self.seen: list[list[bytes]] = []
-        self.members = [self]  # of the shard, in this node's opinion; first the primary
+        self.members = [self]  # the shard's nodes in CLUSTER SLOTS, primary first
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         self._closing = False
@@ -50,8 +51,8 @@ class FakeNode:
             threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
 
     def _serve(self, connection: socket.socket) -> None:
-        """What came together is answered together: a client that hangs up at the first answer has been seen
-        to send the rest."""
+        """Serve one connection. Commands that arrive together are answered together, so all are recorded even
+        if the client disconnects after the first reply."""
         reader = hiredis.Reader()
         try:
             with connection:
@@ -100,7 +101,7 @@ class FakeNode:
 
 
 def in_turn(*answers: bytes | None) -> Behaviour:
-    """One answer a command; the last one for all that follow."""
+    """Return a behaviour that gives `answers` in order, one per command, and then repeats the last."""
     left = list(answers)
     return lambda command: left.pop(0) if len(left) > 1 else left[0]
 
@@ -123,7 +124,7 @@ COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.clients.worker")
 
 @dataclass
 class Worker:
-    """A worker process, and the last totals that it told."""
+    """A worker process and the latest totals that it printed."""
 
     process: "subprocess.Popen[bytes]"
     log: Path
@@ -153,5 +154,5 @@ class Worker:
 
 
 def read_history(paths: Sequence[Path]) -> list[Op]:
-    """The operations of all logs, as the checkers want them."""
+    """Return the merged operations of all logs, in the checkers' format."""
     return read_log(paths)[0]

@@ -1,4 +1,4 @@
-"""What clients of a live run conclude from a node that plays foul."""
+"""Tests of how the clients of a live run classify the replies of a misbehaving node."""
 
 import random
 import socket
@@ -20,16 +20,16 @@ from tests.e2e.conftest import wait_until
 from tests.live.clients.faulty_node import FakeNode, in_turn
 
 SHARD = ShardId("0001")
-TIMEOUT_S = 20.0  # of operations that shall not time out
-SHORT_S = 0.3  # of those that shall
+TIMEOUT_S = 20.0  # for operations that should not time out
+SHORT_S = 0.3  # for operations that should time out
 
 
-class Plain:
-    """A client of either kind, whose answers say nothing of the node that gave them."""
+class AnonymousCaller:
+    """A wrapper for either kind of client that removes `by` from its answers, so that they compare equal."""
 
     def __init__(self, caller: Caller) -> None:
         self.caller = caller
-        self.by = ""  # of the last answer
+        self.by = ""  # the node that gave the last answer
 
     def call(self, request: Request) -> Answer:
         answer = self.caller.call(request)
@@ -37,22 +37,23 @@ class Plain:
         return answer._replace(by="")
 
 
-MakeCaller = Callable[..., Plain]
+MakeCaller = Callable[..., AnonymousCaller]
 
 
 @pytest.fixture(params=["raw", "cluster"])
 def caller(request: pytest.FixtureRequest) -> Iterator[MakeCaller]:
-    """`caller(address, …, timeout_s=…)` makes a client of either kind."""
+    """A factory `caller(address, …, timeout_s=…)` for clients. The test runs once with each kind of
+    client."""
     with ExitStack() as stack:
 
-        def make(*addresses: tuple[str, int], timeout_s: float = TIMEOUT_S) -> Plain:
+        def make(*addresses: tuple[str, int], timeout_s: float = TIMEOUT_S) -> AnonymousCaller:
             made: Caller = (
                 RawClient(addresses, timeout_s, random.Random(1))
                 if request.param == "raw"
                 else StockClient(addresses, timeout_s)
             )
             stack.callback(made.close)
-            return Plain(made)
+            return AnonymousCaller(made)
 
         yield make
 
@@ -82,7 +83,7 @@ TRANSACTION = Request(
         (b"-BUSY a script\r\n", Answer(Result.FAIL)),
     ],
 )
-def test_an_operation_is_sent_once_whatever_is_answered(
+def test_operation_is_sent_once_whatever_the_reply(
     caller: MakeCaller, node: FakeNode, answer: bytes | None, wanted: Answer
 ) -> None:
     node.behaviour = lambda command: answer
@@ -90,7 +91,7 @@ def test_an_operation_is_sent_once_whatever_is_answered(
     assert node.seen == [[b"RPUSH", b"k", b"v1"]]
 
 
-def test_an_unexpected_error_is_in_doubt_and_told(caller: MakeCaller, node: FakeNode) -> None:
+def test_unexpected_error_is_in_doubt_and_reported(caller: MakeCaller, node: FakeNode) -> None:
     node.behaviour = lambda command: b"-WRONGTYPE Operation against a key\r\n"
     answer = caller(node.address).call(PUSH)
     assert answer.result is Result.DOUBT
@@ -113,7 +114,7 @@ def test_a_timeout_is_in_doubt_and_a_late_reply_is_dropped(caller: MakeCaller, n
     release.set()
     other = replace(PUSH, argument="v2", commands=(("RPUSH", "k", "v2"),))
     answers = [client.call(other)]
-    # A machine that is busy may let this one time out as well.
+    # On a busy machine this operation may time out too.
     while answers[-1].result is Result.DOUBT and len(answers) < 50:
         answers.append(client.call(other))
     assert answers[-1] == Answer(Result.OK, 2)
@@ -143,7 +144,7 @@ EXECABORT = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
         ((b"+OK\r\n", b"-MISCONF disk\r\n", QUEUED, EXECABORT), Answer(Result.FAIL)),
     ],
 )
-def test_a_transaction_is_sent_once_whatever_is_answered(
+def test_transaction_is_sent_once_whatever_the_replies(
     caller: MakeCaller, node: FakeNode, answers: Sequence[bytes | None], wanted: Answer
 ) -> None:
     node.behaviour = in_turn(*answers)
@@ -151,7 +152,7 @@ def test_a_transaction_is_sent_once_whatever_is_answered(
     assert client.call(TRANSACTION) == wanted
     for words in ([b"MULTI"], [b"RPUSH", b"k", b"v1"], [b"RPUSH", b"k", b"v2"], [b"EXEC"]):
         assert node.seen.count(words) <= 1
-    # Whatever was left on its connection is not the answer to the next operation.
+    # Replies left on the connection must not be taken as the reply to the next operation.
     node.behaviour = lambda command: b":77\r\n"
     assert client.call(replace(PUSH, commands=(("RPUSH", "k", "v9"),))) == Answer(Result.OK, 77)
 
@@ -167,7 +168,7 @@ def test_a_transaction_is_sent_once_whatever_is_answered(
         (b"+OK\r\n", QUEUED, QUEUED, b"-ERR something new\r\n"),
     ],
 )
-def test_a_transaction_that_may_have_happened_in_part_is_in_doubt_and_told(
+def test_possibly_partial_transaction_is_in_doubt_and_reported(
     caller: MakeCaller, node: FakeNode, answers: Sequence[bytes]
 ) -> None:
     node.behaviour = in_turn(*answers)
@@ -178,9 +179,7 @@ def test_a_transaction_that_may_have_happened_in_part_is_in_doubt_and_told(
 
 
 @pytest.mark.parametrize("where", ["MULTI", "RPUSH", "EXEC"])
-def test_a_redirected_transaction_goes_there_as_a_whole(
-    caller: MakeCaller, node: FakeNode, where: str
-) -> None:
+def test_redirected_transaction_is_resent_as_a_whole(caller: MakeCaller, node: FakeNode, where: str) -> None:
     other = FakeNode(in_turn(b"+OK\r\n", QUEUED, QUEUED, b"*2\r\n:1\r\n:2\r\n"))
     moved = b"-MOVED %d 127.0.0.1:%d\r\n" % (key_slot(b"k"), other.port)
     if where == "MULTI":
@@ -193,7 +192,7 @@ def test_a_redirected_transaction_goes_there_as_a_whole(
         client = caller(node.address)
         answer = client.call(TRANSACTION)
         if where == "MULTI" and isinstance(client.caller, StockClient):
-            # EXEC answers MOVED too, and no node of a kind we know does that to MULTI.
+            # No real node answers MULTI itself with MOVED, so DOUBT is acceptable here.
             assert answer.result in (Result.OK, Result.DOUBT)
         else:
             assert answer == Answer(Result.OK, [1, 2])
@@ -215,34 +214,35 @@ def test_a_redirect_is_followed_and_remembered(caller: MakeCaller, node: FakeNod
         other.close()
 
 
-def test_redirects_without_end_are_a_failure(caller: MakeCaller, node: FakeNode) -> None:
+def test_endless_redirects_are_a_definite_failure(caller: MakeCaller, node: FakeNode) -> None:
     node.behaviour = lambda command: b"-MOVED %d 127.0.0.1:%d\r\n" % (key_slot(b"k"), node.port)
     assert caller(node.address).call(PUSH) == Answer(Result.FAIL)
     assert 8 <= len(node.seen) <= 16
 
 
-def test_nothing_is_sent_to_a_node_that_takes_no_connection(caller: MakeCaller, node: FakeNode) -> None:
+def test_refused_connection_is_a_definite_failure(caller: MakeCaller, node: FakeNode) -> None:
     client = caller(node.address)
     assert client.call(PUSH).result is Result.OK
     node.close()
     answers = [client.call(PUSH) for _ in range(3)]
-    # The first may have gone out on a connection that was not yet known to be closed.
+    # The first call may have used a connection that was not yet known to be closed.
     assert [answer.result for answer in answers[1:]] == [Result.FAIL, Result.FAIL]
     assert len(node.seen) == 1
 
 
 def test_the_reply_of_an_abandoned_exec_is_dropped(node: FakeNode) -> None:
-    """After some refusals an older redis-py doesn't read on, and gives the connection back as it is."""
+    """After some errors, older redis-py versions return the connection to the pool with replies unread."""
 
     def refuse(command: list[bytes]) -> bytes:
         if command[0] == b"EXEC":
-            time.sleep(0.05)  # a client that doesn't read on has given the connection back by then
+            time.sleep(0.05)  # a client that stops reading has released the connection by then
             return EXECABORT
         # Only the last command before EXEC is refused, so that EXEC's reply alone is left.
         last = command[-1] == b"v2"
         return b"-MASTERDOWN Link with MASTER is down\r\n" if last else b"+OK\r\n"
 
-    # Two nodes, because asking a node for the slots closes what is open to it: some rounds ask the other one.
+    # Use two nodes, because fetching the slot map from a node closes the connections to it. Some rounds then
+    # fetch it from the other node.
     other = FakeNode()
     node.members = other.members = [node, other]
     client = StockClient([node.address, other.address], TIMEOUT_S)
@@ -257,7 +257,9 @@ def test_the_reply_of_an_abandoned_exec_is_dropped(node: FakeNode) -> None:
         other.close()
 
 
-def test_a_client_of_transactions_alone_finds_the_new_primary(caller: MakeCaller, node: FakeNode) -> None:
+def test_client_that_only_sends_transactions_finds_the_new_primary(
+    caller: MakeCaller, node: FakeNode
+) -> None:
     def serve(command: list[bytes]) -> bytes:
         return {b"MULTI": b"+OK\r\n", b"EXEC": b"*2\r\n:1\r\n:2\r\n"}.get(command[0], QUEUED)
 
@@ -282,7 +284,7 @@ def raw(*addresses: tuple[str, int]) -> RawClient:
     return RawClient(addresses, TIMEOUT_S, random.Random(1))
 
 
-def test_a_raw_client_follows_ask_for_once(node: FakeNode) -> None:
+def test_raw_client_follows_ask_for_one_operation_only(node: FakeNode) -> None:
     other = FakeNode(in_turn(b"+OK\r\n", b":5\r\n"))
     answers = in_turn(b"-ASK %d 127.0.0.1:%d\r\n" % (key_slot(b"k"), other.port), b":6\r\n")
     node.behaviour = answers
@@ -296,7 +298,7 @@ def test_a_raw_client_follows_ask_for_once(node: FakeNode) -> None:
         other.close()
 
 
-def test_a_raw_client_finds_a_living_node(node: FakeNode) -> None:
+def test_raw_client_skips_a_dead_node(node: FakeNode) -> None:
     dead = FakeNode()
     dead.close()
     for _ in range(10):
@@ -306,7 +308,7 @@ def test_a_raw_client_finds_a_living_node(node: FakeNode) -> None:
 
 
 def test_a_raw_client_sends_nothing_on_a_connection_that_was_closed(node: FakeNode) -> None:
-    """So a node that restarts between two operations costs no doubt."""
+    """A node that restarts between two operations must not put an operation in doubt."""
     client = raw(node.address)
     for _ in range(5):
         assert client.call(PUSH).result is Result.OK
@@ -325,4 +327,4 @@ def test_a_redirect_without_an_address_is_a_failure(node: FakeNode) -> None:
         node.behaviour = lambda command, text=text: b"-" + text + b"\r\n"  # type: ignore[misc]
         assert raw(node.address).call(PUSH).result is Result.FAIL
     node.behaviour = in_turn(b"-MOVED 5 :%d\r\n" % node.port, b":1\r\n")
-    assert raw(node.address).call(PUSH).reply == 1  # no host: the same one
+    assert raw(node.address).call(PUSH).reply == 1  # an empty host means the same host

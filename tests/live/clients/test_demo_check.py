@@ -1,6 +1,5 @@
-"""The durability demo's verdict on planted histories: each kind of broken promise must be found, and only
-those.
-"""
+"""Tests of the demo's checker on hand-written histories: it must find every kind of violation, and no false
+ones."""
 
 import pytest
 
@@ -57,7 +56,7 @@ GOOD_FINAL: Final = {
 }
 
 
-def test_a_kept_promise_is_accepted_and_everything_is_counted() -> None:
+def test_correct_history_passes_and_is_counted() -> None:
     verdict = check(GOOD_OPS, GOOD_FINAL)
     assert verdict.ok, verdict.findings
     assert (verdict.acked, verdict.in_doubt, verdict.refused) == (10, 5, 1)
@@ -73,13 +72,11 @@ def test_a_kept_promise_is_accepted_and_everything_is_counted() -> None:
         (-180, -85.05112878, 0),
     ],
 )
-def test_a_place_has_the_score_that_the_engine_gives_it(
-    longitude: float, latitude: float, score: int
-) -> None:
+def test_geo_score_matches_the_engine(longitude: float, latitude: float, score: int) -> None:
     assert geo_score(longitude, latitude) == score
 
 
-def test_a_write_in_doubt_may_be_there_or_not() -> None:
+def test_write_in_doubt_may_be_present_or_absent() -> None:
     assert check(GOOD_OPS, {**GOOD_FINAL, ("string", "s3"): "c"}).ok
     assert check(GOOD_OPS, {**GOOD_FINAL, ("hash", "h"): {"f1": "v1", "f2": "v2"}}).ok
     # The write in doubt may take effect after the acked one.
@@ -136,7 +133,7 @@ def test_a_stale_read_between_writes_is_found() -> None:
     assert check(ops, {("register", "r"): "r1"}).lost == 1
 
 
-def test_two_increments_with_one_answer_are_found() -> None:
+def test_two_increments_with_the_same_reply_are_found() -> None:
     ops = [
         write("counter", "c", "", reply=1),
         write("counter", "c", "", reply=1),
@@ -145,12 +142,12 @@ def test_two_increments_with_one_answer_are_found() -> None:
     assert check(ops, {("counter", "c"): 2}).lost == 1
 
 
-def test_a_key_that_was_not_read_is_not_taken_as_good() -> None:
+def test_key_without_a_final_read_raises() -> None:
     with pytest.raises(KeyError):
         check(GOOD_OPS, {})
 
 
-def test_the_longest_gap_counts_the_edges() -> None:
+def test_longest_gap_includes_the_start_and_end_of_the_run() -> None:
     times = {"0001": [1_000, 2_000, 9_000], "0002": [1_000]}
     assert longest_gaps_ms(times, 0, 10_000) == {"0001": 7, "0002": 9}
     assert longest_gaps_ms({"0003": []}, 0, 10_000) == {"0003": 10}

@@ -1,4 +1,5 @@
-"""The operation log: what is written is what is read, whenever the writer or the file ended."""
+"""Tests that the operation log reads back what was written, even if the writer died or the file was
+truncated."""
 
 import os
 import resource
@@ -32,13 +33,13 @@ def request(value: str, shard: ShardId = SHARD) -> Request:
 
 
 def fields(op: Op) -> tuple[object, ...]:
-    """Everything but the number."""
+    """Return all fields of `op` except its number."""
     return (op.client, op.workload, op.command, op.key, op.argument, op.began_us, op.ended_us, op.result,
             op.reply, op.final)  # fmt: skip
 
 
 def write_some(path: Path) -> OpLog:
-    """Three operations: one acknowledged, one refused, one without an end."""
+    """Log three operations, one acknowledged, one refused and one unfinished, and return the open log."""
     log = OpLog(path)
     first = log.begin(3, "register", request("a"), final=False)
     second = log.begin(4, "register", request("b", OTHER_SHARD), final=True)
@@ -48,7 +49,7 @@ def write_some(path: Path) -> OpLog:
     return log
 
 
-def test_what_was_written_is_read(tmp_path: Path) -> None:
+def test_operations_are_read_back_as_written(tmp_path: Path) -> None:
     log = write_some(tmp_path / "log")
     history, shards = read_log([tmp_path / "log"])
     assert [op.number for op in history] == [0, 1, 2]
@@ -76,7 +77,7 @@ def test_pipeline_keeps_its_replies_whatever_its_result(tmp_path: Path, result: 
     assert [op.reply for op in read_history([tmp_path / "log"])] == [["-TRYAGAIN"]]
 
 
-def test_an_operation_in_doubt_has_no_end(tmp_path: Path) -> None:
+def test_operation_in_doubt_has_no_end_time(tmp_path: Path) -> None:
     log = OpLog(tmp_path / "log")
     log.end(log.begin(0, "set", request("a"), final=False), Result.DOUBT, None)
     log.begin(0, "set", request("b"), final=False)
@@ -109,8 +110,8 @@ def test_values_keep_their_types(tmp_path: Path, reply: object) -> None:
     assert repr(op.reply) == repr(reply)
 
 
-def test_a_log_may_end_at_any_byte(tmp_path: Path) -> None:
-    """All whole records are read. An operation whose end is cut off is in doubt."""
+def test_log_truncated_at_any_byte_is_readable(tmp_path: Path) -> None:
+    """All complete records are read. An operation whose end record is truncated is in doubt."""
     write_some(tmp_path / "log").close()
     whole = (tmp_path / "log").read_bytes()
     ends = [0]
@@ -144,7 +145,7 @@ def test_a_log_can_be_read_while_it_is_written(tmp_path: Path) -> None:
     assert [op.result for op in read_history([tmp_path / "log"])] == [Result.OK]
 
 
-def test_operations_of_several_logs_are_in_the_order_of_their_begin(tmp_path: Path) -> None:
+def test_operations_of_several_logs_are_sorted_by_start_time(tmp_path: Path) -> None:
     logs = [OpLog(tmp_path / name) for name in ("one", "two")]
     for turn in range(6):
         log, shard = (logs[0], SHARD) if turn % 3 else (logs[1], OTHER_SHARD)
@@ -168,7 +169,7 @@ def test_the_answering_node_is_known_where_it_was_logged(tmp_path: Path) -> None
     assert answered_by([tmp_path / "one", tmp_path / "two"]) == {0: "a:1", 2: "b:2"}
 
 
-def test_threads_may_write_at_once(tmp_path: Path) -> None:
+def test_threads_can_write_concurrently(tmp_path: Path) -> None:
     log = OpLog(tmp_path / "log")
 
     def work(client: int) -> None:
@@ -186,14 +187,14 @@ def test_threads_may_write_at_once(tmp_path: Path) -> None:
     assert all(op.result is Result.OK and f"{op.client}-{op.reply[1]}" == op.argument for op in history)  # type: ignore[index]
 
 
-def test_a_log_is_new(tmp_path: Path) -> None:
+def test_existing_log_is_not_overwritten(tmp_path: Path) -> None:
     write_some(tmp_path / "log").close()
     with pytest.raises(FileExistsError):
         OpLog(tmp_path / "log")
     assert len(read_history([tmp_path / "log"])) == 3
 
 
-def test_a_missing_log_is_no_empty_log(tmp_path: Path) -> None:
+def test_missing_log_raises(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         read_history([tmp_path / "none"])
 
@@ -207,8 +208,8 @@ BEGINS = msgpack.packb([0, 0, 1, "set", "SADD", "k", "v", 10, "0001", False])
         b"\xc1",
         b"\x07",
         b"\x93\x01\x02\x03",
-        msgpack.packb([1, 0, "ok", None, 10, ""]),  # ends what never began
-        msgpack.packb([0, 1, 1, "set", "SADD", "k", "v", 10, "0001", False]),  # one is missing before it
+        msgpack.packb([1, 0, "ok", None, 10, ""]),  # an end without a begin
+        msgpack.packb([0, 1, 1, "set", "SADD", "k", "v", 10, "0001", False]),  # skips id 0
         BEGINS + BEGINS,
         BEGINS + msgpack.packb([1, 0, "ok", 1, 20, ""]) * 2,
         BEGINS + msgpack.packb([1, 0, "perhaps", 1, 20, ""]),
@@ -217,14 +218,14 @@ BEGINS = msgpack.packb([0, 0, 1, "set", "SADD", "k", "v", 10, "0001", False])
         BEGINS + msgpack.packb([1, 0, "ok", None, 20]),
     ],
 )
-def test_nonsense_is_refused_with_the_name_of_the_file(tmp_path: Path, data: bytes) -> None:
+def test_damaged_log_raises_with_the_file_name(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "log").write_bytes(data)
     with pytest.raises(LogDamaged, match="/log: "):
         read_history([tmp_path / "log"])
 
 
-def test_nothing_is_begun_or_ended_after_a_write_has_failed(tmp_path: Path) -> None:
-    """The file may not grow beyond a limit, so that one record is written in part."""
+def test_nothing_is_logged_after_a_failed_write(tmp_path: Path) -> None:
+    """A file size limit causes a partial write of one record."""
     log = OpLog(tmp_path / "log")
     old = resource.getrlimit(resource.RLIMIT_FSIZE)
     handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
@@ -246,7 +247,7 @@ def test_nothing_is_begun_or_ended_after_a_write_has_failed(tmp_path: Path) -> N
 
 
 def test_a_log_survives_the_kill_of_its_writer(tmp_path: Path) -> None:
-    """Each record is with the kernel when the call returns: nothing waits in the process."""
+    """Each record has reached the kernel when the call returns; the process buffers nothing."""
     script = (
         "import os, signal, sys\n"
         "from pathlib import Path\n"

@@ -1,6 +1,6 @@
-"""The demo's client never sends a command twice by itself, and says "refused" only when that is certain.
+"""The demo's client never resends a command by itself, and reports "refused" only when that is certain.
 
-Against a small server on loopback that plays a one-node cluster and counts what arrives.
+The tests use a fake one-node cluster on loopback that counts the commands it receives.
 """
 
 from contextlib import closing
@@ -43,7 +43,7 @@ def test_a_timeout_is_in_doubt_and_never_sent_again() -> None:
 
 
 @pytest.mark.parametrize("answer", [b"-INDOUBT leadership lost", b"-ERR something else", b"-UNBLOCKED x"])
-def test_an_error_that_does_not_say_so_is_in_doubt(answer: bytes) -> None:
+def test_error_that_does_not_rule_out_execution_is_in_doubt(answer: bytes) -> None:
     with serving(answer + b"\r\n") as server:
         assert classify(increment(server)) is Outcome.IN_DOUBT
         assert server.count("INCRBY") == 1
@@ -52,21 +52,21 @@ def test_an_error_that_does_not_say_so_is_in_doubt(answer: bytes) -> None:
 @pytest.mark.parametrize(
     "answer", [b"-CLUSTERDOWN no primary", b"-LOADING rebuilding", b"-READONLY a replica", b"-CROSSSLOT keys"]
 )
-def test_an_error_by_which_nothing_was_executed_is_refused_and_not_sent_again(answer: bytes) -> None:
+def test_definite_error_is_refused_and_not_resent(answer: bytes) -> None:
     with serving(answer + b"\r\n") as server:
         assert classify(increment(server)) is Outcome.REFUSED
         assert server.count("INCRBY") == 1
 
 
-def test_redirects_without_end_are_refused() -> None:
+def test_endless_redirects_count_as_refused() -> None:
     with serving(b"") as server:
         server.behaviour = in_turn(b"-MOVED 0 127.0.0.1:%d\r\n" % server.port)
         error = increment(server)
         assert classify(error) is Outcome.REFUSED
-        assert server.count("INCRBY") == 16  # redis-py's own bound, each answered by "not executed"
+        assert server.count("INCRBY") == 16  # redis-py's redirect limit; none was executed
 
 
-def test_a_refused_connection_is_refused() -> None:
+def test_refused_connection_counts_as_refused() -> None:
     with serving(b":1\r\n") as server:
         client = connect([("127.0.0.1", server.port)])
         server.close()
@@ -76,6 +76,6 @@ def test_a_refused_connection_is_refused() -> None:
                 client.incr("n")
             outcomes.append(classify(caught.value))
         client.close()
-    # The first may have gone out on a connection that was open before; the others certainly never left.
+    # The first call may have used an existing connection. The others were certainly never sent.
     assert outcomes[1:] == [Outcome.REFUSED, Outcome.REFUSED]
     assert server.count("INCRBY") == 0

@@ -1,4 +1,4 @@
-"""Client processes of a live run: how they begin and end, and what their logs have then."""
+"""Tests of a live run's client processes: their startup, their shutdown, and the contents of their logs."""
 
 import json
 import os
@@ -39,13 +39,13 @@ from tests.support.waiting import DEADLINE_S
         {"seed": None},
     ],
 )
-def test_a_job_that_cannot_be_done_is_refused_before_anything_is_done(changes: dict[str, object]) -> None:
+def test_invalid_job_is_rejected_when_parsed(changes: dict[str, object]) -> None:
     Job.parse(json.dumps(job()).encode())
     with pytest.raises(BadJob):
         Job.parse(json.dumps(job(**changes)).encode())
 
 
-def test_a_worker_says_in_one_line_that_its_job_cannot_be_done(tmp_path: Path) -> None:
+def test_worker_with_an_invalid_job_prints_one_line_and_exits_with_2(tmp_path: Path) -> None:
     taken = tmp_path / "log"
     taken.write_bytes(b"")
     for line in (b"", b"{\n", json.dumps(job(log=str(taken))).encode() + b"\n"):
@@ -55,10 +55,10 @@ def test_a_worker_says_in_one_line_that_its_job_cannot_be_done(tmp_path: Path) -
     assert taken.read_bytes() == b""
 
 
-def test_values_are_unique_also_when_a_worker_starts_again() -> None:
+def test_values_stay_unique_when_a_worker_restarts() -> None:
     slots = {ShardId("0001"): [(0, 8000)], ShardId("0002"): [(8001, 16383)]}
     scenes = [Scene(0, slots), Scene(1, slots)]
-    time.sleep(0.002)  # no process starts faster
+    time.sleep(0.002)  # no process restarts faster than this
     scenes.append(Scene(0, slots))
     values = [scene.unique() for scene in scenes for _ in range(50)]
     assert len(set(values)) == 150
@@ -103,7 +103,7 @@ def test_a_worker_ends_when_its_stdin_is_closed(
     wait_until(lambda: worker.totals["acked"] > 5, "something is acknowledged")
     assert worker.finish() == 0
     history = read_history([worker.log])
-    assert all(op.result is Result.OK for op in history)  # what was under way was let end
+    assert all(op.result is Result.OK for op in history)  # operations in flight were allowed to finish
     assert len(history) == len(node.seen)
     wait_until(lambda: worker.totals["acked"] == len(history), "the last totals are told")
 
@@ -126,7 +126,7 @@ def test_operations_are_on_disk_before_they_are_sent(
     assert missing == []
 
 
-def test_the_log_of_a_killed_worker_has_all_that_was_acknowledged(
+def test_log_of_a_killed_worker_has_every_acknowledged_operation(
     node: FakeNode, start_worker: StartWorker, tmp_path: Path
 ) -> None:
     answered: list[str] = []
@@ -141,17 +141,17 @@ def test_the_log_of_a_killed_worker_has_all_that_was_acknowledged(
     wait_until(lambda: worker.totals["acked"] > 20, "some are acknowledged")
     worker.process.kill()
     worker.process.wait(timeout=DEADLINE_S)
-    told = worker.totals["acked"]
+    reported = worker.totals["acked"]
     history = read_history([worker.log])
-    assert sum(op.result is Result.OK for op in history) >= told
-    # Of each client only the last operation may lack its end; nothing was answered that isn't there.
+    assert sum(op.result is Result.OK for op in history) >= reported
+    # Only each client's last operation may lack an end record, and every answered write is in the log.
     for client in (0, 1):
         assert all(op.result is Result.OK for op in [op for op in history if op.client == client][:-1])
     assert set(answered) <= {op.argument for op in history}
 
 
 def test_a_worker_ends_with_its_parent(node: FakeNode, tmp_path: Path) -> None:
-    """Also if another process holds the other end of its stdin, as here the test does."""
+    """The worker exits even if another process, here the test, keeps its stdin open."""
     node.behaviour = serve_sets
     reading, writing = os.pipe()
     parent = (
@@ -185,14 +185,14 @@ def test_a_worker_ends_with_its_parent(node: FakeNode, tmp_path: Path) -> None:
 
 
 def is_running(pid: int) -> bool:
-    """Of a process that is no child of this one; a zombie does not run."""
+    """Return whether a process that is not a child of this one is running. A zombie does not count."""
     try:
         return ") Z " not in Path(f"/proc/{pid}/stat").read_text(encoding="utf-8")
     except (FileNotFoundError, ProcessLookupError):
         return False
 
 
-def test_a_worker_whose_totals_are_not_read_works_and_ends(node: FakeNode, tmp_path: Path) -> None:
+def test_worker_does_not_block_when_its_stdout_is_not_read(node: FakeNode, tmp_path: Path) -> None:
     node.behaviour = serve_sets
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
@@ -200,7 +200,7 @@ def test_a_worker_whose_totals_are_not_read_works_and_ends(node: FakeNode, tmp_p
         while True:
             os.write(writing, b"x" * 4096)
     except BlockingIOError:
-        os.set_blocking(writing, True)  # full: the next write would wait for ever
+        os.set_blocking(writing, True)  # the pipe is full, so the next write would block forever
     process = subprocess.Popen(COMMAND, stdin=subprocess.PIPE, stdout=writing)
     os.close(writing)
     try:
@@ -239,7 +239,7 @@ def test_a_worker_that_cannot_write_its_log_sends_nothing_more(node: FakeNode, t
     assert len(begun) >= len(node.seen)
 
 
-def test_a_client_may_be_of_one_shard_alone(
+def test_client_can_be_restricted_to_one_shard(
     node: FakeNode, start_worker: StartWorker, tmp_path: Path
 ) -> None:
     node.behaviour = serve_sets
@@ -257,7 +257,7 @@ def test_a_client_may_be_of_one_shard_alone(
     assert {shards[op.number] for op in history if op.client == 1} == {"0001", "0002"}
 
 
-def test_a_client_may_only_read(node: FakeNode, start_worker: StartWorker, tmp_path: Path) -> None:
+def test_client_can_be_restricted_to_reads(node: FakeNode, start_worker: StartWorker, tmp_path: Path) -> None:
     node.behaviour = serve_sets
     task = fake_job(node, tmp_path / "log")
     task["clients"][0]["reads_only"] = True
@@ -269,7 +269,7 @@ def test_a_client_may_only_read(node: FakeNode, start_worker: StartWorker, tmp_p
     assert {op.command for op in history if op.client == 1} == {"SADD", "SMEMBERS"}
 
 
-def test_final_reads_are_tried_until_each_is_answered(
+def test_final_reads_are_retried_until_each_succeeds(
     node: FakeNode, start_worker: StartWorker, tmp_path: Path
 ) -> None:
     node.behaviour = in_turn(
@@ -284,7 +284,9 @@ def test_final_reads_are_tried_until_each_is_answered(
     assert len({op.key for op in history}) == 2
 
 
-def test_final_reads_without_end_end(node: FakeNode, start_worker: StartWorker, tmp_path: Path) -> None:
+def test_final_reads_that_keep_failing_time_out(
+    node: FakeNode, start_worker: StartWorker, tmp_path: Path
+) -> None:
     node.behaviour = lambda command: b"-CLUSTERDOWN a\r\n"
     worker = start_worker(fake_job(node, tmp_path / "log", mode="final", final_timeout_s=0.5))
     assert worker.process.wait(timeout=DEADLINE_S) == 3

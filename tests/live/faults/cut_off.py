@@ -1,4 +1,4 @@
-"""What must become of a primary that is cut off, whatever cuts its links."""
+"""The expected behaviour of an isolated primary, shared by the tests of both kinds of link faults."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,7 +10,10 @@ from tests.e2e.conftest import RunningCluster, wait_until
 def check_replaced_and_follows(
     cluster: RunningCluster, client: Any, old: NodeId, direction: str, cut: Callable[[], Callable[[], None]]
 ) -> None:
-    """`cut` cuts `old` off and returns what mends it."""
+    """Check that the primary `old` is replaced when it is cut off, and catches up after healing.
+
+    `cut` cuts its links and returns the undo function.
+    """
     nodes = cluster.launcher.node_ids()
     cluster.try_until_acked(client, "SET", "key", f"before {direction}")
     undo = cut()

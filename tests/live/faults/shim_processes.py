@@ -1,4 +1,4 @@
-"""Processes under the shim on a directory of their own, and what they write there."""
+"""Helpers for tests that write files under the shim in a temporary directory."""
 
 import contextlib
 import os
@@ -9,12 +9,12 @@ from pathlib import Path
 
 from azimuth.cluster.live.faults.shim import Shim
 
-MEMORY = Path("/dev/shm")  # where it exists, a sync costs nothing
+MEMORY = Path("/dev/shm")  # used if it exists, because syncs there are free
 
 
 @contextlib.contextmanager
 def data_directory(*, on_disk: bool = False) -> Iterator[Path]:
-    """Hypothesis calls a test many times: each wants its own."""
+    """Yield a new temporary directory, in memory unless `on_disk`. Hypothesis needs one for each example."""
     memory = MEMORY if MEMORY.is_dir() and not on_disk else None
     path = Path(tempfile.mkdtemp(prefix="azpower-", dir=memory))
     try:
@@ -23,8 +23,9 @@ def data_directory(*, on_disk: bool = False) -> Iterator[Path]:
         shutil.rmtree(path)
 
 
-class Lives:
-    """One process after the other on the same data, each killed."""
+class ShimRuns:
+    """A sequence of simulated processes on one data directory. `again` kills the current one and starts the
+    next."""
 
     def __init__(self, data: Path) -> None:
         self._data = data
@@ -41,7 +42,7 @@ class Lives:
             self._shim.uninstall()
             self._shim = None
 
-    def __enter__(self) -> "Lives":
+    def __enter__(self) -> "ShimRuns":
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -61,7 +62,7 @@ def sync(path: Path) -> None:
 
 
 def made(path: Path, content: bytes) -> None:
-    """Durable, with its name."""
+    """Create a file with `content`, and sync both the file and its directory."""
     write(path, 0, content)
     sync(path)
     sync(path.parent)

@@ -1,7 +1,7 @@
-"""Faults of links through the hop: what passes, what waits, and in which order it comes afterwards.
+"""Tests of link faults through the proxy: which data passes, which is held, and in which order it arrives.
 
-The peers are plain sockets. That something is *held* is never told by waiting for it not to come: the hop
-says how many bytes wait in it, and then nothing may be there to read.
+The peers are ordinary sockets. No test sleeps to show that data is held: it waits until the proxy reports the
+queued bytes, and then checks that nothing is readable.
 """
 
 import os
@@ -38,7 +38,7 @@ from tests.support.topologies import make_topology
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 SOCKET_TIMEOUT_S = 30.0
-ONE_READ = 1 << 18  # what the hop takes from a socket at once, at most
+ONE_READ = 1 << 18  # the most that the proxy reads from a socket at once
 
 
 def a_topology(port: int = 20_000) -> Topology:
@@ -47,7 +47,7 @@ def a_topology(port: int = 20_000) -> Topology:
 
 
 class Peers:
-    """A hop between two peers: `a` dials `b`, which is a listening socket of ours."""
+    """A proxy between two peers: `a` dials `b`, which is a listening socket of the test."""
 
     def __init__(self, *, by_source: dict[str, str] | None = None, more: Sequence[Listener] = ()) -> None:
         self.server = socket.create_server(("127.0.0.1", 0))
@@ -114,14 +114,14 @@ def receive(side: socket.socket, count: int) -> bytes:
 
 
 def is_silent(side: socket.socket) -> bool:
-    """Nothing is there to be read or accepted, no end either."""
+    """Return whether the socket has no data, EOF or incoming connection pending."""
     return not select.select([side], [], [], 0)[0]
 
 
 # -- without a fault ---------------------------------------------------------------------------------------
 
 
-def test_bytes_pass_both_ways_and_so_does_the_end_of_one_way(peers: Peers) -> None:
+def test_data_and_half_close_pass_in_both_directions(peers: Peers) -> None:
     proxy = psutil.Process(peers.links.pid)
     files = proxy.num_fds()
     a, b = peers.pair()
@@ -134,7 +134,7 @@ def test_bytes_pass_both_ways_and_so_does_the_end_of_one_way(peers: Peers) -> No
     assert receive(a, 6) == b"answer"
     b.shutdown(socket.SHUT_WR)
     assert a.recv(1) == b""
-    wait_until(lambda: proxy.num_fds() == files, "the hop has closed both sockets")
+    wait_until(lambda: proxy.num_fds() == files, "the proxy has closed both sockets")
     assert peers.links.figures() == {(A, B): (8, 0), (B, A): (6, 0)}
 
 
@@ -159,7 +159,7 @@ def test_a_client_of_a_dead_node_is_reset(peers: Peers) -> None:
 # -- cut ---------------------------------------------------------------------------------------------------
 
 
-def test_a_cut_holds_one_way_and_lets_the_other_pass_then_all_comes_in_order(peers: Peers) -> None:
+def test_cut_holds_one_direction_and_delivers_in_order_after_healing(peers: Peers) -> None:
     a, b = peers.pair()
     undo = peers.links.cut([(A, B)])
     for part in (b"one", b"two", b"three"):
@@ -173,14 +173,14 @@ def test_a_cut_holds_one_way_and_lets_the_other_pass_then_all_comes_in_order(pee
     assert receive(b, 15) == b"onetwothreefour"
 
 
-def test_a_link_cut_twice_is_whole_when_both_are_undone(peers: Peers) -> None:
+def test_link_cut_twice_works_only_after_both_cuts_are_undone(peers: Peers) -> None:
     a, b = peers.pair()
     first = peers.links.cut([(A, B), (B, A)])
     second = peers.links.cut([(A, B)])
     a.sendall(b"x")
     peers.wait_held(A, B, 1)
     first()
-    first()  # once more: nothing
+    first()  # a second call does nothing
     b.sendall(b"back")
     assert receive(a, 4) == b"back"
     assert (peers.waiting(A, B), is_silent(b)) == (1, True)
@@ -188,7 +188,7 @@ def test_a_link_cut_twice_is_whole_when_both_are_undone(peers: Peers) -> None:
     assert receive(b, 1) == b"x"
 
 
-def test_heal_mends_the_links_of_the_given_nodes_only(make_peers: Callable[..., Peers]) -> None:
+def test_heal_affects_only_the_links_of_the_given_nodes(make_peers: Callable[..., Peers]) -> None:
     peers = make_peers(by_source={"127.1.0.1": A, "127.1.0.3": C})
     a, b_of_a = peers.dial("127.1.0.1"), peers.accept()
     c, b_of_c = peers.dial("127.1.0.3"), peers.accept()
@@ -202,7 +202,7 @@ def test_heal_mends_the_links_of_the_given_nodes_only(make_peers: Callable[..., 
     a.sendall(b"at full speed")
     assert receive(b_of_a, 1) == b"a"
     assert is_silent(b_of_c)
-    undo()  # of what is left of it
+    undo()  # undoes the rest of the cut
     assert receive(b_of_c, 1) == b"c"
     peers.links.cut([(A, B), (C, B)])
     peers.links.heal()
@@ -210,7 +210,7 @@ def test_heal_mends_the_links_of_the_given_nodes_only(make_peers: Callable[..., 
     assert receive(b_of_c, 1) == b"d"
 
 
-def test_the_end_of_a_connection_is_held_like_its_bytes(peers: Peers) -> None:
+def test_eof_is_held_like_data(peers: Peers) -> None:
     a, b = peers.pair()
     undo = peers.links.cut([(A, B)])
     a.sendall(b"last")
@@ -222,7 +222,7 @@ def test_the_end_of_a_connection_is_held_like_its_bytes(peers: Peers) -> None:
     assert b.recv(1) == b""
 
 
-def test_a_reset_takes_back_what_was_held(peers: Peers) -> None:
+def test_reset_discards_held_data(peers: Peers) -> None:
     a, b = peers.pair()
     undo = peers.links.cut([(A, B)])
     a.sendall(b"never sent")
@@ -236,7 +236,7 @@ def test_a_reset_takes_back_what_was_held(peers: Peers) -> None:
 
 
 @pytest.mark.parametrize("pair", [(A, B), (B, A)])
-def test_a_new_connection_waits_until_both_directions_are_whole(peers: Peers, pair: Pair) -> None:
+def test_new_connection_waits_until_both_directions_are_healed(peers: Peers, pair: Pair) -> None:
     undo = peers.links.cut([pair])
     a = peers.dial()
     a.sendall(b"hello")
@@ -246,13 +246,13 @@ def test_a_new_connection_waits_until_both_directions_are_whole(peers: Peers, pa
     assert receive(peers.accept(), 5) == b"hello"
 
 
-def test_of_a_dialer_that_gives_up_the_other_side_never_hears(peers: Peers) -> None:
+def test_connection_abandoned_during_a_cut_never_reaches_the_destination(peers: Peers) -> None:
     undo = peers.links.cut([(A, B)])
     impatient = peers.dial()
     impatient.sendall(b"impatient")
     peers.wait_held(A, B, 9)
     impatient.close()
-    wait_until(lambda: not peers.links.figures(), "the hop has let go of the connection")
+    wait_until(lambda: not peers.links.figures(), "the proxy has let go of the connection")
     undo()
     a = peers.dial()
     a.sendall(b"patient")
@@ -283,7 +283,7 @@ def test_a_slow_link_delays_one_way_and_keeps_the_order(peers: Peers) -> None:
     undo()
 
 
-def test_opening_a_connection_over_a_slow_link_takes_a_round_trip_and_the_way_of_the_first_byte(
+def test_connecting_over_a_slow_link_adds_a_round_trip_before_the_first_byte(
     peers: Peers,
 ) -> None:
     peers.links.slow([(A, B)], 40)
@@ -297,7 +297,7 @@ def test_opening_a_connection_over_a_slow_link_takes_a_round_trip_and_the_way_of
     assert time.monotonic() - began >= 0.14
 
 
-def test_a_lossy_link_loses_nothing_of_a_stream(peers: Peers) -> None:
+def test_lossy_link_delays_but_delivers_the_whole_stream(peers: Peers) -> None:
     a, b = peers.pair()
     undo = peers.links.lossy([(A, B)], 100)
     a.sendall(b"x")
@@ -322,7 +322,7 @@ class FixedChance(random.Random):
         return self._draws.pop(0)
 
 
-def test_a_packet_lost_again_waits_twice_as_long() -> None:
+def test_retransmission_timeout_doubles_with_each_loss() -> None:
     link = Link(FixedChance(0.9, 0.9, 0.9, 0.1))
     link.drop = 0.5
     flow, chunk = Flow(link, Side(), Side()), Chunk(b"x")
@@ -330,13 +330,13 @@ def test_a_packet_lost_again_waits_twice_as_long() -> None:
     flow._send(chunk)
     assert chunk.timeout_s == 0.2 and chunk.sent >= now + 0.2
     for timeout_s in (0.4, 0.8):
-        chunk.sent = 0.0  # its timeout is over
+        chunk.sent = 0.0  # its timeout has expired
         assert flow._wait_s(chunk) == pytest.approx(timeout_s)
     chunk.sent = 0.0
     assert flow._wait_s(chunk) <= 0, "the fourth packet has come"
 
 
-def test_a_large_chunk_is_lost_with_any_of_its_packets() -> None:
+def test_chunk_is_lost_if_any_of_its_packets_is() -> None:
     link = Link(random.Random(5))
     link.drop = 0.1
     lost = {packets: sum(link.loses(packets) for _ in range(2000)) / 2000 for packets in (1, 10)}
@@ -347,7 +347,7 @@ def test_a_large_chunk_is_lost_with_any_of_its_packets() -> None:
 # -- bounds ------------------------------------------------------------------------------------------------
 
 
-def test_a_sender_into_a_cut_link_is_stopped_and_then_all_arrives(peers: Peers) -> None:
+def test_cut_link_applies_backpressure_and_then_delivers_everything(peers: Peers) -> None:
     a, b = peers.pair()
     undo = peers.links.cut([(A, B)])
     check_bounded(peers, a)
@@ -355,7 +355,7 @@ def test_a_sender_into_a_cut_link_is_stopped_and_then_all_arrives(peers: Peers) 
     check_all_arrives(b)
 
 
-def test_a_sender_to_a_peer_that_does_not_read_is_stopped(peers: Peers) -> None:
+def test_peer_that_does_not_read_applies_backpressure(peers: Peers) -> None:
     a, b = peers.pair()
     check_bounded(peers, a)
     check_all_arrives(b)
@@ -367,7 +367,7 @@ DATA = random.Random(2).randbytes(1 << 20) * 32
 def check_bounded(peers: Peers, a: socket.socket) -> None:
     sender = threading.Thread(target=suppressed(lambda: a.sendall(DATA)), daemon=True)
     sender.start()
-    wait_until(lambda: peers.waiting(A, B) >= BUFFER_BYTES_MAX, "the hop holds what it may")
+    wait_until(lambda: peers.waiting(A, B) >= BUFFER_BYTES_MAX, "the proxy holds what it may")
     for _ in range(30):
         assert peers.waiting(A, B) <= BUFFER_BYTES_MAX + ONE_READ
     assert sender.is_alive()
@@ -388,11 +388,10 @@ def check_all_arrives(b: socket.socket) -> None:
     assert received == DATA
 
 
-# -- nodes and addresses
-# --------------------------------------------------------------------------------------------
+# -- nodes and addresses -----------------------------------------------------------------------------------
 
 
-def test_dialers_are_told_apart_by_their_source_address(make_peers: Callable[..., Peers]) -> None:
+def test_dialers_are_identified_by_source_address(make_peers: Callable[..., Peers]) -> None:
     peers = make_peers(by_source={"127.1.0.1": A, "127.1.0.3": C})
     peers.links.cut([(C, B)])
     c = peers.dial("127.1.0.3")
@@ -406,7 +405,7 @@ def test_dialers_are_told_apart_by_their_source_address(make_peers: Callable[...
         peers.dial("127.1.0.9").recv(1)
 
 
-def test_an_asterisk_names_peers_that_are_not_listed(make_peers: Callable[..., Peers]) -> None:
+def test_asterisk_matches_unlisted_source_addresses(make_peers: Callable[..., Peers]) -> None:
     peers = make_peers(by_source={"127.1.0.1": A, "*": "client"})
     peers.links.cut([(NodeId("client"), B)])
     client = peers.dial()
@@ -420,7 +419,7 @@ def test_an_asterisk_names_peers_that_are_not_listed(make_peers: Callable[..., P
 # -- the process -------------------------------------------------------------------------------------------
 
 
-def test_wrong_orders_are_one_clear_line_and_change_nothing(peers: Peers) -> None:
+def test_invalid_command_raises_and_changes_nothing(peers: Peers) -> None:
     with pytest.raises(LinksError, match="there is no link from a to z"):
         peers.links.cut([(A, B), (A, NodeId("z"))])
     a, b = peers.pair()
@@ -428,7 +427,7 @@ def test_wrong_orders_are_one_clear_line_and_change_nothing(peers: Peers) -> Non
     assert receive(b, 1) == b"x"
 
 
-def test_a_port_in_use_is_said_and_no_hop_is_left() -> None:
+def test_port_in_use_raises_and_leaves_no_proxy_process() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         links = ProxyLinks(a_topology(), [Listener(taken.getsockname(), ("127.0.0.1", 1), B, A)])
         with pytest.raises(LinksError, match="address already in use"):
@@ -436,7 +435,7 @@ def test_a_port_in_use_is_said_and_no_hop_is_left() -> None:
     assert links.pid is None
 
 
-def test_undo_and_close_after_the_close_do_nothing(peers: Peers) -> None:
+def test_undo_and_close_do_nothing_after_close(peers: Peers) -> None:
     undo = peers.links.cut([(A, B)])
     peers.links.close()
     undo()
@@ -445,11 +444,11 @@ def test_undo_and_close_after_the_close_do_nothing(peers: Peers) -> None:
         peers.links.cut([(A, B)])
 
 
-def test_a_hop_that_died_is_noticed_by_the_next_order(peers: Peers) -> None:
+def test_dead_proxy_is_detected_by_the_next_command(peers: Peers) -> None:
     pid = peers.links.pid
     assert pid is not None
     os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: identify(pid) is None, "the hop is gone")
+    wait_until(lambda: identify(pid) is None, "the proxy is gone")
     with pytest.raises(LinksError, match="the link proxy has ended"):
         peers.links.cut([(A, B)])
 
@@ -465,7 +464,7 @@ time.sleep(600)
 """
 
 
-def test_the_hop_ends_with_its_parent() -> None:
+def test_proxy_exits_with_its_parent() -> None:
     parent = subprocess.Popen([sys.executable, "-c", PARENT], stdout=subprocess.PIPE)
     try:
         assert parent.stdout is not None
@@ -474,13 +473,13 @@ def test_the_hop_ends_with_its_parent() -> None:
     finally:
         parent.kill()
         parent.communicate()
-    wait_until(lambda: not is_alive(proxy), "the hop has ended")
+    wait_until(lambda: not is_alive(proxy), "the proxy has ended")
 
 
-# -- what nodes are told -----------------------------------------------------------------------------------
+# -- node configurations -----------------------------------------------------------------------------------
 
 
-def test_each_node_is_told_its_own_listeners_and_nothing_else_differs(tmp_path: Path) -> None:
+def test_node_configurations_differ_only_in_their_proxy_ports(tmp_path: Path) -> None:
     config = ClusterConfig(a_topology())
     links = ProxyLinks(config.topology)
     links.start()
@@ -489,26 +488,28 @@ def test_each_node_is_told_its_own_listeners_and_nothing_else_differs(tmp_path: 
     finally:
         links.close()
     assert sorted(paths) == [node.id for node in config.topology.nodes]
-    told: set[int] = set()
+    proxy_ports: set[int] = set()
     for node, path in paths.items():
         seen = load(path).topology
         own = config.topology.node(node)
         assert seen.node(node) == own
         for other in seen.nodes:
             if other != own:
-                told.add(other.peer_port)
+                proxy_ports.add(other.peer_port)
                 real = config.topology.node(other.id)
                 assert other.peer_port != real.peer_port
                 assert replace(other, peer_port=real.peer_port) == real
-    assert len(told) == 6 * 5, "every directed pair has a port of its own"
-    assert told.isdisjoint({port for node in config.topology.nodes for port in (node.port, node.peer_port)})
+    assert len(proxy_ports) == 6 * 5, "every directed pair has a port of its own"
+    assert proxy_ports.isdisjoint(
+        {port for node in config.topology.nodes for port in (node.port, node.peer_port)}
+    )
 
 
 # -- three real nodes --------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def cluster_through_hop() -> Iterator[tuple[RunningCluster, ProxyLinks]]:
+def cluster_through_proxy() -> Iterator[tuple[RunningCluster, ProxyLinks]]:
     temporary = TemporaryClusters()
     azs = ("az-a", "az-b", "az-c")
     config = plan(UpOptions(shards=1, azs=azs, port=free_base_port(1, 2, azs)))
@@ -541,10 +542,10 @@ def links_of(node: NodeId, nodes: Sequence[NodeId], direction: str) -> list[Pair
 
 
 @pytest.mark.e2e
-def test_a_primary_without_links_is_replaced_and_follows_when_they_are_mended(
-    cluster_through_hop: tuple[RunningCluster, ProxyLinks],
+def test_isolated_primary_is_replaced_and_catches_up_after_healing(
+    cluster_through_proxy: tuple[RunningCluster, ProxyLinks],
 ) -> None:
-    cluster, links = cluster_through_hop
+    cluster, links = cluster_through_proxy
     nodes = cluster.launcher.node_ids()
     client = cluster.client()
     for direction in ("both", "out", "in"):
@@ -553,7 +554,7 @@ def test_a_primary_without_links_is_replaced_and_follows_when_they_are_mended(
         def cut(old: NodeId = old, direction: str = direction) -> Callable[[], None]:
             others = [other for other in nodes if other != old]
             wait_until(
-                lambda: all((old, each) in links.figures() for each in others), "all go through the hop"
+                lambda: all((old, each) in links.figures() for each in others), "all go through the proxy"
             )
             return links.cut(links_of(old, nodes, direction))
 

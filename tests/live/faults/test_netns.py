@@ -1,7 +1,7 @@
-"""Zones as network namespaces: real cuts, felt by real sockets, and nothing left behind.
+"""Tests of zones as network namespaces: cuts affect real sockets, and cleanup leaves nothing behind.
 
-Everything but the refusals needs root; elsewhere it is skipped and says so. A socket belongs to the namespace
-of the thread that made it, so a test has sockets in all zones.
+Most tests need root and are skipped without it. A socket belongs to the namespace of the thread that created
+it, so one test can have sockets in all zones.
 """
 
 import ctypes
@@ -67,7 +67,7 @@ def network() -> Iterator[NetnsNetwork]:
 
 @pytest.fixture
 def inside(network: NetnsNetwork) -> Iterator[Callable[[Az, Callable[[], socket.socket]], socket.socket]]:
-    """`inside(az, make)` makes a socket in a zone."""
+    """A function `inside(az, make)` that calls `make` in a zone's namespace and returns the socket."""
     made: list[socket.socket] = []
 
     def make_inside(az: Az, make: Callable[[], socket.socket]) -> socket.socket:
@@ -102,7 +102,7 @@ def udp(network: NetnsNetwork, inside: Inside, az: Az) -> socket.socket:
 
 
 def tables(network: NetnsNetwork) -> list[str]:
-    """What all neighbour tables say."""
+    """Return the neighbour table of every zone and of the clients."""
     names = [network.argv(az, [])[3] for az in (*AZS, CLIENTS)]
     return [
         subprocess.run(["ip", "-n", name, "neigh"], capture_output=True, text=True, check=True).stdout
@@ -114,9 +114,7 @@ def tables(network: NetnsNetwork) -> list[str]:
 
 
 @needs_root
-def test_a_cut_loses_what_goes_one_way_for_good_and_the_other_way_passes(
-    network: NetnsNetwork, inside: Inside
-) -> None:
+def test_cut_drops_packets_in_one_direction_only(network: NetnsNetwork, inside: Inside) -> None:
     a, b = udp(network, inside, A), udp(network, inside, B)
     to_a, to_b = (network.address(A), PORT), (network.address(B), PORT)
     before = tables(network)
@@ -161,7 +159,7 @@ def test_a_connection_survives_a_cut_and_delivers_everything_after_it(
 
 
 @needs_root
-def test_a_link_cut_twice_is_whole_when_both_are_undone(network: NetnsNetwork) -> None:
+def test_link_cut_twice_works_only_after_both_cuts_are_undone(network: NetnsNetwork) -> None:
     whole = tables(network)
     first = network.cut([(A, B), (B, A)])
     once = tables(network)
@@ -194,7 +192,9 @@ def reaches(network: NetnsNetwork, az: Az | None, to: Az, timeout_s: float) -> b
 
 
 @needs_root
-def test_clients_can_be_cut_off_and_other_clients_still_get_in(network: NetnsNetwork, inside: Inside) -> None:
+def test_clients_can_be_cut_off_from_one_zone_that_others_still_reach(
+    network: NetnsNetwork, inside: Inside
+) -> None:
     for az in (A, B):
         inside(az, lambda az=az: socket.create_server((network.address(az), PORT)))  # type: ignore[misc]
     assert reaches(network, CLIENTS, A, SOCKET_TIMEOUT_S)
@@ -208,7 +208,7 @@ def test_clients_can_be_cut_off_and_other_clients_still_get_in(network: NetnsNet
 
 
 @needs_root
-def test_a_command_in_a_zone_is_the_child_itself(network: NetnsNetwork) -> None:
+def test_command_in_a_zone_runs_as_the_direct_child(network: NetnsNetwork) -> None:
     child = subprocess.Popen(network.argv(A, ["sleep", "600"]))
     try:
         ref = identify(child.pid)
@@ -234,7 +234,7 @@ def pairs_between(topology: Topology, sender: Az, to: Az) -> list[Pair]:
 
 
 @needs_root
-def test_only_whole_zones_are_cut_and_healed_and_nothing_is_slow(network: NetnsNetwork) -> None:
+def test_partial_zones_and_slow_or_lossy_links_are_refused(network: NetnsNetwork) -> None:
     topology = a_topology()
     links = NetnsLinks(network, topology)
     links.start()
@@ -258,7 +258,7 @@ def test_only_whole_zones_are_cut_and_healed_and_nothing_is_slow(network: NetnsN
     assert tables(network) == whole
 
 
-def test_without_root_or_ip_it_is_said_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_root_or_ip_command_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(os, "geteuid", lambda: 1000)
         with pytest.raises(ConfigError, match="need root"):
@@ -275,7 +275,7 @@ def test_without_root_or_ip_it_is_said_in_one_line(monkeypatch: pytest.MonkeyPat
 
 
 @needs_root
-def test_what_fails_half_way_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_create_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     real, calls_needed = netns._ip, 0
 
     def count(commands: Sequence[str], namespace: str | None = None) -> None:
@@ -295,7 +295,7 @@ def test_what_fails_half_way_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> 
             nonlocal calls
             calls += 1
             if calls == fails_at + 1:
-                real([*commands, "link set nobody up"], namespace)  # its last command is wrong
+                real([*commands, "link set nobody up"], namespace)  # the batch's last command fails
             real(commands, namespace)
 
         monkeypatch.setattr(netns, "_ip", fail)
@@ -308,7 +308,7 @@ def test_what_fails_half_way_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @needs_root
-def test_two_networks_do_not_meet_and_are_removed_one_by_one(network: NetnsNetwork) -> None:
+def test_two_networks_do_not_collide_and_are_removed_independently(network: NetnsNetwork) -> None:
     other = NetnsNetwork(AZS)
     other.create()
     try:
@@ -332,7 +332,7 @@ time.sleep(600)
 
 
 @needs_root
-def test_what_a_killed_run_leaves_is_listed_and_can_be_removed(network: NetnsNetwork) -> None:
+def test_leftovers_of_a_killed_run_are_listed_and_can_be_removed(network: NetnsNetwork) -> None:
     maker = subprocess.Popen([sys.executable, "-c", MAKER], stdout=subprocess.PIPE, text=True)
     try:
         assert maker.stdout is not None
@@ -354,7 +354,7 @@ def test_what_a_killed_run_leaves_is_listed_and_can_be_removed(network: NetnsNet
 
 class LauncherOfZones(Launcher):
     def _check_ports(self, nodes: Sequence[NodeId]) -> None:
-        """They are ports of other namespaces, where no other process listens."""
+        """Skip the check: the ports are in other namespaces, where no other process listens."""
 
 
 @pytest.fixture
@@ -385,7 +385,7 @@ def cluster_in_zones(network: NetnsNetwork) -> Iterator[tuple[RunningCluster, Ne
 
 @needs_root
 @pytest.mark.e2e
-def test_a_zone_without_links_loses_its_primary_and_follows_when_they_are_mended(
+def test_isolated_zone_loses_its_primary_and_catches_up_after_healing(
     cluster_in_zones: tuple[RunningCluster, NetnsLinks],
 ) -> None:
     cluster, links = cluster_in_zones

@@ -1,6 +1,6 @@
-"""What a power cut may take and what it must not: patterns written by hand, and properties against twins.
+"""Tests of which changes a simulated power cut may lose and which it must keep, with hand-written cases.
 
-All through the shim, in this process: the functions of `os` that these tests call are the shim's.
+The tests run under the shim in this process, so the functions of `os` that they call are the patched ones.
 """
 
 import errno
@@ -24,14 +24,14 @@ from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
 from azimuth.cluster.runtime.system.directory import RealDirectory
 from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.writer import WalWriter
-from tests.live.faults.shim_processes import Lives, data_directory, listing, made, sync, write
+from tests.live.faults.shim_processes import ShimRuns, data_directory, listing, made, sync, write
 from tests.support.waiting import DEADLINE_S
 
 SEEDS = range(40)
 
 
 class NothingSurvives(random.Random):
-    """Of all power cuts the worst."""
+    """A random generator that makes a power cut lose every unsynced change."""
 
     def choice(self, seq: Any) -> Any:
         return seq[0]
@@ -41,22 +41,22 @@ class NothingSurvives(random.Random):
 
 
 def power_cuts(
-    work: Callable[[Path], None], look: Callable[[Path, Lost], object], *, on_disk: bool = False
+    work: Callable[[Path], None], observe: Callable[[Path, Lost], object], *, on_disk: bool = False
 ) -> set[object]:
-    """Do the same work and cut the power, once for each seed; all that was seen afterwards."""
+    """Run `work` and cut the power once for each seed, and return the set of states observed afterwards."""
     found = set()
     for seed in SEEDS:
         with data_directory(on_disk=on_disk) as data:
             with Shim(data):
                 work(data)
-            found.add(look(data, lose_unsynced(data, random.Random(seed))))
+            found.add(observe(data, lose_unsynced(data, random.Random(seed))))
     return found
 
 
 # -- bytes -------------------------------------------------------------------------------------------------
 
 
-def test_what_was_synced_stays_and_what_was_not_is_sometimes_lost() -> None:
+def test_synced_data_survives_and_unsynced_data_may_be_lost() -> None:
     def work(data: Path) -> None:
         made(data / "log", b"synced")
         write(data / "log", 0, b"newer!")
@@ -64,7 +64,7 @@ def test_what_was_synced_stays_and_what_was_not_is_sometimes_lost() -> None:
     assert power_cuts(work, lambda data, _: (data / "log").read_bytes()) == {b"synced", b"newer!"}
 
 
-def test_sectors_survive_each_for_itself() -> None:
+def test_sectors_survive_independently() -> None:
     old, new = b"o" * SECTOR_BYTES, b"n" * SECTOR_BYTES
 
     def work(data: Path) -> None:
@@ -76,7 +76,7 @@ def test_sectors_survive_each_for_itself() -> None:
     }  # fmt: skip
 
 
-def test_a_sector_is_as_some_write_left_it() -> None:
+def test_sector_keeps_a_prefix_of_its_writes() -> None:
     def work(data: Path) -> None:
         made(data / "log", b"....")
         write(data / "log", 0, b"ab")
@@ -96,7 +96,7 @@ def test_a_durable_write_keeps_its_own_range_and_no_other() -> None:
     assert found == {b"..BB..", b"aaBB..", b"aaBBcc"}
 
 
-def test_around_a_durable_write_an_older_one_may_still_be_lost() -> None:
+def test_older_write_around_a_durable_write_may_still_be_lost() -> None:
     def work(data: Path) -> None:
         made(data / "log", b"......")
         write(data / "log", 0, b"abcdef")
@@ -105,7 +105,7 @@ def test_around_a_durable_write_an_older_one_may_still_be_lost() -> None:
     assert power_cuts(work, lambda data, _: (data / "log").read_bytes()) == {b"..CC..", b"abCCef"}
 
 
-def test_a_write_that_came_while_a_sync_was_under_way_is_not_synced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_during_a_sync_is_not_synced(monkeypatch: pytest.MonkeyPatch) -> None:
     real = os.fsync
     late: list[Callable[[], object]] = []
 
@@ -125,7 +125,7 @@ def test_a_write_that_came_while_a_sync_was_under_way_is_not_synced(monkeypatch:
     assert power_cuts(work, lambda data, _: (data / "log").read_bytes()) == {b"ab....", b"abcd.."}
 
 
-def test_zeros_written_ahead_come_and_go_like_anything_else() -> None:
+def test_unsynced_zeros_may_be_lost_like_any_other_data() -> None:
     def work(data: Path) -> None:
         made(data / "log", b"x" * 100)
         write(data / "log", 0, bytes(100))
@@ -133,7 +133,7 @@ def test_zeros_written_ahead_come_and_go_like_anything_else() -> None:
     assert power_cuts(work, lambda data, _: (data / "log").read_bytes()) == {b"x" * 100, bytes(100)}
 
 
-def test_a_length_that_was_not_synced_may_be_the_old_one() -> None:
+def test_unsynced_length_change_may_be_lost() -> None:
     def work(data: Path) -> None:
         made(data / "log", b"abc")
         descriptor = os.open(data / "log", os.O_RDWR)
@@ -143,7 +143,7 @@ def test_a_length_that_was_not_synced_may_be_the_old_one() -> None:
     assert power_cuts(work, lambda data, _: (data / "log").stat().st_size) == {3, 2000}
 
 
-def test_a_cut_file_may_have_its_end_again_and_then_all_of_it() -> None:
+def test_undone_truncation_restores_all_removed_bytes() -> None:
     content = b"x" * 1500
 
     def work(data: Path) -> None:
@@ -155,7 +155,7 @@ def test_a_cut_file_may_have_its_end_again_and_then_all_of_it() -> None:
     assert power_cuts(work, lambda data, _: (data / "log").read_bytes()) == {content, content[:10]}
 
 
-def test_an_append_and_a_write_at_the_position_count_too() -> None:
+def test_appends_and_writes_at_the_file_position_are_tracked() -> None:
     def work(data: Path) -> None:
         made(data / "log", b"ab")
         end = os.open(data / "log", os.O_WRONLY | os.O_APPEND)
@@ -183,7 +183,7 @@ def test_a_file_opened_for_durable_writes_needs_no_sync() -> None:
     }
 
 
-def test_with_a_lying_disk_what_was_synced_is_lost_as_well() -> None:
+def test_lying_disk_may_lose_synced_data() -> None:
     def work(data: Path) -> None:
         made(data / "log", b"....")
         with ShimControl(data / "shim") as control:
@@ -213,7 +213,7 @@ def test_a_removed_file_may_come_back() -> None:
     assert power_cuts(work, listing) == {(), (("old", b"x"),)}
 
 
-def test_a_rename_may_be_undone_and_what_it_replaced_is_there_again() -> None:
+def test_undone_rename_restores_the_replaced_file() -> None:
     def work(data: Path) -> None:
         made(data / "state", b"old")
         made(data / "state.tmp", b"new")
@@ -234,7 +234,7 @@ def test_a_rename_does_not_make_the_bytes_durable() -> None:
     assert power_cuts(work, listing) == {(("a", b""),), (("a", b"new"),)} | {(("a", bytes(3)),)}
 
 
-def test_a_directory_takes_along_what_is_in_it() -> None:
+def test_unsynced_directory_may_vanish_with_its_contents() -> None:
     def work(data: Path) -> None:
         os.mkdir(data / "wal")
         made(data / "wal" / "1", b"x")
@@ -242,7 +242,7 @@ def test_a_directory_takes_along_what_is_in_it() -> None:
     assert power_cuts(work, lambda data, _: (data / "wal" / "1").exists()) == {False, True}
 
 
-def test_after_a_sync_of_the_directory_names_stay() -> None:
+def test_directory_sync_makes_names_durable() -> None:
     def work(data: Path) -> None:
         made(data / "a", b"x")
         os.rename(data / "a", data / "b")
@@ -251,13 +251,13 @@ def test_after_a_sync_of_the_directory_names_stay() -> None:
     assert power_cuts(work, lambda data, lost: (listing(data), bool(lost))) == {((("b", b"x"),), False)}
 
 
-def test_a_number_of_a_removed_file_says_nothing_about_the_next_file_that_has_it() -> None:
+def test_changes_to_a_removed_file_do_not_affect_a_file_that_reuses_its_inode() -> None:
     def work(data: Path) -> None:
         made(data / "a", b"synced" * 100)
         write(data / "a", 0, b"unsynced" * 60)
         os.unlink(data / "a")
         sync(data)
-        for name in ("b", "c", "d"):  # one of them gets its inode, on ext4
+        for name in ("b", "c", "d"):  # on ext4, one of these reuses the inode
             write(data / name, 1000, b"fresh", flags=os.RWF_DSYNC)
         sync(data)
 
@@ -265,10 +265,10 @@ def test_a_number_of_a_removed_file_says_nothing_about_the_next_file_that_has_it
     assert found == {tuple((name, bytes(1000) + b"fresh") for name in "bcd")}
 
 
-# -- lives -------------------------------------------------------------------------------------------------
+# -- restarts ----------------------------------------------------------------------------------------------
 
 
-def test_a_later_life_makes_nothing_durable_that_it_does_not_sync() -> None:
+def test_restart_does_not_make_earlier_writes_durable() -> None:
     def work(data: Path) -> None:
         made(data / "log", b"old")
 
@@ -285,7 +285,7 @@ def test_a_later_life_makes_nothing_durable_that_it_does_not_sync() -> None:
     assert found == {b"old", b"new"}
 
 
-def test_nothing_is_lost_twice(tmp_path: Path) -> None:
+def test_second_power_cut_loses_nothing_more(tmp_path: Path) -> None:
     with Shim(tmp_path):
         made(tmp_path / "log", b"old")
         write(tmp_path / "log", 0, b"new")
@@ -297,7 +297,7 @@ def test_nothing_is_lost_twice(tmp_path: Path) -> None:
     assert str(again[0]) == "everything had been synced"
 
 
-def test_the_power_of_a_running_node_is_not_cut(tmp_path: Path) -> None:
+def test_directory_of_a_running_node_is_refused(tmp_path: Path) -> None:
     with Shim(tmp_path), pytest.raises(ConfigError, match="a node runs there"):
         lose_unsynced(tmp_path, random.Random(1), wait_s=0.0)
     with Shim(tmp_path), pytest.raises(ConfigError, match="a node runs there"):
@@ -308,7 +308,7 @@ def test_a_power_cut_waits_for_a_thread_that_outlives_its_process(tmp_path: Path
     with Shim(tmp_path):
         made(tmp_path / "log", b"old")
         write(tmp_path / "log", 0, b"new")
-    late = Lives(tmp_path)
+    late = ShimRuns(tmp_path)
     timer = threading.Timer(0.2, late.end)
     timer.start()
     lose_unsynced(tmp_path, random.Random(1), wait_s=60.0)
@@ -320,7 +320,7 @@ def test_a_directory_that_no_shim_has_watched_loses_nothing(tmp_path: Path) -> N
     assert not lose_unsynced(tmp_path, random.Random(1))
 
 
-def test_the_record_is_emptied_as_soon_as_everything_is_synced(tmp_path: Path) -> None:
+def test_undo_log_is_truncated_once_everything_is_synced(tmp_path: Path) -> None:
     with Shim(tmp_path):
         made(tmp_path / "log", bytes(8 << 10))
         descriptor = os.open(tmp_path / "log", os.O_RDWR)
@@ -334,7 +334,7 @@ def test_the_record_is_emptied_as_soon_as_everything_is_synced(tmp_path: Path) -
     assert (tmp_path / "log").read_bytes()[8:] == content[8:]
 
 
-def test_a_record_cut_anywhere_is_a_record_of_what_came_before(tmp_path: Path) -> None:
+def test_undo_log_truncated_at_any_byte_is_a_valid_prefix(tmp_path: Path) -> None:
     with Shim(tmp_path):
         made(tmp_path / "log", b"old")
         write(tmp_path / "log", 0, b"new")
@@ -346,7 +346,7 @@ def test_a_record_cut_anywhere_is_a_record_of_what_came_before(tmp_path: Path) -
     assert serials == sorted(serials) and serials[0] == 0 and serials[-1] == whole.serial > 2
 
 
-def test_a_record_that_does_not_fit_on_the_disk_leaves_no_half_of_itself(
+def test_partial_undo_record_is_removed_when_the_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = os.pwrite
@@ -366,7 +366,7 @@ def test_a_record_that_does_not_fit_on_the_disk_leaves_no_half_of_itself(
             write(tmp_path / "log", 0, b"n" * 5000)
         monkeypatch.undo()
         assert len(calls) == 2
-        write(tmp_path / "log", 4000, b"ab")  # its record ends where the other would read on
+        write(tmp_path / "log", 4000, b"ab")  # this record is shorter than the failed one
     lose_unsynced(tmp_path, NothingSurvives())
     assert (tmp_path / "log").read_bytes() == old
 
@@ -391,7 +391,7 @@ with Shim(data):
 """
 
 
-def test_a_process_killed_at_any_moment_keeps_what_it_was_told_is_durable(tmp_path: Path) -> None:
+def test_killed_process_keeps_every_acknowledged_durable_write(tmp_path: Path) -> None:
     rng = random.Random(4)
     lost = 0
     for incarnation in range(4):
@@ -401,37 +401,38 @@ def test_a_process_killed_at_any_moment_keeps_what_it_was_told_is_durable(tmp_pa
         acked = writer.stdout.read(8 * rng.randint(1, 350))
         writer.send_signal(signal.SIGKILL)
         rest, _ = writer.communicate(timeout=DEADLINE_S)
-        said = acked + rest
-        last = int.from_bytes(said[len(said) // 8 * 8 - 8 : len(said) // 8 * 8], "little")
+        output = acked + rest
+        last = int.from_bytes(output[len(output) // 8 * 8 - 8 : len(output) // 8 * 8], "little")
         assert last > 0
         lost += bool(lose_unsynced(data, rng))
         content = (data / "log").read_bytes()
-        for turn in range(max(1, last - 290), last):  # the one behind `last` may be half over
+        for turn in range(max(1, last - 290), last):  # the write after `last` may be incomplete
             place = turn % 300 * 1000
             assert content[place : place + 1000] == turn.to_bytes(8, "little") * 125, turn
     assert lost
 
 
-# -- the real log ------------------------------------------------------------------------------------------
+# -- the real WAL ------------------------------------------------------------------------------------------
 
 
-def live_of_a_log(data: Path, turn: int, *, lie: bool = False) -> list[Entry]:
-    """Open the journal, write some batches and leave it as a killed process would. What was acknowledged."""
+def write_wal(data: Path, turn: int, *, lie: bool = False) -> list[Entry]:
+    """Open the WAL under the shim, write some batches, and return the acknowledged entries. Unsynced changes
+    stay unsynced, as after a kill."""
     entries = []
     with Shim(data) as shim:
         shim.control.syncs_lie(lie)
         directory = RealDirectory(data / "wal")
         try:
-            journal = WalWriter.open(directory, "cluster/n", 8192)
-            index = journal.recovered.positions.last_index
+            wal = WalWriter.open(directory, "cluster/n", 8192)
+            index = wal.recovered.positions.last_index
             for number in range(12):
                 index = Index(index + 1)
                 payload = f"{turn}.{number}.".encode() * (number * 17 + 1)
                 entry = Entry(index, Term(turn + 1), EntryKind.EFFECTS, payload)
-                journal.write([(HardState(Term(turn + 1), NodeId("n")), [entry])])
+                wal.write([(HardState(Term(turn + 1), NodeId("n")), [entry])])
                 entries.append(entry)
-                journal.idle()
-            journal.close()
+                wal.idle()
+            wal.close()
         finally:
             directory.close()
     return entries
@@ -446,23 +447,23 @@ def entries_of_a_log(data: Path) -> list[tuple[int, int]]:
         directory.close()
 
 
-def test_the_log_keeps_every_batch_over_power_cuts() -> None:
+def test_wal_keeps_every_batch_across_power_cuts() -> None:
     for seed in range(15):
         with data_directory() as data:
             acked: list[tuple[int, int]] = []
             for turn in range(3):
-                acked += [(entry.index, entry.term) for entry in live_of_a_log(data, turn)]
+                acked += [(entry.index, entry.term) for entry in write_wal(data, turn)]
                 lose_unsynced(data, random.Random(seed))
             assert entries_of_a_log(data) == acked, seed
 
 
-def test_on_a_lying_disk_the_log_loses_batches() -> None:
-    """Or the test above would prove nothing."""
+def test_wal_loses_batches_on_a_lying_disk() -> None:
+    """A control for the previous test: the simulated power cut can lose data."""
     damaged = 0
     for seed in range(15):
         with data_directory() as data:
-            acked = [(entry.index, entry.term) for entry in live_of_a_log(data, 0)]
-            acked += [(entry.index, entry.term) for entry in live_of_a_log(data, 1, lie=True)]
+            acked = [(entry.index, entry.term) for entry in write_wal(data, 0)]
+            acked += [(entry.index, entry.term) for entry in write_wal(data, 1, lie=True)]
             lose_unsynced(data, random.Random(seed))
             try:
                 damaged += entries_of_a_log(data) != acked

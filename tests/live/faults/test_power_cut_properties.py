@@ -1,4 +1,4 @@
-"""What a power cut may take and what it must not, against twins: any steps, drawn at random."""
+"""Property tests that compare a simulated power cut after random steps with simple reference models."""
 
 import os
 import random
@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from azimuth.cluster.live.faults.power_cut import SECTOR_BYTES, lose_unsynced
 from azimuth.cluster.live.faults.shim import Shim
-from tests.live.faults.shim_processes import Lives, data_directory, listing, made, sync, write
+from tests.live.faults.shim_processes import ShimRuns, data_directory, listing, made, sync, write
 
 SIZE = 4 * SECTOR_BYTES
 
@@ -28,7 +28,7 @@ FILE_STEPS = st.lists(
 
 
 class Sectors:
-    """The twin: each sector as it was after each un-synced write."""
+    """The reference model: the contents of each sector after each unsynced write."""
 
     def __init__(self) -> None:
         self.now = bytearray(SIZE)
@@ -53,29 +53,29 @@ class Sectors:
 def test_each_synced_byte_is_intact_and_each_sector_old_or_new(
     steps: list[tuple[str, int, int]], seed: int
 ) -> None:
-    twin = Sectors()
-    with data_directory() as data, Lives(data) as lives:
+    model = Sectors()
+    with data_directory() as data, ShimRuns(data) as runs:
         made(data / "log", bytes(SIZE))
         for turn, (what, position, size) in enumerate(steps, start=1):
             size = min(size, SIZE - position)
             match what:
                 case "write":
                     write(data / "log", position, bytes([turn]) * size)
-                    twin.write(position, bytes([turn]) * size)
+                    model.write(position, bytes([turn]) * size)
                 case "durable":
                     write(data / "log", position, bytes([turn]) * size, flags=os.RWF_DSYNC)
-                    twin.write(position, bytes([turn]) * size)
-                    twin.sync(position, position + size)
+                    model.write(position, bytes([turn]) * size)
+                    model.sync(position, position + size)
                 case "sync":
                     sync(data / "log")
-                    twin.sync(0, SIZE)
+                    model.sync(0, SIZE)
                 case _:
-                    lives.again()
-        lives.end()
+                    runs.again()
+        runs.end()
         lose_unsynced(data, random.Random(seed))
         content = (data / "log").read_bytes()
         assert len(content) == SIZE
-        for sector, states in enumerate(twin.states):
+        for sector, states in enumerate(model.states):
             assert content[sector * SECTOR_BYTES : (sector + 1) * SECTOR_BYTES] in states, sector
 
 
@@ -95,12 +95,12 @@ LENGTH_STEPS = st.lists(
 
 
 @given(LENGTH_STEPS, st.integers(0, 1 << 32))
-def test_a_file_has_a_length_it_had_and_bytes_that_were_there(
+def test_file_keeps_a_length_and_bytes_that_it_had_since_the_last_sync(
     steps: list[tuple[str, int, int]], seed: int
 ) -> None:
     now = bytearray()
     sizes = {0}
-    values: list[set[int]] = [{0} for _ in range(2600)]  # of each byte since it was synced
+    values: list[set[int]] = [{0} for _ in range(2600)]  # each byte's values since it was last synced
     with data_directory() as data:
         with Shim(data):
             made(data / "log", b"")
@@ -148,7 +148,7 @@ def test_names_are_as_they_were_at_some_moment_since_the_sync(
 ) -> None:
     now: dict[str, bytes] = {}
     states = [dict(now)]
-    with data_directory() as data, Lives(data) as lives:
+    with data_directory() as data, ShimRuns(data) as runs:
         for turn, (what, name, other) in enumerate(steps):
             if what == "create" and name not in now:
                 write(data / name, 0, bytes([turn]))
@@ -164,8 +164,8 @@ def test_names_are_as_they_were_at_some_moment_since_the_sync(
                 sync(data)
                 states.clear()
             elif what == "kill":
-                lives.again()
+                runs.again()
             states.append(dict(now))
-        lives.end()
+        runs.end()
         lose_unsynced(data, random.Random(seed))
         assert dict(listing(data)) in states

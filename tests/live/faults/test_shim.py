@@ -1,4 +1,4 @@
-"""Disk and clock faults on a node that does not know of them: call by call, then on real clusters."""
+"""Tests of the shim's disk and clock faults, first on single calls and then on real clusters."""
 
 import ast
 import errno
@@ -93,7 +93,7 @@ def test_on_a_full_disk_reserved_blocks_can_be_written(shim: Shim, tmp_path: Pat
 @pytest.mark.parametrize(
     "call", ["pwrite", "pwritev", "write", "fsync", "fdatasync", "fsync of the directory"]
 )
-def test_during_a_stall_nothing_returns_until_it_is_over(shim: Shim, tmp_path: Path, call: str) -> None:
+def test_stall_blocks_writes_and_syncs_until_it_ends(shim: Shim, tmp_path: Path, call: str) -> None:
     log = create(tmp_path / "data" / "log", b"old")
     directory = os.open(tmp_path / "data", os.O_RDONLY)
     calls: dict[str, Callable[[], object]] = {
@@ -127,9 +127,7 @@ def test_a_stall_ends_by_itself(shim: Shim, tmp_path: Path) -> None:
     assert shim.control.seen.stalled == 1 and shim.control.stall_left_ns <= 0
 
 
-def test_the_engine_the_log_of_the_node_and_other_directories_are_not_watched(
-    shim: Shim, tmp_path: Path
-) -> None:
+def test_engine_directory_node_log_and_outside_paths_are_not_watched(shim: Shim, tmp_path: Path) -> None:
     shim.control.disk_full()
     os.mkdir(tmp_path / "data" / "engine")
     for path in ("elsewhere", "data/engine/x", "data/node.log", "data-2"):
@@ -141,12 +139,12 @@ def test_a_descriptor_that_was_closed_is_forgotten(shim: Shim, tmp_path: Path) -
     log = create(tmp_path / "data" / "log")
     os.close(log)
     shim.control.disk_full()
-    with open(tmp_path / "other", "wb", buffering=0) as other:  # not opened through us
+    with open(tmp_path / "other", "wb", buffering=0) as other:  # not opened through the shim
         assert other.fileno() == log, "the number was given out again"
         assert os.pwrite(log, b"y", 0) == 1
 
 
-def test_what_the_model_does_not_know_stops_the_node(shim: Shim, tmp_path: Path) -> None:
+def test_unmodelled_file_operations_fail_an_assertion(shim: Shim, tmp_path: Path) -> None:
     data = tmp_path / "data"
     log = create(data / "log")
     for call in (
@@ -161,8 +159,9 @@ def test_what_the_model_does_not_know_stops_the_node(shim: Shim, tmp_path: Path)
     os.close(log)
 
 
-def test_the_log_calls_nothing_that_would_slip_past() -> None:
-    """By reading its code: a change that makes it call another function of `os` must teach the shim first."""
+def test_wal_code_calls_only_functions_that_the_shim_covers() -> None:
+    """Check the WAL's source code: before it calls another function of `os`, the shim must support that
+    function."""
     tree = ast.parse(Path(azimuth.cluster.runtime.system.directory.__file__).read_text(encoding="utf-8"))
     called = {
         node.func.attr
@@ -182,7 +181,7 @@ def test_the_log_calls_nothing_that_would_slip_past() -> None:
     assert "open" not in plain
 
 
-def test_what_was_put_in_is_taken_out_again(tmp_path: Path) -> None:
+def test_uninstall_restores_the_patched_functions(tmp_path: Path) -> None:
     before = [getattr(os, name) for name in WRITES], time.time, time.clock_gettime_ns
     with Shim(tmp_path):
         assert os.open is not before[0][0]
@@ -192,7 +191,7 @@ def test_what_was_put_in_is_taken_out_again(tmp_path: Path) -> None:
 # -- clocks ------------------------------------------------------------------------------------------------
 
 
-def test_a_jump_moves_boot_clock_and_wall_clock_at_once_and_nothing_else(shim: Shim) -> None:
+def test_jump_moves_only_the_boot_clock_and_the_wall_clock(shim: Shim) -> None:
     clocks: list[Callable[[], float]] = [
         lambda: time.clock_gettime(BOOTTIME),
         lambda: time.clock_gettime_ns(BOOTTIME) / 1e9,
@@ -211,7 +210,7 @@ def test_a_jump_moves_boot_clock_and_wall_clock_at_once_and_nothing_else(shim: S
     assert time.clock_gettime(BOOTTIME) - after[0] >= 3600
 
 
-def test_a_drift_changes_the_rate_and_not_the_time(tmp_path: Path) -> None:
+def test_drift_changes_the_clock_rate_without_a_jump(tmp_path: Path) -> None:
     with ShimControl.create(tmp_path / "shim") as control:
         control.clock_jump(1000)
         begin = time.clock_gettime_ns(BOOTTIME)
@@ -232,7 +231,7 @@ def test_a_drift_changes_the_rate_and_not_the_time(tmp_path: Path) -> None:
 
 
 def test_the_clock_never_goes_back_when_its_change_comes_late(shim: Shim) -> None:
-    """A thread that changes it can be held up between looking at it and writing the change down."""
+    """The thread that changes the clock can be delayed between reading it and publishing the change."""
     with shim.control._clock_change() as (now_ns, ahead_ns, _):
         pass
     shim.control.clock_jump(1000)
@@ -243,7 +242,7 @@ def test_the_clock_never_goes_back_when_its_change_comes_late(shim: Shim) -> Non
     assert time.clock_gettime_ns(BOOTTIME) > seen
 
 
-def test_timers_of_the_loop_go_by_the_drifting_clock(shim: Shim) -> None:
+def test_event_loop_timers_follow_the_clock_drift(shim: Shim) -> None:
     loop: Any = __import__("uvloop").new_event_loop()
     try:
         shim.control.clock_drift(300)
@@ -260,7 +259,7 @@ def test_timers_of_the_loop_go_by_the_drifting_clock(shim: Shim) -> None:
 # -- the control file --------------------------------------------------------------------------------------
 
 
-def test_the_control_outlives_the_node_and_is_made_once(tmp_path: Path) -> None:
+def test_control_file_is_created_once_and_outlives_the_node(tmp_path: Path) -> None:
     with ShimControl.create(tmp_path / "shim") as first, ShimControl.create(tmp_path / "shim") as second:
         first.disk_full()
         first.clock_jump(5)
@@ -271,7 +270,7 @@ def test_the_control_outlives_the_node_and_is_made_once(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["shim", "shim.unsynced"]
 
 
-def test_a_file_that_is_no_control_is_refused_in_one_line(tmp_path: Path) -> None:
+def test_missing_or_invalid_control_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no node runs under the shim here"):
         ShimControl(tmp_path / "shim")
     (tmp_path / "shim").write_bytes(b"x" * 4096)
@@ -300,11 +299,11 @@ class ShimCluster(Cluster):
         return ShimControl(self.launcher.node_directory(node) / "shim")
 
     def events(self, node: NodeId) -> list[dict[str, Any]]:
-        """What the node has logged, over all of its lives."""
+        """Return all events that the node has logged, across restarts."""
         lines = self.launcher.log_path(node).read_text().splitlines()
         return [json.loads(line) for line in lines if line.startswith("{") and line.endswith("}")]
 
-    def said(self, node: NodeId, event: str) -> list[dict[str, Any]]:
+    def logged(self, node: NodeId, event: str) -> list[dict[str, Any]]:
         return [found for found in self.events(node) if found.get("event") == event]
 
     def ended(self, node: NodeId) -> bool:
@@ -323,7 +322,7 @@ def nodes(tmp_path: Path) -> Iterator[ShimCluster]:
 
 
 @pytest.mark.e2e
-@pytest.mark.story  # any change of how a node writes files can break the shim, or bypass it
+@pytest.mark.story  # any change to how a node writes files can break or bypass the shim
 def test_a_primary_whose_disk_is_full_stops_and_others_serve(nodes: ShimCluster) -> None:
     started = writers(nodes, 3)
     more_acked(started)
@@ -331,7 +330,7 @@ def test_a_primary_whose_disk_is_full_stops_and_others_serve(nodes: ShimCluster)
     with nodes.control(old) as control:
         control.disk_full()
         wait_until(lambda: nodes.ended(old), "the node with the full disk has ended")
-        assert nodes.said(old, "disk_failed") and control.seen.refused
+        assert nodes.logged(old, "disk_failed") and control.seen.refused
         assert nodes.primary(but=old) != old
         more_acked(started)
         argv = [*COMMAND, "--config", str(nodes.launcher.config_path), "--node", old]
@@ -354,13 +353,13 @@ def test_a_primary_whose_disk_is_full_stops_and_others_serve(nodes: ShimCluster)
 
 
 @pytest.mark.e2e
-def test_a_write_is_acknowledged_by_disks_that_move_and_not_by_those_that_stand(nodes: ShimCluster) -> None:
+def test_write_is_acknowledged_with_one_stalled_disk_but_not_with_two(nodes: ShimCluster) -> None:
     started = writers(nodes, 3)
     more_acked(started)
     primary = nodes.primary()
     replica = next(node for node in nodes.launcher.node_ids() if node != primary)
     with nodes.control(primary) as own, nodes.control(replica) as other:
-        own.disk_stall(HOUR_MS)  # the two others write: service goes on
+        own.disk_stall(HOUR_MS)  # the other two disks still work, so the shard keeps serving
         more_acked(started)
         assert own.seen.stalled
         assert nodes.primary() == primary
@@ -368,14 +367,14 @@ def test_a_write_is_acknowledged_by_disks_that_move_and_not_by_those_that_stand(
         connection = Connection(nodes.address(primary), timeout_s=DEADLINE_S)
         connection.send("SET", "one copy", "durable")
         wait_until(lambda: other.seen.stalled > 0, "a second disk stands")
-        answer = connection.read()  # the leader gives way, since it needs the disks that stand
+        answer = connection.read()  # the leader steps down without a majority of working disks
         assert isinstance(answer, hiredis.ReplyError) and str(answer).startswith("INDOUBT"), (
             "one durable copy"
         )
         other.disk_free()
         assert nodes.raw_client().until_answered("two copies", "SET", "two copies", "durable") == b"OK"
         more_acked(started)
-        lost = nodes.cut_the_power(NothingSurvives())  # what only the primary had stalls to this day
+        lost = nodes.cut_the_power(NothingSurvives())  # the primary's disk is still stalled
         assert "un-synced sectors lost" in lost[nodes.launcher.node_ids().index(primary)]
         own.disk_free()
     for writer in started:
@@ -389,7 +388,7 @@ def test_a_write_is_acknowledged_by_disks_that_move_and_not_by_those_that_stand(
 
 
 class Reader(threading.Thread):
-    """Reads a counter; each answer must count what had been acknowledged before it was asked."""
+    """A thread that reads a counter and records replies that miss increments acknowledged before the read."""
 
     def __init__(self, client: Client, key: str, acked: Callable[[], int]) -> None:
         super().__init__(daemon=True)
@@ -420,11 +419,11 @@ def test_a_clock_that_jumps_ends_the_lease_and_no_read_is_stale(nodes: ShimClust
     rng = random.Random(8)
     for _ in range(6):
         jumping = nodes.primary()
-        before = len(nodes.said(jumping, "tick_late"))
+        before = len(nodes.logged(jumping, "tick_late"))
         with nodes.control(jumping) as control:
             control.clock_jump(rng.choice((700, 5_000, 60_000)))
         wait_until(
-            lambda node=jumping, had=before: len(nodes.said(node, "tick_late")) > had,  # type: ignore[misc]
+            lambda node=jumping, had=before: len(nodes.logged(node, "tick_late")) > had,  # type: ignore[misc]
             "the node has seen its clock jump",
         )
         more_acked(started, by=5)
@@ -441,8 +440,8 @@ def test_a_clock_that_jumps_ends_the_lease_and_no_read_is_stale(nodes: ShimClust
 
 
 @pytest.mark.e2e
-def test_a_primary_cut_off_whose_clock_jumps_answers_no_read(nodes: ShimCluster) -> None:
-    """Its lease lasts on its own clock only, so time that it did not live through uses it up."""
+def test_isolated_primary_serves_no_read_after_a_clock_jump(nodes: ShimCluster) -> None:
+    """The lease is measured on the primary's own clock, so a jump forward makes it expire."""
     old = nodes.primary()
     connection = Connection(nodes.address(old), timeout_s=DEADLINE_S)
     assert connection.call("SET", "k", "old") == b"OK"
@@ -459,7 +458,7 @@ def test_a_primary_cut_off_whose_clock_jumps_answers_no_read(nodes: ShimCluster)
 
 
 @pytest.mark.e2e
-def test_after_power_cuts_of_everything_each_acknowledged_write_is_there(nodes: ShimCluster) -> None:
+def test_power_cut_of_all_nodes_loses_no_acknowledged_write(nodes: ShimCluster) -> None:
     for rng in (random.Random(1), NothingSurvives()):
         started = writers(nodes, 3)
         more_acked(started)
@@ -480,7 +479,7 @@ def test_after_power_cuts_of_everything_each_acknowledged_write_is_there(nodes: 
 
 @pytest.mark.e2e
 def test_with_disks_that_lie_a_power_cut_loses_acknowledged_writes(nodes: ShimCluster) -> None:
-    """Or the test above would prove nothing."""
+    """A control for the previous test: the simulated power cut can lose data."""
     for node in nodes.launcher.node_ids():
         with nodes.control(node) as control:
             control.syncs_lie()
@@ -501,8 +500,8 @@ def test_with_disks_that_lie_a_power_cut_loses_acknowledged_writes(nodes: ShimCl
 
 @pytest.mark.e2e
 @pytest.mark.skipif(not can_mount(), reason="mounting needs root on Linux")
-def test_a_disk_that_is_full_for_real_ends_its_node_and_no_other(tmp_path: Path) -> None:
-    """The node's own log is on it too, so that it cannot even say what happened."""
+def test_really_full_disk_stops_only_its_own_node(tmp_path: Path) -> None:
+    """The node's text log is on the same disk, so the node cannot even log the error."""
     launcher = Launcher(tmp_path / "cluster")
     small = Cluster(tmp_path / "cluster")
     small.launcher = launcher
@@ -516,7 +515,7 @@ def test_a_disk_that_is_full_for_real_ends_its_node_and_no_other(tmp_path: Path)
             fill_last_page(launcher.log_path(victim))
             client = small.raw_client()
             value = b"x" * (1 << 20)
-            for number in range(70):  # a segment is 64 MB: then there has to be a next one
+            for number in range(70):  # more than one 64 MB segment, so a new segment is needed
                 key = f"big:{number}"
                 wait_until(lambda key=key: answered_ok(client, key, value), f"{key} is acknowledged")  # type: ignore[misc]
             wait_until(lambda: victim not in launcher.running(), "the node with the full disk has ended")
@@ -534,7 +533,7 @@ def test_a_disk_that_is_full_for_real_ends_its_node_and_no_other(tmp_path: Path)
 
 
 def fill_last_page(path: Path) -> None:
-    """A file on a full disk still grows to the end of its last page."""
+    """Append to a file until ENOSPC. On a full disk, a file can still grow to the end of its last page."""
     with path.open("ab", buffering=0) as file:
         while not refused(file.write, b"\n"):
             pass
@@ -548,11 +547,11 @@ def answered_ok(client: Client, key: str, value: bytes) -> bool:
 
 
 @pytest.mark.e2e
-def test_a_node_under_the_shim_ends_as_any_other(nodes: ShimCluster) -> None:
+def test_node_under_the_shim_stops_and_restarts_normally(nodes: ShimCluster) -> None:
     victim = nodes.primary()
-    assert nodes.said(victim, "shim_installed")
+    assert nodes.logged(victim, "shim_installed")
     nodes.launcher.stop([victim])
-    assert nodes.said(victim, "node_stopped")[-1]["exit_code"] == 0
+    assert nodes.logged(victim, "node_stopped")[-1]["exit_code"] == 0
     other = nodes.primary(but=victim)
     os.kill(nodes.launcher.running()[other].pid, signal.SIGKILL)
     wait_until(lambda: nodes.ended(other), "it is gone")

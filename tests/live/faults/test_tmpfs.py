@@ -1,4 +1,4 @@
-"""A disk that is full for real. Needs root on Linux; the one test that does not says what others are told."""
+"""Tests of the small tmpfs that can really fill up. All but the last need root on Linux."""
 
 import errno
 import os
@@ -23,7 +23,7 @@ def disk(tmp_path: Path) -> Iterator[SmallDisk]:
 
 
 @needs_root
-def test_a_full_disk_refuses_the_next_byte_and_takes_it_again_when_freed(disk: SmallDisk) -> None:
+def test_full_disk_refuses_writes_until_it_is_freed(disk: SmallDisk) -> None:
     (disk.path / "before").write_bytes(b"x" * 4096)
     disk.fill()
     assert disk.free_bytes == 0
@@ -50,7 +50,7 @@ def test_reserved_blocks_stay_writable_on_a_full_disk(disk: SmallDisk) -> None:
 
 
 @needs_root
-def test_a_second_fill_takes_what_became_free(disk: SmallDisk) -> None:
+def test_second_fill_takes_space_freed_since_the_first(disk: SmallDisk) -> None:
     (disk.path / "big").write_bytes(b"x" * (1 << 20))
     disk.fill()
     (disk.path / "big").unlink()
@@ -60,7 +60,7 @@ def test_a_second_fill_takes_what_became_free(disk: SmallDisk) -> None:
 
 
 @needs_root
-def test_it_is_unmounted_under_a_process_that_still_writes(tmp_path: Path) -> None:
+def test_disk_is_unmounted_while_a_process_has_a_file_open(tmp_path: Path) -> None:
     disk = SmallDisk(tmp_path / "disk", 2)
     disk.mount()
     assert disk.mounted and leftovers(tmp_path) == [disk.path]
@@ -89,7 +89,7 @@ def test_an_unclosed_disk_is_found_and_another_object_can_close_it(tmp_path: Pat
 
 
 @needs_root
-def test_it_covers_nothing_that_is_there(tmp_path: Path) -> None:
+def test_mount_refuses_a_directory_that_is_not_empty(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "wal").write_bytes(b"precious")
     with pytest.raises(ConfigError, match="not empty"):
@@ -103,7 +103,7 @@ def test_only_a_mounted_disk_is_filled(tmp_path: Path) -> None:
         SmallDisk(tmp_path, 1).fill()
 
 
-def test_without_root_one_clear_line_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mount_without_root_raises_config_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     assert not can_mount()
     with pytest.raises(ConfigError) as refused:

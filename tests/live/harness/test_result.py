@@ -1,4 +1,4 @@
-"""Figures of a live run, from histories written by hand."""
+"""Tests of a live run's metrics, computed from hand-written histories."""
 
 from typing import Any
 
@@ -63,7 +63,7 @@ def struck(made: Record, at_ms: int, until_ms: int, shard: str = "0001") -> None
     made.steps.append(done)
 
 
-def test_a_write_gap_is_the_pause_around_the_fault_that_struck_the_primary() -> None:
+def test_write_gap_is_the_pause_around_the_fault_that_hit_the_primary() -> None:
     made = with_writes(record(), [*range(0, 1000, 10), *range(1400, 4000, 10)])
     struck(made, 995, 1300)
     gap = made.as_json()["write_gap_ms"]
@@ -71,7 +71,7 @@ def test_a_write_gap_is_the_pause_around_the_fault_that_struck_the_primary() -> 
     assert (gap["p50"], gap["p99"], gap["max"]) == (410.0, 410.0, 410.0)
 
 
-def test_a_wait_or_a_read_ends_no_write_gap() -> None:
+def test_waits_and_reads_do_not_end_a_write_gap() -> None:
     made = with_writes(record(), [*range(0, 1000, 10), *range(1400, 4000, 10)])
     struck(made, 995, 1300)
     for at_ms, command in ((1100, "LISTEN"), (1150, "ZRANGE"), (1200, "AUDIT"), (1250, "TAKE")):
@@ -80,22 +80,22 @@ def test_a_wait_or_a_read_ends_no_write_gap() -> None:
     assert made.as_json()["write_gap_ms"]["max"] == 410.0
 
 
-def test_two_faults_within_one_pause_share_it() -> None:
+def test_two_faults_within_one_pause_give_one_gap() -> None:
     made = with_writes(record(), [*range(0, 1000, 10), *range(2000, 4000, 10)])
     struck(made, 995, 1900)
     struck(made, 1200, 1900)
     assert len(made.as_json()["write_gap_ms"]["each"]) == 1
 
 
-def test_what_strikes_no_primary_has_no_gap_of_its_own() -> None:
+def test_only_shards_whose_primary_was_hit_report_a_gap() -> None:
     made = with_writes(record(), [*range(0, 4000, 10)])
     struck(made, 1000, 1300, shard="0002")
     each = made.as_json()["write_gap_ms"]["each"]
-    assert [gap["shard"] for gap in each] == ["0002"]  # nothing was written there at all
+    assert [gap["shard"] for gap in each] == ["0002"]  # that shard had no writes at all
     assert each[0]["ms"] == 4000.0
 
 
-def test_without_a_fault_each_shard_tells_its_longest_pause() -> None:
+def test_without_a_fault_each_shard_reports_its_longest_pause() -> None:
     made = with_writes(record(), [*range(0, 4000, 10)])
     assert sorted(gap["shard"] for gap in made.as_json()["write_gap_ms"]["each"]) == ["0001", "0002", "0003"]
 
@@ -113,7 +113,7 @@ def test_only_acknowledged_writes_end_a_pause() -> None:
     assert made.as_json()["write_gap_ms"]["max"] == 1010.0
 
 
-def test_throughput_is_cut_at_the_faults() -> None:
+def test_throughput_is_split_into_before_during_and_after_the_faults() -> None:
     made = with_writes(record(), [*range(0, 1000, 10), *range(1000, 2000, 100), *range(2000, 4000, 20)])
     struck(made, 1000, 2000)
     assert made.as_json()["throughput"] == {"before": 100.0, "during": 10.0, "after": 50.0}
@@ -128,53 +128,58 @@ def test_the_timeline_counts_each_acknowledgement_once() -> None:
     assert sum(timeline["reads"]) == 0
 
 
-def test_those_that_look_for_gaps_do_not_make_up_for_clients_that_get_nothing_done() -> None:
+def test_probe_clients_do_not_count_towards_acked_min() -> None:
     made = with_writes(record(Expect(acked_min=3)), [0, 10, 20])
     assert made.as_json()["ok"]
-    made.history[2].client = 1  # the file has one client, with the number 0
-    told = made.as_json()
-    assert (told["ok"], told["acked"]) == (False, 3)
+    made.history[2].client = 1  # the scenario has only client 0, so this is a probe
+    summary = made.as_json()
+    assert (summary["ok"], summary["acked"]) == (False, 3)
 
 
-def test_what_may_be_lost_is_counted_as_acknowledged() -> None:
-    made = with_writes(record(), [-20, 10])  # the first one while other clients were still starting
+def test_operations_during_client_startup_count_as_acknowledged() -> None:
+    made = with_writes(record(), [-20, 10])  # the first write happens while other clients are starting
     made.violations = [Violation(LOST_WRITE, "k", "gone", (n,)) for n in (0, 1)]
-    told = made.as_json()
-    assert (told["acked"], told["lost"]) == (2, 2)
+    summary = made.as_json()
+    assert (summary["acked"], summary["lost"]) == (2, 2)
 
 
-def test_a_loss_is_not_as_expected() -> None:
+def test_lost_write_fails_the_run() -> None:
     made = with_writes(record(), [0, 10])
     assert made.as_json()["ok"]
     made.violations = [Violation(LOST_WRITE, "k", "gone", (1,))]
-    told = made.as_json()
-    assert (told["ok"], told["lost"], told["linearizable"], told["lost_at_ms"]) == (False, 1, False, [10])
-    assert [e["what"] for e in told["expectations"] if not e["met"]] == [
+    summary = made.as_json()
+    assert (summary["ok"], summary["lost"], summary["linearizable"], summary["lost_at_ms"]) == (
+        False,
+        1,
+        False,
+        [10],
+    )
+    assert [e["what"] for e in summary["expectations"] if not e["met"]] == [
         "at most 0 acknowledged writes lost",
         "what clients saw is linearizable",
     ]
 
 
-def test_replicas_that_differ_are_not_as_expected() -> None:
+def test_diverged_replicas_fail_the_run() -> None:
     made = with_writes(record(), [0])
     made.violations = [Violation(DIVERGED, "0001", "differ")]
     assert not made.as_json()["ok"]
 
 
-def test_too_few_operations_prove_nothing() -> None:
+def test_too_few_acknowledged_operations_fail_the_run() -> None:
     made = with_writes(record(Expect(acked_min=3)), [0, 10])
-    told = made.as_json()
-    assert not told["ok"]
-    assert told["violations"][-1]["text"] == "2 operations acknowledged, at least 3 expected"
+    summary = made.as_json()
+    assert not summary["ok"]
+    assert summary["violations"][-1]["text"] == "2 operations acknowledged, at least 3 expected"
 
 
-def test_a_step_that_never_began_is_not_as_expected() -> None:
+def test_step_that_never_began_fails_the_run() -> None:
     made = with_writes(record(), [0, 10])
     made.missing = [KILL]
     assert not made.as_json()["ok"]
 
 
-def test_async_may_lose_and_must_if_the_file_says_so() -> None:
+def test_async_run_may_lose_writes_and_must_if_the_scenario_expects_it() -> None:
     expect = Expect(subjects=(SubjectExpect("async", lost_min=1),))
     made = with_writes(record(expect, "async"), [0, 10])
     assert not made.as_json()["ok"], "a scenario that async survives is too weak"
@@ -192,7 +197,7 @@ def isolated(made: Record, at_ms: int, until_ms: int, *nodes: str) -> None:
     made.steps.append(StepDone(BEGAN + at_ms * MS, BEGAN + until_ms * MS, step, ids, ()))
 
 
-def test_answers_of_a_minority_count_when_its_leases_are_over() -> None:
+def test_replies_of_an_isolated_minority_count_after_its_lease_expires() -> None:
     made = with_writes(record(Expect(minority_acked_max=0)), [100, 1050, 1500, 1600, 2500])
     inside, outside = (made.topology.node(NodeId(n)) for n in ("0001-001", "0001-002"))
     here, there = f"{inside.host}:{inside.port}", f"{outside.host}:{outside.port}"
@@ -211,7 +216,7 @@ def test_a_majority_that_is_cut_off_may_answer() -> None:
     assert made.minority_acked == 0
 
 
-def test_node_logs_are_read_for_what_is_worth_telling(tmp_path: Any) -> None:
+def test_only_relevant_events_are_read_from_node_logs(tmp_path: Any) -> None:
     made = record()
     made.offset_us = 1_700_000_000_000_000 - BEGAN
     log = tmp_path / "node.log"
@@ -227,7 +232,7 @@ def test_node_logs_are_read_for_what_is_worth_telling(tmp_path: Any) -> None:
     ]
 
 
-def test_reads_and_writes_are_told_apart() -> None:
+def test_operations_are_classified_as_reads_or_writes() -> None:
     assert is_read(write(0, 0, command="GET")) and not is_read(write(0, 0, command="SETGET"))
     txn = write(0, 0, command="TXN")
     txn.argument = (("LRANGE", "k", None),)

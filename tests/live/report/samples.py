@@ -1,7 +1,8 @@
-"""Results as a live run writes them, made up from a seed: what the report and the summary are tested with.
+"""Synthetic results of a live run, generated from a seed, for the tests of the report and the summary.
 
-They are shaped like a run of az_loss: the zone of shard 0001's primary is cut off, its machines die, the
-others go on, the zone comes back. `report_sample.json` is what `main` writes; a test keeps the two equal.
+They resemble a run of az_loss: the zone of shard 0001's primary is cut off, its machines die, the other zones
+keep serving, and the zone comes back. `main` writes `report_sample.json`, and a test checks that it is
+current.
 """
 
 import json
@@ -26,9 +27,7 @@ def run(subject: str, seed: int) -> dict[str, Any]:
     rng = Random(f"{subject} {seed}")
     durable = subject == "azimuth"
     moved_ms = ISOLATED_MS + (232 if durable else 1_480)
-    stopped_ms = (
-        ISOLATED_MS + 118 if durable else KILLED_MS
-    )  # from when on the cut-off primary acknowledges nothing
+    stopped_ms = ISOLATED_MS + 118 if durable else KILLED_MS  # when the isolated primary stops acknowledging
     by_shard = {shard: rates(rng, shard, stopped_ms, moved_ms) for shard in SHARDS}
     acked = [sum(column) for column in zip(*by_shard.values(), strict=True)]
     writes = [round(count * rng.uniform(0.5, 0.7)) for count in acked]
@@ -102,14 +101,14 @@ def run(subject: str, seed: int) -> dict[str, Any]:
 
 
 def rates(rng: Random, shard: str, stopped_ms: int, moved_ms: int) -> list[int]:
-    """Acknowledged operations of each bucket."""
+    """Return a shard's number of acknowledged operations in each timeline bucket."""
     counts = []
     for at in range(0, DURATION_MS, STEP_MS):
         expected = 9.0 if shard == "0001" else 7.5
         if shard == "0001" and at + STEP_MS > stopped_ms and at < moved_ms:
             expected = 0.0
         elif moved_ms <= at < moved_ms + 300 and shard == "0001":
-            expected *= 1.8  # clients that have waited
+            expected *= 1.8  # a burst from clients that were waiting
         counts.append(sum(rng.random() < expected / 16 for _ in range(16)))
     return counts
 

@@ -1,4 +1,4 @@
-"""The report is opened in a real browser: what it shows is what the JSON says, and it shows it."""
+"""Tests of the HTML report, partly in a real browser: the page must render and must match the JSON."""
 
 import json
 import re
@@ -39,8 +39,8 @@ FLAGS = (
     "--hide-scrollbars",
     "--enable-logging=stderr",
 )
-# How long the browser's own clock runs, which it advances whenever it has nothing to do. A page that was not
-# done by then is opened again with more.
+# Budgets for the browser's virtual time, which advances whenever the browser is idle. A page that is not
+# drawn within one budget is reopened with the next.
 BUDGETS_MS = (3_000, 15_000, 60_000)
 HOSTILE = "<script>document.documentElement.dataset.hacked=1</script><b>&amp; \"quoted\" 'too'</b>"
 
@@ -60,7 +60,7 @@ def results() -> dict[str, dict[str, Any]]:
 
 @dataclass
 class Seen:
-    """What a browser has of a page after its script has run."""
+    """The DOM and console output of a page after its script has run."""
 
     dom: str
     console: list[str]
@@ -142,7 +142,7 @@ def picture_of(path: Path, scratch: Path, scheme: str, budget_ms: int) -> bytes:
 
 
 def rows_of(image: bytes) -> Iterator[list[bytes]]:
-    """The pixels of a PNG of 8 bits a channel, each as its red, green and blue."""
+    """Decode a PNG with 8 bits per channel, and yield each row as a list of RGB pixels."""
     width, _, depth, kind = struct.unpack(">IIBB", image[16:26])
     assert (depth, image[28]) == (8, 0)  # 8 bits, not interlaced
     channels = {2: 3, 6: 4}[kind]
@@ -196,7 +196,7 @@ def at_path(result: Mapping[str, Any], path: str) -> Any:
 
 
 def differences(seen: Seen, result: Mapping[str, Any]) -> Iterator[str]:
-    """Every number on the page that is not that of the JSON, up to the digits that are shown."""
+    """Yield a message for each number on the page that differs from the JSON, within the precision shown."""
     for path, text in seen.fields:
         value = at_path(result, path)
         if value is None:
@@ -216,7 +216,7 @@ def differences(seen: Seen, result: Mapping[str, Any]) -> Iterator[str]:
 
 @in_browser
 @pytest.mark.parametrize("kind", ["single", pytest.param("comparison", marks=pytest.mark.nightly)])
-def test_a_browser_shows_the_numbers_of_the_json_and_complains_about_nothing(
+def test_browser_shows_the_numbers_of_the_json_without_console_errors(
     results: dict[str, dict[str, Any]], kind: str, tmp_path: Path
 ) -> None:
     result = results[kind]
@@ -261,7 +261,7 @@ def test_a_screenshot_is_not_blank(
 
 
 @in_browser
-def test_strings_of_the_data_stay_text(results: dict[str, dict[str, Any]], tmp_path: Path) -> None:
+def test_markup_in_the_result_is_shown_as_text(results: dict[str, dict[str, Any]], tmp_path: Path) -> None:
     result = hostile(results["single"])
     write_report(result, tmp_path / "report.html")
     seen = open_drawn(tmp_path / "report.html", tmp_path)
@@ -269,12 +269,12 @@ def test_strings_of_the_data_stay_text(results: dict[str, dict[str, Any]], tmp_p
     assert seen.root.get("data-drawn") == "2"
     assert seen.console == []
     assert HOSTILE in seen.text
-    assert "b" not in seen.tags  # nor did one of them come out as bold
+    assert "b" not in seen.tags  # no <b> from the data became an element
     assert json.loads(seen.scripts["result"]) == result
 
 
 def hostile(run: dict[str, Any]) -> dict[str, Any]:
-    """Every string that others may have written, turned into markup."""
+    """Return a copy of `run` with markup in every string that could come from untrusted input."""
     result = deepcopy(run)
     result["title"] = result["story"] = result["command"] = HOSTILE
     result["versions"] = {HOSTILE: HOSTILE}
@@ -293,7 +293,7 @@ def hostile(run: dict[str, Any]) -> dict[str, Any]:
 
 @in_browser
 @pytest.mark.nightly
-def test_a_run_that_says_little_has_a_report_too(tmp_path: Path) -> None:
+def test_incomplete_result_still_gets_a_report(tmp_path: Path) -> None:
     write_report({"scenario": "x.toml", "title": "Interrupted", "lost": None}, tmp_path / "report.html")
     seen = open_drawn(tmp_path / "report.html", tmp_path)
     assert seen.console == []
@@ -304,11 +304,11 @@ def test_a_run_that_says_little_has_a_report_too(tmp_path: Path) -> None:
 # ------------------------------------------------------------------------------------- without a browser
 
 
-def test_the_stored_sample_is_what_the_generator_makes() -> None:
+def test_stored_sample_matches_the_generator() -> None:
     assert json.loads(SAMPLE.read_text(encoding="utf-8")) == samples()
 
 
-def test_nothing_is_loaded_from_elsewhere(results: dict[str, dict[str, Any]]) -> None:
+def test_page_loads_no_external_resources(results: dict[str, dict[str, Any]]) -> None:
     text = page(results["comparison"])
     policy = re.search(r'Content-Security-Policy" content="([^"]*)"', text)
     assert policy is not None and "default-src 'none'" in policy[1] and "http" not in policy[1]
@@ -317,14 +317,14 @@ def test_nothing_is_loaded_from_elsewhere(results: dict[str, dict[str, Any]]) ->
     assert len(text) < 3_000_000
 
 
-def test_what_is_not_html_is_escaped() -> None:
+def test_text_and_attributes_are_escaped() -> None:
     assert tag("p", "a < b", class_='"x"') == '<p class="&quot;x&quot;">a &lt; b</p>'
     assert escaped(tag("b", "x")) == "<b>x</b>"
     assert tag("p", tag("br"), None, 3, hidden=True, lang=None) == "<p hidden><br>3</p>"
     assert isinstance(tag("p"), Html)
 
 
-def test_json_in_a_script_cannot_end_it() -> None:
+def test_embedded_json_cannot_close_its_script_element() -> None:
     value = {"</script><!--": "a & b \u2028", "n": [1, 2.5, None, True]}
     text = json_for_script(value)
     assert not set("<>&\u2028") & set(text)
@@ -333,12 +333,12 @@ def test_json_in_a_script_cannot_end_it() -> None:
         json_for_script(float("nan"))
 
 
-def test_light_colours_tell_their_names() -> None:
+def test_light_palette_values_are_unique() -> None:
     values = [pair[0] for pair in report_sheet.PALETTE.values()]
     assert len(set(values)) == len(values)
 
 
-def test_figures_use_no_colour_without_a_dark_twin(results: dict[str, dict[str, Any]]) -> None:
+def test_figures_use_only_colours_with_a_dark_variant(results: dict[str, dict[str, Any]]) -> None:
     runs = list(results["comparison"].items())
     known = {pair[0] for pair in report_sheet.PALETTE.values()} | {"rgba(0,0,0,0)"}
 
@@ -362,7 +362,7 @@ def test_figures_use_no_colour_without_a_dark_twin(results: dict[str, dict[str, 
         assert set(colors(json.loads(figure.to_json()))) <= known
 
 
-def test_plotly_is_given_no_markup_of_others(results: dict[str, dict[str, Any]]) -> None:
+def test_labels_passed_to_plotly_are_escaped(results: dict[str, dict[str, Any]]) -> None:
     run = hostile(results["single"])
     for figure in (plots.timeline(run), plots.nodes(run), plots.comparison([("<script>", run)])):
         text = figure.to_json().replace("\\u003c", "<")
@@ -370,7 +370,7 @@ def test_plotly_is_given_no_markup_of_others(results: dict[str, dict[str, Any]])
         assert "<script" not in text
 
 
-def test_the_throughput_in_the_plot_is_that_of_the_json(results: dict[str, dict[str, Any]]) -> None:
+def test_plotted_throughput_matches_the_json(results: dict[str, dict[str, Any]]) -> None:
     run = results["single"]
     figure = plots.timeline(run)
     for key in ("acked", "writes", "reads"):
@@ -378,7 +378,7 @@ def test_the_throughput_in_the_plot_is_that_of_the_json(results: dict[str, dict[
         assert any(list(trace.y or ())[:-1] == expected for trace in figure.data)
 
 
-def test_many_faults_share_their_bands(results: dict[str, dict[str, Any]]) -> None:
+def test_bands_of_many_overlapping_faults_are_merged(results: dict[str, dict[str, Any]]) -> None:
     run = deepcopy(results["single"])
     run["steps"] = [step(at, "pause", "0001-001", until_ms=at + 150) for at in range(1000, 3000, 100)]
     run["steps"].append(step(5000, "pause", "0001-001", until_ms=5100))
@@ -386,7 +386,7 @@ def test_many_faults_share_their_bands(results: dict[str, dict[str, Any]]) -> No
     assert [(each["x0"], each["x1"]) for each in shapes if each["type"] == "rect"] == [(1, 3.05), (5, 5.1)]
 
 
-def test_runs_that_are_compared_stand_on_one_time_axis_and_one_scale(
+def test_compared_runs_share_the_time_axis_and_scale(
     results: dict[str, dict[str, Any]],
 ) -> None:
     both = deepcopy(results["comparison"])
@@ -400,7 +400,7 @@ def test_runs_that_are_compared_stand_on_one_time_axis_and_one_scale(
     assert rates[0][1] >= both["async"]["timeline"]["acked"][5] * 10
 
 
-# --------------------------------------------------------------------------------------------- the lanes
+# ------------------------------------------------------------------------------------------------ node states
 
 
 def cluster() -> dict[str, Any]:
@@ -429,14 +429,14 @@ def test_a_fault_lasts_until_the_step_that_ends_it() -> None:
     assert lane(run, "0001-002") == [(0, 1000, "replica")]
 
 
-def test_a_heal_of_other_nodes_ends_nothing() -> None:
+def test_heal_of_other_nodes_does_not_end_a_fault() -> None:
     steps = [step(100, "isolate", "0001-001"), step(200, "heal", "0001-002"), step(300, "pause", "0001-002")]
     run = {"cluster": cluster(), "duration_ms": 400, "steps": steps}
     assert lane(run, "0001-001") == [(0, 100, "replica"), (100, 400, "isolated")]
     assert lane(run, "0001-002") == [(0, 300, "replica"), (300, 400, "paused")]
 
 
-def test_what_was_seen_counts_more_than_what_was_ordered() -> None:
+def test_logged_starts_and_exits_take_precedence_over_steps() -> None:
     events = [{"at_ms": 900, "node": "0001-001", "shard": "0001", "az": "az-a", "what": "node_started"}]
     events.append({"at_ms": 300, "node": "0001-002", "shard": "0001", "az": "az-b", "what": "node_stopped"})
     steps = [step(100, "kill", "0001-001", until_ms=600)]
@@ -445,9 +445,9 @@ def test_what_was_seen_counts_more_than_what_was_ordered() -> None:
     assert lane(run, "0001-002") == [(0, 300, "replica"), (300, 1000, "dead")]
 
 
-def test_a_transfer_is_no_start_and_a_dead_engine_no_dead_node() -> None:
-    told = [(300, "transfer_started"), (400, "engine_died"), (600, "engine_booted")]
-    events = [{"at_ms": at, "node": "0001-001", "shard": "0001", "what": what} for at, what in told]
+def test_transfer_is_not_a_node_start_and_a_dead_engine_only_impairs_the_node() -> None:
+    logged = [(300, "transfer_started"), (400, "engine_died"), (600, "engine_booted")]
+    events = [{"at_ms": at, "node": "0001-001", "shard": "0001", "what": what} for at, what in logged]
     steps = [step(100, "kill", "0001-001", until_ms=350)]
     run = {"cluster": cluster(), "duration_ms": 700, "steps": steps, "events": events}
     assert lane(run, "0001-001") == [
@@ -459,7 +459,7 @@ def test_a_transfer_is_no_start_and_a_dead_engine_no_dead_node() -> None:
     ]
 
 
-def test_a_primary_is_primary_until_it_dies_steps_down_or_another_one_is() -> None:
+def test_primary_period_ends_with_death_demotion_or_a_new_primary() -> None:
     primaries = [
         {"at_ms": 0, "shard": "0001", "node": "0001-001"},
         {"at_ms": 400, "shard": "0001", "node": "0001-002"},
@@ -477,8 +477,8 @@ def test_a_primary_is_primary_until_it_dies_steps_down_or_another_one_is() -> No
     ]
 
 
-def test_the_first_primary_is_the_last_of_those_before_the_run() -> None:
-    """The cluster has just started then, and may have elected twice."""
+def test_initial_primary_is_the_last_one_elected_before_the_run() -> None:
+    """A cluster that has just started may have held two elections."""
     seen = [
         {"at_ms": at, "shard": "0001", "node": node} for at, node in ((-90, "0001-002"), (-50, "0001-001"))
     ]
@@ -488,18 +488,18 @@ def test_the_first_primary_is_the_last_of_those_before_the_run() -> None:
     ]
 
 
-def test_a_primary_that_is_elected_again_is_primary_again() -> None:
-    told = [(300, "quorum_lost"), (500, "became_leader"), (700, "quorum_lost")]
+def test_reelected_primary_gets_a_new_period() -> None:
+    logged = [(300, "quorum_lost"), (500, "became_leader"), (700, "quorum_lost")]
     run = {
         "cluster": cluster(),
         "duration_ms": 1000,
         "primaries": [{"at_ms": -50, "shard": "0001", "node": "0001-001"}],
-        "events": [{"at_ms": at, "node": "0001-001", "shard": "0001", "what": what} for at, what in told],
+        "events": [{"at_ms": at, "node": "0001-001", "shard": "0001", "what": what} for at, what in logged],
     }
     assert [(each.from_ms, each.until_ms) for each in lanes.primary_periods(run)] == [(0, 300), (500, 700)]
 
 
-def test_what_is_acknowledged_without_a_known_primary_is_drawn_too() -> None:
+def test_throughput_without_a_known_primary_is_still_drawn() -> None:
     line = {"step_ms": 100, "acked": [3] * 10, "by_shard": {"0001": [3] * 10}, "reads": [], "writes": []}
     primaries = [{"at_ms": 300, "shard": "0001", "node": "0001-001"}]
     run = {"cluster": cluster(), "duration_ms": 1000, "timeline": line, "primaries": primaries}
@@ -512,7 +512,7 @@ def test_what_is_acknowledged_without_a_known_primary_is_drawn_too() -> None:
     ]
 
 
-def test_a_cut_off_primary_is_shown_as_both() -> None:
+def test_isolated_primary_is_shown_as_isolated_and_primary() -> None:
     primaries = [{"at_ms": 0, "shard": "0001", "node": "0001-001"}]
     steps = [step(100, "isolate", "0001-001", until_ms=200)]
     run = {"cluster": cluster(), "duration_ms": 300, "steps": steps, "primaries": primaries}
@@ -520,7 +520,7 @@ def test_a_cut_off_primary_is_shown_as_both() -> None:
     assert states == [("primary", True), ("isolated", True), ("primary", True)]
 
 
-def test_targets_have_the_shortest_true_name() -> None:
+def test_target_label_names_whole_zones_instead_of_their_nodes() -> None:
     run = {"cluster": cluster()}
     assert lanes.target_text(["0001-001"], run) == "az-a"
     assert lanes.target_text(["0001-001", "0001-002", "0001-003"], run) == "all nodes"

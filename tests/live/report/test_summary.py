@@ -1,4 +1,4 @@
-"""The summary in a terminal of 80 columns."""
+"""Tests of the terminal summary at a width of 80 columns."""
 
 from copy import deepcopy
 from typing import Any
@@ -22,7 +22,7 @@ def row(lines: list[str], label: str) -> list[str]:
     return found[len(label) :].split()
 
 
-def test_a_comparison_is_a_table_a_verdict_and_what_to_do_next() -> None:
+def test_comparison_shows_a_table_a_verdict_and_next_steps() -> None:
     both = samples()
     lines = printed(both)
     assert max(map(len, lines)) <= 80
@@ -36,7 +36,7 @@ def test_a_comparison_is_a_table_a_verdict_and_what_to_do_next() -> None:
     assert any("azimuth scenario run scenarios/az_loss.toml" in line for line in lines)
 
 
-def test_a_run_that_broke_says_what_and_where() -> None:
+def test_failed_run_lists_unmet_expectations_and_violations() -> None:
     broken = run("async", 7) | {"ok": False, "expectations": [{"what": "lost at most 0", "met": False}]}
     lines = printed(broken)
     assert any(line.startswith("Broken. ") for line in lines)
@@ -45,7 +45,7 @@ def test_a_run_that_broke_says_what_and_where() -> None:
     assert any("and 19 more" in line for line in lines)
 
 
-def test_markup_in_the_data_is_printed_as_it_is() -> None:
+def test_markup_in_the_data_is_printed_literally() -> None:
     result = deepcopy(run("azimuth", 7))
     result["title"] = "[bold red]a zone[/] and [/nothing]"
     result["report"] = "[x]/report.html"
@@ -54,7 +54,7 @@ def test_markup_in_the_data_is_printed_as_it_is() -> None:
     assert any("[x]/report.html" in line for line in lines)
 
 
-def test_an_unmet_expectation_is_never_a_good_verdict() -> None:
+def test_unmet_expectation_fails_the_verdict() -> None:
     both = samples()
     both["async"] |= {"ok": False, "lost": 0, "expectations": [{"what": "lost at least 1", "met": False}]}
     found = verdict(both)
@@ -63,7 +63,7 @@ def test_an_unmet_expectation_is_never_a_good_verdict() -> None:
     assert not verdict({"scenario": "x", "lost": 0}).held
 
 
-def test_numbers_are_shown_as_they_are_and_nothing_is_a_dash() -> None:
+def test_numbers_are_formatted_and_missing_values_are_a_dash() -> None:
     shown = [number_text(value) for value in (0, 1234567, 0.123, 12.34, 123.4, 7.0, True, False, None)]
     assert shown == ["0", "1,234,567", "0.12", "12.3", "123", "7", "yes", "no", "–"]
     assert with_unit(None, "ms") == "–"

@@ -1,4 +1,4 @@
-"""Many runs in few figures."""
+"""Tests of the totals over several runs."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ def with_gaps(subject: str, *gaps: float) -> dict[str, Any]:
     return run(subject, 7) | {"subject": subject, "write_gap_ms": {"each": [{"ms": gap} for gap in gaps]}}
 
 
-def test_gaps_of_all_runs_of_a_file_are_taken_together() -> None:
+def test_gaps_of_all_runs_of_a_scenario_are_pooled() -> None:
     (row,) = totals([with_gaps("azimuth", 400.0, 100.0), with_gaps("azimuth", 200.0), with_gaps("azimuth")])
     assert (row["runs"], row["held"], row["lost"]) == (3, 3, 0)
     assert row["acked"] == 3 * run("azimuth", 7)["acked"]
@@ -26,16 +26,16 @@ def test_subjects_of_a_comparison_have_a_row_each() -> None:
     assert (rows[1]["lost"], rows[1]["lost_least"]) == (2 * lost, lost)
 
 
-def test_a_run_without_a_result_counts_as_one_that_did_not_hold() -> None:
+def test_run_that_ended_in_an_error_counts_as_failed() -> None:
     name = run("azimuth", 7)["scenario"]
     failed = {"scenario": name, "on": "live", "seed": 2, "ok": False, "error": "no free range of ports found"}
     (row,) = totals([with_gaps("azimuth", 1.0), failed])
     assert (row["runs"], row["held"]) == (2, 1)
 
 
-def test_the_table_fits_a_terminal_and_has_a_dash_for_what_is_unknown() -> None:
+def test_table_fits_80_columns_and_shows_a_dash_for_missing_values() -> None:
     rows = totals([with_gaps("azimuth", 12_345.6)] * 400 + [with_gaps("async")])
-    rows[0]["scenario"] = "minority_serves_nothing"  # the longest there is
+    rows[0]["scenario"] = "minority_serves_nothing"  # the longest scenario name
     console = Console(width=80, color_system=None, force_terminal=False)
     with console.capture() as capture:
         console.print(totals_table(rows))
